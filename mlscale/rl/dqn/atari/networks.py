@@ -109,7 +109,9 @@ class CompactNetwork(ValueNetwork):
         x_NFHW = frames_NFHW.to(torch.float32)  # keeps an order in memory that is channels last
         if x_NFHW.shape[-1] != COMPACT_SIZE:
             x_NFHW = nn.functional.avg_pool2d(x_NFHW, 2)
-        x_NFHW = torch.add(self.background / -255, x_NFHW, alpha=1 / 255)
+        # One picture laid out as the frames are: broadcast over channels, the sum is not vectorised
+        still_1FHW = torch.empty_like(x_NFHW[:1]).copy_(self.background / -255)
+        x_NFHW = torch.add(still_1FHW, x_NFHW, alpha=1 / 255)
         return x_NFHW.to(dtype).contiguous(memory_format=torch.channels_last)
 
 

@@ -5,6 +5,7 @@ Letters: L lanes, A actions.
 
 from __future__ import annotations
 
+import functools
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.devices import resolve_number_format
@@ -15,7 +16,8 @@ from mlscale.rl.dqn.atari.density import LowRankGaussian, Neighbours
 from mlscale.rl.dqn.atari.emulators import Emulators, FrameExperience
 from mlscale.rl.dqn.atari.frames import FrameReplay
 from mlscale.rl.dqn.atari.mbe import AsTheyAre, LatentDynamics, LatentExplorer
-from mlscale.rl.dqn.atari.networks import COMPACT_SIZE, SIZES, Latents, make_network
+from mlscale.rl.dqn.atari.networks import COMPACT_SIZE, SIZES, CompactNetwork, Latents, make_network
+from mlscale.rl.dqn.atari.patches import PatchValues
 from mlscale.rl.dqn.atari.screens import Screens
 from mlscale.rl.dqn.exploration.base import UniformExplorer
 from mlscale.rl.dqn.exploration.rnd import RndExplorer
@@ -106,10 +108,14 @@ def parallel_parts(config: AtariTrainConfig, device: str) -> ParallelParts:
     num_actions = len(screens.action_ids)
     network = _make_network(config, num_actions, device)
     rng = generator(config.seed, "shuffle")
+    values_of = None
+    in_float32 = resolve_number_format(config.number_format, device) == "float32"
+    if isinstance(network, CompactNetwork) and device == "cpu" and in_float32:
+        values_of = functools.partial(PatchValues, network)
     return ParallelParts(
         screens=screens,
         network=network,
-        learner=RolloutLearner(network, config.rollout, rng, device),
+        learner=RolloutLearner(network, config.rollout, rng, device, values_of),
         explorer=_make_explorer(config, num_actions, AsTheyAre(), device),
         num_features=SIZES[config.network].num_features,
         device=device,

@@ -18,14 +18,19 @@ import numpy as np
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.training.schedules import fallen
-from mlscale.rl.dqn.learning.gradients import BETA2, FusedAdam, clip_norm, differentiable
+from mlscale.rl.dqn.learning.gradients import BETA2, FusedAdam, clip_norm
 from mlscale.rl.dqn.learning.networks import load_weights, tensors_of
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from numpy.typing import NDArray
     from torch import Tensor, nn
 
     from mlscale.rl.dqn.config import RolloutConfig
+
+    BatchValues = Callable[[Tensor], Tensor]
+    """From indices (B,) of a rollout's states to their values (B, A), recorded for gradients."""
 
 
 def lambda_returns(
@@ -81,16 +86,23 @@ class RolloutLearner:
         config: Rates and sizes.
         rng: Shuffles the samples.
         device: Torch device of the network.
+        values_of: Given a rollout's states, a faster way to the network's values than calling it.
 
     Attributes:
         network: As given.
     """
 
     def __init__(
-        self, network: nn.Module, config: RolloutConfig, rng: np.random.Generator, device: str
+        self,
+        network: nn.Module,
+        config: RolloutConfig,
+        rng: np.random.Generator,
+        device: str,
+        values_of: Callable[[Tensor], BatchValues] | None = None,
     ) -> None:
         self.network = network.to(device)
-        self._differentiable = differentiable(self.network)
+        self._parameters = list(self.network.parameters())
+        self._values_of = values_of or self._network_values
         self._adam = FusedAdam(self.network, config.lr, config.adam_eps)
         self._config, self._rng, self._device = config, rng, device
         self._num_updates = 0
@@ -113,29 +125,30 @@ class RolloutLearner:
 
         config, losses = self._config, []
         lr = config.lr * fallen(done, "linear", config.lr_last)
-        actions_N1 = torch.from_numpy(a_N).unsqueeze(1)
-        targets_N = torch.from_numpy(target_N)
+        actions_N1 = torch.from_numpy(a_N).unsqueeze(1).to(self._device)
+        targets_N = torch.from_numpy(target_N).to(self._device)
+        values = self._values_of(s_NS)
         for _ in range(config.epochs):
             order_N = torch.from_numpy(self._rng.permutation(len(a_N)))
             for index_B in torch.split(order_N, config.batch):
-                s_BS, a_B1, target_B = (
-                    x[index_B].to(self._device) for x in (s_NS, actions_N1, targets_N)
-                )
-                losses.append(self._update(s_BS, a_B1, target_B, lr))
+                q_BA = values(index_B)
+                losses.append(self._update(q_BA, actions_N1[index_B], targets_N[index_B], lr))
         loss = float(torch.stack(losses).mean())
         if not math.isfinite(loss):
             raise WorkFailed(f"training diverged: the loss became {loss}", "try a lower rollout.lr")
         return loss
 
-    def _update(self, s_BS: Tensor, a_B1: Tensor, target_B: Tensor, lr: float) -> Tensor:
+    def _network_values(self, s_NS: Tensor) -> BatchValues:
+        return lambda index_B: self.network(s_NS[index_B].to(self._device))
+
+    def _update(self, q_BA: Tensor, a_B1: Tensor, target_B: Tensor, lr: float) -> Tensor:
         """Take one step of Adam and return half the mean squared error before it."""
         import torch
 
-        q_BA, pull_back = self._differentiable.linearise(s_BS)
-        error_B = q_BA.gather(1, a_B1).squeeze(1) - target_B
+        error_B = q_BA.detach().gather(1, a_B1).squeeze(1) - target_B
         gradient_BA = torch.zeros_like(q_BA)
         gradient_BA.scatter_(1, a_B1, error_B.unsqueeze(1) / len(error_B))
-        gradients = pull_back(gradient_BA)
+        gradients = list(torch.autograd.grad(q_BA, self._parameters, gradient_BA))
         if self._config.max_grad_norm is not None:
             clip_norm(gradients, self._config.max_grad_norm)
         self._num_updates += 1
