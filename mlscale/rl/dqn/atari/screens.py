@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 STACK = 4
 NOOP = 0
 STILL_STEPS, STILL_EVERY = 100, 5
+SETTLING_FRAMES = 16
 
 
 class Played(NamedTuple):
@@ -138,7 +139,13 @@ class Console:
         self._length = state["length"]
         self._score.load(state["score"])
         try:
-            self._ale.restoreState(ALEState(emulator))
+            saved = ALEState(emulator)
+            # A state leaves out whether a frame is half drawn (ale-py 0.12.1), as it is at the
+            # start of Q*bert: so the emulator is first played as far into an episode.
+            self._ale.reset_game()
+            for _ in range(min(saved.getEpisodeFrameNumber(), SETTLING_FRAMES)):
+                self._ale.act(NOOP)
+            self._ale.restoreState(saved)
         except (RuntimeError, SystemError):
             raise WorkFailed(
                 "the emulator does not take the checkpoint's state",

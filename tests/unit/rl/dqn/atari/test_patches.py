@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-import torch
 
 from mlscale.rl.atari.play.protocols import PROTOCOLS
 from mlscale.rl.dqn.atari.networks import make_network
@@ -28,6 +27,8 @@ def test_each_distinct_patch_of_a_position_is_kept_once(size, stride, bit):
 
 @pytest.mark.parametrize("head", ["plain", "duelling"])
 def test_values_and_gradients_on_a_game_are_those_of_the_network(head):
+    import torch
+
     rng = np.random.default_rng(0)
     screens = Screens("freeway", PROTOCOLS["saber"], 2, seed=0)
     network = make_network("compact", 18, head=head)

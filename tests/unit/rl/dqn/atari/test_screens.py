@@ -51,6 +51,16 @@ def test_emulators_are_put_back_as_they_were() -> None:
     assert any(ended for _, _, ended in seen)  # episodes end and begin alike, too
 
 
+@pytest.mark.parametrize("steps_before", [0, 1, 100])
+def test_qbert_which_begins_in_mid_frame_is_put_back_too(steps_before: int) -> None:
+    first, second = Screens("qbert", SABER, 1, 0), Screens("qbert", SABER, 1, 1)
+    play(first, steps_before, seed=0)
+    second.load(*first.saved())
+    for seed in range(30):
+        assert play(first, 1, seed) == play(second, 1, seed)
+        assert np.array_equal(first.states, second.states)
+
+
 def test_a_state_of_another_emulator_is_refused() -> None:
     screens = Screens("pong", SABER, 1, 0)
     tensors, state = screens.saved()
