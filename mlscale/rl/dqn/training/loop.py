@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.report.numbers import compact
 from mlscale.core.training.loop import Checkpoints
 from mlscale.core.training.loop import train as train_steps
 
@@ -158,7 +159,9 @@ class _Logged:
                 "loss": losses[-1] if losses else None,
                 "novelty": self._last[-1].novelty,
             }
-            parts += [f"{name} {value:.3g}" for name, value in numbers.items() if value is not None]
+            parts += [
+                f"{name} {compact(value)}" for name, value in numbers.items() if value is not None
+            ]
         total = factor * self._budget.last_step
         self._run.reporter.progress(factor * self.step, total, ", ".join(parts))
 
