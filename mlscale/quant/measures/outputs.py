@@ -70,8 +70,8 @@ def unless_exact(db: float) -> float | None:
     return None if db == math.inf else db
 
 
-CHUNK_VALUES = 1 << 22
-"""Logits whose probabilities are held at once."""
+CHUNK_VALUES = 1 << 18
+"""Logits whose probabilities are held at once: they stay in a processor's cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +114,9 @@ def agreement_rows(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
 
 def nll_rows(logits_TV: Tensor, targets_T: Tensor) -> Tensor:
     """Return the negative log-likelihood of the words that came (T,), in nats."""
-    return F.cross_entropy(logits_TV.float(), targets_T, reduction="none")
+    chunk = max(1, CHUNK_VALUES // logits_TV.shape[1])
+    pairs = zip(torch.split(logits_TV, chunk), torch.split(targets_T, chunk), strict=True)
+    return torch.cat([F.cross_entropy(z_TV.float(), t_T, reduction="none") for z_TV, t_T in pairs])
 
 
 def perplexity_change(

@@ -96,7 +96,7 @@ class Divergence:
     def add(self, batch: Batch, exact: Output, quantised: Output) -> None:
         """Take in the outputs of a batch."""
         for place in range(len(exact.values)):
-            self._kl.append(kl_rows(_rows(exact, place), _rows(quantised, place)))
+            self._kl.append(kl_rows(exact.of_example(place), quantised.of_example(place)))
 
     @property
     def damage(self) -> float:
@@ -116,13 +116,14 @@ class Words(Divergence):
 
     def add(self, batch: Batch, exact: Output, quantised: Output) -> None:
         """Take in the outputs of a batch."""
-        super().add(batch, exact, quantised)
         for place in range(len(exact.values)):
-            p_NV, q_NV = (_rows(one, place) for one in (exact, quantised))
+            p_NV, q_NV = exact.of_example(place), quantised.of_example(place)
+            self._kl.append(kl_rows(p_NV, q_NV))
             self._agrees.append(agreement_rows(p_NV, q_NV))
             if exact.kind == "words":
                 self._exact_nll.append(nll_of(p_NV, batch, place))
                 self._nll.append(nll_of(q_NV, batch, place))
+            del q_NV  # before the next is computed
         if exact.boxes_BQ4 is not None and quantised.boxes_BQ4 is not None:
             is_thing_BQ = exact.values.argmax(dim=2) < exact.values.shape[2] - 1  # last: nothing
             errors_BQ = (exact.boxes_BQ4 - quantised.boxes_BQ4).abs().mean(dim=2)
@@ -206,12 +207,6 @@ NUMBERS: dict[Kind, type[HiddenStates | Scores]] = {
     "scores": Scores,
 }
 """Kinds of output that are no logits of a distribution."""
-
-
-def _rows(output: Output, place: int) -> Tensor:
-    """Return the values of one sequence (N, V); those of its one class as a row."""
-    values = output.values[place]
-    return values[None] if values.dim() == 1 else values
 
 
 def nll_of(logits_NV: Tensor, batch: Batch, place: int) -> Tensor:
@@ -336,6 +331,5 @@ def fisher_draw(logits_RV: Tensor, random_RV: Tensor) -> Tensor:
         random_RV: (R, V) independent, of mean 0 and variance 1.
     """
     p_RV = logits_RV.softmax(dim=1)
-    root_RV = p_RV.sqrt()
-    along_R1 = (root_RV * random_RV).sum(dim=1, keepdim=True)
-    return root_RV * random_RV - p_RV * along_R1
+    drawn_RV = p_RV.sqrt().mul_(random_RV)
+    return drawn_RV.sub_(p_RV.mul_(drawn_RV.sum(dim=1, keepdim=True)))

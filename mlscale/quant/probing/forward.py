@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch  # noqa: TID253 - nothing imports this early
@@ -18,7 +19,7 @@ from mlscale.core.errors import UserError, one_line
 from mlscale.quant.examples.examples import ANSWER, IDS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from torch import nn
 
@@ -50,6 +51,62 @@ class Output:
     def rows(self) -> Tensor:
         """The values by position, or by example (R, V)."""
         return self.values.flatten(0, -2)
+
+    def of_example(self, place: int) -> Tensor:
+        """Return the values (N, V) of one example; those of its one class as a row."""
+        values = self.values[place]
+        return values[None] if values.dim() == 1 else values
+
+
+@dataclass(frozen=True, slots=True)
+class BeforeHead(Output):
+    """An output of words whose logits are computed an example at a time, by `of_example`.
+
+    Those of a whole batch can take as much memory as the model.
+
+    Args:
+        head: From `values`, which are what it is fed, to logits.
+    """
+
+    head: Callable[[Tensor], Tensor] = field(kw_only=True)
+
+    def of_example(self, place: int) -> Tensor:
+        """Return the logits (N, V) of one example."""
+        with torch.inference_mode():
+            return self.head(self.values[place])
+
+
+def up_to_head(
+    model: Any, forward: Callable[[Inputs], Output], few: Inputs
+) -> Callable[[Inputs], Output]:
+    """Return a forward pass that stops before the head of words, or `forward` where it cannot.
+
+    It cannot where the model does more to its logits after the head, as Gemma caps them.
+
+    Args:
+        model: Of transformers' kind, whose output is words.
+        forward: Its whole pass.
+        few: A short example to try it on.
+    """
+    head = getattr(model, "get_output_embeddings", lambda: None)()
+    if not isinstance(head, torch.nn.Linear):
+        return forward
+
+    def run(inputs: Inputs, num_positions: int | None) -> tuple[Output, list[Tensor]]:
+        fed: list[Tensor] = []
+
+        def cut(_: nn.Module, arguments: tuple[Tensor, ...]) -> Tensor:
+            fed.append(arguments[0])
+            return arguments[0][:, :num_positions]
+
+        with head.register_forward_pre_hook(cut):
+            return forward(inputs), fed
+
+    with torch.inference_mode():
+        whole, fed = run(few, None)
+        if len(fed) != 1 or not torch.equal(head(fed[0]), whole.values):
+            return forward
+    return lambda inputs: BeforeHead("words", run(inputs, 1)[1][0], head=head)
 
 
 def make_forward(model: nn.Module) -> Callable[[Inputs], Output]:

@@ -22,7 +22,7 @@ from mlscale.core.transformers_models import NO_LIMIT
 from mlscale.quant.examples.examples import shortened
 from mlscale.quant.linears import find_linears
 from mlscale.quant.probing.damage import Sensitivity, compare, judge, parts_of
-from mlscale.quant.probing.forward import make_forward
+from mlscale.quant.probing.forward import make_forward, up_to_head
 from mlscale.quant.probing.inputs import InputPass, Residual
 from mlscale.quant.probing.intercept import intercepted
 from mlscale.quant.probing.outputs import OutputPass, Swap, smoothing_scales
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.examples.examples import Batch, Examples
     from mlscale.quant.probing.damage import Comparison
-    from mlscale.quant.probing.forward import Kind
+    from mlscale.quant.probing.forward import Kind, Output
     from mlscale.quant.probing.intercept import Handler, Product
 
 
@@ -91,6 +91,9 @@ class Prober:
         linears: The same by name.
         wiring: Which norm feeds which.
         kind: What the model's output is.
+        forward: From the model's arguments to its output.
+        lean_forward: The same for an output that is judged once or not at all: logits are
+            computed when they are asked for.
 
     Raises:
         UserError: It has no matrices, or does not run on the examples.
@@ -116,6 +119,9 @@ class Prober:
             self.kind = self.forward(few).kind
 
         self.wiring = find_wiring(model, self.coverage.linears, run_few)
+        self.lean_forward = self.forward
+        if self.kind == "words":
+            self.lean_forward = up_to_head(model, self.forward, few)
 
     def num_batches(self) -> int:
         """Return in how many batches all examples are run."""
@@ -163,7 +169,9 @@ class Prober:
         comparisons: Mapping[str, Comparison],
     ) -> None:
         """Take in a batch, whose outputs are freed before the next one runs."""
-        exact = self._run(batch, outputs)
+        with torch.inference_mode(), intercepted(self.model, self.coverage.linears, outputs):
+            exact = self.forward(batch.inputs)
+        return_freed_memory()
         self._tell("what comes out of matrices")
         for name, comparison in comparisons.items():
             comparison.add(batch, exact, self._run(batch, self.swap(calibration, name)))
@@ -199,18 +207,18 @@ class Prober:
         """Return maps of what chosen matrices are fed by the first example."""
         excerpts = Excerpts(names)
         with torch.inference_mode(), intercepted(self.model, self.coverage.linears, excerpts):
-            self.forward(shortened(self.examples.inputs[0], NO_LIMIT))
+            self.lean_forward(shortened(self.examples.inputs[0], NO_LIMIT))
         return excerpts.by_name
 
     def _batches(self) -> Sequence[Batch]:
         return list(self.examples.batches(self._batch_tokens))
 
-    def _run(self, batch: Batch, handler: Handler | None) -> Any:
+    def _run(self, batch: Batch, handler: Handler | None) -> Output:
         with torch.inference_mode():
             if handler is None:
-                return self.forward(batch.inputs)
+                return self.lean_forward(batch.inputs)
             with intercepted(self.model, self.coverage.linears, handler):
-                return self.forward(batch.inputs)
+                return self.lean_forward(batch.inputs)
 
     def swap(self, calibration: Calibration, scheme: str, kept: Collection[str] = ()) -> Swap:
         """Return a handler that quantises all matrices but some."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch  # noqa: TID253 - nothing imports this early
 from torch import nn  # noqa: TID253 - nothing imports this early
 
+from mlscale.core.allocator import return_freed_memory
 from mlscale.quant.probing.intercept import intercepted
 from mlscale.quant.probing.layers import can_be_skipped, remembering, returning
 
@@ -114,6 +115,7 @@ def in_turn(
             _forget(stacks, outputs)
         for one in group:
             replace(one, feed.of(one.name))
+            return_freed_memory()
         if layer and (module := prober.model.get_submodule(layer)) in can_be_finished:
             finished.append(module)
 
@@ -124,7 +126,9 @@ def _skipped(
 ) -> list[list[nn.Module]]:
     """Return the modules of layers where what the last returned can stand for all, else none."""
     stacks = [[prober.model.get_submodule(name) for name in names] for names in layers]
-    skips = bool(stacks) and can_be_skipped(stacks, lambda: prober.forward(batch.inputs).values)
+    skips = bool(stacks) and can_be_skipped(
+        stacks, lambda: prober.lean_forward(batch.inputs).values
+    )
     return stacks if skips else []
 
 

@@ -215,4 +215,4 @@ def compare_rounded(
     rounded = [one for one in chosen if one.name in schemes]
     for batch, before in zip(batches, exact, strict=True):
         with intercepted(prober.model, rounded, handle):
-            found.add(batch, before, prober.forward(batch.inputs))
+            found.add(batch, before, prober.lean_forward(batch.inputs))

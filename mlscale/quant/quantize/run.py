@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch  # noqa: TID253 - nothing imports this early
 
+from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import UserError
 from mlscale.quant.examples.load import examples_of
 from mlscale.quant.int8.compressed import METHOD
@@ -64,6 +65,8 @@ def run(config: QuantizeConfig, run: Run) -> Result:
         run.note(f"the damage of the finished model, {row['damage']:.2g}, is above the target")
 
     # The quantised model on disk, and the result
+    del exact
+    return_freed_memory()
     if run.path is not None:
         save(config, run, checkpoint, done)
     return result_of(
@@ -154,11 +157,12 @@ def _outputs(prober: Prober, batches: Sequence[Batch]) -> list[Output]:
     return [prober.forward(batch.inputs) for batch in batches]
 
 
+@torch.inference_mode()
 def _compared(
     prober: Prober, batches: Sequence[Batch], exact: Sequence[Output]
 ) -> dict[str, Any] | None:
     """Return what changed in the model's output, None where it was not run."""
     comparison = compare(prober.kind)
-    for batch, before, after in zip(batches, exact, _outputs(prober, batches), strict=True):
-        comparison.add(batch, before, after)
+    for batch, before in zip(batches, exact, strict=True):
+        comparison.add(batch, before, prober.lean_forward(batch.inputs))
     return comparison.row() if batches else None

@@ -59,12 +59,12 @@ def gptq(w_OI: Tensor, products_II: Tensor, group: int, bits: int = 4) -> Quanti
     return Quantised(codes, nearest.scale, group)
 
 
-def _spread(products_II: Tensor) -> Tensor:
+def _spread(damped_II: Tensor) -> Tensor:
     """Return how an error of each feature is spread over later ones: upper triangular (I, I).
 
     That is the Cholesky factor of the inverse; features that were never fed anything stand alone.
+    The sums (I, I) that are given are damped in place.
     """
-    damped_II = products_II.clone()
     diagonal_I = damped_II.diagonal()
     diagonal_I[diagonal_I == 0] = 1
     damping = DAMPING * diagonal_I.mean()
@@ -73,9 +73,9 @@ def _spread(products_II: Tensor) -> Tensor:
         diagonal_I += damping
         factor_II, failed = torch.linalg.cholesky_ex(damped_II)
         if not failed:
-            spread_II, failed = torch.linalg.cholesky_ex(
-                torch.cholesky_inverse(factor_II), upper=True
-            )
+            inverse_II = torch.cholesky_inverse(factor_II)
+            del factor_II
+            spread_II, failed = torch.linalg.cholesky_ex(inverse_II, upper=True)
         if not failed:
             return spread_II
         damping *= 10

@@ -11,6 +11,8 @@ from transformers import (  # noqa: TID253 - the same
     DetrForObjectDetection,
     Dinov2Config,
     Dinov2Model,
+    Gemma2Config,
+    Gemma2ForCausalLM,
     ResNetConfig,
     ResNetForImageClassification,
     ResNetModel,
@@ -113,3 +115,19 @@ def test_each_kind_is_probed_as_a_whole(name: str, kind: str, measure: str) -> N
     assert len(measured) > 0.5 * len(prober.linears)
     predicted = prober.predict()
     assert any(value > 0 for value in predicted.values())
+
+
+@pytest.mark.parametrize(("cap", "width"), [(None, 16), (0.1, 99)])
+def test_logits_wait_for_their_example_unless_the_model_changes_them(cap, width):
+    torch.manual_seed(0)
+    config = Gemma2Config(
+        vocab_size=99, hidden_size=16, intermediate_size=32, num_hidden_layers=1, head_dim=4,
+        final_logit_softcapping=cap,
+    )  # fmt: skip
+    model, ids = Gemma2ForCausalLM(config).eval(), torch.randint(3, 99, (3, 7))
+    examples = Examples(inputs=tuple({"input_ids": one} for one in ids), source=SOURCE, kind="ids")
+    with torch.inference_mode():
+        lean = Prober(model, examples).lean_forward({"input_ids": ids})
+        expected = model(ids).logits
+    assert lean.values.shape == (3, 7, width)
+    torch.testing.assert_close(torch.stack([lean.of_example(n) for n in range(3)]), expected)
