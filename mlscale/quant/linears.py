@@ -2,7 +2,7 @@
 
 A matrix is what tokens are multiplied by: `nn.Linear`; `Conv1D` of GPT-2, which keeps it
 transposed; the projections inside `nn.MultiheadAttention`, which has no module for most of them;
-each expert of a fused three-dimensional tensor; `nn.Conv2d` without groups, seen as a matrix over
+each expert of a fused three-dimensional tensor; convolutions without groups, seen as a matrix over
 unfolded patches. A matrix that several modules share, or one module that is called many times, is
 one matrix.
 
@@ -25,7 +25,8 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-Kind = Literal["linear", "conv1d", "attention", "expert", "conv2d"]
+Kind = Literal["linear", "conv1d", "attention", "expert", "conv2d", "temporal"]
+"""How a matrix is kept: conv1d is GPT-2's `Conv1D`, a linear layer; temporal is `nn.Conv1d`."""
 Reason = Literal["embedding", "output head", "convolution", "recurrent", "other"]
 
 STORED_AS_INPUT_BY_OUTPUT = frozenset({"Conv1D", "Llama4TextExperts"})
@@ -70,7 +71,7 @@ class Linear:
     def weight(self) -> Tensor:
         """The matrix (O, I): a view of the module's tensor."""
         tensor = self.tensor.detach()
-        if self.kind == "conv2d":
+        if self.kind in ("conv2d", "temporal"):
             return tensor.flatten(1)
         return tensor.T if self.transposed else tensor
 
@@ -140,8 +141,8 @@ def find_linears(model: nn.Module) -> Coverage:
     if not linears:
         raise UserError(
             "no matrix of this model can be quantised: 0 % of its weights are covered",
-            f"it is a {type(model).__name__}; nn.Linear, Conv1D, nn.MultiheadAttention, nn.Conv2d "
-            "and fused experts are known",
+            f"it is a {type(model).__name__}; nn.Linear, Conv1D, nn.MultiheadAttention, "
+            "nn.Conv1d, nn.Conv2d and fused experts are known",
         )
     covered = {id(getattr(one.module, one.parameter)) for one in linears.values()}
     return Coverage(
@@ -161,9 +162,11 @@ def _identity(linear: Linear) -> tuple[int, int, int]:
 def _linears_of(name: str, module: nn.Module) -> Iterator[Linear]:
     if isinstance(module, nn.Linear):
         yield Linear(name, "linear", name, module, "weight")
-    elif isinstance(module, nn.Conv2d):
-        if module.groups == 1 and not isinstance(module.padding, str):
-            yield Linear(name, "conv2d", name, module, "weight")
+    elif isinstance(module, nn.Conv1d | nn.Conv2d):
+        is_stored = isinstance(module.weight, nn.Parameter)  # under weight norm it is computed
+        if module.groups == 1 and not isinstance(module.padding, str) and is_stored:
+            kind: Kind = "conv2d" if isinstance(module, nn.Conv2d) else "temporal"
+            yield Linear(name, kind, name, module, "weight")
     elif isinstance(module, nn.MultiheadAttention):
         yield from _projections(name, module)
     elif type(module).__name__ == "Conv1D":

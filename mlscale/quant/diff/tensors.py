@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor  # noqa: TID253 - nothing imports this early
 
+from mlscale.quant.int8.convolution import MATRIX
 from mlscale.quant.int8.restore import (
     is_quantised,
     layer_weight,
@@ -19,6 +20,7 @@ from mlscale.quant.int8.restore import (
     read_description,
     read_tensors,
 )
+from mlscale.quant.int8.stored import FORMATS
 from mlscale.quant.loading.checks import without_tied
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.measures.outputs import decibels, sum_of_squares
@@ -81,12 +83,14 @@ def read_sides(first: Path, second: Path, *, trust: bool) -> tuple[Side, Side]:
     Raises:
         UserError: One cannot be read.
     """
-    quantised = [is_quantised(path) for path in (first, second)]
-    one, other = (
-        _of_quantised(path) if is_own else _of_checkpoint(path, trust=trust)
-        for path, is_own in zip((first, second), quantised, strict=True)
-    )
-    if any(quantised) or not set(one.tensors) & set(other.tensors):
+    plain = {
+        path: _of_checkpoint(path, trust=trust)
+        for path in (first, second)
+        if not is_quantised(path)
+    }
+    floats: Mapping[str, Tensor] = next((one.model or one.tensors for one in plain.values()), {})
+    one, other = (plain.get(path) or _of_quantised(path, floats) for path in (first, second))
+    if {first, second} - plain.keys() or not set(one.tensors) & set(other.tensors):
         one, other = (replace(side, tensors=side.model or side.tensors) for side in (one, other))
     return one, other
 
@@ -107,7 +111,8 @@ def _plain(tensors: Mapping[str, Tensor]) -> Tensors:
     )
 
 
-def _of_quantised(path: Path) -> Side:
+def _of_quantised(path: Path, floats: Mapping[str, Tensor]) -> Side:
+    """Return dequantised tensors; kernels, stored as matrices, get their shapes in `floats`."""
     folder = quantised_folder(path)
     description = read_description(folder)
     tensors = read_tensors(folder, description)
@@ -119,19 +124,31 @@ def _of_quantised(path: Path) -> Side:
 
     def weight_of(name: str) -> Tensor:
         weight_OI = layer_weight(layers[name], name, known)
+        like = floats.get(_as_float(name, "weight"), weight_OI)
+        if like.dim() > 2 and like.flatten(1).shape == weight_OI.shape:
+            return weight_OI.reshape(like.shape)
         return weight_OI.T if name in transposed else weight_OI
 
     for name, layer in layers.items():
         if not any(f"{name}.{part}" in tied for part in INTEGERS):
-            makers[f"{name}.weight"] = lambda name=name: weight_of(name)  # type: ignore[misc]
-            dtypes[f"{name}.weight"] = str(layer["kind"])
+            key = _as_float(name, "weight")
+            makers[key] = lambda name=name: weight_of(name)  # type: ignore[misc]
+            dtypes[key] = str(layer["kind"])
     for name, tensor in tensors.items():
         owner, _, part = name.rpartition(".")
         if owner not in layers or part == "bias":
-            makers[name] = lambda tensor=tensor: tensor  # type: ignore[misc]
-            dtypes[name] = _type_of(tensor)
+            key = _as_float(owner, part) if owner in layers else name
+            makers[key] = lambda tensor=tensor: tensor  # type: ignore[misc]
+            dtypes[key] = _type_of(tensor)
     found = Tensors(makers, dtypes)
-    return Side(f"quantised, {description['scheme']}", found, found, ())
+    form = next(name for name, version in FORMATS.items() if version == description["format"])
+    note = f"{path}: weights were dequantised from {form}, {description['scheme']}"
+    return Side(f"quantised, {description['scheme']}", found, found, (note,))
+
+
+def _as_float(layer: str, part: str) -> str:
+    """Return the name that a tensor of a layer of integers has in the model of floats."""
+    return f"{layer.removesuffix(f'.{MATRIX}')}.{part}"
 
 
 def _type_of(tensor: Tensor) -> str:

@@ -13,7 +13,7 @@ import torch  # noqa: TID253 - nothing imports this early
 from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
 
 from mlscale.core.errors import unknown_name
-from mlscale.quant.int8.convolution import IntegerConv2d
+from mlscale.quant.int8.convolution import IntegerConvolution
 from mlscale.quant.int8.layers import (
     Int4Linear,
     Int8Linear,
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import Linear
 
 
-REPLACED = ("linear", "conv1d", "conv2d")
-"""Kinds of matrices that have a module of their own to put a layer of integers in place of."""
+REPLACED = ("linear", "conv1d")
+"""Kinds of matrices, beside convolutions, whose module a layer of integers can replace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +60,13 @@ class Replaced:
 def can_be_replaced(linear: Linear) -> bool:
     """Return whether a matrix has a module whose call is its product.
 
-    That of the output of `nn.MultiheadAttention` is never called.
+    That of the output of `nn.MultiheadAttention` is never called. Some convolutions do more: they
+    pad by reflection, or standardise their kernels first.
     """
+    module = linear.module
+    if isinstance(module, nn.Conv1d | nn.Conv2d):
+        is_plain = type(module).forward in (nn.Conv1d.forward, nn.Conv2d.forward)
+        return is_plain and module.padding_mode == "zeros"
     return linear.kind in REPLACED and not isinstance(
         linear.module, nn.modules.linear.NonDynamicallyQuantizableLinear
     )
@@ -114,8 +119,8 @@ def quantise_matrix(
     for name, module in _with_the_same_weight(model, linear):
         layer = make(w_OI, _bias_of(module))
         layers.append((name, layer))
-        is_convolution = isinstance(module, nn.Conv2d)
-        replace(model, module, IntegerConv2d.like(module, layer) if is_convolution else layer)
+        is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
+        replace(model, module, IntegerConvolution.like(module, layer) if is_convolution else layer)
     setattr(linear.module, linear.parameter, None)  # others hold the module, as hooks do
     return [_replaced(linear, name, w_OI, layer) for name, layer in layers]
 
@@ -126,7 +131,7 @@ def round_others(model: nn.Module) -> None:
     They stay float32 in memory, where models compute in it.
     """
     for parameter in stored_in_half(model):
-        parameter.data = in_half(parameter.data).float()
+        parameter.data.copy_(in_half(parameter.data))
 
 
 def stored_in_half(model: nn.Module) -> list[nn.Parameter]:
@@ -134,11 +139,17 @@ def stored_in_half(model: nn.Module) -> list[nn.Parameter]:
     return [one for one in model.parameters() if one.dim() > 1 and one.is_floating_point()]
 
 
+LOOKED_AT_ONCE = 1 << 18
+"""Values of a table: whole copies of it would be the peak of memory."""
+
+
 def in_half(values: Tensor) -> Tensor:
     """Return values in bfloat16 where it has them all or float16 is too small, else in float16."""
-    brain, half = values.bfloat16(), values.half()
-    is_brain = torch.equal(brain.float(), values.float()) or bool(half.isinf().any())
-    return brain if is_brain else half
+    parts = torch.split(values.flatten(), LOOKED_AT_ONCE)
+    is_brain = all(torch.equal(one.bfloat16().float(), one.float()) for one in parts) or any(
+        one.half().isinf().any() for one in parts
+    )
+    return values.bfloat16() if is_brain else values.half()
 
 
 def replace(model: nn.Module, old: nn.Module, new: nn.Module) -> None:

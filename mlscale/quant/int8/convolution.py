@@ -20,22 +20,23 @@ MATRIX = "matrix"
 """What a convolution calls its layer of integers."""
 
 
-class IntegerConv2d(nn.Module):
-    """A convolution without groups.
+class IntegerConvolution(nn.Module):
+    """A convolution without groups, over images or over time.
 
     Args:
         matrix: A layer of integers of the kernels (O, I), with the bias.
-        kernel: Height and width of a kernel.
+        kernel: Sides of a kernel.
         options: Stride, padding and dilation.
     """
 
     def __init__(self, matrix: nn.Module, kernel: tuple[int, ...], options: dict[str, Any]) -> None:
         super().__init__()
         self.matrix, self.kernel, self._options = matrix, kernel, options
+        self.stride = options["stride"]  # Whisper asks for it
 
     @classmethod
-    def like(cls, module: Any, matrix: nn.Module) -> IntegerConv2d:
-        """Return the convolution that takes the place of an `nn.Conv2d`."""
+    def like(cls, module: Any, matrix: nn.Module) -> IntegerConvolution:
+        """Return the convolution that takes the place of an `nn.Conv1d` or `nn.Conv2d`."""
         options = {name: getattr(module, name) for name in ("stride", "padding", "dilation")}
         return cls(matrix, module.kernel_size, options)
 
@@ -52,4 +53,5 @@ class IntegerConv2d(nn.Module):
         if isinstance(self.matrix, Int8Linear):
             x = round_trip_rows(x.flatten(1)).view(x.shape)
         bias: Any = self.matrix.bias
-        return F.conv2d(x, self.weight, bias, **self._options).to(x_BCHW.dtype)
+        convolve = F.conv1d if len(self.kernel) == 1 else F.conv2d
+        return convolve(x, self.weight, bias, **self._options).to(x_BCHW.dtype)

@@ -19,7 +19,7 @@ from mlscale.core.errors import UserError, one_line
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.int8.compressed import in_our_names
 from mlscale.quant.int8.convert import replace
-from mlscale.quant.int8.convolution import MATRIX, IntegerConv2d
+from mlscale.quant.int8.convolution import MATRIX, IntegerConvolution
 from mlscale.quant.int8.gpt2 import from_twin, is_twin, twin_names
 from mlscale.quant.int8.layers import Int4Linear, Int8Linear, MixedInt8Linear, SmoothedInt8Linear
 from mlscale.quant.int8.stored import DESCRIPTION, FORMATS, LAYERS, NAMES, save_quantised
@@ -78,8 +78,8 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
 def _put(model: nn.Module, name: str, layer: nn.Module) -> None:
     """Put a layer into its place, or into a convolution that takes that."""
     owner = model.get_submodule(name.removesuffix(f".{MATRIX}"))
-    is_convolution = isinstance(owner, nn.Conv2d)
-    replace(model, owner, IntegerConv2d.like(owner, layer) if is_convolution else layer)
+    is_convolution = isinstance(owner, nn.Conv1d | nn.Conv2d)
+    replace(model, owner, IntegerConvolution.like(owner, layer) if is_convolution else layer)
 
 
 def _saver(description: Mapping[str, Any]) -> Callable[..., None]:

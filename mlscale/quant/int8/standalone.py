@@ -42,6 +42,7 @@ class Matrix(nn.Module):
         self.kernel = () if convolution is None else convolution.kernel_size
         names = ("stride", "padding", "dilation") if self.kernel else ()
         self.options = {name: getattr(convolution, name) for name in names}
+        self.stride = self.options.get("stride")  # Whisper asks for it
 
     @property
     def weight(self) -> Tensor:
@@ -61,7 +62,8 @@ class Matrix(nn.Module):
         if self.kernel:
             if "codes" in self._buffers:  # an image has one scale
                 given = rounded(given.flatten(1)).view(x.shape)
-            return F.conv2d(given, self.weight, bias, **self.options).to(x.dtype)
+            convolve = F.conv1d if len(self.kernel) == 1 else F.conv2d
+            return convolve(given, self.weight, bias, **self.options).to(x.dtype)
         if "codes" not in self._buffers:
             return F.linear(given, self.weight, bias).to(x.dtype)
         if "divisor" in self._buffers:
@@ -136,7 +138,7 @@ class QuantisedModel:
             }
             place = name.removesuffix(".matrix")
             module = model.get_submodule(place)
-            is_convolution = isinstance(module, nn.Conv2d)
+            is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
             new = Matrix(layer, own, module if is_convolution else None)
             for parent in list(model.modules()):
                 for key, child in list(parent._modules.items()):  # each of several names

@@ -86,6 +86,8 @@ def load_checkpoint(
         raise UserError(f"--heads is {heads}", "give the number of attention heads, 1 or more")
 
     # Which file it is, and what kind
+    if (path / "result.json").is_file() and (path / "model").is_dir():  # a run of `quantize`
+        path = path / "model"
     file, notes = path, list[str]()
     if path.is_dir():
         choice = choose_weights(path)

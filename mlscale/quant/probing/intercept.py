@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+import numpy as np
 import torch  # noqa: TID253 - nothing imports this early
 from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
 from torch.nn import functional as F  # noqa: TID253 - nothing imports this early
@@ -102,7 +103,8 @@ class _Interception(TorchFunctionMode):
             torch.matmul: self._matmul,
             torch.mm: self._matmul,
             torch.bmm: self._bmm,
-            torch.conv2d: self._conv2d,
+            torch.conv1d: self._convolution,
+            torch.conv2d: self._convolution,
             torch.Tensor.matmul: self._matmul,
             torch.Tensor.__matmul__: self._matmul,
         }
@@ -177,7 +179,7 @@ class _Interception(TorchFunctionMode):
         triples = zip(experts, x, weight, strict=True)
         return torch.stack([self._handler(_bare(*triple)) for triple in triples])
 
-    def _conv2d(
+    def _convolution(
         self,
         func: Any,
         input: Tensor,  # noqa: A002
@@ -191,17 +193,18 @@ class _Interception(TorchFunctionMode):
         linear = self._find(weight, transposed=False)
         if linear is None:
             return None
-        images = input if input.dim() == 4 else input[None]
-        patches_BIL = F.unfold(images, weight.shape[2:], dilation, padding, stride)
+        is_batch = input.dim() == weight.dim()
+        images = input if is_batch else input[None]
+        patches = _patches(images, weight.shape[2:], stride, padding, dilation)
+        patches_BLI, size = patches.flatten(1, -2), patches.shape[1:-1]
         exact = lambda: func(input, weight, bias, stride, padding, dilation, groups)  # noqa: E731
 
         def shaped(y_RO: Tensor) -> Tensor:
             y_BOL = _with_bias(y_RO, bias).view(len(images), -1, len(weight)).transpose(1, 2)
-            size = _output_size(images.shape[2:], weight.shape[2:], stride, padding, dilation)
             y = y_BOL.reshape(len(images), len(weight), *size)
-            return y if input.dim() == 4 else y[0]
+            return y if is_batch else y[0]
 
-        return self._handler(Product(linear, patches_BIL.transpose(1, 2), exact, shaped))
+        return self._handler(Product(linear, patches_BLI, exact, shaped))
 
 
 def _key(tensor: Tensor) -> tuple[int, int]:
@@ -217,17 +220,15 @@ def _with_bias(y_RO: Tensor, bias: Tensor | None) -> Tensor:
     return y_RO if bias is None else y_RO.add_(bias)
 
 
-def _output_size(
-    size: Sequence[int], kernel: Sequence[int], stride: Any, padding: Any, dilation: Any
-) -> list[int]:
-    sides = zip(
-        size, kernel, *(nn.modules.utils._pair(one) for one in (stride, padding, dilation)),
-        strict=True,
-    )  # fmt: skip
-    return [
-        (side + 2 * pad - spread * (width - 1) - 1) // step + 1
-        for side, width, step, pad, spread in sides
-    ]
+def _patches(x: Tensor, kernel: Sequence[int], stride: Any, padding: Any, dilation: Any) -> Tensor:
+    """Return the patches (B, *sides, I) of sounds or images (B, channels, *sides)."""
+    steps, pads, spreads = (
+        np.broadcast_to(one, len(kernel)).tolist() for one in (stride, padding, dilation)
+    )
+    x = F.pad(x, [pad for pad in reversed(pads) for _ in range(2)]).movedim(1, -1)
+    for side, (width, step, spread) in enumerate(zip(kernel, steps, spreads, strict=True), start=1):
+        x = x.unfold(side, spread * (width - 1) + 1, step)[..., ::spread]
+    return x.flatten(1 + len(kernel))
 
 
 Attended = tuple["Tensor", "Tensor | None"]

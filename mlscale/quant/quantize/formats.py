@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mlscale.quant.probing.prober import Prober
     from mlscale.quant.quantize.config import QuantizeConfig
 
-KINDS = {"conv1d": "Conv1D", "conv2d": "convolutions"}
+KINDS = {"conv1d": "Conv1D", "conv2d": "convolutions", "temporal": "convolutions"}
 """Of matrices that compressed-tensors does not know; GPT-2's `Conv1D` can be written as others."""
 
 ONE_GROUP = ("t5", "mt5", "umt5", "longt5")

@@ -23,7 +23,7 @@ def choose(coverage: Coverage, wanted: Sequence[str], run: Run) -> tuple[list[Li
     usable = [one for one in coverage.linears if can_be_replaced(one)]
     others = [one.name for one in coverage.linears if not can_be_replaced(one)]
     if others:
-        run.note(f"matrices without a module of their own stay as they are: {listed(others, 3)}")
+        run.note(f"matrices without a plain module of their own are kept: {listed(others, 3)}")
     kept = kept_names(wanted, [one.name for one in usable], [*others, *coverage.heads])
     chosen = [one for one in usable if one.name not in kept]
     if not chosen:

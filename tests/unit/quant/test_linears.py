@@ -132,11 +132,9 @@ def test_convolutions_are_matrices_over_patches_unless_grouped() -> None:
     model = nn.Sequential(nn.Conv2d(2, 4, 3), nn.Conv2d(4, 4, 3, groups=4), nn.Conv1d(4, 4, 3))
     coverage = find_linears(model)
     assert weight(coverage, "0").shape == (4, 18)
-    assert left_out(coverage) == {
-        "1.weight": (36, "convolution"),
-        "2.weight": (48, "convolution"),
-    }
-    assert coverage.share == pytest.approx(72 / (72 + 36 + 48))
+    assert weight(coverage, "2").shape == (4, 12)
+    assert left_out(coverage) == {"1.weight": (36, "convolution")}
+    assert coverage.share == pytest.approx((72 + 48) / (72 + 36 + 48))
 
 
 def test_what_is_recurrent_lowers_the_share() -> None:

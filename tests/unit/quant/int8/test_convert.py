@@ -168,3 +168,13 @@ def test_replacing_goes_everywhere() -> None:
     replace(model, old, new)
     assert model["b"] is new
     assert next(model["a"].children()) is new
+
+
+def test_convolutions_that_do_more_than_convolve_are_not_replaced() -> None:
+    class Padded(nn.Conv2d):
+        def forward(self, x):
+            return super().forward(F.pad(x, (0, 1, 0, 1)))
+
+    reflecting = nn.Conv1d(2, 2, 3, padding=1, padding_mode="reflect")
+    model = nn.ModuleList([nn.Conv1d(2, 2, 3), reflecting, Padded(2, 2, 2)])
+    assert [can_be_replaced(one) for one in find_linears(model).linears] == [True, False, False]

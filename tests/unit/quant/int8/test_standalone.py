@@ -13,6 +13,7 @@ import pytest
 import torch  # noqa: TID253 - every test here needs it
 import transformers  # noqa: TID253 - the same
 
+from mlscale.quant.diff.tensors import compare_tensors, read_sides
 from mlscale.quant.int8.convert import RUNTIMES, quantise_model
 from mlscale.quant.int8.restore import load_quantized
 from mlscale.quant.int8.stored import save_quantised
@@ -71,6 +72,30 @@ def test_it_answers_as_our_own_layers(
     assert len(matrices) == len(
         find_linears(resnet() if name == "resnet" else make_model(name)).linears
     )
+
+
+def test_whispers_convolutions_over_time_are_integers_too(tmp_path: Path) -> None:
+    torch.manual_seed(0)
+    config = transformers.WhisperConfig(
+        d_model=12, encoder_layers=1, decoder_layers=1, encoder_ffn_dim=16, decoder_ffn_dim=16,
+        num_mel_bins=8, max_source_positions=10, init_std=0.3,
+    )  # fmt: skip
+    model, sound = transformers.WhisperModel(config).eval(), torch.randn(2, 8, 20)
+    expected = model.encoder(sound)[0].detach()
+    store(model, tmp_path, "w8a8")
+    for loaded in (load_alone(tmp_path), load_quantized(tmp_path)):
+        assert not isinstance(loaded.encoder.conv2, torch.nn.Conv1d)
+        assert 0 < (loaded.encoder(sound)[0] - expected).norm() < 0.03 * expected.norm()
+
+
+def test_quantised_kernels_are_compared_with_what_they_were(tmp_path: Path) -> None:
+    resnet().save_pretrained(tmp_path / "floats")
+    store(resnet(), tmp_path / "small", "w8a8")
+    first, second = read_sides(tmp_path / "floats", tmp_path / "small", trust=False)
+    rows = compare_tensors(first.tensors, second.tensors)
+    assert {row["status"] for row in rows} == {"same", "changed"}
+    assert max(row["relative_change"] or 0 for row in rows) < 0.01
+    assert "dequantised from mlscale, w8a8" in second.notes[0]
 
 
 @pytest.mark.slow

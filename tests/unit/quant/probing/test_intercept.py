@@ -186,6 +186,13 @@ def test_convolutions_as_patches(bias: bool) -> None:
     check_every_matrix_is_seen(model, torch.randn(3, 9, 7))
 
 
+def test_convolutions_over_time_as_patches() -> None:
+    model = nn.Sequential(nn.Conv1d(3, 6, 4, stride=2, padding=1), nn.Conv1d(6, 4, 3, dilation=2))
+    recorder = check_every_matrix_is_seen(model, torch.randn(2, 3, 20))
+    assert recorder.calls == {"0": [(2 * 10, 12)], "1": [(2 * 6, 18)]}
+    check_every_matrix_is_seen(model, torch.randn(3, 20))
+
+
 def test_a_shared_module_is_seen_at_every_call() -> None:
     config = AlbertConfig(
         **(SMALL | {"num_hidden_layers": 3}), embedding_size=8, intermediate_size=24,

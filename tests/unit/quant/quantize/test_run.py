@@ -22,6 +22,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
 from mlscale.quant.int8.layers import Int8Linear, MixedInt8Linear, SmoothedInt8Linear
 from mlscale.quant.int8.restore import load_quantized, read_description
+from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.measures.outputs import kl_rows
 from mlscale.quant.probe.advice import TOOLS, settings_of
 from mlscale.quant.quantize import run as quantize
@@ -67,6 +68,14 @@ def test_the_model_that_is_written_is_the_one_that_was_measured(
     assert before is not None
     assert after is not None
     assert 0.1 * before < after < 0.75 * before
+
+
+def test_a_run_is_read_as_the_model_that_it_wrote(quantise: Quantise, tmp_path: Path) -> None:
+    result, run = quantise("llama", scheme="w4-group")
+    run.finish(result)
+    checkpoint = load_checkpoint(tmp_path / "run")
+    assert type(checkpoint.model).__name__ == "LlamaForCausalLM"
+    assert "compressed-tensors" in checkpoint.weights_note
 
 
 def test_llm_int8_keeps_what_calibration_found_large(quantise: Quantise, tmp_path: Path) -> None:
