@@ -1,4 +1,4 @@
-"""Which device a run computes on."""
+"""Which device a run computes on, and in which number formats that is fast."""
 
 from __future__ import annotations
 
@@ -14,6 +14,13 @@ if TYPE_CHECKING:
     from mlscale.core.torchrun import World
 
 DEVICES = ("auto", "cpu", "cuda", "mps")
+INSTRUCTIONS = {
+    "float32": ("avx2", "avx512_f", "neon", "sve"),
+    "bfloat16": ("avx512_bf16", "amx_bf16"),
+    "float16": ("avx512_fp16", "amx_fp16"),
+    "int8": ("avx_vnni", "avx512_vnni", "amx_int8"),
+}
+"""What makes products in a number format fast on a processor, by torch's names."""
 
 
 def check_device_name(name: str) -> None:
@@ -123,15 +130,22 @@ def resolve_number_format(name: str, device: str) -> str:
     return "bfloat16" if _has_bfloat16(device) else "float32"
 
 
+def cpu_instructions(number_format: str) -> tuple[str, ...]:
+    """Return which of the `INSTRUCTIONS` of a number format this processor is known to have."""
+    import torch
+
+    capabilities_of: Callable[[], Mapping[str, object]]
+    capabilities_of = getattr(torch.cpu, "get_capabilities", dict)  # not in older versions
+    capabilities = capabilities_of()
+    return tuple(name for name in INSTRUCTIONS[number_format] if capabilities.get(name))
+
+
 def _has_bfloat16(device: str) -> bool:
     """Return whether a device is known to have instructions: x86 processors and CUDA only."""
     import torch
 
     if device == "cpu":
-        capabilities_of: Callable[[], Mapping[str, object]]
-        capabilities_of = getattr(torch.cpu, "get_capabilities", dict)  # not in older versions
-        capabilities = capabilities_of()
-        return any(capabilities.get(name) for name in ("avx512_bf16", "amx_bf16"))
+        return bool(cpu_instructions("bfloat16"))
     return device.startswith("cuda") and bool(
         torch.cuda.is_bf16_supported(including_emulation=False)
     )

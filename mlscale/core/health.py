@@ -9,7 +9,13 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from mlscale.core.devices import machine_bytes
+from mlscale.core.devices import (
+    INSTRUCTIONS,
+    cpu_instructions,
+    machine_bytes,
+    resolve_device,
+    resolve_number_format,
+)
 from mlscale.core.environment import usable_cpus, version_of
 from mlscale.core.errors import one_line
 
@@ -30,6 +36,8 @@ EXTRAS = {
     "sb3": ("stable_baselines3", "Stable-Baselines3 policies"),
     "box2d": ("Box2D", "LunarLander"),
     "gguf": ("gguf", "checkpoints in GGUF files"),
+    "compressed": ("compressed_tensors", "quantised models in transformers"),
+    "onnx": ("onnx", "policies of robots: mlscale walk export"),
     "sentencepiece": ("sentencepiece", "SentencePiece models"),
     "hunspell": ("spylls", "tokenisers judged by English word forms"),
     "excel": ("openpyxl", "workbooks (.xlsx)"),
@@ -59,6 +67,8 @@ def check_all() -> list[Check]:
     checks += [
         _guarded("torch build", _check_torch, "torch"),
         _guarded("devices", _check_devices, "torch"),
+        _guarded("instructions", _check_instructions, "torch"),
+        _guarded("chosen", _check_choices, "torch"),
         _guarded("backends", _check_backends, "torch"),
         _guarded("Atari ROMs", _check_roms, "ale-py"),
     ]
@@ -108,6 +118,18 @@ def _check_devices() -> Check:
     # Without a GPU there is nothing to mend; with one, a CPU build is why it is not seen.
     mend = "pip install --force-reinstall torch" if shutil.which("nvidia-smi") else ""
     return Check("devices", "absent", "CPU only", mend)
+
+
+def _check_instructions() -> Check:
+    found = (f"{one}: {', '.join(cpu_instructions(one)) or 'none'}" for one in INSTRUCTIONS)
+    return Check("instructions", "ok", "; ".join(found))
+
+
+def _check_choices() -> Check:
+    """Return what settings of "auto" come to here."""
+    device = resolve_device("auto")
+    number_format = resolve_number_format("auto", device)
+    return Check("chosen", "ok", f"{number_format} on {device}; threads or jobs: {usable_cpus()}")
 
 
 def _check_backends() -> Check:

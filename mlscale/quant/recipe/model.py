@@ -23,6 +23,7 @@ from torch.nn import functional as F  # noqa: TID253 - nothing imports this earl
 from torch.overrides import TorchFunctionMode  # noqa: TID253 - nothing imports this early
 from transformers import GPT2Config, GPT2LMHeadModel  # noqa: TID253 - nothing imports this early
 
+from mlscale.core.devices import cpu_instructions
 from mlscale.core.seeding import derive_seed
 
 if TYPE_CHECKING:
@@ -169,13 +170,6 @@ PRODUCTS = frozenset(
 
 def products(number_format: str, device: str) -> contextlib.AbstractContextManager[Any]:
     """Return the context in which a model in a format is called on a device."""
-    if number_format == "float16" and device == "cpu" and not _has_float16():
+    if number_format == "float16" and device == "cpu" and not cpu_instructions("float16"):
         return WideProducts()
     return contextlib.nullcontext()
-
-
-def _has_float16() -> bool:
-    """Return whether this processor is known to multiply in float16."""
-    capabilities_of: Callable[[], Any] = getattr(torch.cpu, "get_capabilities", dict)
-    capabilities = capabilities_of()
-    return any(capabilities.get(name) for name in ("avx512_fp16", "amx_fp16"))

@@ -16,7 +16,7 @@ def test_every_required_package_extra_and_part_is_looked_at() -> None:
     checks = by_name(check_all())
     assert set(checks) == {
         "machine", *REQUIRED_PACKAGES, "torch build", "devices", "backends", "Atari ROMs",
-        *(f"extra {extra}" for extra in EXTRAS),
+        "instructions", "chosen", *(f"extra {extra}" for extra in EXTRAS),
     }  # fmt: skip
     assert all(checks[name].state == "ok" for name in REQUIRED_PACKAGES)
     for check in checks.values():
@@ -104,3 +104,16 @@ def test_a_broken_torch_does_not_hide_the_machine(monkeypatch: pytest.MonkeyPatc
     found = by_name(check_all())
     assert found["machine"].state == "ok"
     assert {found[name].state for name in ("torch build", "devices")} == {"broken"}
+
+
+def test_what_is_chosen_follows_the_instructions_of_the_processor(monkeypatch):
+    import torch
+
+    capabilities = {"avx2": True, "amx_bf16": True, "amx_int8": True, "amx_fp16": False}
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
+    monkeypatch.setattr(health, "resolve_device", lambda _: "cpu")
+    found = {check.name: check.found for check in health.check_all()}
+    assert found["instructions"] == (
+        "float32: avx2; bfloat16: amx_bf16; float16: none; int8: amx_int8"
+    )
+    assert found["chosen"].startswith("bfloat16 on cpu")
