@@ -41,7 +41,7 @@ class Choco(Algorithm):
     def before(self) -> None:
         """Begin from whole copies: the first exchange is not compressed."""
         if self.step == 0:
-            self.mixer.start(self.x, self.step)(into=self._average)
+            self.mixer.average(self.x, self.step, into=self._average)
 
     def after(self, lr: float) -> None:
         """Exchange differences and move towards the average of the copies."""

@@ -38,7 +38,7 @@ class D2(Algorithm):
         """Correct the step by the last one, and mix."""
         corrected = self._before.sub_(self._stepped).add_(self.x)
         self._stepped.copy_(self.x)
-        self.mixer.start(corrected, self.step)(into=self.x)
+        self.mixer.average(corrected, self.step, into=self.x)
         self.step += 1
 
     def tensors(self) -> dict[str, Tensor]:

@@ -22,7 +22,7 @@ class AdaptThenCombine(Algorithm):
 
     def after(self, lr: float) -> None:
         """Take the neighbours' average."""
-        self.mixer.start(self.x, self.step)(into=self.x)
+        self.mixer.average(self.x, self.step, into=self.x)
         self.step += 1
 
 

@@ -33,14 +33,14 @@ class GradientTracking(Algorithm):
     def gradient(self, g: Tensor) -> None:
         """Give the optimizer the estimate in place of the gradient."""
         if self.step:  # along the round that moved the parameters here
-            self.mixer.start(self._tracked, self.step - 1)(into=self._tracked)
+            self.mixer.average(self._tracked, self.step - 1, into=self._tracked)
         self._tracked.add_(g).sub_(self._gradient)
         self._gradient.copy_(g)
         g.copy_(self._tracked)
 
     def after(self, lr: float) -> None:
         """Mix the parameters."""
-        self.mixer.start(self.x, self.step)(into=self.x)
+        self.mixer.average(self.x, self.step, into=self.x)
         self.step += 1
 
     def tensors(self) -> dict[str, Tensor]:

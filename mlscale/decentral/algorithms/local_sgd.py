@@ -55,5 +55,5 @@ class GossipPGA(LocalSGD):
     def after(self, lr: float) -> None:
         """Take the neighbours' average, or everybody's."""
         if (self.step + 1) % self._inner_steps:
-            self.mixer.start(self.x, self.step)(into=self.x)
+            self.mixer.average(self.x, self.step, into=self.x)
         super().after(lr)

@@ -47,7 +47,7 @@ class DecentLaM(MomentumOfMixed):
 
     def after(self, lr: float) -> None:
         """Mix, take up what changed, and go along the momentum instead."""
-        mixed = self.mixer.start(self.x, self.step)(into=self.x)
+        mixed = self.mixer.average(self.x, self.step, into=self.x)
         if lr:
             self._momentum.mul_(BETA).add_(self._before - mixed, alpha=1 / lr)
         self.x.copy_(self._before).sub_(self._momentum, alpha=lr)
@@ -71,7 +71,7 @@ class QuasiGlobalMomentum(MomentumOfMixed):
 
     def after(self, lr: float) -> None:
         """Mix, and take up what changed."""
-        self.mixer.start(self.x, self.step)(into=self.x)
+        self.mixer.average(self.x, self.step, into=self.x)
         change = self._before.sub_(self.x)
         if lr:
             self._momentum.mul_(MU).add_(change, alpha=(1 - MU) / lr)

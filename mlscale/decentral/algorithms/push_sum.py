@@ -47,7 +47,7 @@ class PushSum(Algorithm):
 
         self._pushed.add_(self.x.sub_(self._before))
         both = torch.cat((self._pushed, self._weight), dim=-1)
-        mixed = self.mixer.start(both, self.step)(into=both)
+        mixed = self.mixer.average(both, self.step, into=both)
         self._pushed.copy_(mixed[..., :-1])
         self._weight.copy_(mixed[..., -1:])
         torch.div(self._pushed, self._weight, out=self.x)

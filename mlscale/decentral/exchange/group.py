@@ -69,6 +69,7 @@ class NcclMixer(DoublingMixer):
     """
 
     bucket_bytes: ClassVar[int] = 25_000_000
+    window_buckets: ClassVar[int] = 8
 
     def __init__(
         self,

@@ -59,6 +59,9 @@ class Mixer(Protocol):
             step: Whose round it is.
         """
 
+    def average(self, x: Tensor, step: int, *, into: Tensor) -> Tensor:
+        """Exchange values and wait, as `start` and its `Wait` do, in less memory; return `into`."""
+
     def start_encoded(self, x: Tensor, step: int, codec: Codec) -> tuple[Tensor, Wait]:
         """Begin to exchange values in a shorter form.
 

@@ -82,6 +82,8 @@ class ProcessMixer:
 
     bucket_bytes: ClassVar[int] = 1_000_000
     """Of a message: what is summed up is still in the processor's cache."""
+    window_buckets: ClassVar[int] = 64
+    """Under way at once from a neighbour. Each needs a buffer; each window costs a latency."""
 
     def __init__(
         self,
@@ -130,6 +132,18 @@ class ProcessMixer:
             return total_P
 
         return wait
+
+    def average(self, x_P: Tensor, step: int, *, into: Tensor) -> Tensor:
+        """Exchange one window of buckets after another; see `Mixer.average`.
+
+        Raises:
+            MissingRankError: A rank is gone or late, and is needed.
+        """
+        width = self.window_buckets * max(1, self.bucket_bytes // x_P.element_size())
+        for first in range(0, len(x_P), width):
+            window = slice(first, first + width)
+            self.start(x_P[window], step)(into[window])
+        return into
 
     def start_encoded(self, x_P: Tensor, step: int, codec: Codec) -> tuple[Tensor, Wait]:
         """Post the exchange of encoded values; see `Mixer.start_encoded`.

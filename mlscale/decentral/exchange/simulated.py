@@ -50,6 +50,10 @@ class SimulatedMixer:
         self.traffic.sent_bytes += sends_per_rank(self._round_at(step)) * x_NP[0].nbytes
         return self._product(x_NP, step)
 
+    def average(self, x_NP: Tensor, step: int, *, into: Tensor) -> Tensor:
+        """Multiply; see `Mixer.average`."""
+        return self.start(x_NP, step)(into)
+
     def start_encoded(self, x_NP: Tensor, step: int, codec: Codec) -> tuple[Tensor, Wait]:
         """Encode and decode every row; see `Mixer.start_encoded`."""
         num_parameters = x_NP.shape[1]

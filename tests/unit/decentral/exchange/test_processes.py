@@ -327,3 +327,21 @@ def test_algorithms_do_in_processes_what_they_do_in_a_simulation(
     together = descend(SimulatedMixer(lambda step: mixing, 5), target_NP)
     assert torch.allclose(torch.stack(rows), together, atol=1e-5)
     assert not torch.equal(rows[0], rows[1])
+
+
+@pytest.mark.parametrize("name", ["ring", "complete"])
+def test_an_average_receives_into_one_window_a_neighbour(network, monkeypatch, name) -> None:
+    monkeypatch.setattr(ProcessMixer, "window_buckets", 2)
+    graph = make_graph(name, NUM_RANKS)
+    x_NP = torch.randn(NUM_RANKS, 33, generator=torch.Generator().manual_seed(0))
+    expected = torch.from_numpy(graph.at(0).dense()).float() @ x_NP
+
+    def average(rank):
+        network.rank, mixer = rank, exchange.DoublingMixer(rank, NUM_RANKS, graph.at)
+        mixer.average(x_NP[rank], 0, into=x_NP[rank])
+        return sum(len(one) for spare in mixer._spare.values() for one in spare)
+
+    with ThreadPoolExecutor(NUM_RANKS) as pool:
+        held = list(pool.map(average, range(NUM_RANKS)))
+    assert torch.allclose(x_NP, expected, atol=1e-6)
+    assert max(held) <= 2 * 2 * 3  # neighbours x buckets x values
