@@ -6,10 +6,11 @@ import typer
 
 from mlscale.cli.execute import execute
 from mlscale.cli.options import Common, takes
+from mlscale.core.torchrun import torchrun_world
 from mlscale.decentral.bench.config import BENCH_PRESETS, BenchConfig, ReportConfig
 from mlscale.decentral.graphs.config import GraphsConfig
 from mlscale.decentral.plan.config import PlanConfig
-from mlscale.decentral.training.config import TRAIN_PRESETS, TrainConfig
+from mlscale.decentral.training.config import REPLICA_MODULES, TRAIN_PRESETS, TrainConfig
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
@@ -19,6 +20,14 @@ app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 def train(config: TrainConfig, common: Common) -> None:
     """Train replicas that average with their neighbours."""
     execute("decentral.train", config, common, name=f"{config.algorithm}-{config.graph}")
+
+
+def prepare_train(config: TrainConfig) -> None:
+    """Let the replicas' fork server import torch while this process does."""
+    from mlscale.core.engine.process import prepare_fork_server
+
+    if config.engine == "processes" and torchrun_world() is None:
+        prepare_fork_server(REPLICA_MODULES, num_threads=1)
 
 
 @app.command("bench")

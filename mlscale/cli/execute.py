@@ -50,6 +50,8 @@ def execute(study_name: str, config: Any, common: Common, *, name: str = "run") 
     run = _open(study, config, common, name, reporter)
     try:
         with reporter, _terminated_like_interrupted(), _interrupts_let_through():
+            if study.prepare:
+                load(study.prepare)(config)
             result: Result = load(study.run)(config, run)
     except KeyboardInterrupt:
         _record_failure(study, run, Result(study=study.name, status="interrupted"))

@@ -23,6 +23,7 @@ class Study:
         config: "module:Class" of its configuration.
         run: "module:function" taking (config, run) and returning a Result.
         render: "module:function" taking (document, console) and drawing the result.
+        prepare: "module:function" taking the config, called before `run` is imported; or "".
         keeps_run: Whether it writes a run directory when no --out is given.
         leads: Whether processes that torchrun starts share one run, which rank 0 leads.
         curves: Of a training run, the logged numbers that its page shows first.
@@ -33,6 +34,7 @@ class Study:
     config: str
     run: str
     render: str
+    prepare: str = ""
     keeps_run: bool = True
     leads: bool = False
     curves: tuple[str, ...] = ()
@@ -202,6 +204,7 @@ STUDIES = (
         config="mlscale.decentral.training.config:TrainConfig",
         run="mlscale.decentral.training.run:run",
         render="mlscale.cli.decentral_tables:draw_train",
+        prepare="mlscale.cli.decentral:prepare_train",
         leads=True,
         curves=("accuracy", "test_loss", "train_loss", "disagreement"),
         then=("mlscale decentral report RUN",),

@@ -7,12 +7,18 @@ whole fork server down. Here the failure is left to the job, which reports it pr
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib
 import os
 
 VARIABLE = "MLSCALE_PRELOAD"
 
-for _name in os.environ.get(VARIABLE, "").split(","):
-    if _name:
+if _names := os.environ.get(VARIABLE):
+    # What libraries make stays. Looking for garbage in it would slow their import and the server's
+    # exit, and make each job copy the pages that it looks at.
+    gc.disable()
+    for _name in _names.split(","):
         with contextlib.suppress(Exception):
             importlib.import_module(_name)
+    gc.freeze()
+    gc.enable()

@@ -6,7 +6,6 @@ Shape letters: N replicas; P parameters; K parameter tensors.
 from __future__ import annotations
 
 import contextlib
-import sys
 import tempfile
 import time
 from dataclasses import asdict
@@ -28,7 +27,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.safe_text import command_line
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.exchange.processes import ProcessMixer
-from mlscale.decentral.training.config import TrainConfig
+from mlscale.decentral.training.config import REPLICA_MODULES, TrainConfig
 from mlscale.decentral.training.observer import RankReport
 from mlscale.decentral.training.replica import Replica, replica_epochs
 from mlscale.decentral.training.setup import make_setup
@@ -49,10 +48,6 @@ PAUSE_S = 0.01
 GIVES_UP_AHEAD_S = 5.0
 """Enough to find out who is late."""
 WORK = "mlscale.decentral.training.engines.processes:train_rank"
-FIRST_STEP = ("torch._dynamo", "torch.optim")
-"""What the first step of an optimizer imports."""
-READERS = ("PIL.Image",)
-"""What a task may import to read its examples: the same in every process."""
 
 
 def train_in_processes(setup: Setup, run: Run, observer: Observer) -> None:
@@ -93,7 +88,7 @@ def train_in_processes(setup: Setup, run: Run, observer: Observer) -> None:
             num_workers=config.gpus,
             max_attempts=1,
             silence_limit_s=config.silence_limit_s,
-            preload=(*FIRST_STEP, *(name for name in READERS if name in sys.modules)),
+            preload=REPLICA_MODULES,
         )
 
         # Measure and log each epoch that all have reported.
