@@ -5,12 +5,15 @@ Letters: U units, T tokens of all of them.
 
 from __future__ import annotations
 
+import functools
+import json
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from mlscale.tokenize.encoding.coded import NO_WORD, SHIFT, STARTS
 from mlscale.tokenize.encoding.cutting import START, Kinds, cut
+from mlscale.tokenize.encoding.viterbi import Viterbi
 from mlscale.tokenize.loaded.splitting import CONTINUATION, MARKER, WHITESPACE
 from mlscale.tokenize.loaded.variants import normalizer_of
 from mlscale.tokenize.loaded.vocabulary import to_letters
@@ -26,6 +29,8 @@ END = b"\xfe"
 """In front of each unit that is to be encoded; no text in UTF-8 has this byte."""
 LINE_END = "\n"
 """What the model is given in its place: words have none."""
+MANY_UNITS = 1_000
+"""For fewer, the fixed cost of NumPy's steps outweighs what they save."""
 
 
 class WordEncoder:
@@ -42,9 +47,11 @@ class WordEncoder:
     def __init__(self, tokenizer: Tokenizer, stream: Stream) -> None:
         from tokenizers import AddedToken
         from tokenizers import Tokenizer as Backend
+        from tokenizers.models import Unigram
 
         self._byte_level = tokenizer.byte_level
         self._model = tokenizer.backend.model
+        self._is_unigram = isinstance(self._model, Unigram)
         self._units = Backend(self._model)
         end = self._letters(LINE_END)
         self._units.add_special_tokens([AddedToken(end, normalized=False)])
@@ -100,16 +107,36 @@ class WordEncoder:
         else:
             words = units.replace(END + START, END).replace(END + b" ", END)
         text = self._marked(self._letters(words.replace(END, LINE_END.encode()).decode()))
+        num_units = units.count(END)
+        is_together = self._is_unigram and not self._byte_level and num_units >= MANY_UNITS
+        ids_T, unit_T = self._by_viterbi(text) if is_together else self._by_model(text)
+        codes_T, kept_T = self._with_bits(ids_T, unit_T)
+        length_U = np.bincount(unit_T[kept_T], minlength=num_units)
+        if not self._lead:
+            return codes_T[kept_T], length_U
+        return self._with_lead(units, codes_T[kept_T], length_U)
+
+    def _by_model(self, text: str) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
+        """Return (T,) the ids of units, each behind a line end, and (T,) the unit of each."""
         # The fast way says neither where tokens are nor of which word; the line end's token does
         (found,) = self._units.encode_batch_fast([text], add_special_tokens=False)
         ids_T = np.array(found.ids, np.uint32)
         end_T = ids_T == self._end_id
-        ids_T, unit_T = ids_T[~end_T], (np.cumsum(end_T) - 1)[~end_T]
-        codes_T, kept_T = self._with_bits(ids_T, unit_T)
-        length_U = np.bincount(unit_T[kept_T], minlength=int(end_T.sum()))
-        if not self._lead:
-            return codes_T[kept_T], length_U
-        return self._with_lead(units, codes_T[kept_T], length_U)
+        return ids_T[~end_T], (np.cumsum(end_T) - 1)[~end_T]
+
+    def _by_viterbi(self, text: str) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
+        """Return the same for Unigram; the model is given only what `Viterbi` leaves out."""
+        ids_T, unit_T, left = self._viterbi.cut(text.encode())
+        if not len(left):
+            return ids_T, unit_T
+        units = text.split(LINE_END)[1:]
+        ids, place = self._by_model("".join(LINE_END + units[one] for one in left.tolist()))
+        at = np.searchsorted(unit_T, left[place])
+        return np.insert(ids_T, at, ids), np.insert(unit_T, at, left[place])
+
+    @functools.cached_property
+    def _viterbi(self) -> Viterbi:
+        return Viterbi(json.loads(self._units.to_str())["model"]["vocab"])
 
     def _letters(self, text: str) -> str:
         return to_letters(text) if self._byte_level else text

@@ -88,6 +88,13 @@ def test_many_and_long_units() -> None:
     assert coded.ids().tolist() == tokenizer.backend.encode(text).ids
 
 
+@pytest.mark.parametrize("spaces", SPACES)
+def test_so_many_words_that_unigram_cuts_them_together(spaces: str) -> None:
+    rng, letters = np.random.default_rng(0), [*LETTERS * 6, *"z_.,", "the"]
+    words = ["".join(rng.choice(letters, rng.integers(1, 30))) for _ in range(4_000)]
+    check_equal(trained("unigram", spaces), [" ".join(words)])
+
+
 def test_texts_go_on() -> None:
     coder = coder_for(trained("bpe", "default"), "kept")
     whole = coder.code(START + b"the rein\nthere" + START + b"dune")
