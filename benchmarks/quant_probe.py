@@ -3,7 +3,7 @@
 Run: python benchmarks/quant_probe.py CHECKPOINT ... [--rounds 3] [--sequences 8] [--length 256]
 
 For each checkpoint, in turns within each round: the model run once over the sequences, in the
-probe's batches; the default probe of the same sequences; and the probe with --full. Reading the
+probe's batches; the default probe of the same sequences; and, with --full, that one. Reading the
 checkpoint and cutting the text are left out of all. Times are CPU seconds of one thread, which
 other work on the machine changes little; ratios are taken within a round.
 
@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 
 import torch  # noqa: TID253 - a script
 
+from mlscale.core.allocator import return_freed_memory
 from mlscale.core.data.hub_models import local_model
 from mlscale.core.runs import Run
 from mlscale.quant.examples.examples import shortened
@@ -41,7 +42,7 @@ FEW_TOKENS = 32
 EVERY_S = 0.01
 
 
-def measure(model: Path, sequences: int, length: int, rounds: int) -> None:
+def measure(model: Path, sequences: int, length: int, rounds: int, *, with_full: bool) -> None:
     """Measure one checkpoint and print its table."""
     path = local_model(model)
     config = ProbeConfig(ckpt=path, sequences=sequences, length=length)
@@ -61,14 +62,18 @@ def measure(model: Path, sequences: int, length: int, rounds: int) -> None:
         "probe": lambda: probe_model(config, Run("quant.probe", config), checkpoint, text),
         "probe --full": lambda: probe_model(full, Run("quant.probe", full), checkpoint, text),
     }
+    if not with_full:
+        del contenders["probe --full"]
     with torch.inference_mode():
         forward(shortened(text.inputs[0], FEW_TOKENS))
+    return_freed_memory()
     before = resident_bytes()
     plain()  # the first run of a process is slower
     seconds: dict[str, list[float]] = {name: [] for name in contenders}
     most: dict[str, int] = {}
     for _ in range(rounds):
         for name, work in contenders.items():
+            return_freed_memory()  # or what the one before has freed counts
             with watched() as largest:
                 start_s = time.process_time()
                 work()
@@ -122,10 +127,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--sequences", type=int, default=8)
     parser.add_argument("--length", type=int, default=256)
+    parser.add_argument("--full", action="store_true")
     given = parser.parse_args()
     torch.set_num_threads(1)
     for checkpoint in given.checkpoints:
-        measure(checkpoint, given.sequences, given.length, given.rounds)
+        measure(checkpoint, given.sequences, given.length, given.rounds, with_full=given.full)
 
 
 if __name__ == "__main__":

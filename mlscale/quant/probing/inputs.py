@@ -30,6 +30,7 @@ from mlscale.quant.measures.values import (
     predicted_a8_db,
     token_std_rows,
 )
+from mlscale.quant.schemes.quantisers import magnitude
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -78,8 +79,7 @@ class InputStatistics:
 
     def add(self, x_RI: Tensor) -> Tensor:
         """Take in rows and return those that were sampled (S, I)."""
-        least_I, most_I = torch.aminmax(x_RI, dim=0)
-        self.maxima_I = torch.maximum(self.maxima_I, torch.maximum(most_I, -least_I))
+        self.maxima_I = torch.maximum(self.maxima_I, magnitude(x_RI, dim=0))
         x_SI = x_RI
         if self.most_rows is not None:
             x_SI = x_RI[draw(len(x_RI), self.most_rows, self.num_calls)]

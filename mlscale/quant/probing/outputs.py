@@ -19,7 +19,7 @@ from mlscale.quant.int8.kernels import int_product, quantise_tokens, rescaled
 from mlscale.quant.measures.outputs import decibels
 from mlscale.quant.probing.inputs import stratified
 from mlscale.quant.schemes.llm_int8 import THRESHOLD, MixedTokens, half, outlier_features
-from mlscale.quant.schemes.quantisers import quantise_rows, round_trip_rows
+from mlscale.quant.schemes.quantisers import magnitude, quantise_rows, round_trip_rows
 from mlscale.quant.schemes.registry import SCHEMES
 from mlscale.quant.schemes.smoothquant import SmoothedTokens, Smoothquant, smoothing_scale
 
@@ -93,10 +93,9 @@ class OutputPass:
         x_SI, weight_S = x_RI[sample.index_S], sample.weight_S
         y_SO = x_SI @ w_OI.T
         found.signal += _weighted(y_SO, weight_S)
-        least_I, most_I = torch.aminmax(x_RI, dim=0)
         for scheme, rounded_SO in products(
             x_SI,
-            torch.maximum(most_I, -least_I),
+            magnitude(x_RI, dim=0),
             w_OI,
             schemes=self._schemes,
             maxima_I=self._inputs[name].maxima_I,
