@@ -101,17 +101,17 @@ class ListedRun:
 def list_runs(root: Path = RUNS_FOLDER) -> list[ListedRun]:
     """Return the runs below `root`, last written last, passing over what is not a run."""
     found = []
-    for file in root.glob("**/result.json"):
-        with suppress(OSError):  # a link that leads nowhere
-            found.append((file.stat().st_mtime, file))
-    listed = (_listed(file) for _, file in sorted(found))
+    for folder, _, names in os.walk(root):  # `Path.glob` reads every folder twice
+        if "result.json" in names and "config.json" in names:
+            with suppress(OSError):  # a link that leads nowhere
+                file = Path(folder, "result.json")
+                found.append((file.stat().st_mtime, folder, file))
+    listed = (_listed(file) for _, _, file in sorted(found))
     return [run for run in listed if run is not None]
 
 
 def _listed(file: Path) -> ListedRun | None:
     path = file.parent
-    if not (path / "config.json").is_file():
-        return None
     try:
         heading = _heading(file)
     except (ValueError, OSError):
