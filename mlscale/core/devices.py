@@ -130,6 +130,17 @@ def resolve_number_format(name: str, device: str) -> str:
     return "bfloat16" if _has_bfloat16(device) else "float32"
 
 
+def choice_in_words(number_format: str, device: str) -> str:
+    """Return what a run says at its start, once torch's threads are set."""
+    import torch
+
+    if device != "cpu":
+        return f"computes in {number_format} on {device}"
+    instructions = ", ".join(cpu_instructions(number_format))
+    processor = f"the CPU ({instructions})" if instructions else "the CPU"
+    return f"computes in {number_format} on {processor}; threads: {torch.get_num_threads()}"
+
+
 def cpu_instructions(number_format: str) -> tuple[str, ...]:
     """Return which of the `INSTRUCTIONS` of a number format this processor is known to have."""
     import torch

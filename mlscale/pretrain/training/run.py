@@ -9,6 +9,7 @@ import torch  # noqa: TID253 - nothing imports this early
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.devices import choice_in_words
 from mlscale.core.environment import usable_cpus
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
@@ -106,6 +107,7 @@ def run(config: RunConfig, run: Run) -> Result:
         # Train it, and write it as transformers reads it.
         peak = team.size * measure_peak(team.device, DTYPES[number_format])
         keep_number_format(number_format, run)
+        run.reporter.note(choice_in_words(number_format, run.device))
         try:
             Loop(config, trainer, steps, validation, run, peak=peak).train()
         except WorkFailed as error:

@@ -5,6 +5,7 @@ import torch  # noqa: TID253 - nearly every test here needs it
 
 from mlscale.core.devices import (
     check_device_name,
+    choice_in_words,
     devices_for_jobs,
     own_device,
     resolve_device,
@@ -128,3 +129,12 @@ def test_every_process_has_a_gpu_of_its_own(monkeypatch: pytest.MonkeyPatch) -> 
         own_device("auto", world)
     assert own_device("cpu", world) == "cpu"
     assert chosen == [1]
+
+
+def test_a_choice_names_the_instructions_of_its_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    import torch
+
+    capabilities = {"avx2": True, "amx_bf16": True}
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
+    assert "bfloat16 on the CPU (amx_bf16);" in choice_in_words("bfloat16", "cpu")
+    assert choice_in_words("bfloat16", "cuda:1") == "computes in bfloat16 on cuda:1"

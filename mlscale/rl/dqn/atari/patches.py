@@ -20,6 +20,8 @@ from numpy.lib.stride_tricks import sliding_window_view
 from torch import Tensor, nn  # noqa: TID253
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from numpy.typing import NDArray
 
     from mlscale.rl.dqn.atari.networks import CompactNetwork
@@ -101,7 +103,8 @@ class PatchValues:
 
     def __init__(self, network: CompactNetwork, frames_NFHW: Tensor) -> None:
         layers: list[Any] = list(network.encoder.children())
-        self._first, self._second, self._rest = layers[:2], layers[3:5], [*layers[6:], network.head]
+        self._first, self._second = (layers[0], layers[1]), (layers[3], layers[4])  # and a ReLU
+        self._rest = [*layers[6:], network.head]
         first, second = ((conv.kernel_size[0], conv.stride[0]) for conv in (layers[0], layers[3]))
 
         # The four frames of a pixel are one number, as the id of a patch is to the next layer
@@ -121,8 +124,8 @@ class PatchValues:
         x_UK = pixels.content_UK.take(needed_U, 0).view(np.uint8).astype(np.float32)
         x_UK -= self._still_PK.take(pixels.position_U[needed_U], 0)
         y_UC = _convolved(torch.from_numpy(x_UK), *self._first, scale=1 / 255)
-        y_UC = _convolved(_Rows.apply(y_UC, rows_UK).flatten(1), *self._second)
-        y: Tensor = _Rows.apply(y_UC, rows_BHW).permute(0, 3, 1, 2)
+        y_UC = _convolved(_rows(y_UC, rows_UK).flatten(1), *self._second)
+        y = _rows(y_UC, rows_BHW).permute(0, 3, 1, 2)
         for layer in self._rest:
             y = layer(y)
         return y
@@ -146,7 +149,7 @@ def _convolved(x_UK: Tensor, conv: nn.Conv2d, norm: nn.LayerNorm, scale: float =
 
 
 class _Rows(torch.autograd.Function):
-    """`table[rows]`, with a gradient summed by a sparse product, which is faster than torch's."""
+    """`table[rows]`, with a gradient summed by a sparse product."""
 
     @staticmethod
     def forward(ctx: Any, table_UC: Tensor, rows: Index) -> Tensor:
@@ -161,3 +164,6 @@ class _Rows(torch.autograd.Function):
         ones = np.ones(num, np.float32), ctx.rows, np.arange(num + 1)
         summed_UC = csc_array(ones, (ctx.num_rows, num)) @ gradient.reshape(num, -1).numpy()
         return torch.from_numpy(summed_UC), None
+
+
+_rows: Callable[[Tensor, Index], Tensor] = _Rows.apply

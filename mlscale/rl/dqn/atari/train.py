@@ -6,7 +6,7 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.devices import resolve_device, resolve_number_format
+from mlscale.core.devices import choice_in_words, resolve_device, resolve_number_format
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.safe_text import command_line
@@ -72,6 +72,8 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
         trainer = Trainer(config, config.agent, parts)
 
     # Train it, from the last checkpoint where there is one
+    number_format = resolve_number_format(config.number_format, run.device)
+    run.reporter.note(choice_in_words(number_format, run.device))
     budget = budget_of(config)
 
     def result(status: Status) -> Result:
