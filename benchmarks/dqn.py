@@ -47,12 +47,12 @@ class Task(NamedTuple):
         steps: Environment steps of a round.
     """
 
-    contenders: Callable[..., dict[str, Train]]
+    contenders: Callable[[argparse.Namespace], dict[str, Train]]
     warm_up_steps: int
     steps: int
 
 
-def mountaincar() -> dict[str, Train]:
+def mountaincar(_: argparse.Namespace) -> dict[str, Train]:
     """Return who trains on MountainCar."""
     return {
         "mlscale dqn": mlscale_mountaincar("dqn"),
@@ -96,11 +96,11 @@ def sb3_mountaincar() -> Train:
     return lambda steps: model.learn(steps, reset_num_timesteps=False) and None
 
 
-def pong(cleanrl: Path | None = None) -> dict[str, Train]:
+def pong(arguments: argparse.Namespace) -> dict[str, Train]:
     """Return who trains on Pong."""
     from dqn_pong import contenders
 
-    return contenders(cleanrl)
+    return contenders(arguments.cleanrl, variants=arguments.variants)
 
 
 TASKS = {
@@ -129,10 +129,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--steps", type=int, help="environment steps of a round")
     parser.add_argument("--cleanrl", type=Path, help="CleanRL's script, for the task pong")
+    parser.add_argument("--variants", action="store_true", help="more who replay, for pong")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     task = TASKS[arguments.task]
-    contenders = task.contenders(*([arguments.cleanrl] if arguments.cleanrl else []))
+    contenders = task.contenders(arguments)
     for train in contenders.values():
         train(task.warm_up_steps)
     rates = rates_of(contenders, arguments.steps or task.steps, arguments.rounds)

@@ -117,21 +117,24 @@ class CleanRL:
         self._process.kill()
 
 
-def contenders(cleanrl: Path | None = None) -> dict[str, Callable[[int], None]]:
-    """Return who trains on Pong, CleanRL's script among them where it is given."""
-    scripts: dict[str, Callable[[int], None]] = {}
+def contenders(cleanrl: Path | None, *, variants: bool) -> dict[str, Callable[[int], None]]:
+    """Return who trains on Pong: CleanRL's script where it is given, variants where asked for."""
+    others: dict[str, Callable[[int], None]] = {}
     if cleanrl is not None:
-        scripts["CleanRL, PQN"] = CleanRL(cleanrl)
+        others["CleanRL, PQN"] = CleanRL(cleanrl)
+    if variants:
+        others |= {
+            "mlscale dqn, float32": Contender(mlscale_pong, "dqn", number_format="float32"),
+            "mlscale dqn_mbe": Contender(mlscale_pong, "dqn_mbe"),
+            "mlscale dqn_rnd": Contender(mlscale_pong, "dqn_rnd"),
+            "SB3, SubprocVecEnv": Contender(sb3_pong, subprocesses=True),
+        }
     return {
         "mlscale dqn, parallel": Parallel(agent="dqn"),
         "mlscale dqn_mbe, parallel": Parallel(agent="dqn_mbe"),
         "mlscale dqn, parallel, nature": Parallel(agent="dqn", network="nature"),
-        **scripts,
         "mlscale dqn": Contender(mlscale_pong, "dqn"),
-        "mlscale dqn, float32": Contender(mlscale_pong, "dqn", number_format="float32"),
-        "mlscale dqn_mbe": Contender(mlscale_pong, "dqn_mbe"),
-        "mlscale dqn_rnd": Contender(mlscale_pong, "dqn_rnd"),
-        "SB3, SubprocVecEnv": Contender(sb3_pong, subprocesses=True),
+        **others,
         f"Stable-Baselines3 {version('stable-baselines3')}": Contender(sb3_pong),
     }
 
