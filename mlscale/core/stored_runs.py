@@ -101,8 +101,8 @@ class ListedRun:
 def list_runs(root: Path = RUNS_FOLDER) -> list[ListedRun]:
     """Return the runs below `root`, last written last, passing over what is not a run."""
     found = []
-    for folder, _, names in os.walk(root):  # `Path.glob` reads every folder twice
-        if "result.json" in names and "config.json" in names:
+    for folder, folders, files in os.walk(root):  # `Path.glob` reads every folder twice
+        if "config.json" in files and "result.json" in files + folders:
             with suppress(OSError):  # a link that leads nowhere
                 file = Path(folder, "result.json")
                 found.append((file.stat().st_mtime, folder, file))
