@@ -42,6 +42,14 @@ class Choice:
     notes: tuple[str, ...] = ()
 
 
+def model_of_run(path: Path) -> Path:
+    """Return the folder `model` of a run without weights of its own; any other path as it is."""
+    is_run = (path / "result.json").is_file() and (path / "model").is_dir()
+    if is_run and not any(one.suffix.lower() in WEIGHTS for one in path.glob("*")):
+        return path / "model"
+    return path
+
+
 def choose_weights(folder: Path) -> Choice:
     """Return the file with the weights of a folder.
 

@@ -17,7 +17,7 @@ from mlscale.quant.loading.checkpoint import Checkpoint, Weights
 from mlscale.quant.loading.checks import check_finite, sort_tensors, without_tied
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.dequantise import dequantised, is_compressed
-from mlscale.quant.loading.folders import choose_weights
+from mlscale.quant.loading.folders import choose_weights, model_of_run
 from mlscale.quant.loading.gguf import read_gguf
 from mlscale.quant.loading.kinds import recognise_file
 from mlscale.quant.loading.pickled import read_pickled
@@ -86,8 +86,7 @@ def load_checkpoint(
         raise UserError(f"--heads is {heads}", "give the number of attention heads, 1 or more")
 
     # Which file it is, and what kind
-    if (path / "result.json").is_file() and (path / "model").is_dir():  # a run of `quantize`
-        path = path / "model"
+    path = model_of_run(path)
     file, notes = path, list[str]()
     if path.is_dir():
         choice = choose_weights(path)

@@ -78,6 +78,13 @@ def test_a_run_is_read_as_the_model_that_it_wrote(quantise: Quantise, tmp_path: 
     assert "compressed-tensors" in checkpoint.weights_note
 
 
+def test_weights_beside_a_result_come_before_a_folder_model(make: Make, tmp_path: Path) -> None:
+    make("gpt2").save_pretrained(tmp_path)
+    (tmp_path / "model").mkdir()
+    (tmp_path / "result.json").write_text("{}")
+    assert type(load_checkpoint(tmp_path).model).__name__ == "GPT2LMHeadModel"
+
+
 def test_llm_int8_keeps_what_calibration_found_large(quantise: Quantise, tmp_path: Path) -> None:
     quantise("gpt2", scheme="llm-int8")
     model = load_quantized(tmp_path / "run")
