@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import typer
+from typer.core import TyperGroup
 
 from mlscale.cli.execute import execute
 from mlscale.cli.options import Common, takes
@@ -33,7 +34,21 @@ from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
 if TYPE_CHECKING:
     from pathlib import Path
 
-app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
+PLURALS = {"--game": "--games", "--agent": "--agents"}
+
+
+class AtariGroup(TyperGroup):
+    """The commands; `train` with several games, agents or seeds is `study`."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Return the name of the command that arguments ask for, the command, and its arguments."""
+        parts = [argument.partition("=") for argument in args[1:]]
+        if args[0] == "train" and any(flag in {*PLURALS.values(), "--seeds"} for flag, *_ in parts):
+            args = ["study", *(PLURALS.get(flag, flag) + "".join(rest) for flag, *rest in parts)]
+        return super().resolve_command(ctx, args)
+
+
+app = typer.Typer(cls=AtariGroup, no_args_is_help=True, rich_markup_mode=None)
 
 
 @app.command("games")
@@ -67,7 +82,7 @@ def compare(config: CompareConfig, common: Common) -> None:
 @app.command("train")
 @takes(AtariTrainConfig, TRAIN_PRESETS, usual_preset)
 def train(config: AtariTrainConfig, common: Common) -> None:
-    """Train an agent on a game; `study` trains on several."""
+    """Train an agent on a game; with --games or --seeds this is `study`."""
     execute("atari.train", config, common, name=f"{config.agent}-{config.game}")
 
 

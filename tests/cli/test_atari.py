@@ -339,3 +339,18 @@ def test_a_bad_agent_file_leaves_no_run(capsys: Capture, folder: Path) -> None:
     found, hint = refused(capsys, folder, *arguments.split())
     assert found.startswith("pong/0: p.pt2 is not a torch.export program: ")
     assert hint == "save one with torch.export.save"
+
+
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [
+        ("--games pong,breakout --seeds 2", ("pong,breakout", ("dqn_mbe",), 2)),
+        ("--game=pong --agent dqn --seeds=5", ("pong", ("dqn",), 5)),
+    ],
+)
+def test_training_several_games_or_seeds_is_a_study(typed, expected, monkeypatch):
+    asked = []
+    monkeypatch.setattr("mlscale.cli.atari.execute", lambda *given, **_: asked.append(given))
+    assert main.run_command(["atari", "train", *typed.split()]) == 0
+    ((study, config, _),) = asked
+    assert (study, config.games, config.agents, config.seeds) == ("atari.study", *expected)

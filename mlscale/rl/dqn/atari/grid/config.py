@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import opt
@@ -30,6 +31,12 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
         3,
         help="Training runs of each agent on each game: seed, seed + 1, ...",
         ge=1,
+        may_change=True,
+    )
+    beside: Path | None = opt(
+        None,
+        help="Learning curves to draw too: a file or folder that `atari score` reads.",
+        metavar="PATH",
         may_change=True,
     )
     learn: LearnerConfig = opt(

@@ -37,6 +37,7 @@ def outcome(
     run: Run,
     *,
     status: Status,
+    beside: Sequence[Row] = (),
 ) -> Result:
     """Sum up the training runs that are complete, and write the page.
 
@@ -46,6 +47,7 @@ def outcome(
         records: Of each training run, by its name.
         run: Takes notes and the page.
         status: "failed" when some training runs are missing.
+        beside: Curves of other agents, from `read_curves`.
     """
     steps = curve_steps(config.steps).tolist()
     rows = [
@@ -78,6 +80,7 @@ def outcome(
             "games": rows,
             "differences": _differences(rows),
             "curve_frames": [FRAME_SKIP * step for step in steps],
+            "beside": list(beside),
         },
         status=status,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.figures import add_legend, draw, look
+from mlscale.core.figures import add_legend, draw, look, short
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.numbers import compact, in_words
@@ -13,6 +13,7 @@ from mlscale.rl.atari.games import find_game
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
     from mlscale.core.results import Result
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 COLUMNS, ROW_IN = 3, 1.8
 """Of panels, and their height."""
+LEAST_HEIGHT_IN = 3.2
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -32,18 +34,21 @@ def write_report(run: Run, result: Result) -> None:
         result: With the tables of `outcome`.
     """
     tables, protocol = result.tables, result.protocol
-    rows = tables["games"]
+    rows, beside = tables["games"], tables["beside"]
     games = list(dict.fromkeys(row["game"] for row in rows))
     svg = draw(
         run,
         "learning_curves",
-        lambda figure: paint_curves(figure, rows, tables["curve_frames"]),
-        height_in=0.5 + ROW_IN * -(-len(games) // COLUMNS),
+        lambda figure: paint_curves(figure, rows, tables["curve_frames"], beside),
+        height_in=max(LEAST_HEIGHT_IN, 0.5 + ROW_IN * -(-len(games) // COLUMNS)),
     )
     caption = "Mean return of the last 20 training episodes, averaged over seeds."
     if any(row["curve"]["ci95"] for row in rows):
         caption += " Shaded: 95 % intervals over seeds, point by point."
-    compared = (differences_table(tables["differences"]),) if tables["differences"] else ()
+    compared = [differences_table(tables["differences"])] if tables["differences"] else []
+    if beside:
+        caption += " Thin lines with marks: means of other agents, under conditions of their own."
+        compared.append(beside_table(beside))
     sections = (
         Section(
             "Learning curves",
@@ -57,37 +62,55 @@ def write_report(run: Run, result: Result) -> None:
     write_page(run, report_on(run, result, title=title, sections=sections))
 
 
-def paint_curves(figure: Figure, rows: Rows, frames: Sequence[int]) -> None:
+def paint_curves(figure: Figure, rows: Rows, frames: Sequence[int], beside: Rows) -> None:
     """Paint a panel for each game, with a mean curve and its band for each agent.
 
     Args:
         figure: Empty.
         rows: As in the table `games`.
         frames: Where the curves' points are.
+        beside: As in the table `beside`.
     """
     games, agents = (list(dict.fromkeys(row[name] for row in rows)) for name in ("game", "agent"))
-    handles: dict[str, Any] = {}
+    others = list(dict.fromkeys(row["agent"] for row in beside))
+    last_frame = max([frames[-1], *(row["frames"][-1] for row in beside)])
+    handles: dict[int, Any] = {}  # by series: an agent of others may have the name of ours
     for place, game in enumerate(games, start=1):
         axes = figure.add_subplot(-(-len(games) // COLUMNS), min(COLUMNS, len(games)), place)
         for row in rows:
             if row["game"] != game:
                 continue
-            style, curve = look(agents.index(row["agent"])), row["curve"]
+            series = agents.index(row["agent"])
+            style, curve = look(series), row["curve"]
             if curve["ci95"]:
                 low, high = zip(*curve["ci95"], strict=True)
                 axes.fill_between(frames, low, high, color=style.color, alpha=0.2, linewidth=0)
-            (handles[row["agent"]],) = axes.plot(
+            (handles[series],) = axes.plot(
                 frames, curve["mean"], color=style.color, linestyle=style.dashes, label=row["agent"]
             )
+        for row in beside:
+            if row["game"] == game:
+                series = len(agents) + others.index(row["agent"])
+                handles[series] = _paint_beside(axes, row, series)
         axes.set_title(find_game(game).display_name)
         for axis in (axes.xaxis, axes.yaxis):
             axis.set_major_formatter(lambda value, _: compact(value))
         axes.locator_params(axis="x", nbins=4)
-        axes.set_xlim(0, frames[-1])
+        axes.set_xlim(0, last_frame)
         if place > len(games) - COLUMNS:
             axes.set_xlabel("frames")
-    if len(agents) > 1:
-        add_legend(figure, list(handles.values()))
+    if len(handles) > 1:
+        add_legend(figure, [handles[series] for series in sorted(handles)])
+
+
+def _paint_beside(axes: Axes, row: Mapping[str, Any], series: int) -> Any:
+    """Paint another agent's curve, with marks since it may be one point, and return its line."""
+    style = look(series)
+    (line,) = axes.plot(
+        row["frames"], row["mean"], color=style.color, linewidth=0.8, marker=style.marker,
+        markersize=3.5, clip_on=False, label=short(row["agent"]),
+    )  # fmt: skip
+    return line
 
 
 def games_table(rows: Rows) -> SortableTable:
@@ -131,6 +154,28 @@ def differences_table(rows: Rows) -> SortableTable:
                 *(row["ci95"] or (None, None)), row["found"],
             )
             for row in rows
+        ),
+    )  # fmt: skip
+
+
+def beside_table(rows: Rows) -> SortableTable:
+    """Return what other agents had come to within the study's frames.
+
+    Args:
+        rows: As in the table `beside`.
+    """
+    return SortableTable(
+        caption="Other agents, at their last point within the frames of this study.",
+        columns=(
+            Column("game"), Column("agent"), Column("seeds", "number", 0),
+            Column("frames", "number", 0), *_value_columns("score"),
+        ),
+        rows=tuple(
+            (
+                row["game"], row["agent"], row["num_seeds"], row["frames"][-1], row["mean"][-1],
+                *(row["ci95"][-1] if row["ci95"] else (None, None)),
+            )
+            for row in sorted(rows, key=lambda row: row["game"])
         ),
     )  # fmt: skip
 

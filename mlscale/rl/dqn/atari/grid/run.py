@@ -16,6 +16,7 @@ from mlscale.core.engine.make import make_engine
 from mlscale.core.errors import UserError
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.rl.atari.games import parse_games
+from mlscale.rl.dqn.atari.grid.beside import read_curves
 from mlscale.rl.dqn.atari.grid.job import frames_of
 from mlscale.rl.dqn.atari.grid.outcome import outcome, trained_frames
 
@@ -39,12 +40,14 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
         run: With a directory, which keeps the training runs.
 
     Raises:
-        UserError: There is no such game or device, or training runs have had more frames already.
+        UserError: There is no such game or device, `beside` has no curves to show, or training
+            runs have had more frames already.
         WorkFailed: A training run failed; `partial` holds the result of those that did not.
     """
     if run.path is None:
         raise ValueError("a study needs a run with a directory")
     games = [game.rom_id for game in parse_games(config.games)]
+    beside = read_curves(config.beside, games, config.frames, run) if config.beside else []
     run.device = resolve_device(config.device)
     devices = devices_for_jobs(run.device)
 
@@ -73,7 +76,8 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
         preload=("torch.optim",),
     )
     ended = run_grid(run, grid, engine, take=StudyProgress(run, "frames", sizes).take)
-    return ended.checked(outcome(config, games, grid.finished(run), run, status=ended.status))
+    result = outcome(config, games, grid.finished(run), run, status=ended.status, beside=beside)
+    return ended.checked(result)
 
 
 class StudyProgress(GridProgress):

@@ -8,8 +8,10 @@ import pytest
 from rich.console import Console
 
 from mlscale.cli.rl_tables import draw_atari_study
+from mlscale.core.errors import UserError
 from mlscale.core.results import Result, to_document
 from mlscale.core.runs import Run
+from mlscale.rl.dqn.atari.grid.beside import read_curves
 from mlscale.rl.dqn.atari.grid.config import AtariStudyConfig
 from mlscale.rl.dqn.atari.grid.job import curve_steps
 from mlscale.rl.dqn.atari.grid.outcome import outcome
@@ -33,7 +35,8 @@ def summed(records: list[dict], path: Path | None = None, **settings: object) ->
     for record in records:
         by_name[config.name_of(record["agent"], record["game"], record["seed"])].append(record)
     games = str(config.games).split(",")
-    return outcome(config, games, by_name, run, status="complete"), run
+    beside = read_curves(config.beside, games, FRAMES, run) if config.beside else []
+    return outcome(config, games, by_name, run, status="complete", beside=beside), run
 
 
 def test_a_game_has_its_mean_and_students_interval_over_three_seeds() -> None:
@@ -119,3 +122,34 @@ def test_a_longer_curve_goes_through_the_points_of_a_shorter_one() -> None:
         assert 50 <= len(points) <= 100
         longer = curve_steps(5 * steps)
         assert set(longer[longer <= steps].tolist()) <= set(points.tolist())
+
+
+def write_curves(path, agent="other", game="pong", frames=range(4, 4_000, 4)):
+    rows = [f"{agent},{game},{seed},{at},{at + seed}" for seed in range(3) for at in frames]
+    path.write_text("\n".join(["agent,game,seed,frames,score", *rows]))
+    return path
+
+
+def test_curves_of_others_keep_every_point_within_the_budget(tmp_path):
+    beside = write_curves(tmp_path / "curves.csv", agent="<b>dqn")
+    result, run = summed(records_of("pong", 0, 1.0), tmp_path, agents=("dqn",), beside=beside)
+    (row,) = result.tables["beside"]
+    half = 4.302653 / np.sqrt(3)
+    assert (row["num_seeds"], row["frames"], row["mean"]) == (3, [4, 8], [5, 9])
+    assert row["ci95"][1] == pytest.approx((9 - half, 9 + half), abs=1e-5)
+    assert run.notes == [f"{beside} has no curve within 8 frames of breakout"]
+    assert "&lt;b&gt;dqn" in (tmp_path / "figures" / "learning_curves.svg").read_text("utf-8")
+    assert "<b>dqn" not in (tmp_path / "report.html").read_text("utf-8")
+
+
+@pytest.mark.parametrize(
+    ("written", "cause"),
+    [
+        ({"game": "qbert"}, "no learning curve of pong, breakout"),
+        ({"frames": [4]}, "no learning curve of pong, breakout"),
+        ({"frames": [12, 16]}, "begin after 8 frames"),
+    ],
+)
+def test_curves_with_nothing_to_show_are_refused(written, cause, tmp_path):
+    with pytest.raises(UserError, match=cause):
+        summed([], beside=write_curves(tmp_path / "curves.csv", **written))
