@@ -1,7 +1,7 @@
 """Speed of a linear layer in int8: mlscale against float32, bfloat16, torch and torchao.
 
 Run: python benchmarks/quant_int8.py [--shapes 512x2048x2048,1x2048x2048] [--rounds 15]
-     python benchmarks/quant_int8.py --models openai-community/gpt2     # of 1 and 128 tokens
+     python benchmarks/quant_int8.py --models openai-community/gpt2     # of 1, 8 and 512 tokens
 
 One thread. Contenders take turns within each round, in a drawn order, after a call to warm up. Each
 has its fastest round, which other work on the machine disturbed least, and how many times as fast
@@ -56,6 +56,7 @@ def contenders(num_tokens: int, num_in: int, num_out: int) -> dict[str, Layer]:
     rng = torch.Generator().manual_seed(0)
     x = torch.randn(num_tokens, num_in, generator=rng)
     exact = nn.Linear(num_in, num_out)
+    nn.init.normal_(exact.weight, std=num_in**-0.5)  # bell-shaped, as trained weights are
     narrow = nn.Linear(num_in, num_out).bfloat16()
     narrow.load_state_dict(exact.state_dict())
     x_narrow, codes, w = x.bfloat16(), quantise_rows(x).codes, quantise_rows(exact.weight).codes
@@ -153,7 +154,7 @@ def main() -> None:
     torch.manual_seed(0)
     print(f"torch {torch.__version__}, one thread, {arguments.clock} time")
     for name in filter(None, arguments.models.split(",")):
-        for num_tokens in (1, 128):
+        for num_tokens in (1, 8, 512):
             layers = models(name, num_tokens)
             print(f"\n{name}, tokens: {num_tokens}\n")
             show(layers, times_of(layers, arguments.rounds, CLOCKS[arguments.clock]))

@@ -28,15 +28,11 @@ from mlscale.quant.schemes.quantisers import (
     Quantised,
     quantise_groups,
     quantise_rows,
-    row_scales,
 )
 
 SMALL = 700_000
 """Weights up to which float32 copies are kept. A single token is not rounded for them: that takes
 ten operations of a microsecond or two each, and so few weights are multiplied faster."""
-MANY_TOKENS = 512
-"""From which on, where a processor multiplies codes as floats anyway, small weights are multiplied
-as values: that saves passes over the outputs. For fewer tokens it takes longer to read them."""
 
 
 class Int8Linear(IntegerWeight):
@@ -62,7 +58,6 @@ class Int8Linear(IntegerWeight):
         self.register_buffer("bias", bias)
         self._is_small = codes.numel() <= SMALL
         self._small_weight: Tensor | None = None
-        self._small_values: Tensor | None = None
 
     @classmethod
     def rounded(cls, w_OI: Tensor, bias: Tensor | None = None) -> Int8Linear:
@@ -73,7 +68,7 @@ class Int8Linear(IntegerWeight):
     @property
     def weight(self) -> Tensor:
         """The weight (O, I) float32 that a token not rounded would be multiplied by; made anew."""
-        return self._dequantised()
+        return Quantised(self.dense_codes(), self.scale[:, None], self.in_features).dequantise()
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the outputs (..., O) of inputs (..., I), in their type."""
@@ -89,31 +84,16 @@ class Int8Linear(IntegerWeight):
         return f"{self.in_features}, {self.out_features}, bias={self.bias is not None}"
 
     def _product(self, x_TI: Tensor) -> Tensor:
-        has_values = self._is_small and len(x_TI) >= MANY_TOKENS
-        if not has_values or not self.multiplies_floats(x_TI):
-            return self.product(x_TI, self.bias)
-        scale_T1 = row_scales(x_TI)
-        rounded_TI = (x_TI / scale_T1).round_().mul_(scale_T1)
-        return F.linear(rounded_TI, self._values(), self.bias)
-
-    def _dequantised(self) -> Tensor:
-        return Quantised(self.dense_codes(), self.scale[:, None], self.in_features).dequantise()
-
-    def _values(self) -> Tensor:
-        """Return what the codes stand for (O, I) float32, kept from the first call on."""
-        if self._small_values is None:
-            self._small_values = self._dequantised()
-        return self._small_values
+        return self.product(x_TI, self.bias)
 
     def _unpack(self) -> None:
-        self._small_weight = self._small_values = None  # what was moved or loaded may differ
+        self._small_weight = None  # what was moved or loaded may differ
         super()._unpack()
 
     def _one_token(self, x: Tensor) -> Tensor:
         weight_OI = self._small_weight
         if weight_OI is None:
-            is_plain = type(self) is Int8Linear  # others change the weight for such a token
-            weight_OI = self._small_weight = self._values() if is_plain else self.weight
+            weight_OI = self._small_weight = self.weight
         if x.dtype is torch.float32:
             return F.linear(x, weight_OI, self.bias)
         return F.linear(x.float(), weight_OI, self.bias).to(x.dtype)

@@ -36,15 +36,12 @@ def inputs(scheme: str, features: int = 200) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("scheme", RUNTIMES)
-@pytest.mark.parametrize("way", ["packed", "integers", "floats", "values"])
+@pytest.mark.parametrize("way", ["packed", "integers", "floats"])
 def test_integers_and_fake_quantisation_agree_to_rounding(
     scheme: str, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if way == "values":  # as for many tokens where codes are multiplied as floats
-        monkeypatch.setattr(layers, "MANY_TOKENS", 0)
-        monkeypatch.setattr(weight.IntegerWeight, "multiplies_floats", lambda *_: True)
-    elif way != "packed":
-        monkeypatch.setattr(weight, "packing_works", lambda: False)
+    if way != "packed":
+        monkeypatch.setattr(weight, "best_way", lambda: None)
     if way == "floats":
         monkeypatch.setattr(kernels, "integers_work", lambda device: False)
     x_TI, w_OI, bias_O = inputs(scheme), draw(30, 200, seed=1), draw(30, seed=2)

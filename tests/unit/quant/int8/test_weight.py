@@ -10,7 +10,7 @@ import pytest
 import torch  # noqa: TID253 - every test here needs it
 from torch import Tensor  # noqa: TID253 - every test here needs it
 
-from mlscale.quant.int8 import weight
+from mlscale.quant.int8 import packing, weight
 from mlscale.quant.int8.weight import IntegerWeight
 
 if TYPE_CHECKING:
@@ -24,16 +24,18 @@ def codes(rows: int, columns: int, seed: int = 0) -> Tensor:
     return torch.randint(-127, 128, (rows, columns), generator=rng).to(torch.int8)
 
 
-@pytest.fixture(params=["OneDnn", "Fbgemm", "as they are"])
+@pytest.fixture(params=["OneDnn", "FbgemmIntegers", "FbgemmFloats", "as they are"])
 def is_packed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """Each way to keep codes that is right on this processor, fast or not."""
     if request.param == "as they are":
-        monkeypatch.setattr(weight, "packing_works", lambda: False)
+        monkeypatch.setattr(weight, "best_way", lambda: None)
         return False
-    way = getattr(weight, request.param)
-    if not weight.is_right(way):
+    way = getattr(packing, request.param)
+    if not packing.is_right(way):
         pytest.skip("its products do not work here")
-    monkeypatch.setattr(weight, "_best_way", lambda: way)
+    monkeypatch.setattr(weight, "best_way", lambda: way)
+    monkeypatch.setattr(packing, "FEWEST_BYTES", 0)
+    monkeypatch.setattr(packing, "MOST_EXCESS", 1)
     return True
 
 
@@ -68,6 +70,29 @@ def test_sums_beyond_float32_are_those_of_integers(is_packed: bool) -> None:
     one = IntegerWeight(largest, torch.ones(1))
     expected = torch.tensor([[(NUM_IN - 1) * 127**2 + 126**2]]).float()
     assert torch.equal(one.product(largest.float(), None), expected)
+
+
+@pytest.mark.parametrize("num_tokens", [0, 1, 16, 17, 257, 300])
+@pytest.mark.parametrize(("num_out", "num_in"), [(33, 1025), (1, 3), (5, 4099)])
+def test_products_are_exact_in_any_shape(is_packed, num_tokens, num_out, num_in):
+    w_OI, x_TI = codes(num_out, num_in), codes(num_in, num_tokens, seed=1).T.float()
+    x_TI[:, 0] = 127
+    found_TO = IntegerWeight(w_OI, torch.ones(num_out)).product(x_TI, None)
+    assert torch.equal(found_TO, (x_TI.long() @ w_OI.long().T).float())
+
+
+def test_excess_is_what_a_pair_has_beyond_128():
+    w_OI = torch.tensor([[127, 127, 127, 1, -100, -30, 127, -127, 127]], dtype=torch.int8)
+    assert packing.excess_of(w_OI).tolist() == [[0, 126, 0, 0, 0, -2, 0, 0, 0]]
+
+
+@pytest.mark.skipif("fbgemm" not in torch.backends.quantized.supported_engines, reason="no FBGEMM")
+def test_large_weights_with_few_large_pairs_take_a_byte_a_code():
+    assert packing.is_right(packing.FbgemmIntegers)
+    uniform_OI = codes(512, 512)
+    weights = (uniform_OI // 2, uniform_OI, uniform_OI[:64] // 2)
+    kept = [type(packing.FbgemmIntegers(w_OI)._parts[0]) for w_OI in weights]
+    assert kept == [packing.Bytes, packing.Halves, packing.Halves]
 
 
 def test_codes_are_kept_once(is_packed: bool) -> None:
@@ -125,9 +150,8 @@ def test_packed_products_that_are_wrong_missing_or_slow_are_not_used(
         def product(self, codes_TI: Tensor, scale_O: Tensor) -> Tensor:
             return (codes_TI.long() @ self.codes_OI.long().T).float()
 
-    assert [weight.is_right(way) for way in (Saturating, Missing, Right)] == [False, False, True]
-    monkeypatch.setattr(weight, "OneDnn", Saturating)
-    monkeypatch.setattr(weight, "Fbgemm", Right)
+    assert [packing.is_right(way) for way in (Saturating, Missing, Right)] == [False, False, True]
+    monkeypatch.setattr(packing, "WAYS", (Saturating, Right))
     for keeps_up in (True, False):
-        monkeypatch.setattr(weight, "keeps_up", lambda product, found=keeps_up: found)
-        assert (weight._best_way.__wrapped__() is Right) == keeps_up
+        monkeypatch.setattr(packing, "keeps_up", lambda product, found=keeps_up: found)
+        assert (packing.best_way.__wrapped__() is Right) == keeps_up
