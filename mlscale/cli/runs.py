@@ -193,7 +193,7 @@ def draw_list(document: dict[str, Any], console: Console) -> None:
     if len(rows) > MANY:
         first, second, third = (max(len(row[place]) for row in cells) for place in range(3))
         lines = [f"{a:<{first}}  {b:<{second}}  {c:>{third}}  {d}" for a, b, c, d in cells]
-        console.out("\n".join(lines), highlight=False)
+        console.file.write("\n".join(lines) + "\n")
         return
     table = plain_table(*cells[0], right=["seconds"])
     for one in cells[1:]:

@@ -15,8 +15,10 @@ from mlscale.core.files import from_json
 
 RUNS_FOLDER = Path("runs")
 LIST_HINT = "`mlscale runs list` shows the runs here"
+OWN_FOLDERS = ("checkpoints", "figures", "tables")
+"""Of a run: no other run is looked for in them."""
 PART_BYTES = 1 << 12
-_TOP_LINE = re.compile(rb'^  "(study|status|seed|elapsed_s)": (.*?),?$', re.MULTILINE)
+_TOP_LINE = re.compile(rb'\n  "(study|status|seed|elapsed_s)": (.*?),?$', re.MULTILINE)
 COPY_HINT = f"put a copy of that file back, or name another run: {LIST_HINT}"
 
 
@@ -103,17 +105,17 @@ def list_runs(root: Path = RUNS_FOLDER) -> list[ListedRun]:
     found = []
     for folder, folders, files in os.walk(root):  # `Path.glob` reads every folder twice
         if "config.json" in files and "result.json" in files + folders:
+            folders[:] = [name for name in folders if name not in OWN_FOLDERS]
+            file = f"{folder}{os.sep}result.json"  # a `Path` takes as long to make as to read
             with suppress(OSError):  # a link that leads nowhere
-                file = Path(folder, "result.json")
-                found.append((file.stat().st_mtime, folder, file))
-    listed = (_listed(file) for _, _, file in sorted(found))
-    return [run for run in listed if run is not None]
+                status = os.stat(file)  # noqa: PTH116 - see above
+                found.append((status.st_mtime, folder, _listed(Path(folder), file, status.st_size)))
+    return [run for _, _, run in sorted(found) if run is not None]
 
 
-def _listed(file: Path) -> ListedRun | None:
-    path = file.parent
+def _listed(path: Path, file: str, num_bytes: int) -> ListedRun | None:
     try:
-        heading = _heading(file)
+        heading = _heading(file, num_bytes)
     except (ValueError, OSError):
         return ListedRun(path=path, study="", status="damaged")
     if "study" not in heading or "status" not in heading:
@@ -141,22 +143,23 @@ def elapsed_of(result: Mapping[str, Any]) -> float | None:
         return None
 
 
-def _heading(file: Path) -> dict[str, Any]:
+def _heading(file: str, num_bytes: int) -> dict[str, Any]:
     """Return what a result says before and after its tables.
 
     Of a large one only its beginning and its end are read, as files of mlscale have them: a list
     of runs must need neither the time nor the memory to read all their results.
     """
-    if file.stat().st_size > 2 * PART_BYTES:
-        with file.open("rb") as content:
+    with open(file, "rb", buffering=0) as content:  # noqa: PTH123 - of thousands
+        if num_bytes > 2 * PART_BYTES:
             first = content.read(PART_BYTES).rpartition(b"\n")[0]
             content.seek(-PART_BYTES, os.SEEK_END)
             last = content.read().partition(b"\n")[2]
-        lines = _TOP_LINE.findall(first + b"\n" + last)
-        found = {name.decode(): from_json(value) for name, value in lines}
-        if {"study", "status", "elapsed_s"} <= found.keys():
-            return found
-    document = from_json(file.read_bytes())
+            lines = _TOP_LINE.findall(first + b"\n" + last)
+            found = {name.decode(): from_json(value) for name, value in lines}
+            if {"study", "status", "elapsed_s"} <= found.keys():
+                return found
+            content.seek(0)
+        document = from_json(content.read())
     if not isinstance(document, dict):
         raise ValueError("not a JSON object")
     return document

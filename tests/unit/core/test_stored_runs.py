@@ -77,13 +77,22 @@ def test_a_list_of_runs_reads_no_tables(tmp_path: Path, monkeypatch: pytest.Monk
     path = tmp_path / "run"
     run = open_run("t.study", Seeded(seed=7), out=path)
     run.finish(Result(study="t.study", tables={"status": [{"study": "x" * 9000, "seed": 1}]}))
-    with monkeypatch.context() as patch:
-        patch.setattr(Path, "read_bytes", None)
-        (listed,) = list_runs(tmp_path)
+    parsed = []
+    monkeypatch.setattr(
+        stored_runs, "from_json", lambda text: parsed.append(text) or json.loads(text)
+    )
+    (listed,) = list_runs(tmp_path)
+    assert max(map(len, parsed)) < 100
     elapsed_s = json.loads((path / "result.json").read_text())["elapsed_s"]
     assert listed == stored_runs.ListedRun(
         path=path, study="t.study", status="complete", seed=7, elapsed_s=elapsed_s
     )
+
+
+def test_runs_within_a_run_are_listed_and_its_checkpoints_are_not_searched(tmp_path):
+    for name in ("tables", "tables/pong-s0", "tables/checkpoints/copy"):
+        open_run("t.study", Seeded(), out=tmp_path / name).finish(Result(study="t.study"))
+    assert {run.path.name for run in list_runs(tmp_path)} == {"tables", "pong-s0"}
 
 
 def test_reading_a_run_that_is_not_there() -> None:
