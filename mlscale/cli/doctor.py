@@ -40,11 +40,17 @@ def run(config: DoctorConfig, run: Run) -> Result:
     """Make every check and report them, failed when something required is broken."""
     from mlscale.core.health import check_all
 
-    checks = [dataclasses.asdict(check) for check in check_all()]
+    checks = [dataclasses.asdict(check) for check in check_all(_int8_kernel)]
     broken = any(check["state"] == "broken" for check in checks)
     return Result(
         study=run.study, tables={"checks": checks}, status="failed" if broken else "complete"
     )
+
+
+def _int8_kernel() -> str:
+    from mlscale.quant.int8.packing import kernel_in_words
+
+    return f"multiplied {kernel_in_words()}"
 
 
 def draw(document: dict[str, Any], console: Console) -> None:

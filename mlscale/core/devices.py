@@ -1,4 +1,4 @@
-"""Which device a run computes on, and in which number formats that is fast."""
+"""Which device a run computes on, in which number format, and with how many threads."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import re
 from typing import TYPE_CHECKING
 
+from mlscale.core.environment import usable_cpus
 from mlscale.core.errors import UserError, unknown_name
 
 if TYPE_CHECKING:
@@ -128,6 +129,23 @@ def resolve_number_format(name: str, device: str) -> str:
     if name != "auto":
         return name
     return "bfloat16" if _has_bfloat16(device) else "float32"
+
+
+def use_threads(num_threads: int = 1) -> None:
+    """Set how many threads torch computes with.
+
+    Args:
+        num_threads: One is fastest for small networks, leaves the other cores to jobs beside this
+            one, and gives the same sums however many cores a machine has.
+    """
+    import torch
+
+    torch.set_num_threads(num_threads)
+
+
+def share_of_cores(world: World | None = None) -> int:
+    """Return the threads of a large model: all cores, shared among the processes of torchrun."""
+    return max(1, usable_cpus() // (world.local_size if world else 1))
 
 
 def choice_in_words(number_format: str, device: str) -> str:

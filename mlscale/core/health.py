@@ -15,6 +15,7 @@ from mlscale.core.devices import (
     machine_bytes,
     resolve_device,
     resolve_number_format,
+    share_of_cores,
 )
 from mlscale.core.environment import usable_cpus, version_of
 from mlscale.core.errors import one_line
@@ -61,14 +62,22 @@ class Check:
     mend: str = ""
 
 
-def check_all() -> list[Check]:
-    """Make every check, in the order they are shown."""
+def check_all(int8_kernel: Callable[[], str] | None = None) -> list[Check]:
+    """Make every check, in the order they are shown.
+
+    Args:
+        int8_kernel: Says how int8 is multiplied here, which the study that does it finds out.
+    """
     checks = [_check_machine(), *map(_check_package, REQUIRED_PACKAGES)]
     checks += [
         _guarded("torch build", _check_torch, "torch"),
         _guarded("devices", _check_devices, "torch"),
         _guarded("instructions", _check_instructions, "torch"),
         _guarded("chosen", _check_choices, "torch"),
+    ]
+    if int8_kernel is not None:
+        checks.append(_guarded("int8", lambda: Check("int8", "ok", int8_kernel()), "torch"))
+    checks += [
         _guarded("backends", _check_backends, "torch"),
         _guarded("Atari ROMs", _check_roms, "ale-py"),
     ]
@@ -129,7 +138,8 @@ def _check_choices() -> Check:
     """Return what settings of "auto" come to here."""
     device = resolve_device("auto")
     number_format = resolve_number_format("auto", device)
-    return Check("chosen", "ok", f"{number_format} on {device}; threads or jobs: {usable_cpus()}")
+    threads = f"threads or jobs: {share_of_cores()}; threads of a small network: 1"
+    return Check("chosen", "ok", f"{number_format} on {device}; {threads}")
 
 
 def _check_backends() -> Check:

@@ -36,7 +36,7 @@ def test_what_is_shown_and_the_exit_code(
     code: int,
     shown: list[str],
 ) -> None:
-    monkeypatch.setattr(health, "check_all", lambda: checks)
+    monkeypatch.setattr(health, "check_all", lambda _: checks)
     assert main.run_command(["doctor"]) == code
     out, err = capsys.readouterr()
     assert [" ".join(line.split()) for line in out.splitlines()] == shown

@@ -14,7 +14,7 @@ from mlscale.batching.controllers.schedules import Fixed
 from mlscale.batching.probe.outcome import result_of
 from mlscale.batching.training.trainer import Trainer
 from mlscale.core.config import to_dict
-from mlscale.core.devices import resolve_device
+from mlscale.core.devices import choice_in_words, resolve_device, use_threads
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.registry import make_task
 from mlscale.core.training.loop import train
@@ -40,9 +40,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
         UserError: The task's data cannot be had.
         WorkFailed: The loss became infinite.
     """
-    import torch
-
-    torch.set_num_threads(1)  # small networks: faster, and the same sums on every machine
+    use_threads()
     run.device = device = resolve_device(config.device)
     task = make_task(
         config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
@@ -58,6 +56,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
 
     settings = train_config(config)
     trainer = Trainer(settings, task, device, log, Fixed(measures=True))
+    run.reporter.note(choice_in_words("float32", run.device))
     train(trainer, run, trainer.last_step, every_s=60.0, unit="sample")
 
     # Go on with several sizes from the same state

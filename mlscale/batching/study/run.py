@@ -12,7 +12,7 @@ from mlscale.batching.config import TrainConfig
 from mlscale.batching.study.outcome import compare
 from mlscale.batching.training.trainer import WORKERS, Trainer, chosen_controller, last_sample
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.devices import devices_for_jobs, resolve_device
+from mlscale.core.devices import devices_for_jobs, resolve_device, use_threads
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.make import engine_for
 from mlscale.core.errors import WorkFailed
@@ -103,9 +103,7 @@ def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Train once, yielding results on the test examples that are not recorded; see `Work`."""
-    import torch
-
-    torch.set_num_threads(1)  # the same sums whatever the engine's threads
+    use_threads()
     config = from_dict(TrainConfig, payload["settings"], where="settings of the job")
     names: Record = {"contender": payload["name"], "lr": config.lr, "seed": config.seed}
     records: list[dict[str, Any]] = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.training.trainer import WORKERS, Trainer
-from mlscale.core.devices import resolve_device
+from mlscale.core.devices import choice_in_words, resolve_device, use_threads
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.tasks.registry import make_task
@@ -24,9 +24,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         UserError: The task's data cannot be had, or batches and micro-batches do not go together.
         WorkFailed: The loss became infinite; earlier checkpoints are kept.
     """
-    import torch
-
-    torch.set_num_threads(1)  # small networks: faster, and the same sums on every machine
+    use_threads()
     run.device = device = resolve_device(config.device)
     task = make_task(
         config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
@@ -40,6 +38,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         run.reporter.progress(record["step"], trainer.last_step, words)
 
     trainer = Trainer(config, task, device, log)
+    run.reporter.note(choice_in_words("float32", run.device))
     try:
         train(trainer, run, trainer.last_step, every_s=config.checkpoint_every_s, unit="sample")
     except WorkFailed as error:

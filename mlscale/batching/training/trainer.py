@@ -199,10 +199,10 @@ def chosen_controller(name: str, last_step: int) -> Controller:
 
 def make_optimizer(config: TrainConfig, parameters: list[Any]) -> Optimizer:
     """Return the optimizer that settings name."""
-    import torch
+    from mlscale.core.training import eager
 
     if config.optimizer == "adamw":
-        return torch.optim.AdamW(parameters, lr=config.lr, weight_decay=config.weight_decay)
-    return torch.optim.SGD(
+        return eager.AdamW(parameters, lr=config.lr, weight_decay=config.weight_decay)
+    return eager.SGD(
         parameters, lr=config.lr, momentum=config.momentum, weight_decay=config.weight_decay
     )

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
+from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import WorkFailed
 from mlscale.core.files import remove_written
@@ -92,9 +93,7 @@ class TensorObserver(Observer):
 
 def train(config: TrainConfig, run: Run) -> None:
     """Train from the last checkpoint on, logging each epoch."""
-    import torch
-
-    torch.set_num_threads(1)  # the same sums whatever the engine's threads
+    use_threads()
     keep_freed_memory()
     run.device = choose_device(config)
     setup = make_setup(config)

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from mlscale.decentral.bench.training_runs import Cell, Scale
 
 WORK = "mlscale.decentral.bench.job:train_job"
-PRELOAD = ("torch._dynamo", "torch.optim")
-"""What the first step of an optimizer imports."""
+PRELOAD = ("torch._dynamo",)
+"""What the first gradient by `torch.func` imports."""
 UNFINISHED = "unfinished"
 """Folder of the checkpoints of training runs under way."""
 NAMES = ("algorithm", "graph", "n", "seed")

@@ -11,6 +11,7 @@ from torch.distributed.algorithms.join import Join, Joinable, JoinHook  # noqa: 
 from torch.utils.weak import TensorWeakRef  # noqa: TID253 - nothing imports this early
 
 from mlscale.core.errors import UserError
+from mlscale.core.training import eager
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -109,7 +110,7 @@ def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether every parameter moves by one learning rate times its gradient."""
     groups = optimizer.param_groups
     return (
-        type(optimizer) is torch.optim.SGD
+        type(optimizer) in (torch.optim.SGD, eager.SGD)
         and not any(group["momentum"] for group in groups)
         and len({float(group["lr"]) for group in groups}) == 1
     )

@@ -20,8 +20,8 @@ AlgorithmName = Literal[
     "atc", "awc", "sgp", "qg-dsgdm", "decentlam", "tracking", "d2", "choco", "pga", "local",
     "diloco", "allreduce",
 ]  # fmt: skip
-REPLICA_MODULES = ("mlscale.decentral.training.engines.processes", "torch._dynamo", "PIL.Image")
-"""What a replica's process imports: its work, what optimizers need, and the reader of images."""
+REPLICA_MODULES = ("mlscale.decentral.training.engines.processes", "PIL.Image")
+"""What a replica's process imports: its work and the reader of images."""
 CodecName = Literal["top-k", "sign", "quantise"]
 
 

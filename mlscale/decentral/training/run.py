@@ -6,7 +6,7 @@ import contextlib
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.devices import resolve_device
+from mlscale.core.devices import choice_in_words, resolve_device, use_threads
 from mlscale.core.distributed import joined
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
@@ -52,9 +52,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         WorkFailed: A loss became NaN or infinite, or a replica is gone; checkpoints are kept.
         KeyboardInterrupt: Ctrl-C or SIGTERM; the last epoch was saved.
     """
-    import torch
-
-    torch.set_num_threads(1)
+    use_threads()
     with contextlib.ExitStack() as until_done:
         # Where replicas train: on this machine, or one in each process of torchrun.
         world = torchrun_world()
@@ -71,6 +69,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         setup = make_setup(config)
         for note in (*setup.warnings, setup.task.source.sentence(), *_notes(config, run.device)):
             run.note(note)
+        run.reporter.note(choice_in_words("float32", run.device))
 
         # Train from the last checkpoint on; all replicas are measured after each epoch.
         observer = Observer(setup, run, run.device)

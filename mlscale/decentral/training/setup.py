@@ -220,14 +220,14 @@ def split_examples(config: TrainConfig, task: Task) -> list[NDArray[np.int64]]:
 
 def make_optimizer(config: TrainConfig, parameters: Sequence[Tensor]) -> torch.optim.Optimizer:
     """Return the optimizer of some replicas; plain SGD where the algorithm has a momentum."""
-    import torch
+    from mlscale.core.training import eager
 
     common: dict[str, Any] = {"lr": config.lr, "weight_decay": config.weight_decay}
     if config.optimizer == "sgd":
         has_own = find_algorithm(config.algorithm).own_momentum
         momentum = 0.0 if has_own else config.momentum
-        return torch.optim.SGD(parameters, momentum=momentum, **common)
-    kind = torch.optim.Adam if config.optimizer == "adam" else torch.optim.AdamW
+        return eager.SGD(parameters, momentum=momentum, **common)
+    kind = eager.Adam if config.optimizer == "adam" else eager.AdamW
     return kind(parameters, **common)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
+from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.make import engine_for
 from mlscale.core.errors import WorkFailed
@@ -59,7 +60,8 @@ def run(config: BenchConfig, run: Run) -> Result:
         key_of=lambda record: _key(record["strategy"], record["lr"], record["seed"]),
     )
     progress = GridProgress(run, "epochs", {job.key: config.epochs for job in jobs})
-    ended = run_grid(run, grid, engine_for(config, ("cpu",), ("torch",)), take=progress.take)
+    engine = engine_for(config, ("cpu",), ("torch._dynamo",))  # counting operations imports it
+    ended = run_grid(run, grid, engine, take=progress.take)
     costs = costs_of(config, pipeline)
     return ended.checked(compare(config, run, costs, status=ended.status))
 
@@ -75,7 +77,7 @@ def train_job(
     import torch
     from torch import nn
 
-    torch.set_num_threads(1)  # the same sums whatever the engine's threads
+    use_threads()
     config = from_dict(TrainConfig, payload["settings"], where="settings of the job")
     names: Record = {"strategy": payload["name"], "lr": config.lr, "seed": config.seed}
     pipeline = make_pipeline(config)

@@ -183,11 +183,11 @@ class Learner:
 
 
 def _make_optimizer(config: TrainConfig, parameters: list[Any]) -> Optimizer:
-    import torch
+    from mlscale.core.training import eager
 
     if config.optimizer == "adamw":
-        return torch.optim.AdamW(parameters, lr=config.lr, weight_decay=config.weight_decay)
-    return torch.optim.SGD(parameters, lr=config.lr, momentum=0.9, weight_decay=config.weight_decay)
+        return eager.AdamW(parameters, lr=config.lr, weight_decay=config.weight_decay)
+    return eager.SGD(parameters, lr=config.lr, momentum=0.9, weight_decay=config.weight_decay)
 
 
 def stage_folder(checkpoints: Path, number: int) -> Path:

@@ -9,11 +9,11 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
 import torch.distributed as dist  # noqa: TID253
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict, to_dict
+from mlscale.core.devices import use_threads
 from mlscale.core.distributed import MissingRankError
 from mlscale.core.engine.jobs import Failed, Job, Progress, Progressed, Recorded
 from mlscale.core.engine.local import LocalEngine
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from mlscale.interlock.training.run import Observer
 
 WORK = "mlscale.interlock.training.processes:train_stage"
-FIRST_STEP = ("torch._dynamo", "torch.optim")
-"""What the first step of an optimizer imports."""
+FIRST_STEP = ("torch.fx.experimental.symbolic_shapes",)
+"""What the first backward pass from a given gradient imports."""
 GIVES_UP_AHEAD_S = 5.0
 """Who waits for a silent stage gives up before it is itself taken for silent."""
 PAUSE_S = 0.05
@@ -116,7 +116,7 @@ def train_stage(
         MissingRankError: Another stage is gone or late.
     """
     del finished  # `first` says where to begin
-    torch.set_num_threads(1)
+    use_threads()
     keep_freed_memory()
     config = from_dict(TrainConfig, dict(payload["config"]), where="config")
     number, first = int(payload["number"]), int(payload["first"])

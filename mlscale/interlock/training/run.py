@@ -15,6 +15,7 @@ from safetensors.torch import save
 
 from mlscale.core.checkpoints import load_checkpoint
 from mlscale.core.config import to_dict
+from mlscale.core.devices import choice_in_words, use_threads
 from mlscale.core.distributed import joined
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Metric, Result
@@ -60,7 +61,7 @@ def run(config: TrainConfig, run: Run) -> Result:
         UserError: The network cannot be cut so, or the task's data cannot be had.
         WorkFailed: A stage failed or is gone; the checkpoints are kept.
     """
-    torch.set_num_threads(1)  # stages share the processor's cores
+    use_threads()
     with contextlib.ExitStack() as until_done:
         temporary = Path(until_done.enter_context(tempfile.TemporaryDirectory(prefix="mlscale-")))
         folder, world = run.path or temporary, torchrun_world()
@@ -81,6 +82,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             pipeline, first = agree(start, config, met.store)
 
         # Train, and look at the whole network after each epoch.
+        run.reporter.note(choice_in_words("float32", run.device))
         observer = Observer(pipeline, run, folder / "checkpoints", temporary)
         try:
             engine(pipeline, first, observer)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.tuning.tasks.base import Task
 
 WORK = "mlscale.pretrain.study.jobs:cell_job"
-PRELOAD = ("torch._dynamo", "torch.optim", "sklearn.metrics")
+PRELOAD = ("torch._dynamo", "sklearn.metrics")
 
 
 def run(config: StudyConfig, run: Run) -> Result:

@@ -9,8 +9,7 @@ import torch  # noqa: TID253 - nothing imports this early
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.checkpoints import checkpoint_steps
-from mlscale.core.devices import choice_in_words
-from mlscale.core.environment import usable_cpus
+from mlscale.core.devices import choice_in_words, share_of_cores, use_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
@@ -61,8 +60,7 @@ def run(config: RunConfig, run: Run) -> Result:
     _check_unfinished(run)
     world = torchrun_world()
     _check_sizes(config, world.size if world else 1)
-    num_threads = config.threads or usable_cpus() // (world.local_size if world else 1)
-    torch.set_num_threads(max(1, num_threads))
+    use_threads(config.threads or share_of_cores(world))
     keep_freed_memory()
     with joined(config.device, sharded=config.sharded) as team, text_folder(run) as folder:
         run.device = team.device

@@ -17,6 +17,7 @@ from torch import nn  # noqa: TID253
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed
+from mlscale.core.training import eager
 from mlscale.core.training.optimizers import decay_groups, stored
 from mlscale.core.training.schedules import rise_and_fall
 from mlscale.pretrain.model.objective import to_inputs
@@ -157,7 +158,7 @@ class Trainer:
         self._costs = Costs(objective.model)
         self._wrapped: Any = team.wrap(objective)
         self._parameters = dict(objective.named_parameters())
-        self._optimizer = torch.optim.AdamW(
+        self._optimizer = eager.AdamW(
             decay_groups(self._parameters.values(), config.weight_decay),
             lr=0.0,
             betas=(config.beta1, config.beta2),

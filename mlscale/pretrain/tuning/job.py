@@ -8,12 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.data.hub import PREFIX as HUB
 from mlscale.core.data.hub_models import hub_name
+from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import generator
@@ -54,7 +53,7 @@ def tune_job(
     names: Record = {**payload["names"], "data": payload["data"]}
     config = from_dict(FinetuneConfig, dict(payload["config"]), where="settings of the job")
     if payload["device"] == "cpu":
-        torch.set_num_threads(1)  # the same sums whatever the engine's threads
+        use_threads()
         keep_freed_memory()
     task = task_of(config)
     if task.source.sha256 != payload["data"]:

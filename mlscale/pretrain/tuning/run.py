@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.tuning.config import FinetuneConfig
 
 WORK = "mlscale.pretrain.tuning.job:tune_job"
-PRELOAD = ("torch._dynamo", "torch.optim", "sklearn.metrics")
+PRELOAD = ("torch._dynamo", "sklearn.metrics")
 UNFINISHED = "unfinished"
 """Folder of the checkpoints of training runs under way."""
 

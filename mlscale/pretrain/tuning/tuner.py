@@ -17,6 +17,7 @@ from torch.nn import functional as F  # noqa: TID253
 
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed, generator
+from mlscale.core.training import eager
 from mlscale.core.training.optimizers import PARAMETER, decay_groups, restore, stored
 from mlscale.core.training.schedules import rise_and_fall
 from mlscale.pretrain.reading.framing import Framed, Ints
@@ -134,7 +135,7 @@ class Tuner:
         self._batches: dict[int, list[Ints]] = {}  # of the epoch under way
         self._parameters = list(self.model.parameters())
         self._kept: dict[str, Tensor] = {}
-        self._optimizer = torch.optim.AdamW(
+        self._optimizer = eager.AdamW(
             decay_groups(self._parameters, config.weight_decay), lr=self._lr, fused=True
         )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.devices import choice_in_words
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.quant.examples.load import examples_of
@@ -53,6 +54,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
         examples = examples_of(config, checkpoint)
         for note in (*examples.notes, examples.source.sentence()):
             run.note(note)
+        run.reporter.note(choice_in_words("float32", run.device))
         result = probe_model(config, run, checkpoint, examples)
     if config.report and run.path is not None:
         from mlscale.quant.probe.report.page import write_report

@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Any
 import torch  # noqa: TID253 - nothing imports this early
 
 from mlscale.core.allocator import return_freed_memory
+from mlscale.core.devices import choice_in_words
 from mlscale.core.errors import UserError
 from mlscale.quant.examples.load import examples_of
 from mlscale.quant.int8.compressed import METHOD
 from mlscale.quant.int8.convert import round_others
+from mlscale.quant.int8.packing import kernel_in_words
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.probing.damage import compare, parts_of
 from mlscale.quant.probing.prober import Prober, Steps
@@ -109,6 +111,8 @@ def _quantise(
         steps.total += prober.num_batches()
     if config.has_target:
         steps.total += 2 * len(parts_of(prober.examples))  # backward passes, in 4 bit and in 8
+    chosen_here = choice_in_words("float32", run.device)
+    run.reporter.note(f"{chosen_here}; int8 is multiplied {kernel_in_words()}")
     work = prepare(config, prober, chosen, form, run)
     schemes = dict.fromkeys((one.name for one in chosen), work.scheme)
     if config.has_target:

@@ -12,6 +12,7 @@ import torch  # noqa: TID253 - nothing imports this early
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
+from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.quant.recipe.conditions import condition_of
 from mlscale.quant.recipe.config import RecipeConfig
@@ -46,7 +47,7 @@ def train_job(
     config = from_dict(RecipeConfig, dict(payload["config"]), where="settings of the job")
     condition, device = condition_of(names), str(payload["device"])
     if device == "cpu":
-        torch.set_num_threads(1)  # the same sums whatever the engine's threads
+        use_threads()
         keep_freed_memory()
     tokens = _tokens(config, payload["tokens"])
     yield None

@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.config import RecipeConfig
 
 WORK = "mlscale.quant.recipe.job:train_job"
-PRELOAD = ("torch._dynamo", "torch.optim")
-"""What the first step of an optimizer imports."""
 UNFINISHED = "unfinished"
 """Folder of tokens, and of the checkpoints of unfinished training runs."""
 MODELS = "models"
@@ -71,7 +69,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
     # A job for each condition and seed: train, quantise, measure
     devices = devices_for_jobs(run.device)
     jobs = make_jobs(config, folder=folder, models=models, num_words=num_words, devices=devices)
-    engine = engine_for(config, devices, PRELOAD)
+    engine = engine_for(config, devices)
     progress = GridProgress(run, "step", {job.key: config.steps for job in jobs})
     grid = Grid(work=WORK, jobs=jobs, key_of=key_of)
     ended = run_grid(run, grid, engine, take=progress.take)

@@ -16,6 +16,7 @@ from torch.nn import functional as F  # noqa: TID253 - nothing imports this earl
 
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed
+from mlscale.core.training import eager
 from mlscale.core.training.optimizers import decay_groups, restore, stored
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.recipe.model import Master, logits_of, make_model, products, set_attention
@@ -82,7 +83,7 @@ class Trainer:
         model = self._new_model()
         self._master = Master(model, condition.number_format)
         self._parameters = list(self._master.parameters.values())
-        self._optimizer = torch.optim.AdamW(
+        self._optimizer = eager.AdamW(
             decay_groups(self._parameters, condition.weight_decay),
             lr=config.lr,
             betas=(BETA1, config.beta2),

@@ -96,7 +96,7 @@ def run(config: EvalConfig, run: Run) -> Result:
         num_workers=config.workers,
         threads_per_worker=THREADS_PER_WORKER,
         silence_limit_s=config.silence_limit_s,
-        preload=("torch",) if entry.uses_torch else (),
+        preload=("ale_py", "torch") if entry.uses_torch else ("ale_py",),
     )
     progress = EvaluationProgress(run, num_finished, len(grid.jobs) * config.episodes)
     ended = run_grid(

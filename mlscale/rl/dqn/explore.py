@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.devices import use_threads
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import generator
 from mlscale.rl.dqn.exploration.base import UniformExplorer
@@ -38,9 +39,7 @@ def run(config: ExplorationConfig, run: Run) -> Result:
     Raises:
         UserError: The environment is unknown or of the wrong kind, or has no oracle.
     """
-    import torch
-
-    torch.set_num_threads(1)
+    use_threads()
     pairs = [
         (policy, seed)
         for policy in config.policies

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.devices import choice_in_words, use_threads
 from mlscale.core.results import Result
 from mlscale.rl.dqn.replay.memory import note_scarce_memory
 from mlscale.rl.dqn.training.environments import success_of
@@ -27,14 +28,13 @@ def run(config: TrainConfig, run: Run) -> Result:
         UserError: The environment is unknown or of the wrong kind, or the replay too large.
         WorkFailed: A loss became NaN or infinite; the checkpoints before it are kept.
     """
-    import torch
-
-    torch.set_num_threads(1)  # small networks: faster, and the same sums on every machine
+    use_threads()
 
     # The training run, from its parts
     parts = flat_parts(config, config.agent)
     note_scarce_memory(parts.experience.memory, config.steps, run)
     trainer = Trainer(config, config.agent, parts)
+    run.reporter.note(choice_in_words("float32", run.device))
 
     # Train it, from the last checkpoint where there is one
     budget = Budget(

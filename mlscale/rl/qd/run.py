@@ -6,7 +6,7 @@ import math
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.devices import resolve_device
+from mlscale.core.devices import choice_in_words, resolve_device, use_threads
 from mlscale.core.training.loop import train
 from mlscale.rl.qd.cells import count_cells
 from mlscale.rl.qd.evolution import Evolution
@@ -45,6 +45,7 @@ def run(config: RunConfig, run: Run) -> Result:
             run.reporter.progress(evolution.step, config.evaluations, words)
 
     evolution = make_evolution(config, run.device, log)
+    run.reporter.note(choice_in_words("float32", run.device))
     train(
         evolution,
         run,
@@ -68,9 +69,7 @@ def make_evolution(
     Raises:
         UserError: The task cannot be used, or the archive or a batch does not fit into memory.
     """
-    import torch
-
-    torch.set_num_threads(1)  # small tensors: faster, and the same sums on every machine
+    use_threads()
     keep_freed_memory()
     task = make_task(config)
     check_memory(task, count_cells(config.cells), config.batch, device)

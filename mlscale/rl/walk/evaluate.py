@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from mlscale.core.devices import use_threads
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.results import Metric, Result
 from mlscale.rl.walk.playing import SETTLE_S, Command, measure, standing
@@ -35,9 +36,7 @@ def run(config: EvalConfig, run: Run) -> Result:
     Raises:
         UserError: The run is no training run, or has no checkpoint yet.
     """
-    import torch
-
-    torch.set_num_threads(1)
+    use_threads()
     trained = load_trained(config.run)
     command = Command(text="", velocity_3=(config.speed, 0, 0), length_s=WALK_S)
 

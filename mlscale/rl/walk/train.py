@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.devices import resolve_device
+from mlscale.core.devices import choice_in_words, resolve_device, use_threads
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.training.loop import Checkpoints, train
@@ -39,9 +39,7 @@ def run(config: TrainConfig, run: Run) -> Result:
             already.
         WorkFailed: The physics diverged or a loss became NaN; earlier checkpoints are kept.
     """
-    import torch
-
-    torch.set_num_threads(1)  # small networks: faster, and the same sums on every machine
+    use_threads()
     run.device = device_for(config.device)
     robot = load_robot(config, run)
 
@@ -52,6 +50,7 @@ def run(config: TrainConfig, run: Run) -> Result:
     if run.device != "cpu":
         run.reporter.progress(0, last_step, "compiling the physics, if it is new to this GPU")
     trainer = Trainer(config, robot, run.log, config.threads, run.device)
+    run.reporter.note(choice_in_words("float32", run.device))
     reported = Reported(trainer, run, last_step)
     try:
         train(reported, run, last_step, every_s=config.checkpoint_every_s, unit="sample")

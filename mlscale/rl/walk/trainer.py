@@ -47,12 +47,14 @@ class Trainer:
     ) -> None:
         import torch
 
+        from mlscale.core.training import eager
+
         self.step = 0
         self._config, self._log, self._lr = config, log, config.learn.lr
         self.environment = Environment(config, robot, threads, device)
         self.networks = make_networks(config.learn, derive_seed(config.seed, "networks"), device)
         self._parameters = self.networks.parameters()
-        self._optimizer = torch.optim.Adam(self._parameters.values(), lr=self._lr, fused=True)
+        self._optimizer = eager.Adam(self._parameters.values(), lr=self._lr, fused=True)
         self._draws = torch.Generator(device).manual_seed(derive_seed(config.seed, "actions"))
         self._began_s, self._began_step = time.monotonic(), 0
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from mlscale.core.devices import use_threads
 from mlscale.core.results import Metric, Result
 from mlscale.core.video import add_film, check_format, with_caption
 from mlscale.rl.robots.films import choose_gl, draw_robot
@@ -30,11 +31,9 @@ def run(config: WatchConfig, run: Run) -> Result:
             missing, or there is no OpenGL.
         WorkFailed: The film could not be written.
     """
-    import torch
-
     choose_gl()
     check_format(config.format)
-    torch.set_num_threads(1)
+    use_threads()
     trained = load_trained(config.run)
     slope, commands = math.radians(config.slope), SHOWN[trained.config.commands]
     num_steps = sum(command.steps for command in commands)

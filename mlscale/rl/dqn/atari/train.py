@@ -6,7 +6,7 @@ import dataclasses
 from typing import TYPE_CHECKING
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.core.devices import choice_in_words, resolve_device, resolve_number_format
+from mlscale.core.devices import choice_in_words, resolve_device, resolve_number_format, use_threads
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.safe_text import command_line
@@ -38,7 +38,6 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
         UserError: There is no such game, or no such device here, or the replay is too large.
         WorkFailed: A loss became NaN or infinite; the checkpoints before it are kept.
     """
-    import torch
     from threadpoolctl import threadpool_limits
 
     games = parse_games(config.game)
@@ -52,7 +51,7 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     note_benchmark(config, run)
 
     # Threads, device and number format
-    torch.set_num_threads(config.threads)
+    use_threads(config.threads)
     keep_freed_memory()
     run.device = resolve_device(config.device)
     quickest = resolve_number_format("auto", run.device)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
+from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.make import make_engine
 from mlscale.core.grid import Grid, GridProgress, run_grid
@@ -53,7 +54,7 @@ def run(config: StudyConfig, run: Run) -> Result:
         num_workers=config.workers,
         threads_per_worker=1,
         silence_limit_s=config.silence_limit_s,
-        preload=("torch",),
+        preload=("torch", "gymnasium"),
     )
 
     # Train what is not finished, then compare everything that is
@@ -79,9 +80,7 @@ def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Train one agent with one seed, yielding the episodes that are not finished; see `Work`."""
-    import torch
-
-    torch.set_num_threads(1)  # the same sums whatever the engine's threads
+    use_threads()
     agent, settings = payload["agent"], payload["settings"]
     config = from_dict(AgentConfig, settings, where="settings of the job")
     names: Record = {"agent": agent, "seed": config.seed}

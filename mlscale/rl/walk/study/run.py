@@ -10,6 +10,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import from_dict, to_dict
+from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.make import make_engine
 from mlscale.core.grid import Grid, GridProgress, run_grid
@@ -71,9 +72,7 @@ def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
     """Train with one number of robots and one seed, yielding what is not recorded; see `Work`."""
-    import torch
-
-    torch.set_num_threads(1)  # the same sums whatever the engine's threads
+    use_threads()
     config = from_dict(RobotsConfig, payload, where="settings of the job")
     names: Record = {"robots": config.robots, "seed": config.seed}
     records: list[dict[str, Any]] = []

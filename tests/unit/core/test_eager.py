@@ -1,0 +1,52 @@
+"""Optimizers that do not import torch's compiler, against torch's own."""
+
+import copy
+import subprocess
+import sys
+
+import pytest
+import torch  # noqa: TID253 - every test here needs it
+
+from mlscale.core.training import eager
+
+
+def trained(kind, settings):
+    """Return weights after four steps, each by a new optimizer with the state of the last."""
+    weight = torch.linspace(-1, 1, 7).requires_grad_()
+    state, seen = None, []
+    for _ in range(4):
+        optimizer = kind([weight], lr=0.1, weight_decay=0.1, **settings)
+        optimizer.register_step_post_hook(lambda *_: seen.append(weight.tolist()))
+        if state:
+            optimizer.load_state_dict(state)
+        optimizer.zero_grad()
+        weight.sin().sum().backward()
+        optimizer.step()
+        state = copy.deepcopy(optimizer.state_dict())
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [("SGD", {"momentum": 0.9}), ("Adam", {}), ("Adam", {"fused": True}), ("AdamW", {})],
+)
+def test_steps_state_and_hooks_are_those_of_torch(name, settings):
+    expected = trained(getattr(torch.optim, name), settings)
+    assert len(expected) == 4
+    assert trained(getattr(eager, name), settings) == expected
+
+
+def test_the_compiler_is_not_imported():
+    code = """
+import sys, torch
+from mlscale.core.training import eager
+for kind in (eager.SGD, eager.Adam, eager.AdamW):
+    weight = torch.ones(1, requires_grad=True)
+    optimizer = kind([weight], lr=0.1)
+    weight.sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    optimizer.load_state_dict(optimizer.state_dict())
+print("torch._dynamo" in sys.modules)
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "False"
