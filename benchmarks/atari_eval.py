@@ -1,6 +1,7 @@
 """Evaluation speed: mlscale against Stable-Baselines3, gymnasium and bare AtariVectorEnv.
 
 Run: python benchmarks/atari_eval.py [--rounds 5] [--games pong,breakout]
+The peers need `pip install stable-baselines3 opencv-python-headless`.
 
 Every contender plays the same game with the same policy: sticky actions, all 18 actions, frame
 skip 4, 84x84 grey frames, four stacked, unclipped rewards, whole games. Contenders take turns

@@ -73,11 +73,15 @@ def play_episodes(
     if num_lanes == 0:
         return
     with ThreadPoolExecutor(max_workers=2, thread_name_prefix="reset") as resetter:
-        lanes = list(resetter.map(lambda _: Lane(game, protocol, resetter), range(num_lanes)))
-        num_rows = -(-max_lanes // 2)
+        # Making an emulator holds Python's lock and seeding it does not, so the two overlap
+        lanes = []
+        for _ in range(num_lanes):
+            lanes.append(Lane(game, protocol, resetter))
+            lanes[-1].take(queue.popleft())
+        num_rows, middle = -(-max_lanes // 2), -(-num_lanes // 2)
         groups = [
             Group(half, make_agent(number), num_actions, num_rows)
-            for number, half in enumerate((lanes[::2], lanes[1::2]))
+            for number, half in enumerate((lanes[:middle], lanes[middle:]))
             if half
         ]
         yield from _alternate(groups, queue)
