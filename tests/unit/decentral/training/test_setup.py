@@ -78,7 +78,7 @@ def test_an_algorithm_with_momentum_has_an_optimizer_without() -> None:
     for name, kind in (("adam", torch.optim.Adam), ("adamw", torch.optim.AdamW)):
         config = TrainConfig(optimizer=name, weight_decay=0.5)  # type: ignore[arg-type]
         optimizer = make_optimizer(config, parameters)
-        assert type(optimizer) is kind
+        assert type(optimizer).__base__ is kind
         assert optimizer.param_groups[0]["weight_decay"] == 0.5
 
 

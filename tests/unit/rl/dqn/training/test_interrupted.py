@@ -81,13 +81,15 @@ def test_the_state_of_that_moment_is_saved_and_gone_on_from(
         train(config(), run)
     run._close_log()
     assert checkpoint_steps(stopped / "checkpoints") == [200, 238]  # both lanes have moved
-    assert ear.notes == ["interrupted at step 238: saving; Ctrl-C again stops without it"]
+    assert ear.notes[0].startswith("computes in float32 on the CPU")
+    assert ear.notes[0].endswith("; threads: 1")
+    assert ear.notes[1:] == ["interrupted at step 238: saving; Ctrl-C again stops without it"]
     assert run.notes == []
     done = read_records(stopped / "metrics.jsonl")
 
     run, ear = begin(stopped, config())
     run.finish(train(config(), run))
-    assert ear.notes == ["resumes from the checkpoint of step 238"]
+    assert ear.notes[1:] == ["resumes from the checkpoint of step 238"]
     assert played == list(range(1, STEPS + 1))
     assert run.records[: len(done)] == done
 
