@@ -156,7 +156,7 @@ def choice_in_words(number_format: str, device: str) -> str:
         return f"computes in {number_format} on {device}"
     instructions = ", ".join(cpu_instructions(number_format))
     processor = f"the CPU ({instructions})" if instructions else "the CPU"
-    return f"computes in {number_format} on {processor}; threads: {torch.get_num_threads()}"
+    return f"computes in {number_format} on {processor}; torch threads: {torch.get_num_threads()}"
 
 
 def cpu_instructions(number_format: str) -> tuple[str, ...]:

@@ -82,7 +82,7 @@ def test_the_state_of_that_moment_is_saved_and_gone_on_from(
     run._close_log()
     assert checkpoint_steps(stopped / "checkpoints") == [200, 238]  # both lanes have moved
     assert ear.notes[0].startswith("computes in float32 on the CPU")
-    assert ear.notes[0].endswith("; threads: 1")
+    assert ear.notes[0].endswith("; torch threads: 1")
     assert ear.notes[1:] == ["interrupted at step 238: saving; Ctrl-C again stops without it"]
     assert run.notes == []
     done = read_records(stopped / "metrics.jsonl")
