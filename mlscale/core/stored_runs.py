@@ -16,7 +16,7 @@ from mlscale.core.files import from_json
 RUNS_FOLDER = Path("runs")
 LIST_HINT = "`mlscale runs list` shows the runs here"
 OWN_FOLDERS = ("checkpoints", "figures", "tables")
-"""Of a run: no other run is looked for in them."""
+"""Folders of a run that are not searched for other runs."""
 PART_BYTES = 1 << 12
 _TOP_LINE = re.compile(rb'\n  "(study|status|seed|elapsed_s)": (.*?),?$', re.MULTILINE)
 COPY_HINT = f"put a copy of that file back, or name another run: {LIST_HINT}"
@@ -106,7 +106,7 @@ def list_runs(root: Path = RUNS_FOLDER) -> list[ListedRun]:
     for folder, folders, files in os.walk(root):  # `Path.glob` reads every folder twice
         if "config.json" in files and "result.json" in files + folders:
             folders[:] = [name for name in folders if name not in OWN_FOLDERS]
-            file = f"{folder}{os.sep}result.json"  # a `Path` takes as long to make as to read
+            file = f"{folder}{os.sep}result.json"  # thousands of `Path` objects are slow
             with suppress(OSError):  # a link that leads nowhere
                 status = os.stat(file)  # noqa: PTH116 - see above
                 found.append((status.st_mtime, folder, _listed(Path(folder), file, status.st_size)))
@@ -149,7 +149,7 @@ def _heading(file: str, num_bytes: int) -> dict[str, Any]:
     Of a large one only its beginning and its end are read, as files of mlscale have them: a list
     of runs must need neither the time nor the memory to read all their results.
     """
-    with open(file, "rb", buffering=0) as content:  # noqa: PTH123 - of thousands
+    with open(file, "rb", buffering=0) as content:  # noqa: PTH123 - a `Path` is slower
         if num_bytes > 2 * PART_BYTES:
             first = content.read(PART_BYTES).rpartition(b"\n")[0]
             content.seek(-PART_BYTES, os.SEEK_END)

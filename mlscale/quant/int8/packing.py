@@ -108,7 +108,7 @@ class Bytes:
     """Codes for the integer products of FBGEMM, kept exact on processors without VNNI.
 
     AVX2 adds up the products of two neighbouring features in int16, which saturates where both
-    weights are large and of one sign. Few pairs of a trained weight are: what they have too much
+    weights are large and of one sign. A trained weight has few such pairs: their excess
     is taken out and multiplied as a sparse matrix.
 
     Args:
@@ -158,7 +158,7 @@ class Bytes:
 def _call(operator: Callable[..., Tensor], *arguments: object) -> Tensor:
     """Call an operator without asking its packed weight for `__torch_function__`.
 
-    That it has none is found out by an exception in C++, which takes as long as a small product.
+    That lookup takes as long as a small product.
     """
     with torch._C.DisableTorchFunctionSubclass():
         return operator(*arguments)
@@ -171,7 +171,7 @@ def _transposed(matrix: Tensor) -> Tensor:
 
 
 def excess_of(codes_OI: Tensor) -> Tensor:
-    """Return what to take from codes (O, I) for no pair to add up to more than `LARGEST_PAIR`."""
+    """Return what to subtract from codes (O, I) so that no pair's sum exceeds `LARGEST_PAIR`."""
     sums_OP = codes_OI[:, :-1:2].short() + codes_OI[:, 1::2]
     excess_OI = torch.zeros_like(codes_OI)
     excess_OI[:, 1::2] = sums_OP - sums_OP.clamp(-LARGEST_PAIR, LARGEST_PAIR)
