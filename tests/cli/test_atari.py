@@ -105,7 +105,7 @@ def refused(capsys: Capture, folder: Path, *arguments: str) -> tuple[str, str | 
         ("score s.csv --metric hrw", "metric", "did you mean 'hwr'?"),
         ("score s.csv --resamples 5", "resamples", None),
         ("score t.csv", "t.csv: no such file", "did you mean 's.csv'?"),
-        ("score data", "data has no tables", "they end in .csv"),
+        ("score data", "data has no tables", "expected .csv"),
         ("compare", "AGENTS is required", "Published agents"),
         ("compare agnet57", "unknown agent 'agnet57'", "did you mean 'agent57'?"),
         ("compare agent57 agent57", "the same agent is named twice", "name each once"),

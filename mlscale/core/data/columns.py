@@ -47,6 +47,7 @@ def column_blocks(
     if (
         not table.first_line
         or dialect.spaces
+        or dialect.leading_bar
         or table.decimal == ","
         or "\n" in "".join(table.names)
     ):

@@ -44,12 +44,14 @@ class Dialect:
         quotes: Whether cells may stand in double quotes; where not, quotes are text.
         spaces: Whether a space after the delimiter belongs to neither cell, as in `"a", "b"`.
         skipped_lines: Lines at the start that are no part of the table.
+        leading_bar: Whether rows start with a bar that delimits no cell, as in Markdown.
     """
 
     delimiter: str
     quotes: bool = True
     spaces: bool = False
     skipped_lines: int = 0
+    leading_bar: bool = False
 
 
 def find_dialect(file: TextFile, known: Callable[[str], bool], *, quotes: bool = True) -> Dialect:
@@ -70,7 +72,8 @@ def find_dialect(file: TextFile, known: Callable[[str], bool], *, quotes: bool =
     lines = sample.splitlines(keepends=True)
     lines = lines if is_whole or len(lines) == 1 else lines[:-1]
     delimiter = named[1] if named else _best_delimiter(lines, known, quotes=quotes)
-    if delimiter == "|" and any("|" in one and _RULE.fullmatch(one) for one in lines):
+    rules = [line for line in lines if delimiter == "|" and "|" in line and _RULE.fullmatch(line)]
+    if rules:
         quotes = False  # Markdown has none, and the text above its tables may begin with one
     spaces = quotes and re.search(rf'^[^#\n].*{re.escape(delimiter)} +"', sample, re.MULTILINE)
     dialect = Dialect(
@@ -78,6 +81,7 @@ def find_dialect(file: TextFile, known: Callable[[str], bool], *, quotes: bool =
         quotes=quotes,
         spaces=bool(spaces) and delimiter != "\t",
         skipped_lines=1 if named else 0,
+        leading_bar=bool(rules) and rules[0].lstrip().startswith("|"),
     )
     if quotes and delimiter == "\t" and not _are_quotes_markup(file, dialect):
         return Dialect(delimiter="\t", quotes=False, skipped_lines=dialect.skipped_lines)
@@ -151,7 +155,8 @@ def rows_of(
             rows, line, error = _next_rows(reader)
             for start, cells in rows:
                 if dialect.delimiter != "|" or not _RULE.fullmatch("".join(cells)):
-                    yield start + dialect.skipped_lines, cells
+                    has_bar = dialect.leading_bar and len(cells) > 1 and not cells[0].strip()
+                    yield start + dialect.skipped_lines, cells[1:] if has_bar else cells
             if error is not None:
                 where = f"{file.name}, line {line + dialect.skipped_lines:,}"
                 raise UserError(f"{where}: {_cause(error)}", _HINT)

@@ -70,7 +70,8 @@ def _after_titles(rows: list[Sequence[Any]]) -> int:
     for place, cells in enumerate(rows[:-1]):
         num_filled = sum(not blank(cell) for cell in cells)
         is_comment = re.match(r"#\s*\S", str(cells[0])) and len(cells) != len(rows[place + 1])
-        if not is_comment and (num_filled > 1 or len(rows[place + 1]) == 1):
+        has_blank_corner = blank(cells[0]) and len(cells) == len(rows[place + 1])
+        if not is_comment and (num_filled > 1 or len(rows[place + 1]) == 1 or has_blank_corner):
             return place
     return len(rows) - 1
 

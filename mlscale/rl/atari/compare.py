@@ -23,12 +23,13 @@ from mlscale.rl.atari.published import (
 )
 from mlscale.rl.atari.records import find_reference
 from mlscale.rl.atari.report.labels import listed
+from mlscale.rl.atari.scores.sources import is_score_file
 from mlscale.rl.atari.scores.table import read_scores
 
 if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.rl.atari.config import CompareConfig, ScoreConfig
+    from mlscale.rl.atari.config import CompareConfig, ScoreConfig, ScoreFileOptions
 
 
 def run_compare(config: CompareConfig, run: Run) -> Result:
@@ -38,7 +39,7 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
         UserError: A name is neither a published agent, nor a table, nor a run.
     """
     reference = find_reference(config.records)
-    agents = [found for name in config.agents for found in find_runs(name, run)]
+    agents = [found for name in config.agents for found in find_runs(name, run, config)]
     _check_names(agents)
     agents = keep_games(agents, config.games)
     if any(agent.origin.startswith("published") for agent in agents):
@@ -50,29 +51,32 @@ def run_compare(config: CompareConfig, run: Run) -> Result:
     return outcome(run, agents, config, reference, title=title)
 
 
-def find_runs(name: str, run: Run) -> list[AgentRuns]:
+def find_runs(name: str, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
     """Return the scores that `name` stands for.
 
     Args:
-        name: A published agent, a run directory of `atari eval`, or a score table;
-            `LABEL=NAME` gives one of them another name.
+        name: A published agent, a run directory of `atari eval`, a score file or a directory
+            of them; `LABEL=NAME` gives one of them another name.
         run: Gets a note on columns that were not used.
+        options: How to read score files.
 
     Raises:
         UserError: It is none of these.
     """
     label, _, rest = name.partition("=")
     if label and rest and not Path(name).exists():
-        found = find_runs(rest, run)
+        found = find_runs(rest, run, options)
         if len(found) > 1:
             raise UserError(f"{rest} holds {len(found)} agents; {label!r} can name one only")
         return [dataclasses.replace(found[0], agent=label)]
     path = Path(name)
     if path.is_file():
-        return read_agents(path, run)
+        return read_agents(path, run, options)
     if is_published(name) and not (path / "result.json").exists():  # a folder may be called so
         return [runs_of_published(find_published(name))]
     if path.is_dir():
+        if not (path / "result.json").exists() and any(map(is_score_file, path.rglob("*"))):
+            return read_agents(path, run, options)
         return [runs_of_evaluation(path)]
     if name in runnable_names():
         raise UserError(
@@ -141,13 +145,14 @@ def run_score(config: ScoreConfig, run: Run) -> Result:
         UserError: The table or the record list is malformed.
     """
     reference = find_reference(config.records)
-    agents = keep_games(read_agents(config.file, run), config.games)
+    agents = keep_games(read_agents(config.file, run, config), config.games)
     return outcome(run, agents, config, reference, title=f"Scores of {config.file.name}")
 
 
-def read_agents(file: Path, run: Run) -> list[AgentRuns]:
+def read_agents(file: Path, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
     """Return the agents of a score table, saying what was assumed or left out."""
-    table = read_scores(file)
+    ignore_columns = [name.strip() for name in options.ignore_columns.split(",") if name.strip()]
+    table = read_scores(file, score_column=options.score_column, ignore_columns=ignore_columns)
     for note in table.notes:
         run.note(note)
     return list(table.agents)

@@ -69,15 +69,29 @@ class AgentsConfig(Seeded):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ScoreConfig(Conventions):
+class ScoreFileOptions(Conventions):
+    """Options of the commands that read score files."""
+
+    score_column: str = opt(
+        "", help="Column or TensorBoard tag with the raw scores. Default: inferred.", metavar="NAME"
+    )
+    ignore_columns: str = opt(
+        "",
+        help="Comma-separated columns or config keys in which pooled seeds may differ.",
+        metavar="NAMES",
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScoreConfig(ScoreFileOptions):
     """Settings of `mlscale atari score`."""
 
-    file: Path = opt(help="Score table, or a folder of them; - reads stdin.", argument=True)
+    file: Path = opt(help="Score table, training log or directory; - reads stdin.", argument=True)
     games: str = opt("", help=SOME_GAMES, metavar="GAMES")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CompareConfig(Conventions):
+class CompareConfig(ScoreFileOptions):
     """Settings of `mlscale atari compare`."""
 
     agents: tuple[str, ...] = opt(

@@ -33,7 +33,7 @@ from mlscale.rl.atari.play.jobs import THREADS_PER_WORKER, WORK, make_jobs, reso
 from mlscale.rl.atari.play.protocols import PROTOCOLS
 from mlscale.rl.atari.published import find_published, is_published
 from mlscale.rl.atari.records import find_reference
-from mlscale.rl.atari.scores.cells import game_of_file
+from mlscale.rl.atari.scores.names import game_of_file
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

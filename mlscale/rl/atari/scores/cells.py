@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections import Counter
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from mlscale.core.data.numbers import is_missing, is_number
-from mlscale.core.data.tables import SUFFIXES, Table
-from mlscale.core.data.text_files import PACKED
+from mlscale.core.data.tables import Table
 from mlscale.rl.atari.games import all_games, find_game, is_game, is_other_game
+from mlscale.rl.atari.scores.rollover import RolloverCheck
+from mlscale.rl.atari.scores.vocabulary import clean_name
 
 UNKNOWN = -1
 """Training frames where a table does not say."""
@@ -25,12 +24,6 @@ _SUMMARY = re.compile(
 )
 _OTHER_ENV = re.compile(r".+-v\d+")
 _SPREAD = re.compile(r"(?<=[\d.])\s*(±|\+/-|\+-|\\pm|\().*")
-_ENDINGS = re.compile(
-    "(" + "|".join(map(re.escape, sorted({".monitor"} | SUFFIXES | PACKED, reverse=True))) + ")+$",
-    re.IGNORECASE,
-)
-_NO_AGENT = re.compile(r"[\d.]*|monitor|evaluations\.npz|-")
-_BEFORE_GAME = re.compile(r"(.*?)[\W_]*(?:eval\w*|results?|scores?|returns?)?[\W_]*", re.IGNORECASE)
 _COUNT = re.compile(r"([\d.]+)\s*([kmb])", re.IGNORECASE)
 
 
@@ -42,11 +35,13 @@ class Cells:
         table: The table.
         skipped: Names in the game column that are none of the 57 games.
         num_missing: Rows without a score.
+        rollovers: Scores that look like a counter rollover.
     """
 
     table: Table
     skipped: Counter[str] = field(default_factory=Counter)
     num_missing: int = 0
+    rollovers: RolloverCheck = field(default_factory=RolloverCheck)
     _games: dict[str, int | None] = field(default_factory=dict)
 
     def game(self, cell: Any, line: int) -> int | None:
@@ -57,10 +52,18 @@ class Cells:
         """
         name = "" if cell is None else str(cell).strip()
         if name not in self._games:
-            self._games[name] = self._place(name, line)
+            self._games[name] = self._place(clean_name(name), line)
         if self._games[name] is None:
             self.skipped[name] += 1
         return self._games[name]
+
+    def get_env_ids(self) -> dict[int, list[str]]:
+        """Return the spellings of each game that have been read so far."""
+        env_ids: dict[int, list[str]] = {}
+        for name, game in self._games.items():
+            if game is not None:
+                env_ids.setdefault(game, []).append(clean_name(name))
+        return env_ids
 
     def _place(self, name: str, line: int) -> int | None:
         if not name:
@@ -114,53 +117,6 @@ def _is_other(name: str) -> bool:
     """Say whether a name is that of another environment, not of a game mistyped."""
     is_atari = "NoFrameskip" in name or name.startswith("ALE/")
     return is_other_game(name) or (_OTHER_ENV.fullmatch(name) is not None and not is_atari)
-
-
-def _game_at(text: str) -> tuple[str, int] | None:
-    """Return the Atari game that a name has in it, and where it begins there."""
-    words = [(found.start(), found.end()) for found in re.finditer(r"[A-Za-z0-9]+", text)]
-    starts = [
-        (text[words[first][0] : words[first + length - 1][1]], words[first][0])
-        for length in range(len(words), 0, -1)
-        for first in range(len(words) - length + 1)
-    ]
-    named = (one for knows in (is_game, is_other_game) for one in starts if knows(one[0]))
-    return next(named, None)
-
-
-def game_in(text: str) -> str | None:
-    """Return the game that a file's name has in it, as in `dqn_space_invaders.csv`."""
-    found = _game_at(text)
-    return found and found[0]
-
-
-def game_of_file(path: str) -> str | None:
-    """Return the game that the name of a file, or of a folder around it, has in it."""
-    parts = Path(path).parts[:-4:-1]
-    return next((game for part in parts if (game := game_in(part)) is not None), None)
-
-
-def agent_in(path: str) -> str:
-    """Return what to call the agent of a file: its name, or that of a folder around it.
-
-    Of a name with a game in it, that is what stands before the game, as in `dqn_pong`. Names that
-    say which game, process or kind of file it is say nothing of the agent.
-    """
-    parts = Path(path).parts[::-1]
-    stems = [_ENDINGS.sub("", part) for part in parts[:4]]
-    return next((name for name in map(_without_game, stems) if name), stems[0])
-
-
-def _without_game(stem: str) -> str:
-    found = _game_at(stem)
-    before = _BEFORE_GAME.fullmatch(stem[: found[1]]) if found else None
-    name = before[1] if before else stem
-    return "" if _NO_AGENT.fullmatch(name) else name
-
-
-def agent_name(cell: Any) -> str:
-    """Return an agent's name, letters with accents in the form that most programs write."""
-    return unicodedata.normalize("NFC", "" if cell is None else str(cell).strip())
 
 
 def has_numbers(table: Table, column: list[Any]) -> bool:

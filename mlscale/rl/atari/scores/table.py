@@ -1,57 +1,48 @@
-"""Score tables that users hand in, read into the runs of each agent.
+"""Read score tables and training logs into the runs of each agent.
 
-Any layout of `forms`, in any file that `core.data.tables` reads, or the `evaluations.npz` of
-Stable-Baselines3.
-
-Letters: K evaluations, E episodes of each.
+`sources` finds the files, `forms` and `logs` parse them, and `pooling` groups runs into seeds.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
-import re
-import tempfile
-import zipfile
+import itertools
 from collections import Counter
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.tables import SUFFIXES, open_table
-from mlscale.core.data.text_files import PACKED
-from mlscale.core.errors import UserError, one_line
+from mlscale.core.data.tables import open_table
+from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import all_games, is_game
 from mlscale.rl.atari.measures.curves import Curve, scores_at
 from mlscale.rl.atari.measures.scoring import AgentRuns
 from mlscale.rl.atari.scores.cells import UNKNOWN, Cells
-from mlscale.rl.atari.scores.forms import KNOWN, find_form
+from mlscale.rl.atari.scores.columns import KNOWN, NoScoresError, get_score_kind
+from mlscale.rl.atari.scores.forms import find_form
+from mlscale.rl.atari.scores.logs import read_evaluations, read_event_table
+from mlscale.rl.atari.scores.names import RunName, get_env_variant
+from mlscale.rl.atari.scores.pooling import SAME_STEPS, ScoredRun, group_runs
+from mlscale.rl.atari.scores.settings import classify_column, collect_columns
+from mlscale.rl.atari.scores.sources import EVALUATIONS, find_sources, is_event_file
 from mlscale.rl.atari.scores.totals import Agents, TooMany, entries_in_arrays, read_totals
+from mlscale.rl.atari.scores.vocabulary import NORMALIZED, clean_name
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Collection, Iterator, Sequence
+    from pathlib import Path
 
     from numpy.typing import NDArray
 
     from mlscale.core.data.tables import Table
-    from mlscale.rl.atari.scores.forms import Entry, Form
+    from mlscale.rl.atari.scores.entries import Entry, Form
+    from mlscale.rl.atari.scores.settings import RunKey
+    from mlscale.rl.atari.scores.sources import Source
     from mlscale.rl.atari.scores.totals import Total, Totals
 
 MAX_SUSPECTS = 100_000
-"""Rows that may be given twice are looked at so many a pass, which keeps its memory small."""
-SAME_STEPS = 0.05
-"""Trainings that ended within this share of one another were of one length."""
-CHARTS = (".vg.json", ".vl.json")
-"""Drawings in Vega's language, which lie beside Dopamine's results."""
-_WORKER = re.compile(r"\d+\.monitor\.csv")
-"""Monitors of environments that one run steps side by side."""
-
-Seeds = dict[tuple[int, int], "list[Total]"]
-"""Of each run (the number of its file, its seed) the scores by training steps, ascending."""
-EVALUATIONS = "evaluations.npz"
-"""What Stable-Baselines3's `EvalCallback` and its zoo write in training."""
+"""Possibly duplicated rows that are checked per pass over the table, to bound memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,82 +60,77 @@ class ScoreTable:
     notes: tuple[str, ...]
 
 
-def read_scores(path: Path) -> ScoreTable:
-    """Read a table of scores, or all tables below a folder.
+def read_scores(
+    path: Path, *, score_column: str = "", ignore_columns: Collection[str] = ()
+) -> ScoreTable:
+    """Read a score table or training log, or all of them in a directory tree.
 
     Args:
-        path: In long or wide form, or a result file of another tool; `-` is standard input.
+        path: A file or a directory; `-` is standard input.
+        score_column: Column or scalar tag with the raw scores. Default: inferred.
+        ignore_columns: Columns and configuration keys in which pooled runs may differ.
 
     Raises:
-        UserError: A file cannot be read, or some row in it is malformed or given twice.
+        UserError: A file cannot be read, a row is malformed or duplicated, or runs of one agent
+            and game differ in more than the seed.
     """
-    runs: dict[str, dict[int, Seeds]] = {}
     notes: list[str] = []
-    unused: dict[str, list[str]] = {}
+    runs: list[ScoredRun] = []
+    files_by_note: dict[str, list[str]] = {}
     skipped: Counter[str] = Counter()
-    source = str(path)
-    run_files = _files_at(path)
-    for number, files in enumerate(run_files):
-        with contextlib.ExitStack() as stack:
-            tables = [stack.enter_context(_opened(file)) for file in files]
-            source = source if path.is_dir() else tables[0].name
-            notes += [note for table in tables for note in table.notes]
-            for what in _collect(tables, number, runs, skipped):
-                unused.setdefault(what, []).append(tables[0].name)
-    if not runs and skipped:
-        raise UserError(f"{source} holds no scores of the 57 games", f"found: {_some([*skipped])}")
+    name = str(path)
+    sources = find_sources(path, score_column, notes)
+    unreadable: list[NoScoresError] = []
+    for source in sources:
+        try:
+            with _open_source(source, score_column, notes) as tables:
+                name = name if path.is_dir() else tables[0].name
+                if str(path) == "-":
+                    source.name = RunName(agent=name)
+                notes += [note for table in tables for note in table.notes]
+                cells = Cells(tables[0], skipped)
+                form = find_form(tables, cells, source, score_column)
+                own_runs, own_notes = _read_runs(source, form, cells, ignore_columns)
+        except NoScoresError as error:
+            if not is_event_file(source.files[0]):
+                raise
+            unreadable.append(error)  # event files may hold only losses or hyperparameters
+            continue
+        runs += own_runs
+        for note in own_notes:
+            files_by_note.setdefault(note, []).append(tables[0].name)
     if not runs:
-        raise UserError(f"{source} holds no scores", "write rows with scores under the header")
-    agents = tuple(_agent_runs(agent, games, source) for agent, games in runs.items())
-    for what, (first, *others) in unused.items():
-        notes.append(f"{first}{f' and {len(others)} more' if others else ''}: {what}")
-    seeds = next(_files_of_one(runs), None)
-    if seeds is not None:
-        one, other = (run_files[number][0] for number in seeds)
-        notes.append(f"files of one agent and game are taken for its seeds, as {one} and {other}")
+        raise unreadable[0] if unreadable else _make_empty_error(name, skipped)
+    notes += [f"skipped {error.message}" for error in unreadable]
+    for note, (first, *others) in files_by_note.items():
+        notes.append(f"{first}{f' and {len(others)} more' if others else ''}: {note}")
+    groups = group_runs(runs, ignore_columns, notes)
+    agents = tuple(_agent_runs(agent, games, name) for agent, games in groups.items())
     if skipped:
-        notes.append(f"{source}: left out, none of the 57 games: {_some([*skipped])}")
-    return ScoreTable(source, agents, tuple(dict.fromkeys(notes)))
+        notes.append(f"{name}: left out, none of the 57 games: {_some([*skipped])}")
+    return ScoreTable(name, agents, tuple(dict.fromkeys(notes)))
 
 
-def _files_of_one(runs: dict[str, dict[int, Seeds]]) -> Iterator[list[int]]:
-    """Yield the numbers of the first two files of every agent and game that has several."""
-    for games in runs.values():
-        for seeds in games.values():
-            numbers = sorted({number for number, _ in seeds})
-            if len(numbers) > 1:
-                yield numbers[:2]
+def _make_empty_error(name: str, skipped: Collection[str]) -> UserError:
+    if skipped:
+        return UserError(f"{name} holds no scores of the 57 games", f"found: {_some([*skipped])}")
+    return UserError(f"{name} holds no scores", "write rows with scores under the header")
 
 
-def _opened(file: Path) -> contextlib.AbstractContextManager[Table]:
-    if file.name == EVALUATIONS:
-        return open_evaluations(file)
-    return open_table(file, known=KNOWN, flatten=_of_objects)
-
-
-def _files_at(path: Path) -> list[list[Path]]:
-    """Return the tables at a path, those of one training run together.
-
-    Where a run was evaluated, the returns of its own episodes are left out.
-    """
-    if not path.is_dir():
-        return [[path]]
-    evaluated = {one.parent for one in path.rglob(EVALUATIONS)}
-
-    def has_scores(file: Path) -> bool:
-        if file.name.endswith("monitor.csv") and file.parent in evaluated:
-            return False
-        is_table = file.suffix.lower() in SUFFIXES | PACKED and not file.name.endswith(CHARTS)
-        return file.is_file() and (is_table or file.name == EVALUATIONS)
-
-    files = sorted(filter(has_scores, path.rglob("*")))
-    if not files:
-        raise UserError(f"{path} has no tables", "they end in .csv, .tsv, .json, .parquet or .xlsx")
-    run_files: dict[Path, list[Path]] = {}
-    for file in files:
-        own = file.parent if _WORKER.fullmatch(file.name) else file
-        run_files.setdefault(own, []).append(file)
-    return list(run_files.values())
+@contextlib.contextmanager
+def _open_source(source: Source, score_column: str, notes: list[str]) -> Iterator[list[Table]]:
+    first = source.files[0]
+    if is_event_file(first):
+        yield [read_event_table(source, score_column, notes)]
+    elif first.name == EVALUATIONS:
+        yield [read_evaluations(first)]
+    else:
+        known = (*KNOWN, score_column) if score_column else KNOWN
+        with contextlib.ExitStack() as stack:
+            yield [
+                stack.enter_context(open_table(file, known=known, flatten=_of_objects))
+                for file in source.files
+            ]
 
 
 def _of_objects(document: dict[str, Any]) -> list[dict[str, Any]] | None:
@@ -152,13 +138,18 @@ def _of_objects(document: dict[str, Any]) -> list[dict[str, Any]] | None:
     if any(map(is_game, document)):
         document = {"": document}
     records = []
+    has_lists = any(
+        isinstance(games, dict) and any(isinstance(scores, list) for scores in games.values())
+        for games in document.values()
+    )
     for agent, games in document.items():
         if not isinstance(games, dict) or not any(map(is_game, games)):
             return None
         own = {"agent": agent} if agent else {}
         for game, scores in games.items():
             for seed, score in enumerate(scores if isinstance(scores, list) else [scores]):
-                records.append({**own, "game": game, "seed": seed, "score": score})
+                record = {**own, "game": game, "score": score}
+                records.append(record | {"seed": seed} if has_lists else record)
     return records
 
 
@@ -167,29 +158,58 @@ def _some(names: list[str]) -> str:
     return ", ".join(names[:10]) + more
 
 
-def _collect(
-    tables: Sequence[Table],
-    number: int,
-    runs: dict[str, dict[int, Seeds]],
-    skipped: Counter[str],
-) -> list[str]:
-    """Add the scores of a file to those of others, and return what was assumed or left out."""
-    table, *beside = tables
-    cells = Cells(table, skipped)
-    form = find_form(table, cells, beside)
+def _read_runs(
+    source: Source, form: Form, cells: Cells, ignore_columns: Collection[str]
+) -> tuple[list[ScoredRun], list[str]]:
+    """Return the runs in one source, and notes on what was assumed or skipped."""
+    table = cells.table
     try:
-        agents, totals = read_totals(table, form)
+        agents, totals = read_totals(table, form, cells)
     except TooMany as error:
         raise table.error(str(error), "is the column the right one?") from None
     notes = list(_notes(form, cells, agents))
-    _refuse_repeats(table, form, totals)
-    every = list(totals.each())  # sorted by code, so that agents come in the order of the file
-    if form.has_episodes and _are_lengths(every):
-        every = [total._replace(frames=UNKNOWN) for total in every]
-    for total in every:
-        games = runs.setdefault(agents[total.agent], {})
-        games.setdefault(total.game, {}).setdefault((number, total.seed), []).append(total)
-    return notes
+    _refuse_repeats(table, form, totals, source)
+    all_totals = list(totals.each())  # sorted by code, so agents keep the order of the file
+    if form.has_episodes and _are_lengths(all_totals):
+        all_totals = [total._replace(frames=UNKNOWN) for total in all_totals]
+    constant_columns, columns = collect_columns(table, form, ignore_columns)
+    env_ids = cells.get_env_ids()
+    env_ids_by_run: dict[RunKey, set[str]] = {}
+    if any(len(set(map(get_env_variant, names))) > 1 for names in env_ids.values()):
+        for entry in form.entries():
+            key = entry.agent, entry.game, entry.seed
+            env_ids_by_run.setdefault(key, set()).add(clean_name(entry.env_id))
+    runs = []
+    for (agent, game, seed), own_totals in itertools.groupby(all_totals, lambda total: total[:3]):
+        key = agents[agent], game, seed
+        runs.append(
+            ScoredRun(
+                source=source,
+                file=table.name,
+                agent=agents[agent],
+                game=game,
+                seed=seed if form.has_seeds else None,
+                totals=list(own_totals),
+                env_ids=sorted(env_ids_by_run.get(key, env_ids[game])),
+                score_kind=get_score_kind(form.score_name),
+                columns=constant_columns | columns.get(key, {}),
+            )
+        )
+    if not form.has_seeds:
+        _check_implicit_seeds(table, runs)
+    return runs, notes
+
+
+def _check_implicit_seeds(table: Table, runs: Sequence[ScoredRun]) -> None:
+    """Without a seed column, repeated steps are seeds only if each starts at the first step."""
+    for first, run in itertools.pairwise(runs):
+        start = run.totals[0].frames
+        if (run.agent, run.game) == (first.agent, first.game) and start != first.totals[0].frames:
+            raise table.error(
+                f"{all_games()[run.game].display_name} has more scores at {start:,} frames than "
+                "at the first training step, and they could be seeds or episodes",
+                "add a seed column or an episode column",
+            )
 
 
 def _are_lengths(totals: list[Total]) -> bool:
@@ -200,8 +220,12 @@ def _are_lengths(totals: list[Total]) -> bool:
 
 def _notes(form: Form, cells: Cells, agents: list[str]) -> Iterator[str]:
     """Yield what was left out, and names that may stand for one agent."""
-    if form.ignored:
-        yield f"columns not used: {', '.join(form.ignored)}"
+    yield from cells.rollovers.get_notes()
+    yield from form.notes
+    if NORMALIZED.fullmatch(form.score_name):
+        yield f"{form.score_name} looks already normalized, but is read as raw scores"
+    if unused := [name for index in form.unused if (name := cells.table.names[index])]:
+        yield f"columns not used: {', '.join(unused)}"
     if cells.num_missing:
         unit = "row" if cells.num_missing == 1 else "rows"
         yield f"left out, no score: {cells.num_missing:,} {unit}"
@@ -211,45 +235,57 @@ def _notes(form: Form, cells: Cells, agents: list[str]) -> Iterator[str]:
         yield f"taken for different agents: {', '.join(alike)}"
 
 
-def _refuse_repeats(table: Table, form: Form, totals: Totals) -> None:
+def _refuse_repeats(table: Table, form: Form, totals: Totals, source: Source) -> None:
     """Read the table again where rows may be given twice, and name two that are."""
     suspects = totals.suspects()
     for start in range(0, len(suspects), MAX_SUSPECTS):
         some, agents = suspects[start : start + MAX_SUSPECTS], Agents(table)
-        first_lines: dict[tuple[Any, ...], int] = {}
+        seen: dict[tuple[Any, ...], Entry] = {}
         for chunk, rows in entries_in_arrays(form, agents):
             for place in np.flatnonzero(np.isin(totals.row_keys(rows), some)):
                 entry = chunk[place]
-                first = first_lines.setdefault(entry[1:6], entry.line)
-                if first != entry.line:
-                    raise _repeat(table, form, first, entry)
+                first = seen.setdefault(entry[1:6], entry)
+                if first is not entry:
+                    raise _repeat(table, form, first, entry, entry.agent or source.name.agent)
 
 
-def _repeat(table: Table, form: Form, first: int, entry: Entry) -> UserError:
+def _repeat(table: Table, form: Form, first: Entry, entry: Entry, agent: str) -> UserError:
     units = {"line": "lines", "row": "rows", "entry": "entries"}[table.unit]
-    what = f"agent {entry.agent!r}, game {all_games()[entry.game].rom_id!r}, seed {entry.seed}"
+    what = f"agent {agent!r}, game {all_games()[entry.game].rom_id!r}, seed {entry.seed}"
     hint = "number several seeds in a seed column, several episodes in an episode column"
     if form.has_episodes:
         what, hint = f"{what}, episode {entry.episode}", "remove one of them"
-    return table.error(f"{units} {first} and {entry.line} both give {what}", hint)
+    different = [
+        f"column {name!r}"
+        for index in form.unused
+        if (name := table.names[index])
+        and classify_column(name) != "measurement"
+        and first.row[index] != entry.row[index]
+    ]
+    if get_env_variant(str(first.env_id)) != get_env_variant(str(entry.env_id)):
+        different.append(f"the environment ({first.env_id} and {entry.env_id})")
+    if different:
+        what = f"{what}, but differ in {', '.join(different)}"
+        hint = "give them different agent names, or keep one of them"
+    return table.error(f"{units} {first.line} and {entry.line} both give {what}", hint)
 
 
 # What the scores of an agent come to
 
 
-def _agent_runs(agent: str, games: dict[int, Seeds], source: str) -> AgentRuns:
+def _agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> AgentRuns:
     scores: dict[str, NDArray[np.float64]] = {}
     curves: list[Curve] = []
     ends: list[int] = []
     for game, seeds in sorted(games.items()):
         rom_id = all_games()[game].rom_id
-        steps = sorted({total.frames for totals in seeds.values() for total in totals})
+        steps = sorted({total.frames for run in seeds for total in run.totals})
         if len(steps) > 1:
             curve = _curve(agent, rom_id, steps, seeds)
             curves.append(curve)
             scores[rom_id] = scores_at(curve)
         else:
-            scores[rom_id] = np.array([_mean(totals) for _, totals in sorted(seeds.items())])
+            scores[rom_id] = np.array([_mean(run.totals) for run in seeds])
         ends.append(steps[-1])
     same = min(ends) >= (1 - SAME_STEPS) * max(ends)
     return AgentRuns(
@@ -268,34 +304,10 @@ def _mean(totals: list[Total]) -> float:
     )
 
 
-def _curve(agent: str, game: str, steps: list[int], seeds: Seeds) -> Curve:
+def _curve(agent: str, game: str, steps: list[int], seeds: list[ScoredRun]) -> Curve:
     places = {frames: place for place, frames in enumerate(steps)}
     score_SP = np.full((len(seeds), len(steps)), np.nan)
-    for seed, (_, totals) in enumerate(sorted(seeds.items())):
-        for total in totals:
+    for seed, run in enumerate(seeds):
+        for total in run.totals:
             score_SP[seed, places[total.frames]] = total.mean
     return Curve(agent=agent, game=game, frames=np.array(steps, np.int64), scores=score_SP)
-
-
-@contextlib.contextmanager
-def open_evaluations(path: Path) -> Iterator[Table]:
-    """Give a table with the training steps and the mean return of each evaluation.
-
-    Raises:
-        UserError: The file cannot be read, or holds something else.
-    """
-    try:
-        with np.load(path, allow_pickle=False) as saved:
-            step_K, return_KE = saved["timesteps"], saved["results"]
-        row_KC = np.column_stack([step_K, return_KE.mean(axis=1)])
-    except (OSError, EOFError, ValueError, KeyError, TypeError, zipfile.BadZipFile) as error:
-        raise UserError(
-            f"{path} holds no evaluations of Stable-Baselines3: {one_line(error)}"
-        ) from None
-    with tempfile.TemporaryDirectory() as folder:
-        plain = Path(folder) / "evaluations.csv"
-        np.savetxt(
-            plain, row_KC, fmt=("%d", "%.17g"), delimiter=",", header="timesteps,score", comments=""
-        )
-        with open_table(plain, known=("timesteps", "score")) as table:
-            yield dataclasses.replace(table, name=str(path))

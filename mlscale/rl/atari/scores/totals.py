@@ -19,13 +19,14 @@ from numpy.typing import NDArray
 from mlscale.core.data.columns import NotPlain, column_blocks
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import all_games
-from mlscale.rl.atari.scores.cells import MAX_SCORE, UNKNOWN, Cells, agent_in
+from mlscale.rl.atari.scores.cells import MAX_SCORE, UNKNOWN, Cells
+from mlscale.rl.atari.scores.vocabulary import clean_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from mlscale.core.data.tables import Table
-    from mlscale.rl.atari.scores.forms import Entry, Form
+    from mlscale.rl.atari.scores.entries import Entry, Form
 
 MAX_AGENTS = 10_000
 MAX_CODES = 1 << 22
@@ -212,7 +213,7 @@ class Agents:
         return list(self._codes)
 
 
-def read_totals(table: Table, form: Form) -> tuple[list[str], Totals]:
+def read_totals(table: Table, form: Form, cells: Cells) -> tuple[list[str], Totals]:
     """Return the agents of a table, and its scores added up.
 
     Raises:
@@ -223,7 +224,8 @@ def read_totals(table: Table, form: Form) -> tuple[list[str], Totals]:
     if form.long is not None and num_bytes >= FAST_FROM_BYTES:
         agents, totals = Agents(table), Totals()
         try:
-            for rows in _by_columns(table, form.long, agents):
+            for rows in _by_columns(table, form.long, agents, cells):
+                cells.rollovers.add(rows.games, rows.scores)
                 totals.add(rows)
         except NotPlain:
             pass  # row by row it will show what is wrong, or that nothing is
@@ -231,6 +233,7 @@ def read_totals(table: Table, form: Form) -> tuple[list[str], Totals]:
             return agents.names(), totals
     agents, totals = Agents(table), Totals()
     for _, rows in entries_in_arrays(form, agents):
+        cells.rollovers.add(rows.games, rows.scores)
         totals.add(rows)
     return agents.names(), totals
 
@@ -239,7 +242,7 @@ def entries_in_arrays(form: Form, agents: Agents) -> Iterator[tuple[list[Entry],
     """Yield the entries of a table in chunks, each with its arrays."""
     entries = form.entries()
     while chunk := list(itertools.islice(entries, ROWS_AT_ONCE)):
-        _, agent, game, seed, frames, episode, score = zip(*chunk, strict=True)
+        _, agent, game, seed, frames, episode, score, *_ = zip(*chunk, strict=True)
         yield (
             chunk,
             Rows(
@@ -253,13 +256,14 @@ def entries_in_arrays(form: Form, agents: Agents) -> Iterator[tuple[list[Entry],
         )
 
 
-def _by_columns(table: Table, places: dict[str, int], agents: Agents) -> Iterator[Rows]:
+def _by_columns(
+    table: Table, places: dict[str, int], agents: Agents, cells: Cells
+) -> Iterator[Rows]:
     """Yield the rows of a table in long form.
 
     Raises:
         NotPlain: A row is anything out of the ordinary.
     """
-    cells = Cells(table)
 
     def game_of(name: str) -> int:
         try:
@@ -279,7 +283,7 @@ def _by_columns(table: Table, places: dict[str, int], agents: Agents) -> Iterato
         yield Rows(
             agents=_codes(column["agent"], agents.code)
             if "agent" in places
-            else zero_R + agents.code(agent_in(table.name)),
+            else zero_R + agents.code(""),
             games=_codes(column["game"], game_of),
             seeds=_whole(column["seed"]) if "seed" in places else zero_R,
             frames=_whole(column["frames"]) if "frames" in places else zero_R + UNKNOWN,
@@ -290,7 +294,7 @@ def _by_columns(table: Table, places: dict[str, int], agents: Agents) -> Iterato
 
 def _codes(column: Any, code_of: Callable[[str], int]) -> NDArray[np.int64]:
     """Return (R,) codes of a dictionary-encoded text column."""
-    names = [name.strip() for name in column.dictionary.to_pylist()]
+    names = [clean_name(name) for name in column.dictionary.to_pylist()]
     if not all(names):
         raise NotPlain
     codes = np.array([code_of(name) for name in names], np.int64)

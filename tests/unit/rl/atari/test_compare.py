@@ -31,7 +31,7 @@ def quiet_run(config: Any = None) -> Run:
 
 
 def find(name: str) -> list[AgentRuns]:
-    return compare.find_runs(name, quiet_run())
+    return compare.find_runs(name, quiet_run(), CompareConfig(agents=(name,)))
 
 
 def compared(*agents: str) -> tuple[Result, list[str]]:

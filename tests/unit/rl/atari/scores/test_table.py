@@ -122,7 +122,7 @@ def test_monitors_of_a_training(tmp_path: Path) -> None:
         read(tmp_path, content, f"dqn/BreakoutNoFrameskip-v4_{seed}/0.monitor.csv")
     table = read_scores(tmp_path / "dqn")
     assert plain(table) == {"dqn": ({"breakout": [20.0, 20.0]}, 15_000)}
-    assert table.notes[0].startswith("files of one agent and game are taken for its seeds, as ")
+    assert table.notes[0].startswith("files of one agent and game are pooled as seeds, e.g. ")
 
 
 def test_environments_of_one_training_have_a_monitor_each(tmp_path: Path) -> None:
@@ -183,7 +183,7 @@ def test_episode_lengths_are_no_training_steps(tmp_path: Path) -> None:
         ("game,score\n", "holds no scores"),
         ("agent,game,seed\na,pong,0\n", "no column 'score'"),
         ("agent,score\na,21\n", "no column 'game'"),
-        ("agent,game,hns\na,pong,1\n", "column 'hns' is normalised already"),
+        ("agent,game,hns\na,pong,1\n", "column 'hns' is already normalized"),
         ("game,scoer\npong,1\n", "column 'scoer' looks like 'score'"),
         ("game,sed,score\npong,0,1\n", "column 'sed' looks like 'seed'"),
         ("agent,pong,brekout\na,0,1\n", "column 'brekout' looks like 'breakout'"),

@@ -1,0 +1,166 @@
+"""Identify the columns of a score table, and choose the one that holds the scores."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from typing import TYPE_CHECKING
+
+from mlscale.core.data.header import fold
+from mlscale.core.errors import UserError
+from mlscale.rl.atari.games import is_game
+from mlscale.rl.atari.scores.cells import has_numbers
+from mlscale.rl.atari.scores.vocabulary import (
+    BOOKKEEPING,
+    HYPERPARAMETERS,
+    MEASUREMENTS,
+    NORMALIZED,
+    PROGRESS,
+    SCORES,
+    STATISTICS,
+    split_words,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mlscale.core.data.tables import Table
+
+COLUMNS: dict[str, tuple[str, ...]] = {
+    "agent": ("agent", "algorithm", "algo", "method", "model", "exp_name", "agent_name"),
+    "game": (
+        "game", "game_name", "env", "env_id", "env_name", "environment", "environment_name", "rom",
+        "rom_id", "task",
+    ),
+    "seed": ("seed", "run", "run_id", "run_seed", "trial", "seed_id"),
+    "score": (
+        "raw_score", "score", "scores", "mean_score", "final_score", "eval_score",
+        "eval_episode_return", "eval_return", "episode_return", "episodic_return",
+        "charts/episodic_return", "return", "returns", "mean_return", "final_return",
+        "average_return", "mean_reward", "episode_reward", "reward", "train_episode_return",
+        "value", "eval/mean_reward", "rollout/ep_rew_mean", "Eval/AverageReturns",
+        "Train/AverageReturns",
+    ),
+    "frames": ("frames", "frame", "training_frames", "train_frames", "num_frames", "total_frames"),
+    "steps": (
+        "global_step", "n_timesteps", "timesteps", "total_timesteps", "steps", "step", "env_steps",
+        "environment_steps", "time/total_timesteps",
+    ),
+    "iteration": ("iteration",),
+    "episode": ("episode", "episode_id", "ep"),
+}  # fmt: skip
+"""Column names by role, in order of preference."""
+KNOWN = (*(name for names in COLUMNS.values() for name in names), "r", "l", "t")
+SAMPLE_ROWS = 100
+
+
+class NoScoresError(UserError):
+    """A file has no scores that can be assigned to a game."""
+
+
+@functools.lru_cache(maxsize=1024)
+def is_score_name(name: str) -> bool:
+    """Return whether a column or scalar tag is named like a raw game score."""
+    words = split_words(name)
+    is_other = words & (STATISTICS | {"loss", "losses"}) or NORMALIZED.fullmatch(name)
+    return fold(name) in map(fold, COLUMNS["score"]) or bool(words & SCORES and not is_other)
+
+
+def is_auxiliary(name: str) -> bool:
+    """Return whether a column is named like a measurement or a setting, not like an agent."""
+    return bool(split_words(name) & (MEASUREMENTS | BOOKKEEPING | HYPERPARAMETERS | PROGRESS))
+
+
+def get_score_kind(name: str) -> str | None:
+    """Return whether a score column holds evaluation or training returns, if its name says so."""
+    words = split_words(name)
+    if words & {"eval", "evaluation", "test"}:
+        return "evaluation returns"
+    return "training returns" if words & {"train", "training", "rollout", "charts"} else None
+
+
+def choose_metric(source: str, names: Sequence[str], score_column: str) -> str:
+    """Choose the logged metric that holds the scores.
+
+    Args:
+        source: File name for error messages.
+        names: Scalar tags of an event file, or metrics of a Weights & Biases export.
+        score_column: The user's choice; empty to infer it.
+
+    Raises:
+        NoScoresError: No metric matches.
+        UserError: Several metrics match.
+    """
+    by_folded = {fold(name): name for name in names}
+    if score_column in names:
+        return score_column
+    for wanted in [score_column] if score_column else COLUMNS["score"]:
+        if fold(wanted) in by_folded and (score_column or wanted != "value"):
+            return by_folded[fold(wanted)]
+    candidates = [] if score_column else [name for name in names if is_score_name(name)]
+    if len(candidates) == 1:
+        return candidates[0]
+    hint = f"choose one with --score-column: {', '.join(candidates or names[:20]) or 'none found'}"
+    if candidates:
+        raise UserError(f"{source}: several metrics could be the score", hint)
+    cause = f"metric {score_column!r} not found" if score_column else "no metric looks like a score"
+    raise NoScoresError(f"{source}: {cause}", hint)
+
+
+def find_numeric_columns(table: Table, indices: Sequence[int]) -> list[int]:
+    """Return those of the given columns that are named and can hold scores."""
+    rows = [row for _, row in itertools.islice(table.rows(), SAMPLE_ROWS)]
+    return [
+        index
+        for index in indices
+        if table.names[index] and has_numbers(table, [row[index] for row in rows])
+    ]
+
+
+def find_roles(table: Table, score_column: str) -> dict[str, int]:
+    """Return the column index of each role in `COLUMNS`. Wide tables have no "score".
+
+    Raises:
+        UserError: `score_column` is missing, or the score column is ambiguous.
+    """
+    roles = table.places(COLUMNS)
+    if "game" not in roles and not table.names[0]:
+        first_cells = (str(row[0]) for _, row in itertools.islice(table.rows(), SAMPLE_ROWS))
+        if any(map(is_game, first_cells)):
+            roles["game"] = 0
+    if score_column:
+        index = table.places({"score": (score_column,)}).get("score")
+        if score_column in table.names:
+            index = table.names.index(score_column)
+        if index is None:
+            found = ", ".join(filter(None, table.names))
+            raise table.error(f"--score-column {score_column!r} not found", f"columns: {found}")
+        return {role: other for role, other in roles.items() if other != index} | {"score": index}
+    if "score" not in roles and not any(map(is_game, table.names)):
+        index = _infer_score_column(table, roles)
+        if index is not None:
+            roles["score"] = index
+    return roles
+
+
+def _infer_score_column(table: Table, roles: dict[str, int]) -> int | None:
+    """Return the score column of a long table; None if the columns may be agents instead."""
+    unused = [index for index in range(len(table.names)) if index not in roles.values()]
+    numeric = {index: table.names[index] for index in find_numeric_columns(table, unused)}
+    normalized = [name for name in numeric.values() if NORMALIZED.fullmatch(name)]
+    candidates = [index for index, name in numeric.items() if is_score_name(name)]
+    agents = [name for name in numeric.values() if not is_auxiliary(name)]
+    agents = [name for name in agents if name not in normalized]
+    can_be_wide = "game" in roles and "agent" not in roles
+    if len(candidates) == 1 and not (can_be_wide and (agents or len(numeric) == 1)):
+        return candidates[0]
+    if normalized and not candidates and not agents:
+        raise table.error(f"column {normalized[0]!r} is already normalized", "give the raw scores")
+    are_metrics = all(
+        split_words(numeric[index]) <= MEASUREMENTS | {"eval", "train", "test", "final", "last"}
+        for index in candidates
+    )
+    if len(candidates) > 1 and (not can_be_wide or (normalized and are_metrics)):
+        hint = f"choose one with --score-column: {', '.join(numeric[i] for i in candidates)}"
+        raise table.error("several columns could be the score", hint)
+    return None

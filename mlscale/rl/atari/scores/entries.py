@@ -1,0 +1,59 @@
+"""The common representation of score tables and training logs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+class Entry(NamedTuple):
+    """One score.
+
+    Attributes:
+        line: Line or row number in the file.
+        agent: Agent name; empty if the path has to supply it.
+        game: Index into `all_games()`.
+        seed: Seed, or a running number if the file has no seeds.
+        frames: Training frames, or `UNKNOWN`.
+        episode: Episode number; 0 if the file has none.
+        score: Raw game score.
+        env_id: The game as the file spells it.
+        row: All cells of the row.
+    """
+
+    line: int
+    agent: str
+    game: int
+    seed: int
+    frames: int
+    episode: int
+    score: float
+    env_id: str = ""
+    row: Sequence[Any] = ()
+
+
+@dataclass(slots=True)
+class Form:
+    """How to read the scores of a table.
+
+    Attributes:
+        entries: Yields every score; can be called repeatedly.
+        long: Column indices by role, if the table can be read column by column.
+        unused: Indices of columns that are not used for scoring.
+        has_seeds: Whether the file states the seeds.
+        has_episodes: Whether entries have episode numbers.
+        score_name: Name of the score column or tag, if there is exactly one.
+        notes: Assumptions to report to the user.
+    """
+
+    entries: Callable[[], Iterator[Entry]]
+    long: dict[str, int] | None = None
+    unused: tuple[int, ...] = ()
+    has_seeds: bool = False
+    has_episodes: bool = False
+    score_name: str = ""
+    notes: tuple[str, ...] = ()

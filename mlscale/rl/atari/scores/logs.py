@@ -1,0 +1,212 @@
+"""Logs of a single training run: TensorBoard scalars and Stable-Baselines3's files."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import re
+import zipfile
+from statistics import fmean
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from mlscale.core.data.header import fold
+from mlscale.core.data.tables import Table
+from mlscale.core.errors import UserError, one_line
+from mlscale.rl.atari.scores.cells import Cells
+from mlscale.rl.atari.scores.columns import NoScoresError, choose_metric, is_score_name
+from mlscale.rl.atari.scores.entries import Entry, Form
+from mlscale.rl.atari.scores.events import read_events
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from mlscale.rl.atari.scores.sources import Source
+
+MONITOR_WINDOW = 100
+"""Training episodes that are averaged into one score."""
+MAX_WORKER_DELAY_S = 600.0
+"""A monitor that starts this long after another one has ended belongs to a different run."""
+GAME_HINT = "name the file or its directory for the game, e.g. dqn_pong.csv or pong/PPO_1/"
+RUN_HINT = "give each training run its own directory"
+METRIC_NOTES = {
+    fold("rollout/ep_rew_mean"): (
+        "rollout/ep_rew_mean averages training episodes; it is the game score only if Monitor "
+        "wraps the environment before reward clipping and EpisodicLifeEnv, as in make_atari_env"
+    ),
+    fold("charts/episodic_return"): (
+        "charts/episodic_return has single training episodes, so a run's score is its last episode"
+    ),
+}
+
+
+def _make_table(name: str, columns: tuple[str, ...], rows: Sequence[Sequence[Any]]) -> Table:
+    return Table(name=name, unit="entry", names=columns, _rows=lambda *_: enumerate(rows, 1))
+
+
+def read_evaluations(path: Path) -> Table:
+    """Read `evaluations.npz` as a table with one row per evaluation episode.
+
+    Raises:
+        UserError: The file cannot be read, or has other contents.
+    """
+    try:
+        with np.load(path, allow_pickle=False) as saved:
+            steps, returns = saved["timesteps"].tolist(), saved["results"].tolist()
+        rows = [
+            (step, score) for step, scores in zip(steps, returns, strict=True) for score in scores
+        ]
+    except (OSError, EOFError, ValueError, KeyError, TypeError, zipfile.BadZipFile) as error:
+        raise UserError(
+            f"{path} holds no evaluations of Stable-Baselines3: {one_line(error)}"
+        ) from None
+    return _make_table(str(path), ("timesteps", "eval/mean_reward"), rows)
+
+
+def read_event_table(source: Source, score_column: str, notes: list[str]) -> Table:
+    """Read one scalar of a run's event files as a table, and add its settings to `source`.
+
+    Raises:
+        UserError: A file cannot be read, or the tag of the scores cannot be determined.
+    """
+    log = read_events(source.files)
+    name = str(source.files[0] if len(source.files) == 1 else source.files[0].parent)
+    source.settings |= log.settings
+    notes += [f"{name}: {note}" for note in log.notes]
+    tag = choose_metric(name, list(log.scalars), score_column)
+    if not score_column and sum(map(is_score_name, log.scalars)) > 1:
+        notes.append(f"scores in event files are from {tag}; --score-column chooses another tag")
+    unit = "iteration" if tag.endswith("/AverageReturns") else "step"  # Dopamine's tags
+    return _make_table(name, (unit, tag), log.scalars[tag])
+
+
+def is_scalar_log(table: Table, roles: dict[str, int]) -> bool:
+    """Return whether a table is one run's metric by training step."""
+    if "score" not in roles or roles.keys() & {"agent", "game", "seed", "episode"}:
+        return False
+    is_export = tuple(map(fold, table.names)) == ("walltime", "step", "value")
+    return len(roles) > 1 and (is_export or "/" in table.names[roles["score"]])
+
+
+def scalar_log_form(
+    table: Table, cells: Cells, source: Source, score_index: int, steps: tuple[str, int]
+) -> Form:
+    """Read one run's metric. Values at the same step are episodes that ended together.
+
+    Raises:
+        UserError: The game is unknown, or the log holds several runs.
+    """
+    name = source.name.tag or table.names[score_index]
+    env_id = source.game
+    if env_id is None:
+        raise NoScoresError(f"{table.name}: cannot determine the game", GAME_HINT)
+    game = cells.game(env_id, 1)
+    points = [] if game is None else _read_points(table, cells, score_index, steps)
+    if game is not None:
+        cells.rollovers.add(game, np.array([score for *_, scores in points for score in scores]))
+
+    def entries() -> Iterator[Entry]:
+        for line, frames, scores in points:
+            if game is not None:
+                yield Entry(line, "", game, 0, frames, 0, fmean(scores), env_id)
+
+    notes = [METRIC_NOTES[fold(name)]] if fold(name) in METRIC_NOTES else []
+    if sum(map(is_score_name, table.names)) > 1:
+        notes.append(f"scores are from {name}; --score-column chooses another column")
+    return Form(entries, score_name=name, notes=tuple(notes))
+
+
+def _read_points(
+    table: Table, cells: Cells, score_index: int, steps: tuple[str, int]
+) -> list[tuple[int, int, list[float]]]:
+    """Return the line, training frames and scores of each step of a log."""
+    points: list[tuple[int, int, list[float]]] = []
+    for line, row in table.rows():
+        score = cells.score(row[score_index], line)
+        if score is None:  # the logger writes a row whenever any metric is dumped
+            continue
+        frames = cells.frames(steps[0], row[steps[1]], line)
+        if points and frames < points[-1][1]:
+            # A run that resumes from a checkpoint repeats only its most recent steps
+            if frames <= (points[0][1] + points[-1][1]) / 2:
+                raise table.error(
+                    f"{table.names[steps[1]]} goes back to {row[steps[1]]}, so the log holds "
+                    "several runs",
+                    RUN_HINT,
+                    line=line,
+                )
+            points = [point for point in points if point[1] < frames]
+        if not points or frames != points[-1][1]:
+            points.append((line, frames, []))
+        points[-1][2].append(score)
+    return points
+
+
+def monitor_form(tables: Sequence[Table], cells: Cells, source: Source) -> Form:
+    """Read the monitor files of one run, one per parallel environment.
+
+    A row is a training episode: its return, length in frames, and end time. A score is the mean
+    of `MONITOR_WINDOW` consecutive episodes, aligned so that the last window ends with the run.
+
+    Raises:
+        UserError: The game is unknown, or the files are from different runs.
+    """
+    first = tables[0]
+    headers = [_read_monitor_header(table) for table in tables]
+    saved_ids = (header.get("env_id") for header in headers)
+    env_ids = {(source.game if saved in (None, "None") else saved) or "" for saved in saved_ids}
+    if "" in env_ids:
+        raise first.error("cannot determine the game: the first line has no env_id", GAME_HINT)
+    if len(env_ids) > 1:
+        raise first.error(
+            f"its directory has monitors of other games: {', '.join(sorted(env_ids))}", RUN_HINT
+        )
+    env_id = env_ids.pop()
+    game = cells.game(env_id, 1)
+
+    episodes = _read_episodes(tables, headers, cells)
+    scores = [score for *_, score in episodes]
+    frames = list(itertools.accumulate(length for _, length, _ in episodes))
+    if game is not None:
+        cells.rollovers.add(game, np.array(scores))
+
+    def entries() -> Iterator[Entry]:
+        first_end = len(scores) % MONITOR_WINDOW or MONITOR_WINDOW
+        for end in range(first_end, len(scores) + 1, MONITOR_WINDOW):
+            if game is not None:
+                score = fmean(scores[max(0, end - MONITOR_WINDOW) : end])
+                yield Entry(end, "", game, 0, frames[end - 1], 0, score, env_id)
+
+    return Form(entries, score_name="training episodes")
+
+
+def _read_episodes(
+    tables: Sequence[Table], headers: Sequence[dict[str, Any]], cells: Cells
+) -> list[tuple[float, int, float]]:
+    """Return the end time, length and return of all episodes, in the order in which they ended."""
+    episodes: list[tuple[float, int, float]] = []
+    last_start = max(header.get("t_start", 0.0) for header in headers)
+    for table, header in zip(tables, headers, strict=True):
+        own, end_time = Cells(table), None
+        for line, row in table.rows():
+            length, score = own.whole("length", row[1], line), own.score(row[0], line)
+            end_time = header.get("t_start", 0.0) + (table.number(row[2], "time", line) or 0.0)
+            if score is None:
+                cells.num_missing += 1
+            else:
+                episodes.append((end_time, length, score))
+        if end_time is not None and last_start > end_time + MAX_WORKER_DELAY_S:
+            raise table.error("ended before another monitor in its directory started", RUN_HINT)
+    return sorted(episodes)
+
+
+def _read_monitor_header(monitor: Table) -> dict[str, Any]:
+    """Return the JSON object above a monitor's column names."""
+    for line in monitor.preamble:
+        if match := re.search(r"\{.*\}", line):
+            with contextlib.suppress(ValueError):
+                return dict(json.loads(match[0]))
+    return {}

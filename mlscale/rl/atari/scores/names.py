@@ -1,0 +1,257 @@
+"""Parse the agent, game and seed from the path of a score file."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from mlscale.core.data.tables import SUFFIXES
+from mlscale.core.data.text_files import PACKED
+from mlscale.rl.atari.games import fold_name, is_game, is_other_game
+from mlscale.rl.atari.scores.vocabulary import (
+    ALGORITHMS,
+    HYPERPARAMETERS,
+    PROGRESS,
+    clean_name,
+    split_words,
+)
+
+SEED = re.compile(r"(?<![a-z0-9])s(\d+)(?![a-z0-9]|\.\d)|seed[\W_]?(\d+)", re.IGNORECASE)
+TIMESTAMP = re.compile(
+    r"(?<![\d.])(?:20\d\d[-_./]?[01]\d[-_./]?[0-3]\d(?:[T_ -]{1,2}\d\d(?:[-_:.]?\d\d){1,2})?"
+    r"|1[4-9]\d{8}(?:\d{3})?)(?:\.\d+)?(?!\d)"
+    r"|(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)\d\d_\d\d-\d\d-\d\d"
+)
+RUN_NUMBER = re.compile(
+    r"(?<![a-z])(?:run|trial|rep|repeat|replicate)[\W_]?(\d+)(?![a-z0-9]|\.\d)", re.IGNORECASE
+)
+GENERIC_NAMES = frozenset((
+    "all", "atari", "csv", "data", "eval", "evals", "evaluation", "evaluations", "experiments",
+    "exports", "final", "log", "logs", "metrics", "monitor", "out", "output", "outputs", "progress",
+    "result", "results", "returns", "rewards", "runs", "score", "scores", "test", "train",
+))  # fmt: skip
+"""File and directory names that do not identify an agent."""
+MAX_PARENTS = 3
+"""Directories above the given path that are searched for a game or an agent."""
+
+_SUFFIXES = sorted({".monitor", ".npz"} | SUFFIXES | PACKED, reverse=True)
+_ENDINGS = re.compile(f"({'|'.join(map(re.escape, _SUFFIXES))})+$", re.IGNORECASE)
+_NO_AGENT = re.compile(r"[\d.]*|monitor|evaluations|progress|tb|tb_logs?|tensorboard|summaries|-")
+_BEFORE_GAME = re.compile(
+    r"(.*?)(?:(?<![a-z])ALE)?[\W_]*(?:eval\w*|results?|scores?|returns?)?[\W_]*", re.IGNORECASE
+)
+_CLEANRL_RUN = re.compile(
+    r"(?P<game>.+?)__(?P<agent>.+?)__(?P<seed>\d+)(?:__(?P<time>\d+|\d{4,}[\W_].*))?"
+)
+_TENSORBOARD_EXPORT = re.compile(r"run[-_](?P<run>.+)-tag-(?P<tag>.+)")
+_COPY = re.compile(r"\s*\(\d+\)$|[ _-]+copy(?: \d+)?$", re.IGNORECASE)
+_ENV_SUFFIX = re.compile(r"(?:-ram)?(?:NoFrameskip|Deterministic)?[-_]v\d+(?![\d.])", re.IGNORECASE)
+_ENV_VARIANT = re.compile(r"(-ram)?(NoFrameskip|Deterministic)?[-_](v\d+)$", re.IGNORECASE)
+_OTHER_ENV = re.compile(r"[A-Z][A-Za-z0-9]+-v\d+")
+_WORD = re.compile(r"(?:\de-\d|[^\W_]|(?<=\d)\.(?=\d)|=-?)+|\0")
+_VALUE = re.compile(r"\d[\d.]*(?:e-?\d+)?[kmb]?", re.IGNORECASE)
+_SETTING = re.compile(r".*(?:=|\d\.\d|\de-?\d).*|v\d+|\d+[kmb]|\d+0000", re.IGNORECASE)
+_SHARD = re.compile(r"(?:part|shard|job|node|gpu|seeds)[_-]?\d+(?:-\d+)?", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunName:
+    """The parts of a score file's path.
+
+    Attributes:
+        agent: Agent name for scores that do not carry one.
+        game: Game or environment ID as spelled in the path.
+        seed: Seed that is labeled as such (`seed3`, CleanRL's run name).
+        run_numbers: Numbers labeled as repetitions (`run2`, `PPO_2`).
+        numbers: Unlabeled integers (`dqn_pong_2`), which may or may not be seeds.
+        words: Everything else except timestamps. Seeds of one experiment share these.
+        directory_words: The subset of `words` that comes from directories.
+        tag: Scalar tag in the name of a TensorBoard CSV export.
+    """
+
+    agent: str
+    game: str | None = None
+    seed: int | None = None
+    run_numbers: tuple[int, ...] = ()
+    numbers: tuple[int, ...] = ()
+    words: tuple[str, ...] = ()
+    directory_words: tuple[str, ...] = ()
+    tag: str | None = None
+
+
+@functools.lru_cache(maxsize=4096)
+def _find_game(text: str) -> tuple[int, int] | None:
+    """Return the span of the Atari game in a name, including its environment version."""
+    words = [match.span() for match in re.finditer(r"[A-Za-z0-9]+", text)]
+    spans = [
+        (words[first][0], words[first + length - 1][1])
+        for length in range(min(len(words), 6), 0, -1)
+        for first in range(len(words) - length + 1)
+    ]
+    for is_known in (is_game, is_other_game):
+        for start, end in spans:
+            if is_known(text[start:end]):
+                suffix = _ENV_SUFFIX.match(text, end)
+                return start, suffix.end() if suffix and suffix[0][0] == "-" else end
+    return None
+
+
+def game_in(text: str) -> str | None:
+    """Return the game in a name such as `dqn_space_invaders.csv`."""
+    span = _find_game(text)
+    return text[span[0] : span[1]] if span else None
+
+
+def game_of_file(path: str) -> str | None:
+    """Return the game in the name of a file or of its two nearest directories."""
+    return next(filter(None, map(game_in, Path(path).parts[:-4:-1])), None)
+
+
+def match_cleanrl_name(text: str) -> re.Match[str] | None:
+    """Match CleanRL's run name, `{env_id}__{exp_name}__{seed}__{int(time.time())}`."""
+    match = _CLEANRL_RUN.fullmatch(text)
+    return match if match and (game_in(match["game"]) or get_env_variant(match["game"])) else None
+
+
+def get_env_variant(env_id: str) -> str | None:
+    """Return the part of an environment ID that selects its dynamics, e.g. `noframeskip-v4`."""
+    match = _ENV_VARIANT.search(env_id)
+    return match[0].lower().lstrip("-_") if match else None
+
+
+def is_algorithm(word: str) -> bool:
+    """Return whether a word of a file name is a well-known RL algorithm."""
+    return word.lower() in ALGORITHMS
+
+
+def is_setting(word: str) -> bool:
+    """Return whether a word of a file name gives a setting, e.g. `lr0.1`, `bs_32` or `10M`."""
+    names = HYPERPARAMETERS | PROGRESS | {"step", "steps", "frames"}
+    has_value = any(char.isdigit() for char in word)
+    return bool(_SETTING.fullmatch(word) or (has_value and split_words(word) & names))
+
+
+def parse_path(path: Path, root: Path | None = None, *, is_log: bool = False) -> RunName:
+    """Parse the path of a score file.
+
+    Args:
+        path: The file, or the directory of a training run.
+        root: Directory that is being scored. None if `path` was given directly, in which case a
+            seed in the name stays part of the agent name.
+        is_log: Whether `path` is a training run's directory, to which Stable-Baselines3 appends
+            a run number.
+    """
+    absolute = Path(os.path.abspath(path))  # noqa: PTH100 (symlinks keep their own names)
+    depth = len(path.relative_to(root).parts) if root else 1
+    parts = [clean_name(_ENDINGS.sub("", part)) for part in absolute.parts[1:]] or [""]
+    parts = parts[-(depth + MAX_PARENTS + 1) :]
+    parts = ["" if part == "ALE" else part for part in parts]  # ALE/Pong-v5 in a run name
+    export = _TENSORBOARD_EXPORT.fullmatch(_COPY.sub("", parts[-1]))
+    tag = export["tag"] if export else None
+    if export:
+        parts[-1] = export["run"]
+    game = next(filter(None, map(game_in, parts[::-1])), None)
+    if game is None and is_log:
+        game = next((match[0] for part in parts[::-1] if (match := _OTHER_ENV.search(part))), None)
+    if root is None:
+        if not is_log:
+            given = parts[-len(path.parts) :]
+            game = next(filter(None, map(game_in, given[::-1])), None)
+            parts = given[-MAX_PARENTS - 1 :]
+        return RunName(agent=_find_agent(parts) or parts[-1], game=game, tag=tag)
+
+    name = RunName(agent="", game=game, tag=tag)
+    stripped = parts[:-depth]
+    for index, part in enumerate(parts[-depth:], 1):
+        is_last = index == depth
+        name, rest = _add_component(name, part, is_run=is_last and (is_log or export is not None))
+        stripped.append(rest)
+        if is_log or not is_last:
+            name = replace(name, directory_words=name.words)
+    if name.seed is not None:
+        stripped = [
+            part if match_cleanrl_name(part) else _remove(TIMESTAMP, part) for part in stripped
+        ]
+    agent = _find_agent(stripped) or parts[-1]
+    if name.seed is None and agent.lower() in GENERIC_NAMES:
+        agent = _find_agent(parts) or agent  # results/run1.csv and run2.csv may be anything
+    return replace(name, agent=agent)
+
+
+def _add_component(name: RunName, text: str, *, is_run: bool) -> tuple[RunName, str]:
+    """Add one path component to `name`. Also return the component without seed and run number."""
+    text = _COPY.sub("", text)
+    if cleanrl := match_cleanrl_name(text):
+        words, _ = _split_name(cleanrl["agent"], None, keep_numbers=True)
+        prefix, _ = _split_name(cleanrl["game"], name.game)
+        suffix, _ = _split_name(TIMESTAMP.sub("\0", cleanrl["time"] or ""), None)
+        words = [*name.words, *prefix, *words, *suffix]
+        return replace(name, seed=int(cleanrl["seed"]), words=tuple(words)), text
+
+    # Stable-Baselines3 numbers the runs of one log name: PPO_1, PPO_2
+    run_numbers = [int(number) for number in RUN_NUMBER.findall(text)]
+    if is_run and (counter := re.fullmatch(r"(.*?([^\W_]+))_(\d{1,3})", text)):
+        label = f"{counter[2]}_0"
+        is_labeled = is_setting(label) or SEED.search(label) or RUN_NUMBER.search(label)
+        if not is_labeled or not counter[2].isalpha():
+            text = counter[1]
+            run_numbers.append(int(counter[3]))
+    seeds = [int(short or long) for short, long in SEED.findall(text)]
+    seeds = list(dict.fromkeys(seeds if name.seed is None else [name.seed, *seeds]))
+    rest = _remove(RUN_NUMBER, _remove(SEED, text))
+    for regex in (SEED, RUN_NUMBER, TIMESTAMP, _SHARD):
+        text = regex.sub("\0", text)
+    words, numbers = _split_name(text, name.game)
+    outer_seeds = [f"seed{seed}" for seed in seeds[:-1]]  # e.g. a training and an evaluation seed
+    name = replace(
+        name,
+        seed=seeds[-1] if seeds else None,
+        run_numbers=(*name.run_numbers, *run_numbers),
+        numbers=(*name.numbers, *numbers),
+        words=(*name.words, *outer_seeds, *words),
+    )
+    return name, rest
+
+
+def _remove(regex: re.Pattern[str], text: str) -> str:
+    """Remove the matches of a pattern, and the separators that this leaves behind."""
+    return re.sub(r"[\W_]*\0", "", regex.sub("\0", text)).strip("_-., ")
+
+
+def _split_name(
+    text: str, game: str | None, *, keep_numbers: bool = False
+) -> tuple[list[str], list[int]]:
+    """Split a name into its words, without the game, and its unlabeled integers."""
+    span = _find_game(text)
+    if span and game and fold_name(text[span[0] : span[1]]) == fold_name(game):
+        before = re.sub(r"(?<![A-Za-z])ALE[\W_]*$", "", text[: span[0]])
+        text = f"{before}\0{text[span[1] :]}"
+    words: list[str] = []
+    numbers: list[int] = []
+    is_labeled = False  # whether a value would belong to the previous word, as in `lr_0.1`
+    for word in _WORD.findall(text):
+        is_value = _VALUE.fullmatch(word) is not None
+        if is_value and is_labeled:
+            words[-1] += f"_{word}"
+        elif word.isdecimal() and not keep_numbers and not _SETTING.fullmatch(word):
+            numbers.append(int(word))
+        elif word != "\0":
+            words.append(word)
+        is_labeled = word.isalpha() and word.lower() not in ALGORITHMS | GENERIC_NAMES
+    return words, numbers
+
+
+def _find_agent(parts: list[str]) -> str | None:
+    """Return the innermost path component that can name an agent: its text before the game."""
+    for part in parts[::-1]:
+        if cleanrl := match_cleanrl_name(_COPY.sub("", part)):
+            return cleanrl["agent"]
+        span = _find_game(part)
+        before = _BEFORE_GAME.fullmatch(part[: span[0]]) if span else None
+        name = before[1] if before else part
+        if not _NO_AGENT.fullmatch(name):
+            return name
+    return None

@@ -1,0 +1,288 @@
+"""Decide which runs are seeds of one agent.
+
+Runs are pooled only if they differ in nothing but the seed. Files whose paths name different
+algorithms or hyperparameters become separate agents. Any other difference is an error.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import UserError
+from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.scores.cells import UNKNOWN
+from mlscale.rl.atari.scores.names import GENERIC_NAMES, get_env_variant, is_algorithm, is_setting
+from mlscale.rl.atari.scores.settings import (
+    ColumnValues,
+    find_column_conflict,
+    find_settings_conflict,
+)
+from mlscale.rl.atari.scores.sources import Source
+from mlscale.rl.atari.scores.totals import Total
+from mlscale.rl.atari.scores.vocabulary import ALGORITHMS, split_words
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from mlscale.rl.atari.scores.settings import Value
+
+SAME_STEPS = 0.05
+"""Training runs whose lengths differ by less than this fraction count as equally long."""
+MIN_COPY_SCORES = 3
+"""Distinct scores that two identical learning curves need to be reported as a likely copy."""
+SEED_HINT = (
+    "if they are seeds, add seed1, seed2, ... to otherwise equal names; if not, score them "
+    "separately or name them AGENT_GAME_seed1.csv"
+)
+RENAME_HINT = "give them different agent names, or score them separately"
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class ScoredRun:
+    """The scores of one agent, game and seed in one source.
+
+    Attributes:
+        source: The files that the scores were read from.
+        file: Name of the source in messages.
+        agent: Agent name in the file; empty if the path has to supply it.
+        game: Index into `all_games()`.
+        seed: Seed in the file; None if the file has no seeds.
+        totals: Mean score at each training step, in ascending order.
+        env_ids: Spellings of the game.
+        score_kind: Evaluation or training returns, if known.
+        columns: Values of the unused columns that may be settings, by folded name.
+    """
+
+    source: Source
+    file: str
+    agent: str
+    game: int
+    seed: int | None
+    totals: list[Total]
+    env_ids: Collection[str] = ()
+    score_kind: str | None = None
+    columns: dict[str, ColumnValues] = field(default_factory=dict)
+
+
+def group_runs(
+    runs: Sequence[ScoredRun], ignore_columns: Collection[str], notes: list[str]
+) -> dict[str, dict[int, list[ScoredRun]]]:
+    """Group runs by agent and game.
+
+    Args:
+        runs: All runs, in the order of their files.
+        ignore_columns: Configuration keys in which pooled runs may differ.
+        notes: Receives notes on how runs were grouped.
+
+    Raises:
+        UserError: Runs of one agent and game differ in more than the seed, or share a seed.
+    """
+    by_name: dict[str, list[ScoredRun]] = {}
+    for run in runs:
+        by_name.setdefault(run.agent or run.source.name.agent, []).append(run)
+    groups: dict[str, dict[int, list[ScoredRun]]] = {}
+    for name, own_runs in by_name.items():
+        names = _split_agent(name, own_runs)
+        if len(set(names)) > 1:
+            notes.append(f"separate agents by file path: {', '.join(dict.fromkeys(names))}")
+        for agent, run in zip(names, own_runs, strict=True):
+            groups.setdefault(agent, {}).setdefault(run.game, []).append(run)
+
+    examples: dict[str, str] = {}
+    for agent, games in groups.items():
+        for game, seeds in games.items():
+            subject = f"agent {agent!r} on {all_games()[game].display_name}"
+            _check_environments(subject, seeds)
+            _check_columns(subject, seeds)
+            _check_files(subject, seeds, ignore_columns)
+            _check_budgets(subject, seeds)
+            for topic, note in _get_notes(subject, seeds):
+                examples.setdefault(topic, note)
+    notes += examples.values()
+    return groups
+
+
+def _split_agent(name: str, runs: Sequence[ScoredRun]) -> list[str]:
+    """Return the agent of each run, extending `name` if the paths show several configurations."""
+    paths = {run.source.name for run in runs}
+    common = set.intersection(*({word.lower() for word in path.words} for path in paths))
+    extra = {path: [word for word in path.words if word.lower() not in common] for path in paths}
+    words = [word for own_words in extra.values() for word in own_words]
+    by_game: dict[int, set[str]] = {}
+    for run in runs:
+        by_game.setdefault(run.game, set()).add("_".join(extra[run.source.name]).lower())
+    would_pool = any(len(variants) > 1 for variants in by_game.values())
+    is_from_path = not any(run.agent for run in runs)
+    is_named_loosely = is_from_path or (would_pool and not split_words(name) & ALGORITHMS)
+    is_generic = is_from_path and name.lower() in GENERIC_NAMES
+    directories_differ = any(
+        word.lower() not in common | GENERIC_NAMES
+        for path in paths
+        for word in path.directory_words
+    )
+    if not (
+        (would_pool and any(map(is_setting, words)))
+        or (is_named_loosely and any(map(is_algorithm, words)))
+        or (is_generic and directories_differ)
+    ):
+        return [name] * len(runs)
+    suffixes = {path: "_".join(dict.fromkeys(own_words)) for path, own_words in extra.items()}
+    prefix = "" if is_generic else f"{name}_"
+    return [prefix + suffix if (suffix := suffixes[run.source.name]) else name for run in runs]
+
+
+def _describe_files(first: ScoredRun, second: ScoredRun) -> str:
+    return first.file if first.source is second.source else f"{first.file} and {second.file}"
+
+
+def _check_environments(subject: str, runs: Sequence[ScoredRun]) -> None:
+    variants = {
+        variant: (env_id, run)
+        for run in runs
+        for env_id in run.env_ids
+        if (variant := get_env_variant(env_id))
+    }
+    if len(variants) > 1:
+        (first_id, first), (second_id, second), *_ = variants.values()
+        raise UserError(
+            f"{_describe_files(first, second)}: {subject} mixes the environments "
+            f"{first_id} and {second_id}",
+            RENAME_HINT,
+        )
+
+
+def _check_columns(subject: str, runs: Sequence[ScoredRun]) -> None:
+    has_steps = all(run.totals[-1].frames != UNKNOWN for run in runs)
+    for key in dict.fromkeys(key for run in runs for key in run.columns):
+        own_runs = [run for run in runs if key in run.columns]
+        values = find_column_conflict([run.columns[key] for run in own_runs], has_steps=has_steps)
+        if values is None:
+            continue
+        first, second = (
+            next(run for run in own_runs if value in run.columns[key].counts) for value in values
+        )
+        name = first.columns[key].name
+        raise UserError(
+            f"{_describe_files(first, second)}: rows of {subject} differ in column {name!r} "
+            f"({' and '.join(map(_format_value, values))})",
+            f"add it to the agent name, or keep one value; if it is not a setting, pass "
+            f"--ignore-columns {name!r}",
+        )
+
+
+def _format_value(value: Value) -> str:
+    return repr(value) if isinstance(value, str) else f"{value:.12g}"
+
+
+def _check_files(subject: str, runs: Sequence[ScoredRun], ignore_keys: Collection[str]) -> None:
+    """Check that runs from different files differ in the seed, and only in the seed."""
+    per_file = list({id(run.source): run for run in runs}.values())
+    for first, second in itertools.combinations(per_file, 2):
+        conflict = _find_conflict(first, second, ignore_keys)
+        if conflict:
+            cause, hint = conflict
+            raise UserError(
+                f"cannot pool {first.file} and {second.file} as {subject}: {cause}", hint
+            )
+    seen: dict[int, ScoredRun] = {}
+    for run in runs:
+        seed = _get_seed(run)
+        if seed is not None and (first := seen.setdefault(seed, run)).source is not run.source:
+            raise UserError(
+                f"{first.file} and {run.file} both have seed {seed} of {subject}",
+                f"remove the duplicate, or {RENAME_HINT}",
+            )
+
+
+def _get_seed(run: ScoredRun) -> int | None:
+    """Return the seed that a run's rows, saved settings or path state explicitly."""
+    if run.seed is not None:
+        return run.seed
+    saved = str(run.source.settings.get("seed"))
+    return int(saved) if saved.isdecimal() else run.source.name.seed
+
+
+def _find_conflict(
+    first: ScoredRun, second: ScoredRun, ignore_keys: Collection[str]
+) -> tuple[str, str] | None:
+    """Return why two runs from different files are not seeds of one experiment, and a hint."""
+    settings = first.source.settings, second.source.settings
+    if key := find_settings_conflict(*settings, ignore_keys):
+        cause = f"they differ in {key} ({settings[0][key]} and {settings[1][key]})"
+        return cause, f"score them separately; if that is irrelevant, pass --ignore-columns {key}"
+    if first.score_kind and second.score_kind and first.score_kind != second.score_kind:
+        cause = f"one has {first.score_kind}, the other {second.score_kind}"
+        return cause, "choose a metric that both have with --score-column"
+    names = first.source.name, second.source.name
+    if names[0].tag and names[1].tag and names[0].tag != names[1].tag:
+        cause = f"they differ in the tag ({names[0].tag} and {names[1].tag})"
+        return cause, "choose one with --score-column"
+    if all(run.agent and run.seed is not None for run in (first, second)):
+        return None  # rows that state their agent and seed do not depend on the file name
+    words = [[word.lower() for word in name.words] for name in names]
+    if words[0] != words[1]:
+        different = sorted(set(words[0]) ^ set(words[1])) or ["the order of words"]
+        return f"the paths differ in more than a seed ({', '.join(different)})", SEED_HINT
+    cause = _find_number_conflict(first, second)
+    return (cause, SEED_HINT) if cause else None
+
+
+def _find_number_conflict(first: ScoredRun, second: ScoredRun) -> str | None:
+    """Compare the numbers in two paths. Without explicit seeds, exactly one must differ."""
+    names = first.source.name, second.source.name
+    seeds = _get_seed(first), _get_seed(second)
+    pairs = itertools.zip_longest(names[0].numbers, names[1].numbers, fillvalue=-1)
+    unexplained = {pair for pair in pairs if pair[0] != pair[1]} - {seeds}
+    for pair in sorted(unexplained):
+        if all(number >= 32 and number.bit_count() == 1 for number in pair):
+            return f"{pair[0]} and {pair[1]} in the paths may be sizes instead of seeds"
+    if None not in seeds:
+        is_labeled = all(name.seed is not None for name in names)
+        cause = "the paths differ in a number other than the seed"
+        return cause if is_labeled and unexplained else None
+    numbers = [name.run_numbers + name.numbers for name in names]
+    changed = {pair for pair in zip(*numbers, strict=False) if pair[0] != pair[1]}
+    if len(numbers[0]) != len(numbers[1]) or not changed:
+        return "no seed distinguishes them"
+    if len(changed) > 1:
+        return "the paths differ in several numbers, and none is labeled as the seed"
+    return None
+
+
+def _check_budgets(subject: str, runs: Sequence[ScoredRun]) -> None:
+    """Reject final scores after different training budgets. Learning curves only get a note."""
+    if any(len(run.totals) > 1 for run in runs):
+        return
+    short, *_, long = sorted([runs[0], *runs], key=lambda run: run.totals[0].frames)
+    frames = short.totals[0].frames, long.totals[0].frames
+    are_budgets = all(run.totals[0].frames % 1000 == 0 for run in runs)  # not episode lengths
+    if are_budgets and frames[1] >= 2 * frames[0] > 0:
+        raise UserError(
+            f"{_describe_files(short, long)}: seeds of {subject} were trained for different "
+            f"numbers of frames ({frames[0]:,} and {frames[1]:,})",
+            RENAME_HINT,
+        )
+
+
+def _get_notes(subject: str, runs: Sequence[ScoredRun]) -> Iterator[tuple[str, str]]:
+    """Yield (topic, note) pairs. Only the first note on each topic is shown."""
+    other = next((run for run in runs if run.source is not runs[0].source), None)
+    if other is not None:
+        example = f"{runs[0].file} and {other.file}"
+        yield "pooled", f"files of one agent and game are pooled as seeds, e.g. {example}"
+    ends = [run.totals[-1].frames for run in runs]
+    if 0 <= min(ends) < (1 - SAME_STEPS) * max(ends):
+        yield (
+            "ends",
+            f"seeds end at different training steps, e.g. {min(ends):,} and {max(ends):,} frames "
+            f"for {subject}; each seed's last score is used",
+        )
+    curves: dict[tuple[tuple[int, float], ...], ScoredRun] = {}
+    for run in runs if other is not None else ():
+        curve = tuple((total.frames, total.mean) for total in run.totals)
+        first = curves.setdefault(curve, run)
+        if first.source is not run.source and len({mean for _, mean in curve}) >= MIN_COPY_SCORES:
+            yield "copy", f"{first.file} and {run.file} have identical scores; one may be a copy"

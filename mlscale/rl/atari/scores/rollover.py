@@ -1,0 +1,65 @@
+"""Detect scores that were corrupted by an overflow of the game's score counter.
+
+The emulator's reward is the change in the counter, so a rollover subtracts the counter's modulus
+(usually one million) from the return. Moduli are listed in `mlscale.rl.atari.play.score`. An
+example is an Up'n Down episode with a return of -919,890 (openai/gym, issue 2233). A rollover
+that leaves a positive return cannot be detected from the score.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.play.score import MARKS_READ_AS
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+GAMES_WITH_NEGATIVE_SCORES = frozenset((
+    "boxing", "double_dunk", "fishing_derby", "ice_hockey", "pitfall", "pong", "private_eye",
+    "skiing", "surround", "tennis",
+))  # fmt: skip
+"""Games that score a difference between two players, a time, or a balance with penalties."""
+MIN_SCORE = -100.0
+"""Threshold in other games. Below zero, so that normalized scores are not taken for rollovers."""
+MIN_NEGATIVE_GAME_SCORE = -100_000.0
+"""Threshold in games with negative scores. The lowest are Skiing's, around -30,000."""
+
+
+@functools.cache
+def _get_limits() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return each game's lowest plausible score, and the value of its overflowed counter."""
+    rom_ids = [game.rom_id for game in all_games()]
+    has_negative = [rom_id in GAMES_WITH_NEGATIVE_SCORES for rom_id in rom_ids]
+    return (
+        np.where(has_negative, MIN_NEGATIVE_GAME_SCORE, MIN_SCORE),
+        np.array([MARKS_READ_AS.get(rom_id, np.nan) for rom_id in rom_ids]),
+    )
+
+
+class RolloverCheck:
+    """Collects the suspicious scores of one file, before episodes are averaged."""
+
+    def __init__(self) -> None:
+        self._examples: dict[int, float] = {}
+
+    def add(self, game_R: NDArray[np.int64] | int, score_R: NDArray[np.float64]) -> None:
+        """Check (R,) scores, given their games as indices into `all_games()`."""
+        game_R = np.broadcast_to(game_R, score_R.shape)
+        min_scores, overflowed = _get_limits()
+        suspect_R = (score_R < min_scores[game_R]) | (score_R == overflowed[game_R])
+        for game in map(int, np.unique(game_R[suspect_R])):
+            lowest = float(score_R[suspect_R & (game_R == game)].min())
+            self._examples[game] = min(lowest, self._examples.get(game, lowest))
+
+    def get_notes(self) -> list[str]:
+        """Return one warning per affected game."""
+        return [
+            f"score {score:,.0f} is not possible in {all_games()[game].display_name} and looks "
+            "like a score counter rollover; it was used as given"
+            for game, score in sorted(self._examples.items())
+        ]

@@ -1,0 +1,279 @@
+"""Check that the runs of one agent and game were produced with the same settings.
+
+A column that is not used for scoring is either a measurement (episode length, wall time), which
+may vary freely, or a setting (`lr`, `eval_mode`), which must not vary among pooled rows. Columns
+are classified by name, and by their values if the name is unknown.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import re
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal
+
+from mlscale.core.data.columns import NotPlain, column_blocks
+from mlscale.core.data.header import fold
+from mlscale.core.data.numbers import is_missing, parse_number
+from mlscale.rl.atari.scores import totals, vocabulary
+from mlscale.rl.atari.scores.columns import COLUMNS
+from mlscale.rl.atari.scores.names import RUN_NUMBER, SEED, TIMESTAMP, match_cleanrl_name
+from mlscale.rl.atari.scores.vocabulary import NORMALIZED, clean_name, get_last_word, split_words
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from mlscale.core.data.tables import Table
+    from mlscale.rl.atari.scores.entries import Form
+
+Kind = Literal["measurement", "run", "progress", "scheduled", "setting", "unknown"]
+Value = float | str
+RunKey = tuple[str, int, int]
+"""Agent, game and seed."""
+
+MAX_VALUES = 32
+"""An unknown column with more distinct values than this in one run is a measurement."""
+_RUN_ID = re.compile(r"[a-z]+-[a-z]+-\d+|(?=.*\d)[0-9a-f-]{8,}|\d+:\d\d(:\d\d)?|\d+/\d+/\d+.*")
+"""Weights & Biases' generated run names, hashes, clock times and dates."""
+_SETTING_NAME = re.compile(
+    r"sticky|clipreward|episodiclife|onlifeloss|noopmax|maxnoop|maxgradnorm|fullaction|^nstep$"
+    r"|^max(episode)?(steps|frames)|^normali[sz]e(?!d)"
+)
+"""Folded names of settings that end like measurements."""
+_AMBIGUOUS_NAME = re.compile(r"n|level|(n|num|total|train|training)(time)?(steps|frames)")
+"""Folded names that can be a setting or a measurement."""
+_LOGGING_WORDS = vocabulary.BOOKKEEPING | {
+    "dir", "directory", "folder", "path", "log", "logdir", "logging", "output", "out", "save",
+    "wandb", "tensorboard", "track", "capture", "verbose", "progress", "upload", "hf", "time",
+    "timestamp", "date", "threads", "port", "run", "trial", "storage", "source", "command",
+}  # fmt: skip
+
+
+@functools.lru_cache(maxsize=1024)
+def classify_column(name: str) -> Kind:
+    """Classify an unused column by its name."""
+    words = split_words(name)
+    if fold(name) in ("run", "runid", "trial"):
+        return "run"
+    if _SETTING_NAME.search(fold(name)):
+        return "setting"
+    if _AMBIGUOUS_NAME.fullmatch(fold(name)):
+        return "unknown"
+    measurements = vocabulary.MEASUREMENTS | vocabulary.BOOKKEEPING
+    is_measurement = get_last_word(name) in measurements - {"id", "index", "idx", "hash", "value"}
+    if is_measurement or NORMALIZED.fullmatch(name) or "best" in words:
+        return "measurement"
+    kinds: dict[Kind, frozenset[str]] = {
+        "scheduled": vocabulary.SCHEDULED,
+        "progress": vocabulary.PROGRESS,
+        "setting": vocabulary.HYPERPARAMETERS | vocabulary.CONDITIONS,
+        "measurement": measurements,
+    }
+    return next((kind for kind, known in kinds.items() if words & known), "unknown")
+
+
+@dataclass(slots=True)
+class ColumnValues:
+    """The values of one column within one run.
+
+    Attributes:
+        name: The column's name.
+        first_frames: Training frames of the run's first row.
+        last: Training frames and value of the most recent row.
+        changes_within_step: Whether consecutive rows of one training step have different values.
+        is_ordered: Whether the training frames never decrease from row to row.
+        counts: Rows per value in order of appearance, for up to `MAX_VALUES + 1` values.
+    """
+
+    name: str
+    first_frames: int = 0
+    last: tuple[int, Value] | None = None
+    changes_within_step: bool = False
+    is_ordered: bool = True
+    counts: Counter[Value] = field(default_factory=Counter)
+
+    def add(self, value: Value, frames: int) -> None:
+        """Add the value of the run's next row."""
+        if self.last is not None:
+            self.is_ordered &= frames >= self.last[0]
+            self.changes_within_step |= frames == self.last[0] and value != self.last[1]
+        self.last = frames, value
+        self.counts[value] += 1
+
+
+def collect_columns(
+    table: Table, form: Form, ignore_columns: Collection[str]
+) -> tuple[dict[str, ColumnValues], dict[RunKey, dict[str, ColumnValues]]]:
+    """Collect the values of the unused columns that may be settings.
+
+    Returns:
+        The columns that are constant in a large table, and the other columns by run. Both are
+        keyed by folded column name.
+    """
+    ignored = set(map(fold, ignore_columns))
+    names = {
+        index: name
+        for index in form.unused
+        if fold(name := table.names[index]) not in ignored
+        and classify_column(name) != "measurement"
+    }
+    constant: dict[str, ColumnValues] = {}
+    for index, cells in _scan_large_table(table, names).items():
+        if len(cells) == 1:
+            name, value = names.pop(index), _parse_value(table, cells.pop(), None)
+            constant[fold(name)] = ColumnValues(name, counts=Counter([value]))
+        elif len(cells) > totals.ROWS_AT_ONCE and classify_column(names[index]) == "unknown":
+            del names[index]
+    by_run: dict[RunKey, dict[str, ColumnValues]] = {}
+    keys = {index: fold(name) for index, name in names.items()}
+    for entry in form.entries() if names else ():
+        columns = by_run.setdefault((entry.agent, entry.game, entry.seed), {})
+        for index, name in names.items():
+            column = columns.get(keys[index])
+            if column is None:
+                column = columns[keys[index]] = ColumnValues(name, entry.frames)
+            if len(column.counts) <= MAX_VALUES:
+                cell = entry.row[index]
+                if classify_column(name) == "run":
+                    column.add(str(cell), entry.frames)
+                    continue
+                seed = r"\d+" if "run" in split_words(name) else str(entry.seed)
+                seed_pattern = seed if classify_column(name) == "unknown" else None
+                column.add(_parse_value(table, cell, seed_pattern), entry.frames)
+    return constant, by_run
+
+
+def _scan_large_table(table: Table, names: Mapping[int, str]) -> dict[int, set[str]]:
+    """Return distinct cells by column, so that a large table is rarely read row by row."""
+    if not names or not table.text or table.text.path.stat().st_size < totals.FAST_FROM_BYTES:
+        return {}
+    distinct: dict[int, set[str]] = {index: set() for index in names}
+    try:
+        for block in column_blocks(table, texts=names, numbers=()):
+            for index, cells in distinct.items():
+                if len(cells) <= totals.ROWS_AT_ONCE:
+                    cells.update(block[index].dictionary.to_pylist())
+    except NotPlain:
+        return {}
+    return distinct
+
+
+def _parse_value(table: Table, cell: Any, seed: str | None) -> Value:
+    if is_missing(cell):
+        return ""
+    try:
+        number = None if isinstance(cell, bool) else parse_number(cell, table.decimal)
+    except ValueError:
+        number = None
+    return _mask_run_id(str(cell), seed) if number is None else number
+
+
+@functools.lru_cache(maxsize=4096)
+def _mask_run_id(text: str, seed: str | None) -> str:
+    """Replace the parts of a text that identify a run (seed, timestamp) with an asterisk.
+
+    Args:
+        text: A cell or a configuration value.
+        seed: Pattern of an unlabeled number to mask; also enables masking of generated IDs.
+    """
+    text = clean_name(text)
+    if cleanrl := match_cleanrl_name(text):
+        return f"{cleanrl['game']}__{cleanrl['agent']}"
+    if seed is not None and _RUN_ID.fullmatch(text):
+        return "*"
+    for regex in (SEED, RUN_NUMBER, TIMESTAMP):
+        text = regex.sub("*", text)
+    if seed is not None:
+        text = re.sub(rf"(?<=[\W_])(?<!\d\.){seed}(?![^\W_]|\.\d)", "*", text)
+    return text.lower() if text.lower() in ("true", "false") else text
+
+
+def find_column_conflict(
+    runs: Sequence[ColumnValues], *, has_steps: bool
+) -> tuple[Value, Value] | None:
+    """Return two values that show that a column distinguishes rows which would be pooled.
+
+    Args:
+        runs: The column's values in each run of one agent and game.
+        has_steps: Whether rows are identified by their training step.
+    """
+    kind = classify_column(runs[0].name)
+    values = list(dict.fromkeys(value for run in runs for value in run.counts))
+    varying = [run for run in runs if len(run.counts) > 1]
+    is_numeric = all(isinstance(value, float) or not value for value in values)
+    if len(values) < 2 or (is_numeric and not runs[0].name):  # an unnamed row index
+        return None
+    if kind == "run":
+        values = list(varying[0].counts) if varying else []
+    elif kind == "progress" and has_steps:
+        follows_steps = all(
+            not run.changes_within_step and (is_numeric or run.is_ordered) for run in varying
+        )
+        if follows_steps and (varying or len({run.first_frames for run in runs}) > 1):
+            return None
+    elif kind == "scheduled" and is_numeric and varying:
+        if all(_is_schedule(run, has_steps=has_steps) for run in varying):
+            # Schedules are comparable only at the same training step
+            starts = (run for run in runs if run.first_frames == runs[0].first_frames >= 0)
+            values = list(dict.fromkeys(next(iter(run.counts)) for run in starts))
+    elif kind == "unknown" and not _looks_like_setting(runs, values, is_numeric=is_numeric):
+        return None
+    return (values[0], values[1]) if len(values) > 1 else None
+
+
+def _is_schedule(run: ColumnValues, *, has_steps: bool) -> bool:
+    """Return whether a hyperparameter changes with training, not between blocks of rows."""
+    if has_steps:
+        is_curve = run.is_ordered or min(run.counts.values()) == 1
+        return is_curve and not run.changes_within_step
+    return len(run.counts) > 2 and min(run.counts.values()) == 1
+
+
+def _looks_like_setting(
+    runs: Sequence[ColumnValues], values: Sequence[Value], *, is_numeric: bool
+) -> bool:
+    if any(len(run.counts) > MAX_VALUES for run in runs):
+        return False
+    if not is_numeric:
+        return not all(len(run.counts) == run.counts.total() > 2 for run in runs)  # row IDs
+    if any(len(run.counts) > 1 for run in runs):
+        # A sweep within a run gives every value the same number of rows
+        sizes = {size for run in runs for size in run.counts.values()}
+        return len(sizes) == 1 and min(sizes) > 1 and all(map(_is_round, values))
+    num_runs = Counter(value for run in runs for value in run.counts)
+    has_repeats = all(run.counts.total() > 1 for run in runs)
+    return min(num_runs.values()) > 1 or has_repeats or all(map(_is_round, values))
+
+
+def _is_round(value: Value) -> bool:
+    """Return whether a number looks chosen: one significant digit, 0.95, 2.5e-4 or 256."""
+    if isinstance(value, str) or not math.isfinite(value):
+        return True
+    digits = f"{abs(value):.12e}".partition("e")[0].replace(".", "").rstrip("0")
+    return len(digits) <= (2 if abs(value) < 1 else 1) or math.log2(abs(value)).is_integer()
+
+
+def find_settings_conflict(
+    first: Mapping[str, Any], second: Mapping[str, Any], ignore_keys: Collection[str]
+) -> str | None:
+    """Return a key, other than the seed or a logging option, in which two configurations differ."""
+    ignored = {*map(fold, ignore_keys), *map(fold, COLUMNS["game"])}
+    for key, value in first.items():
+        if second.get(key, value) == value or fold(key) in ignored:
+            continue
+        words = split_words(key)
+        is_setting = words & {*vocabulary.HYPERPARAMETERS, "weights", "init", "pretrained"}
+        if words & _LOGGING_WORDS and not is_setting:
+            continue
+        if _normalize_setting(value) != _normalize_setting(second[key]):
+            return key
+    return None
+
+
+def _normalize_setting(value: Any) -> Value:
+    try:
+        return float(value) if value == value else "nan"
+    except (TypeError, ValueError):
+        return _mask_run_id(str(value), None)

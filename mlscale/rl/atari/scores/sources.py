@@ -1,0 +1,263 @@
+"""Find the score files in a directory, and the settings that were saved next to them."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.data.tables import SUFFIXES
+from mlscale.core.data.text_files import PACKED
+from mlscale.core.errors import UserError, one_line
+from mlscale.core.stored_runs import read_run
+from mlscale.rl.atari.games import is_game
+from mlscale.rl.atari.scores.columns import is_score_name
+from mlscale.rl.atari.scores.names import RunName, get_env_variant, parse_path
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+EVALUATIONS = "evaluations.npz"
+"""Written by Stable-Baselines3's `EvalCallback`."""
+CHARTS = (".vg.json", ".vl.json")
+"""Vega chart specifications, which Dopamine publishes next to its results."""
+_WORKER_MONITOR = re.compile(r"\d+\.monitor\.csv")
+_SETTINGS_FILE = re.compile(r"(args|config|h?params|hyperparameters)\.(json|ya?ml)")
+_ENV_KEYS = ("env_id", "env")
+_CONVENTIONS = ("records", "references", "saber_clip", "ties")
+"""Entries of an evaluation's protocol that do not affect raw scores."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Source:
+    """A score table, or the log files of one training run.
+
+    Attributes:
+        files: One file, or all monitor files or event files of the run.
+        name: The parsed path.
+        settings: Hyperparameters and evaluation conditions that were saved with the run.
+        env_id: Environment ID from the run's own files, if any.
+    """
+
+    files: list[Path]
+    name: RunName
+    settings: dict[str, Any] = field(default_factory=dict)
+    env_id: str | None = None
+
+    @property
+    def game(self) -> str | None:
+        """The game of scores that do not carry one."""
+        values = (self.settings.get(key) for key in _ENV_KEYS)
+        saved = next(
+            (v for v in values if isinstance(v, str) and (is_game(v) or get_env_variant(v))), None
+        )
+        if _get_log_format(self.files[0]):
+            return self.env_id or saved or self.name.game
+        return self.name.game or saved
+
+
+def is_event_file(path: Path) -> bool:
+    """Return whether a file is named like a TensorBoard event file."""
+    return "tfevents" in path.name and path.suffix.lower() not in SUFFIXES
+
+
+def is_score_file(path: Path) -> bool:
+    """Return whether a file in a directory can hold scores."""
+    is_table = path.suffix.lower() in SUFFIXES | PACKED and not path.name.endswith(CHARTS)
+    if _SETTINGS_FILE.fullmatch(path.name) or path.name.startswith(("._", "~$")):
+        return False
+    return (is_table or path.name == EVALUATIONS or is_event_file(path)) and path.is_file()
+
+
+def find_sources(path: Path, score_column: str, notes: list[str]) -> list[Source]:
+    """Return the sources of scores at a path, each training run once.
+
+    Args:
+        path: A file or a directory.
+        score_column: The user's choice of score column; empty to infer it.
+        notes: Receives a note for anything that is skipped.
+
+    Raises:
+        UserError: A directory has no score files, or an unfinished evaluation.
+    """
+    if not path.is_dir():
+        source = _make_source([path], None)
+        source.settings = _read_settings(path.parent) if _get_log_format(path) else {}
+        return [source]
+    skipped: dict[str, list[Path]] = {}
+    sources = sorted(_walk(path, path, score_column, skipped), key=lambda source: source.files[0])
+    for reason, (first, *others) in skipped.items():
+        notes.append(f"{first}{f' and {len(others)} more' if others else ''}: skipped, {reason}")
+    if not sources:
+        formats = "expected .csv, .tsv, .json, .parquet, .xlsx or TensorBoard event files"
+        raise UserError(f"{path} has no tables", notes[-1] if skipped else formats)
+    return sources
+
+
+def _get_log_format(path: Path) -> str | None:
+    """Return the kind of training log, for files whose names are fixed by their writer."""
+    if is_event_file(path):
+        return "events"
+    if path.name == "monitor.csv" or _WORKER_MONITOR.fullmatch(path.name):
+        return "monitor"
+    return path.name if path.name in (EVALUATIONS, "progress.csv", "progress.json") else None
+
+
+def _walk(
+    directory: Path,
+    root: Path,
+    score_column: str,
+    skipped: dict[str, list[Path]],
+    *,
+    has_tables_above: bool = False,
+) -> Iterator[Source]:
+    try:
+        entries = sorted(directory.iterdir())
+    except OSError as error:
+        raise UserError(f"cannot read {directory}: {error.strerror}") from None
+    if _is_mlscale_run(directory):
+        yield from _read_evaluation(directory, root, skipped)
+        return
+    groups = _group_files(entries, score_column, skipped, has_tables_above=has_tables_above)
+    settings = _read_settings(directory) if groups else {}
+    if len(groups) > 1:  # one configuration file cannot give the seed or the game of each
+        settings = {key: settings[key] for key in settings if key not in ("seed", *_ENV_KEYS)}
+    for files in groups:
+        source = _make_source(files, root)
+        source.settings = dict(settings)
+        if source.name.tag and not _is_score_tag(source.name.tag, score_column):
+            skipped.setdefault("the TensorBoard tag is not a score", []).append(files[0])
+        else:
+            yield source
+    has_tables = has_tables_above or any(not is_event_file(files[0]) for files in groups)
+    for entry in entries:
+        if entry.is_dir() and not entry.is_symlink() and entry.name != ".ipynb_checkpoints":
+            yield from _walk(entry, root, score_column, skipped, has_tables_above=has_tables)
+
+
+def _group_files(
+    entries: list[Path],
+    score_column: str,
+    skipped: dict[str, list[Path]],
+    *,
+    has_tables_above: bool,
+) -> list[list[Path]]:
+    """Return the score files of one directory, grouped by source."""
+    by_format: dict[str | None, list[Path]] = {}
+    for file in filter(is_score_file, entries):
+        by_format.setdefault(_get_log_format(file), []).append(file)
+    groups = [[file] for file in by_format.pop(None, [])]
+    if EVALUATIONS in by_format:
+        groups = [group for group in groups if not group[0].name.endswith("monitor.csv")]
+    if (groups or has_tables_above) and not score_column and "events" in by_format:
+        skipped.setdefault("score tables take precedence", []).extend(by_format.pop("events"))
+
+    # Stable-Baselines3 writes one run in up to five formats
+    formats = [EVALUATIONS, "monitor", "progress.csv", "progress.json", "events"]
+    if score_column and score_column != "r":
+        formats = formats[2:] + formats[:2]
+    logs = [by_format[name] for name in formats if name in by_format]
+    if logs:
+        is_whole = logs[0][-1].name != "monitor.csv" or len(logs[0]) == 1
+        groups += [logs[0]] if is_whole else [logs[0][:-1], logs[0][-1:]]
+    for files in logs[1:]:
+        skipped.setdefault(f"the run is read from {logs[0][0].name}", []).extend(files)
+    return groups
+
+
+def _is_score_tag(tag: str, score_column: str) -> bool:
+    if score_column and score_column.lower() != "value":
+        return tag == score_column.replace("/", "_")
+    return is_score_name(tag)
+
+
+def _make_source(files: list[Path], root: Path | None) -> Source:
+    first = files[0]
+    if _get_log_format(first) is None:
+        return Source(files=files, name=parse_path(first, root))
+    name = parse_path(first.parent, root, is_log=True)
+    monitors = sorted(first.parent.glob("*monitor.csv"))
+    return Source(
+        files=files, name=name, env_id=next(filter(None, map(_read_env_id, monitors[:1])), None)
+    )
+
+
+def _read_env_id(monitor: Path) -> str | None:
+    """Return the environment ID in the first line of a monitor file."""
+    try:
+        with monitor.open(encoding="utf-8", errors="replace") as stream:
+            match = re.search(r'"env_id": "([^"]+)"', stream.readline())
+    except OSError:
+        return None
+    return match[1] if match and match[1] != "None" else None
+
+
+def _is_mlscale_run(directory: Path) -> bool:
+    if not all((directory / name).is_file() for name in ("result.json", "config.json")):
+        return False
+    try:
+        read_run(directory)
+    except UserError:
+        return False
+    return True
+
+
+def _read_evaluation(
+    directory: Path, root: Path, skipped: dict[str, list[Path]]
+) -> Iterator[Source]:
+    """Yield the episode table of an `atari eval` run, with its protocol as the settings."""
+    stored = read_run(directory)
+    if stored.study == "atari.eval" and stored.status != "complete":
+        raise UserError(
+            f"{directory} holds no finished evaluation: it is {stored.status}",
+            "finish it with `mlscale runs resume`, or move it elsewhere",
+        )
+    if not (directory / "scores.csv").is_file():
+        skipped.setdefault("not an evaluation with played episodes", []).append(directory)
+        return
+    protocol = stored.result.get("protocol", {})
+    settings = {"protocol": protocol.get("name")}
+    settings |= {key: value for key, value in protocol.items() if key not in _CONVENTIONS}
+    settings |= {key: stored.config.get(key) for key in ("episodes", "deterministic")}
+    if "weights" not in protocol:
+        settings["agent"] = stored.config.get("agent")
+    name = RunName(agent=parse_path(directory, root).agent)
+    yield Source(files=[directory / "scores.csv"], name=name, settings=_flatten(settings))
+
+
+def _read_settings(directory: Path) -> dict[str, Any]:
+    """Read a run's configuration files. RL Zoo saves them in a subdirectory named for the env."""
+    import yaml  # type: ignore[import-untyped, unused-ignore]
+
+    settings: dict[str, Any] = {}
+    zoo_files = sorted(directory.glob("*-v[0-9]/*.yml"))
+    zoo_files = [
+        file for file in zoo_files if directory.absolute().name.startswith(file.parent.name)
+    ]
+    for file in [*sorted(directory.glob("*.*")), *zoo_files]:
+        if not _SETTINGS_FILE.fullmatch(file.name) or not file.is_file():
+            continue
+        try:
+            text = file.read_text(encoding="utf-8-sig")
+            # BaseLoader builds only strings, lists and dicts, whatever tags the file has
+            document = (
+                json.loads(text) if file.suffix == ".json" else yaml.load(text, yaml.BaseLoader)  # noqa: S506
+            )
+            if isinstance(document, list):  # an OrderedDict, as RL Zoo dumps it
+                document = dict(document[0])
+            settings |= _flatten(document or {})
+        except (OSError, ValueError, TypeError, LookupError, AttributeError, yaml.YAMLError) as e:
+            raise UserError(f"cannot read the run settings in {file}: {one_line(e)}") from None
+    return settings
+
+
+def _flatten(document: dict[str, Any], prefix: str = "") -> dict[str, Any]:
+    flat: dict[str, Any] = {}
+    for key, value in document.items():
+        if isinstance(value, dict) and value and key not in ("hyperparams", "env_kwargs"):
+            flat |= _flatten(value, f"{prefix}{key}.")
+        else:
+            flat[f"{prefix}{key}"] = value
+    return flat
