@@ -87,6 +87,7 @@ def draw_study(document: Document, console: Console) -> None:
         f"{protocol['env']}, {protocol['steps']:,} steps; a success: {protocol['success']}; "
         "a seed without one counts with the whole budget"
     )
+    console.print(f"intervals: {protocol['interval']}")
 
 
 def _listed(values: list[float | None]) -> str:

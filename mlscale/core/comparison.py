@@ -1,26 +1,32 @@
-"""Training runs compared: a measure over seeds, differences seed by seed, and who is better.
+"""The confidence-interval policy for results over seeds, and the verdicts that follow from it.
 
-What these functions return is plain data, as tables of a result hold it. Whoever says "better" or
-"worse" asks `side` first, which needs a 95 % interval that leaves out zero.
+- The unit is the seed: each training run contributes one value.
+- A mean gets a 95% t-interval, and a difference gets a t-interval paired by seed.
+- There is no interval for one seed, for a non-finite value, or for a few identical values (see
+  `intervals.mean_interval`).
+- Callers exclude diverged seeds and report them. A censored seed counts at its budget.
+- "Better" and "worse" need an interval that excludes zero (`side`). An interval that includes zero
+  is not evidence of equality: "no worse" needs a margin (`assess_noninferiority`).
+
+Return values are plain data for the tables of a result.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Literal, TypedDict
 
 import numpy as np
 
-from mlscale.core.stats import bootstrap
+from mlscale.core.intervals import Interval, mean_interval, t_interval
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from numpy.typing import ArrayLike, NDArray
 
-Interval = tuple[float, float]
-
+INTERVAL_METHOD = "95% t-interval over seeds; differences are paired by seed"
 BETTER = {1: "better", -1: "worse", 0: "not told apart", None: "too few seeds to tell"}
-"""What `side` means for a measure of which more is better."""
+"""Stored verdict for each value of `side`, for a metric where higher is better."""
 
 
 class OverSeeds(TypedDict):
@@ -37,56 +43,41 @@ class Difference(OverSeeds):
     seeds: list[int]
 
 
-def over_seeds(values: Sequence[float | None], *, fewest: int = 2) -> OverSeeds | None:
-    """Return a measure over seeds, the interval being Student's.
+class MeanCurve(TypedDict):
+    """A mean curve over seeds with its pointwise 95% band, if there is one."""
 
-    Resamples of three or five values reach no further than the values do, which makes their
-    intervals far too narrow; this one is right where values are about normal.
+    mean: list[float]
+    low: list[float] | None
+    high: list[float] | None
 
-    Args:
-        values: Of each seed.
-        fewest: With fewer seeds there is no interval.
+
+def over_seeds(values: Sequence[float | None]) -> OverSeeds | None:
+    """Return the mean of one value per seed, with its t-interval.
 
     Returns:
-        None if a value is missing, or there is none.
+        None if there are no values or one is missing.
     """
     known_R = [float(value) for value in values if value is not None]
     if not known_R or len(known_R) < len(values):
         return None
-    mean = float(np.mean(known_R))
-    if len(known_R) < max(fewest, 2):
-        return {"values": known_R, "mean": mean, "ci95": None}
-    variance = float(np.var(known_R, ddof=1)) / len(known_R)
-    return {
-        "values": known_R,
-        "mean": mean,
-        "ci95": _students(mean, variance, len(known_R) - 1),
-    }
+    return {"values": known_R, "mean": float(np.mean(known_R)), "ci95": mean_interval(known_R)}
 
 
-def over_many_seeds(
-    values: Sequence[float | None], *, resamples: int, seed: int
-) -> OverSeeds | None:
-    """Return a measure over seeds, the interval being a bootstrap's: right for ten or more.
+def curve_over_seeds(curves_RK: ArrayLike) -> MeanCurve:
+    """Return the mean of R curves of K points, with a t-interval at each point.
 
-    Args:
-        values: Of each seed.
-        resamples: Of the bootstrap.
-        seed: Of the bootstrap.
-
-    Returns:
-        None if a value is missing, or there is none; ci95 is None of few seeds.
+    The band has zero width at points where all seeds agree. There is no band for one seed or if
+    a value is missing or non-finite.
     """
-    found = over_seeds(values)
-    if found is None:
-        return None
-    interval = bootstrap(
-        [found["values"]],
-        lambda x_BR: x_BR.mean(axis=1, keepdims=True),
-        num_resamples=resamples,
-        seed=seed,
-    )
-    return {**found, "ci95": interval.at(0) if interval else None}
+    curves_RK = np.asarray(curves_RK, dtype=np.float64)
+    mean_K: list[float] = curves_RK.mean(axis=0).tolist()
+    if len(curves_RK) < 2 or not np.isfinite(curves_RK).all():
+        return {"mean": mean_K, "low": None, "high": None}
+    band = [
+        mean_interval(values_R) or (mean, mean)
+        for values_R, mean in zip(curves_RK.T, mean_K, strict=True)
+    ]
+    return {"mean": mean_K, "low": [low for low, _ in band], "high": [high for _, high in band]}
 
 
 def by_seed(seeds: Sequence[int], measure: OverSeeds | None) -> dict[int, float]:
@@ -94,22 +85,22 @@ def by_seed(seeds: Sequence[int], measure: OverSeeds | None) -> dict[int, float]
     return {} if measure is None else dict(zip(seeds, measure["values"], strict=True))
 
 
-def difference(
-    mine: Mapping[int, float], others: Mapping[int, float], *, fewest: int = 2
-) -> Difference | None:
-    """Return a measure of one model less that of another, paired by seed.
+def difference(first: Mapping[int, float], second: Mapping[int, float]) -> Difference | None:
+    """Return the mean of `first` minus `second` over their common seeds, with a paired t-interval.
 
     Args:
-        mine: By seed.
-        others: By seed.
-        fewest: As for `over_seeds`.
+        first: Values by seed.
+        second: Values by seed.
 
     Returns:
-        None where they share no seed.
+        None if they have no seed in common.
     """
-    seeds = [seed for seed in mine if seed in others]
-    found = over_seeds([mine[seed] - others[seed] for seed in seeds], fewest=fewest)
-    return None if found is None else {"seeds": seeds, **found}
+    seeds = [seed for seed in first if seed in second]
+    if not seeds:
+        return None
+    values = [float(first[seed] - second[seed]) for seed in seeds]
+    ci95 = mean_interval(values, scale=max(abs(first[seed]) for seed in seeds))
+    return {"seeds": seeds, "values": values, "mean": float(np.mean(values)), "ci95": ci95}
 
 
 def with_texts(found: OverSeeds, variance: float, num_texts: int) -> Interval | None:
@@ -134,15 +125,7 @@ def with_texts(found: OverSeeds, variance: float, num_texts: int) -> Interval | 
     if not whole:
         return found["mean"], found["mean"]
     freedom = whole**2 / (of_seeds**2 / (num_seeds - 1) + variance**2 / (num_texts - 1))
-    return _students(found["mean"], whole, freedom)
-
-
-def _students(mean: float, variance: float, freedom: float) -> Interval:
-    """Return Student's 95 % interval of a mean with that variance."""
-    from scipy.special import stdtrit  # only here: it takes a while to import
-
-    half = float(stdtrit(freedom, 0.975)) * variance**0.5
-    return mean - half, mean + half
+    return t_interval(found["mean"], whole, freedom)
 
 
 def side(ci95: Sequence[float] | None) -> int | None:
@@ -150,6 +133,22 @@ def side(ci95: Sequence[float] | None) -> int | None:
     if ci95 is None:
         return None
     return 1 if ci95[0] > 0 else -1 if ci95[1] < 0 else 0
+
+
+def assess_noninferiority(
+    ci95: Sequence[float] | None, margin: float
+) -> Literal["non-inferior", "inferior", "inconclusive"]:
+    """Return whether a difference is shown to be above or below `-margin`.
+
+    Args:
+        ci95: Interval of candidate minus reference, for a metric where higher is better.
+        margin: Largest acceptable loss, in the unit of the metric.
+    """
+    if ci95 is not None and ci95[0] > -margin:
+        return "non-inferior"
+    if ci95 is not None and ci95[1] < -margin:
+        return "inferior"
+    return "inconclusive"
 
 
 def spearman(first_N: ArrayLike, second_N: ArrayLike) -> float | None:

@@ -157,6 +157,13 @@ class BenchConfig(JobSettings, Seeded):
         (0.02, 0.06, 0.2), help="Learning rates that each is tried with.", metavar="X,X", gt=0
     )
     seeds: int = opt(5, help="Training runs of each: seed, seed + 1, ...", ge=1, may_change=True)
+    accuracy_margin: float = opt(
+        0.01,
+        help="Non-inferiority margin: the largest acceptable accuracy loss (0.01 is one point).",
+        ge=0,
+        le=1,
+        may_change=True,
+    )
 
     def __post_init__(self) -> None:
         """Check the settings, as every training run would."""

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.comparison import difference
+from mlscale.core.intervals import ratio_interval
 from mlscale.core.report.numbers import significant
 from mlscale.core.results import Metric, Result
-from mlscale.core.seeding import generator
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
 STRETCHES = 8
 """Of a training, each with a noise scale of its own."""
-RESAMPLES = 2_000
 FACTORS = (0.25, 0.5, 1, 2, 4, 8, 16, 32)
 HARM = 0.01
 """Share of the loss that a larger batch may cost and still counts as harmless."""
@@ -36,8 +35,8 @@ CAVEAT = (
 def result_of(config: ProbeConfig, run: Run, data: str) -> Result:
     """Summarise a run's records and write its page."""
     measured = [record for record in run.records if record.get("trace") is not None]
-    noise = along(measured, config.seed)
-    whole = noise_scale(measured, config.seed)
+    noise = along(measured)
+    whole = noise_scale(measured)
     steps = sum("steps" in record for record in run.records)
     scale = whole["noise_scale"]
     rows = [] if scale is None else forecast(config.batch, steps, scale)
@@ -51,7 +50,7 @@ def result_of(config: ProbeConfig, run: Run, data: str) -> Result:
             "data": data,
             "noise_scale": "trace of the covariance over the squared gradient, each a mean over "
             "steps; of plain gradients, also with adamw",
-            "interval": "95 %, bootstrap over steps",
+            "interval": "95% Fieller interval over steps; branches: t-interval paired by order",
         },
         tables={
             "noise": noise,
@@ -67,29 +66,26 @@ def result_of(config: ProbeConfig, run: Run, data: str) -> Result:
     return result
 
 
-def along(records: Records, seed: int) -> list[Row]:
+def along(records: Records) -> list[Row]:
     """Return the noise scale in each stretch of the training."""
     parts = [part for part in np.array_split(np.arange(len(records)), STRETCHES) if len(part)]
     return [
-        {"until": records[part[-1]]["step"], **noise_scale([records[k] for k in part], seed)}
+        {"until": records[part[-1]]["step"], **noise_scale([records[k] for k in part])}
         for part in parts
     ]
 
 
-def noise_scale(records: Records, seed: int) -> Row:
+def noise_scale(records: Records) -> Row:
     """Return the ratio of means over steps with its interval; None where noise hides gradients."""
     both_N2 = np.array([(one["trace"], one["squared_gradient"]) for one in records]).reshape(-1, 2)
     if not len(both_N2) or both_N2[:, 1].sum() <= 0:
         return {"noise_scale": None, "low": None, "high": None}
-    drawn = generator(seed, "noise").integers(len(both_N2), size=(RESAMPLES, len(both_N2)))
-    trace_R, squared_R = both_N2[drawn].mean(axis=1).T
-    ratios_R = np.where(squared_R > 0, trace_R / np.where(squared_R > 0, squared_R, 1), np.inf)
-    low, high = np.quantile(ratios_R, (0.025, 0.975), method="nearest")
+    low, high = ratio_interval(*both_N2.T) or (None, math.inf)
     trace, squared = both_N2.mean(axis=0)
     return {
         "noise_scale": float(trace / squared),
-        "low": float(low),
-        "high": float(high) if math.isfinite(high) else None,
+        "low": low,
+        "high": high if math.isfinite(high) else None,
     }
 
 
@@ -142,6 +138,7 @@ def sentences(noise: float | None, branches: Sequence[Row]) -> dict[str, str]:
     harmless = [row["batch"] for row in branches if row["verdict"] == "no harm"]
     if branches:
         del found["caveat"]
-        largest = f"up to {max(harmless):,} did no harm" if harmless else "none was shown harmless"
-        found["branches"] = f"Of the larger batches tried from one checkpoint on, {largest}."
+        sizes = " and ".join(f"{size:,}" for size in harmless)
+        summary = f"{sizes} did no harm" if harmless else "none was shown harmless"
+        found["branches"] = f"Of the larger batches tried from one checkpoint on, {summary}."
     return found

@@ -24,7 +24,7 @@ def write_report(run: Run, result: Result) -> None:
     """Draw the figure and write `report.html` into the run's directory."""
     tables, metric = result.tables, result.metrics["noise_scale"]
     svg = draw(run, "noise", lambda figure: paint(figure, tables["noise"]), height_in=3.0)
-    caption = "Noise scale in stretches of the training, with 95 % intervals over steps."
+    caption = "Noise scale in stretches of the training, with 95% Fieller intervals over steps."
     block = FigureBlock(svg=svg, caption=caption, alt="Noise scale over samples")
     sections = [
         Section("Found", (Facts(tables["found"]),)),
@@ -49,7 +49,7 @@ def paint(figure: Figure, rows: Rows) -> None:
     axes = figure.add_subplot()
     known = [row for row in rows if row["noise_scale"]]
     x, y = [row["until"] for row in known], [row["noise_scale"] for row in known]
-    ends = [(row["low"], row["high"] or row["noise_scale"]) for row in known]
+    ends = [[row[end] or row["noise_scale"] for end in ("low", "high")] for row in known]
     style = look(0)
     axes.vlines(x, [low for low, _ in ends], [high for _, high in ends], color=style.color)
     axes.plot(x, y, color=style.color, marker=style.marker)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.batching.training.trainer import WORKERS
-from mlscale.core.comparison import BETTER, by_seed, difference, over_seeds, side
+from mlscale.core.comparison import BETTER, INTERVAL_METHOD, by_seed, difference, over_seeds, side
 from mlscale.core.report.numbers import fixed
 from mlscale.core.results import Metric, Result
 
@@ -35,6 +35,12 @@ def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
     names = [*(f"fixed {batch}" for batch in config.fixed), *config.controllers]
     trained = _by_run(config, run)
     rows = [row for name in names if (row := best_rate(name, config, trained))]
+    for row in rows:
+        if len(row["seeds"]) < config.seeds:
+            run.note(
+                f"{row['contender']}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
+                "excluding diverged seeds biases its mean"
+            )
     fixed_rows = [row for row in rows if row["contender"].startswith("fixed ")]
     found: dict[str, str] = {}
     if fixed_rows:
@@ -62,7 +68,7 @@ def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
             "seeds": config.seeds,
             "chosen": "the learning rate with the least mean loss at the end, on the test examples",
             "quality": f"the best fixed batch's last loss and {config.tolerance:.0%} more",
-            "interval": "Student's over seeds",
+            "interval": INTERVAL_METHOD,
         },
         tables={"contenders": rows, "found": found},
         status=status,
@@ -162,10 +168,12 @@ def sentences(rows: list[Row], best: Row) -> dict[str, str]:
     others = [row for row in rows if not row["contender"].startswith("fixed ")]
     for row in others:
         if row["steps_to_quality"] is None:
-            text = "never as good"
+            text = "mean loss never reached the target"
         else:
             steps = row["steps_to_quality"] / best["steps_to_quality"]
             samples = row["samples_to_quality"] / best["samples_to_quality"]
             text = f"{fixed(steps)} times its steps and {fixed(samples)} times its samples"
-        found[row["contender"]] = f"{text}; last loss {row['verdict']}"
+        is_open = row["verdict"] == BETTER[0]
+        verdict = "inconclusive" if is_open else row["verdict"]
+        found[row["contender"]] = f"{text}; last loss {verdict}"
     return {**found, "workers": ONE_WORKER}

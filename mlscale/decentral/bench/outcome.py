@@ -10,7 +10,7 @@ import dataclasses
 import functools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import BETTER, side
+from mlscale.core.comparison import BETTER, INTERVAL_METHOD, side
 from mlscale.core.report.numbers import counted, estimate, points
 from mlscale.core.results import Metric, Result
 from mlscale.decentral.bench.config import ADA
@@ -41,7 +41,7 @@ CONVENTIONS = {
     "of an epoch; mean over tensors and epochs",
     "difference": "to all-reduce with the same seed, so from the same weights and batches",
     "correlation": "Spearman's over graphs, of each seed; then the mean over seeds",
-    "interval": "95 %, Student's over seeds, none of fewer than three",
+    "interval": INTERVAL_METHOD,
 }
 """What the numbers mean."""
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.comparison import by_seed, difference, over_seeds, spearman
+from mlscale.core.comparison import by_seed, curve_over_seeds, difference, over_seeds, spearman
 from mlscale.decentral.bench.config import BASELINE
 from mlscale.decentral.bench.training_runs import MEASURES
 from mlscale.decentral.training.dispersion import MEASURES as DISPERSION
@@ -26,8 +26,6 @@ CORRELATED = (*DISPERSION, "disagreement", "neighbours", "sent_bytes_per_step")
 """What is set against accuracy."""
 FEWEST_GRAPHS = 3
 """Two graphs are in the same order or in the other one, and that says nothing."""
-FEWEST_SEEDS = 3
-"""Two may have the same rank correlation by chance, which would make an interval of no width."""
 
 
 def cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
@@ -49,7 +47,7 @@ def cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
         }
         measured = [training.measures() for training in done]
         for name in MEASURES:
-            row[name] = over_seeds([one[name] for one in measured], fewest=FEWEST_SEEDS)
+            row[name] = over_seeds([one[name] for one in measured])
         if cell.graph is None:
             row["neighbours"] = None  # a mean over all is no neighbour
         row["curves"] = _curves(done)
@@ -65,7 +63,7 @@ def cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
 def difference_in_accuracy(first: Row, second: Row) -> Difference | None:
     """Return the accuracy of the first cell less that of the second, paired by seed."""
     mine, others = (by_seed(row["seeds"], row["accuracy"]) for row in (first, second))
-    return difference(mine, others, fewest=FEWEST_SEEDS)
+    return difference(mine, others)
 
 
 def groups(rows: Sequence[Row]) -> list[tuple[tuple[str, int, str], list[Row]]]:
@@ -106,7 +104,7 @@ def correlations(rows: Sequence[Row]) -> list[Row]:
                 if all(seed in one for one in measure)
             }
             known = {seed: rho for seed, rho in by_rank.items() if rho is not None}
-            rho = over_seeds(list(known.values()), fewest=FEWEST_SEEDS)
+            rho = over_seeds(list(known.values()))
             if rho is not None:
                 names = {"variant": variant, "n": n, "algorithm": algorithm, "measure": name}
                 tied = [seed for seed, one in by_rank.items() if one is None]
@@ -137,16 +135,7 @@ def _curves(training_runs: Sequence[TrainingRun]) -> Row | None:
     epochs = list(zip(*(training.epochs for training in training_runs), strict=False))
     curves: Row = {"epoch": [records[0]["epoch"] for records in epochs]}
     for name in CURVES:
-        curves[name] = _curve([[record[name] for record in records] for records in epochs])
+        curves[name] = curve_over_seeds(
+            np.transpose([[record[name] for record in records] for records in epochs])
+        )
     return curves
-
-
-def _curve(values_KR: Sequence[Sequence[float]]) -> Row:
-    found = [over_seeds(values_R, fewest=FEWEST_SEEDS) for values_R in values_KR]
-    intervals = [one["ci95"] for one in found if one is not None and one["ci95"] is not None]
-    has_all = len(intervals) == len(found) and bool(np.isfinite(intervals).all())
-    return {
-        "mean": [one and one["mean"] for one in found],
-        "low": [low for low, _ in intervals] if has_all else None,
-        "high": [high for _, high in intervals] if has_all else None,
-    }

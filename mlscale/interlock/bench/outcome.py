@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import BETTER, by_seed, difference, over_seeds, side
-from mlscale.core.report.numbers import fixed, points
+from mlscale.core.comparison import (
+    BETTER,
+    INTERVAL_METHOD,
+    assess_noninferiority,
+    by_seed,
+    difference,
+    over_seeds,
+    side,
+)
+from mlscale.core.report.numbers import estimate, fixed, points
 from mlscale.core.results import Metric, Result
 from mlscale.interlock.config import reach_of
 from mlscale.interlock.plan.simulation import pipeline_period, simulate
@@ -34,10 +42,20 @@ def compare(config: BenchConfig, run: Run, costs: list[Row], *, status: Status) 
     for row in rows:
         row["speedup"] = speedup(row["strategy"], config)
         if whole is not None:
-            row.update(_against(row, whole))
+            row.update(_against(row, whole, config.accuracy_margin))
     if whole is not None:
         found = {row["strategy"]: _sentence(row) for row in rows if row is not whole}
-        in_short = answer(rows)
+        # A strategy without any completed run is still a candidate, with an unknown accuracy.
+        failed = [
+            {"strategy": name, "speedup": speedup(name, config), "noninferiority": "inconclusive"}
+            for name in config.strategies
+            if all(row["strategy"] != name for row in rows)
+        ]
+        in_short = answer([*rows, *failed], config.accuracy_margin)
+    for name in config.strategies:
+        num_completed = sum(len(row["seeds"]) for row in rows if row["strategy"] == name)
+        if num_completed < config.seeds:
+            run.note(f"{name}: only {num_completed} of {config.seeds} seeds completed")
     result = Result(
         study=run.study,
         metrics={
@@ -55,7 +73,10 @@ def compare(config: BenchConfig, run: Run, costs: list[Row], *, status: Status) 
             "chosen": "the learning rate with the least mean loss at the end, on the test examples",
             "speed-up": f"predicted, over 1F1B with {config.micro_batches} micro-batches, of "
             f"stages on workers of their own; a head takes {config.head:g} of a forward pass",
-            "interval": "Student's over seeds",
+            "interval": INTERVAL_METHOD,
+            "accuracy_margin": config.accuracy_margin,
+            "non-inferior": "the interval of the accuracy difference from end-to-end training "
+            "lies above minus the margin, and both strategies completed every seed",
         },
         tables={"strategies": rows, "answer": in_short, "found": found, "costs": costs},
         status=status,
@@ -81,7 +102,8 @@ def best_rate(name: str, config: BenchConfig, records: list[Row]) -> Row | None:
         if last:
             seeds = sorted(last)
             curves = {seed: [one for one in own if one["seed"] == seed] for seed in seeds}
-            row: Row = {"strategy": name, "lr": lr, "seeds": seeds}
+            missing = sorted(set(range(config.seed, config.seed + config.seeds)) - set(seeds))
+            row: Row = {"strategy": name, "lr": lr, "seeds": seeds, "missing_seeds": missing}
             for key in ("test_loss", "accuracy"):
                 row[key] = over_seeds([last[seed][key] for seed in seeds])
             row["curve"] = [
@@ -107,45 +129,55 @@ def speedup(strategy: str, config: BenchConfig) -> float:
     return pipeline_period(config.stages, config.micro_batches) / (sum(periods) / len(periods))
 
 
-def _against(row: Row, whole: Row) -> Row:
-    """Return the difference in accuracy from end-to-end training, seed by seed."""
-    if row is whole:
-        return {"difference": None, "verdict": "reference"}
-    found = difference(
-        by_seed(row["seeds"], row["accuracy"]), by_seed(whole["seeds"], whole["accuracy"])
+def _against(row: Row, reference: Row, margin: float) -> Row:
+    """Return the paired accuracy difference from end-to-end training, and its verdicts."""
+    if row is reference:
+        return {"difference": None, "verdict": "reference", "noninferiority": None}
+    paired = difference(
+        by_seed(row["seeds"], row["accuracy"]), by_seed(reference["seeds"], reference["accuracy"])
     )
-    return {"difference": found, "verdict": BETTER[side(found["ci95"] if found else None)]}
+    ci95 = paired["ci95"] if paired else None
+    noninferiority = assess_noninferiority(ci95, margin)
+    # Diverged seeds are excluded from the interval, which would then favor the survivors.
+    if noninferiority == "non-inferior" and (row["missing_seeds"] or reference["missing_seeds"]):
+        noninferiority = "inconclusive"
+    return {"difference": paired, "verdict": BETTER[side(ci95)], "noninferiority": noninferiority}
 
 
-def answer(rows: list[Row]) -> str:
-    """Return in a sentence whether any strategy is worth leaving 1F1B for."""
+def answer(rows: list[Row], margin: float) -> str:
+    """Return a sentence on whether any faster strategy is non-inferior to 1F1B.
+
+    Args:
+        rows: One row per strategy.
+        margin: Largest acceptable accuracy loss, as a fraction.
+    """
     faster = sorted(
-        (row for row in rows if row["speedup"] > 1 and row.get("difference")),
+        (row for row in rows if row["speedup"] > 1 and row["noninferiority"]),
         key=lambda row: -row["speedup"],
     )
     if not faster:
         return "no: no strategy compared is faster here"
+    limit = f"the {100 * margin:g}-point margin"
     for row in faster:
-        if row["verdict"] in ("better", "not told apart"):
+        if row["noninferiority"] == "non-inferior":
             return (
                 f"yes, for {row['strategy']}: {fixed(row['speedup'])} times the speed, predicted, "
-                f"and no loss of accuracy that {len(row['difference']['seeds'])} seeds can show"
+                f"and an accuracy loss beyond {limit} is ruled out"
             )
-    if any(row["verdict"] != "worse" for row in faster):
-        return "too few seeds to tell what the speed costs"
-    return "only at a loss of accuracy: every faster strategy has one"
+    undecided = [row["strategy"] for row in faster if row["noninferiority"] == "inconclusive"]
+    if undecided:
+        return (
+            f"inconclusive: an accuracy loss beyond {limit} is neither shown nor ruled out for "
+            f"{', '.join(undecided)}"
+        )
+    return f"only at a loss of accuracy: every faster strategy loses more than {limit}"
 
 
 def _sentence(row: Row) -> str:
-    """Return whether a strategy is worth leaving 1F1B for, in words."""
-    change = row["difference"]
-    if change is None:
+    """Return a strategy's speed and accuracy relative to 1F1B, in words."""
+    if row["difference"] is None:
         return "shares no seed with end-to-end training"
-    quality = {
-        "better": f"{points(change['mean'])} points of accuracy over end to end",
-        "worse": f"{points(change['mean'])} points of accuracy",
-        "not told apart": "seeds cannot tell its accuracy from end-to-end training",
-    }.get(row["verdict"], "too few seeds to tell its accuracy")
+    quality = f"accuracy {estimate(row['difference'], points, ' points')}, {row['noninferiority']}"
     if row["speedup"] <= 1:
         return f"no faster than 1F1B here ({fixed(row['speedup'])} times); {quality}"
     return f"{fixed(row['speedup'])} times as fast as 1F1B; {quality}"

@@ -29,7 +29,7 @@ def write_report(run: Run, result: Result) -> None:
     rows, protocol = result.tables["strategies"], result.protocol
     svg = draw(run, "strategies", lambda figure: paint(figure, rows), height_in=3.4)
     caption = (
-        "Left: accuracy at the end with 95 % intervals over seeds, against the speed predicted. "
+        "Left: accuracy at the end with 95% t-intervals over seeds, against the speed predicted. "
         "Right: mean loss on the test examples."
     )
     block = FigureBlock(svg=svg, caption=caption, alt="Accuracy by speed, and loss by epoch")
@@ -99,7 +99,7 @@ def strategies_table(rows: Rows) -> SortableTable:
             (
                 row["strategy"], row["lr"], len(row["seeds"]), row["accuracy"]["mean"],
                 interval_of(row["accuracy"], 1, 100), row["test_loss"]["mean"],
-                row.get("verdict"), row["speedup"],
+                row.get("noninferiority") or row.get("verdict"), row["speedup"],
             )
             for row in rows
         ),

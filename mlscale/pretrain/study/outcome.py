@@ -15,7 +15,7 @@ from mlscale.pretrain.study.summary import beside_none, pretraining_rows, task_r
 from mlscale.pretrain.training.config import NLL
 from mlscale.pretrain.tuning.comparison import Scored, direction
 from mlscale.pretrain.tuning.job import BAG_OF_WORDS, RANDOM_START, TRAINED
-from mlscale.pretrain.tuning.outcome import verdict
+from mlscale.pretrain.tuning.outcome import note_diverged, verdict
 from mlscale.pretrain.tuning.scores import UNITS
 
 if TYPE_CHECKING:
@@ -155,6 +155,7 @@ def outcome(run: Run, setup: Setup, *, status: Status) -> Result:
     headlines = {name: task.headline for name, task in tasks.items()}
     rows = task_rows(run.records, setup.cells, headlines, scored)
     pretrained = pretraining_rows(run.records, setup.cells)
+    note_diverged(run, sum(record.get("outcome") == "diverged" for record in run.records))
     # What the numbers hold under.
     one_text = next(iter(setup.texts.values()))
     protocol: dict[str, Any] = {

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.comparison import over_seeds
+from mlscale.core.report.numbers import counted
 from mlscale.core.results import Metric, Result
 from mlscale.pretrain.tuning.comparison import Scored, direction
 from mlscale.pretrain.tuning.job import TRAINED, chosen
@@ -40,6 +41,7 @@ def outcome(
     rows = model_rows(run.records, (TRAINED, *config.floors))
     predicted = predictions_of(run.records)
     differences = compare(task, run.records, config.floors)
+    note_diverged(run, sum(len(row["diverged"]) for row in rows))
     # What the numbers hold under.
     protocol = {
         "task": task.name,
@@ -53,7 +55,7 @@ def outcome(
         "tokenizer": trained.tokenizer.name,
         "parameters": sum(one.numel() for one in trained.model.parameters()),
         "number_format": config.number_format,
-        "interval": "95 %, Student's over seeds: of training runs, not of texts",
+        "interval": "95% t-interval over seeds, for these evaluation texts",
         "differences": "95 %, of other training runs and other texts: the variance over seeds "
         "and that of a bootstrap over texts; p_texts is a permutation test over texts",
         "data": task.source.to_json(),
@@ -83,6 +85,15 @@ def outcome(
 
         write_report(run, result)
     return result
+
+
+def note_diverged(run: Run, num_diverged: int) -> None:
+    """Report training runs that the means and intervals exclude."""
+    if num_diverged:
+        run.note(
+            f"{counted(num_diverged, 'training run')} diverged; scores and intervals exclude "
+            "diverged runs, which favors the affected models"
+        )
 
 
 def model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]) -> list[Row]:

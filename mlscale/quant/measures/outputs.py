@@ -13,14 +13,17 @@ import numpy as np
 import torch  # noqa: TID253 - nothing imports this early
 from torch.nn import functional as F  # noqa: TID253 - nothing imports this early
 
-from mlscale.core.stats import bootstrap
+from mlscale.core import intervals
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from torch import Tensor
 
-    from mlscale.core.stats import FloatArray
+    from mlscale.core.intervals import Interval
+
+MIN_SEQUENCES = 3
+"""Sequences needed for an interval; with two, its half-width is 12.7 standard errors."""
 
 
 class Sqnr:
@@ -124,15 +127,12 @@ def nll_rows(logits_TV: Tensor, targets_T: Tensor) -> Tensor:
     return torch.cat([F.cross_entropy(z_TV.float(), t_T, reduction="none") for z_TV, t_T in pairs])
 
 
-def perplexity_change(
-    reference: Sequence[Tensor], quantised: Sequence[Tensor], *, seed: int = 0
-) -> Change:
+def perplexity_change(reference: Sequence[Tensor], quantised: Sequence[Tensor]) -> Change:
     """Return exp(mean NLL quantised - mean NLL reference) - 1, paired position by position.
 
     Args:
         reference: One (N,) of each sequence, nats, of the exact model; lengths may differ.
         quantised: The same positions' nats, of the quantised model.
-        seed: Of the bootstrap.
 
     Raises:
         ValueError: The two do not have the same positions, or there are none.
@@ -143,33 +143,33 @@ def perplexity_change(
     changes = [q_N.double() - p_N.double() for p_N, q_N in pairs]
     if not sum(map(len, changes)):
         raise ValueError("expected at least one position, got none")
-    ends = mean_interval(changes, seed=seed)
+    ends = mean_interval(changes)
     return Change(
         float(np.expm1(float(torch.cat(changes).mean()))),
         None if ends is None else (float(np.expm1(ends[0])), float(np.expm1(ends[1]))),
     )
 
 
-def mean_interval(values: Sequence[Tensor], *, seed: int = 0) -> tuple[float, float] | None:
-    """Return the 95 % interval of the mean over positions, resampling whole sequences.
+def mean_interval(values: Sequence[Tensor], *, log_scale: bool = False) -> Interval | None:
+    """Return the 95% t-interval of the mean over positions.
 
-    Positions of one sequence depend on one another.
+    The unit is the sequence, because positions within a sequence are correlated.
 
     Args:
-        values: (N,) of each sequence.
-        seed: Of the bootstrap.
+        values: One (N,) tensor per sequence.
+        log_scale: Compute the interval for the logarithm of the mean (delta method). This keeps
+            the bounds of a positive, right-skewed metric such as KL divergence above zero.
 
     Returns:
-        None with too few sequences, or with values that are not finite.
+        None for fewer than `MIN_SEQUENCES` sequences or for non-finite values.
     """
-    sums_S = np.array([float(one_N.double().sum()) for one_N in values])
-    lengths_S = np.array([float(len(one_N)) for one_N in values])
-    if not np.isfinite(sums_S).all():
+    sequences = [values_N.double() for values_N in values if len(values_N)]
+    if len(sequences) < MIN_SEQUENCES:
         return None
-
-    def statistic(chosen_BS: FloatArray) -> FloatArray:
-        index_BS = chosen_BS.astype(np.intp)
-        return np.asarray((sums_S[index_BS].sum(axis=1) / lengths_S[index_BS].sum(axis=1))[:, None])
-
-    intervals = bootstrap([np.arange(len(sums_S))], statistic, seed=seed)
-    return None if intervals is None else intervals.at(0)
+    means_S = [float(values_N.mean()) for values_N in sequences]
+    ci95 = intervals.mean_interval(means_S, [len(values_N) for values_N in sequences])
+    if ci95 is None or not log_scale or min(means_S) < 0 or max(means_S) == 0:
+        return ci95
+    mean = (ci95[0] + ci95[1]) / 2
+    factor = float(np.exp(ci95[1] / mean - 1))
+    return mean / factor, mean * factor

@@ -134,7 +134,7 @@ class Words(Divergence):
         found: dict[str, Any] = dict.fromkeys(MEASURES)
         found |= {
             "kl": self.damage,
-            "kl_ci95": mean_interval(self._kl),
+            "kl_ci95": mean_interval(self._kl, log_scale=True),
             "top1": float(torch.cat(self._agrees).double().mean()),
             "damage": self.damage,
         }

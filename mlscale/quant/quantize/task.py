@@ -15,6 +15,7 @@ import torch  # noqa: TID253 - nothing imports this early
 from mlscale.core.data.source import Source, hash_texts
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError, nearest
+from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.core.results import Metric
 from mlscale.quant.examples.answers import gives_answers
 from mlscale.quant.examples.examples import Examples
@@ -22,7 +23,7 @@ from mlscale.quant.examples.pairs import ANSWERED, pairs_of
 from mlscale.quant.examples.sequences import of_ids
 from mlscale.quant.examples.text import TEXTS
 from mlscale.quant.loading.checkpoint import takes_text
-from mlscale.quant.measures.outputs import mean_interval, perplexity_change
+from mlscale.quant.measures.outputs import perplexity_change
 from mlscale.quant.probing.damage import nll_of
 
 if TYPE_CHECKING:
@@ -152,9 +153,11 @@ class Trial:
             )
             measured, value, ci95 = "perplexity", change.value, change.ci95
         else:
-            changes = [now - then for then, now in zip(self._before, after, strict=True)]
+            changes_N = torch.cat(after) - torch.cat(self._before)
+            num_gained, num_lost = int((changes_N > 0).sum()), int((changes_N < 0).sum())
             before, now = (float(torch.cat(one).mean()) for one in (self._before, after))
-            measured, value, ci95 = "accuracy", now - before, mean_interval(changes)
+            measured, value = "accuracy", now - before
+            ci95 = paired_accuracy_interval(num_gained, num_lost, num)
         source = self._task.examples.source.to_json()
         return {
             "measured": measured, "before": before, "after": now, "change": value, "ci95": ci95,

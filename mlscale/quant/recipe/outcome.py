@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.comparison import by_seed, difference, over_seeds, spearman
+from mlscale.core.comparison import INTERVAL_METHOD, by_seed, difference, over_seeds, spearman
 from mlscale.core.environment import version_of
 from mlscale.core.results import Metric, Result
 from mlscale.quant.recipe.conditions import (
@@ -68,8 +68,7 @@ CONVENTIONS = {
     "effects": "all pairs of conditions that differ in one factor alone, mean over pairs, then "
     "over seeds",
     "correlation": "Spearman's over conditions, of each seed; then the mean over seeds",
-    "interval": "95 %, Student's over seeds, of one comparison by itself: of twenty, one is "
-    "expected to leave out zero by chance",
+    "interval": f"{INTERVAL_METHOD}; not corrected for multiple comparisons",
 }
 """What the numbers mean."""
 

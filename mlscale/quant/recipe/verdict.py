@@ -53,16 +53,28 @@ def _damage(rows: Sequence[Row], scheme: str, name: str) -> str:
     least = min(known, key=lambda row: float(row[measure]["mean"]))
     most = f"{shown(worst[measure], measure)} % ({worst['label']})"
     if worst[measure]["mean"] < DEGRADED:
+        num_open = sum(not _is_below_threshold(row[measure]) for row in rows)
+        if num_open:
+            return (
+                f"Inconclusive: {name} raised the mean validation loss by at most {most}, but a "
+                f"rise of {100 * DEGRADED:g} % is not ruled out in {num_open} of "
+                f"{counted(len(rows), 'condition')}."
+            )
         return (
             f"Too small to show degradation: {name} raised the validation loss by at most {most}, "
             f"less than {100 * DEGRADED:g} %."
         )
     damaged = [row for row in known if row[measure]["mean"] >= DEGRADED]
     return (
-        f"{name} raised the validation loss by {100 * DEGRADED:g} % or more in {len(damaged)} of "
-        f"{len(known)} conditions; the most: {most}; the least: {shown(least[measure], measure)} % "
-        f"({least['label']})."
+        f"{name} raised the mean validation loss by {100 * DEGRADED:g} % or more in "
+        f"{len(damaged)} of {len(known)} conditions; the most: {most}; the least: "
+        f"{shown(least[measure], measure)} % ({least['label']})."
     )
+
+
+def _is_below_threshold(change: Row | None) -> bool:
+    """Return whether the whole interval of a loss increase is below `DEGRADED`."""
+    return bool(change and change["ci95"] and change["ci95"][1] < DEGRADED)
 
 
 def _effect(row: Row) -> str:

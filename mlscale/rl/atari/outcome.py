@@ -33,6 +33,8 @@ UNEQUAL_PROTOCOLS = (
     "published tables come from unequal protocols (starts, caps, training frames): "
     "`mlscale atari agents` says which"
 )
+MIN_SEEDS_FOR_COVERAGE = 10
+"""With fewer seeds of a game, a note warns that bootstrap intervals are too narrow."""
 VIDEO_PINBALL = (
     "Video Pinball's random score is 0 in these references, as published means need it; other "
     "tables have 16,256.9, so the HNS of freshly played scores of that game is too high"
@@ -160,6 +162,19 @@ def _on_intervals(agents: Sequence[Agent]) -> Iterator[str]:
         yield (
             f"no intervals for {listed(single)}: they need at least "
             f"{stats.MIN_RUNS_FOR_INTERVAL} seeds of every game"
+        )
+    few_seeds = [
+        agent["agent"]
+        for agent in agents
+        if any(
+            stats.MIN_RUNS_FOR_INTERVAL <= row["seeds"] < MIN_SEEDS_FOR_COVERAGE
+            for row in agent["games"]
+        )
+    ]
+    if few_seeds:
+        yield (
+            f"fewer than {MIN_SEEDS_FOR_COVERAGE} seeds for {listed(few_seeds)}: 95% bootstrap "
+            "intervals are too narrow (simulated coverage: 73-91% with 3 seeds, 80-93% with 5)"
         )
     fixed = [
         agent["agent"]

@@ -234,7 +234,7 @@ class StudyConfig(AgentConfig):
     )
     resamples: int = opt(
         10_000,
-        help="Bootstrap resamples behind the 95 % intervals.",
+        help="Ignored: intervals are t-intervals. Accepted for existing configs.",
         ge=100,
         le=1_000_000,
         flag=False,

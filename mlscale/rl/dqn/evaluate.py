@@ -12,9 +12,9 @@ import numpy as np
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
 from mlscale.core.config import from_dict
 from mlscale.core.errors import UserError
+from mlscale.core.intervals import mean_interval
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed, generator
-from mlscale.core.stats import bootstrap
 from mlscale.core.stored_runs import read_run
 from mlscale.core.trust import is_of_others, resume_command
 from mlscale.rl.dqn.config import TrainConfig
@@ -76,14 +76,9 @@ def _result(
     config: EvalConfig, run: Run, trained: TrainConfig, step: int, success: Success
 ) -> Result:
     returns_N = np.array([float(record["return"]) for record in run.records])
-    interval = bootstrap(
-        [returns_N], lambda x_BN: x_BN.mean(axis=1, keepdims=True), seed=config.seed
-    )
     num = len(returns_N)
     metrics = {
-        "mean_return": Metric(
-            float(returns_N.mean()), "return", num, interval.at(0) if interval else None
-        ),
+        "mean_return": Metric(float(returns_N.mean()), "return", num, mean_interval(returns_N)),
         "std_return": Metric(float(returns_N.std()), "return", num),
         "best_return": Metric(float(returns_N.max()), "return", num),
         "mean_length": Metric(
@@ -99,7 +94,7 @@ def _result(
         "trained_steps": step,
         "epsilon": config.epsilon,
         "success": success.describe(),
-        "interval": "resampled episodes of this one training run",
+        "interval": "95% t-interval over the episodes of this one training run",
     }
     return Result(study=run.study, metrics=metrics, protocol=protocol)
 

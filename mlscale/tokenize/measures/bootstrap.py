@@ -11,6 +11,8 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
     from numpy.typing import NDArray
 
 NUM_RESAMPLES = 10_000
@@ -19,6 +21,18 @@ MAX_DRAWS = 100_000_000
 """Words drawn over all resamples; many words get fewer resamples, down to the least."""
 CHUNK_DRAWS = 500_000
 """Words drawn at once: stays in the cache, changes no result."""
+MIN_UNITS_FOR_COVERAGE = 30
+"""With fewer words, lines or texts, a note warns that percentile intervals are too narrow."""
+
+
+def note_small_samples(sizes: Iterable[tuple[str, int]], note: Callable[[str], None]) -> None:
+    """Warn about each (description, number of units) that is too small for the bootstrap."""
+    for description, num_units in sizes:
+        if num_units < MIN_UNITS_FOR_COVERAGE:
+            note(
+                f"too few {description} for reliable intervals ({num_units}): the bootstrap is too "
+                f"narrow below about {MIN_UNITS_FOR_COVERAGE}"
+            )
 
 
 def resampled_sums(

@@ -68,9 +68,9 @@ def test_forecast_by_hand() -> None:
 
 def test_noise_is_a_ratio_of_means() -> None:
     records = [{"trace": 10.0, "squared_gradient": 1.0}, {"trace": 30.0, "squared_gradient": 3.0}]
-    assert noise_scale(records, 0) == {"noise_scale": 10.0, "low": 10.0, "high": 10.0}
+    assert noise_scale(records) == {"noise_scale": 10.0, "low": 0.0, "high": None}
     hidden = [{"trace": 10.0, "squared_gradient": -1.0}]
-    assert noise_scale(hidden, 0)["noise_scale"] is None
+    assert noise_scale(hidden)["noise_scale"] is None
 
 
 def test_branches_are_judged_by_their_interval() -> None:

@@ -5,9 +5,10 @@ import pytest
 from scipy import stats
 
 from mlscale.core.comparison import (
+    assess_noninferiority,
     by_seed,
+    curve_over_seeds,
     difference,
-    over_many_seeds,
     over_seeds,
     side,
     spearman,
@@ -15,34 +16,70 @@ from mlscale.core.comparison import (
 )
 
 
-def test_the_mean_lies_in_an_interval_within_the_values() -> None:
-    found = over_many_seeds([1.0, 2.0, 3.0, 6.0], resamples=2_000, seed=0)
-    assert found is not None
-    assert found["values"] == [1.0, 2.0, 3.0, 6.0]
-    assert found["mean"] == 3.0
-    low, high = found["ci95"]
-    assert 1.0 <= low < 2.0
-    assert 4.0 < high <= 6.0
-    assert over_many_seeds([1.0, 2.0, 3.0, 6.0], resamples=2_000, seed=0) == found
+@pytest.mark.parametrize(("num_seeds", "expected"), [(2, None), (5, None), (6, (2.5, 2.5))])
+def test_over_seeds_needs_six_identical_values(num_seeds: int, expected: object) -> None:
+    assert over_seeds([2.5] * num_seeds)["ci95"] == expected
 
 
-def test_equal_values_have_an_interval_of_no_width() -> None:
-    found = over_many_seeds([2.5] * 5, resamples=100, seed=0)
-    assert found is not None
-    assert found["ci95"] == pytest.approx((2.5, 2.5))
+@pytest.mark.parametrize("value", [np.nan, np.inf, 1e200])
+def test_over_seeds_has_no_interval_after_divergence(value: float) -> None:
+    assert over_seeds([1.0, 2.0, value])["ci95"] is None
 
 
-@pytest.mark.parametrize("values", [[], [None], [1.0, None, 2.0]])
-def test_without_all_values_there_is_nothing(values: list[float | None]) -> None:
-    assert over_many_seeds(values, resamples=100, seed=0) is None
+def test_difference_ignores_rounding_error_between_ties() -> None:
+    first = {0: 1e6 + 0.1, 1: 2e6 + 0.1, 2: 3e6 + 0.1}
+    assert difference(first, {0: 1e6, 1: 2e6, 2: 3e6})["ci95"] is None
 
 
-def test_two_seeds_have_a_mean_and_no_interval() -> None:
-    assert over_many_seeds([1.0, 3.0], resamples=100, seed=0) == {
-        "values": [1.0, 3.0],
-        "mean": 2.0,
-        "ci95": None,
-    }
+@pytest.mark.parametrize("num_seeds", [2, 3, 5, 10])
+def test_curve_over_seeds_covers_true_mean(num_seeds: int) -> None:
+    trials_RK = np.random.default_rng(num_seeds).normal(3.0, 2.0, (num_seeds, 2000))
+    curve = curve_over_seeds(trials_RK)
+    expected = stats.ttest_1samp(trials_RK, 0).confidence_interval()
+    np.testing.assert_allclose([curve["low"], curve["high"]], expected, atol=1e-6)
+    is_covered = (np.array(curve["low"]) <= 3) & (np.array(curve["high"]) >= 3)
+    assert is_covered.mean() == pytest.approx(0.95, abs=0.015)
+
+
+def test_curve_over_seeds_handles_ties_and_missing_values() -> None:
+    assert curve_over_seeds([[1.0, 0.0], [1.0, 2.0]])["low"][0] == 1.0
+    assert curve_over_seeds([[1.0, 0.0]])["low"] is None
+    assert curve_over_seeds([[1.0, None], [1.0, 2.0]])["low"] is None
+
+
+@pytest.mark.parametrize("seed_effect", [0.0, 5.0])
+def test_difference_covers_true_effect(seed_effect: float) -> None:
+    rng = np.random.default_rng(0)
+    shared_TR = seed_effect * rng.normal(size=(2000, 3))
+    first_TR = shared_TR + rng.normal(1.0, 3.0, shared_TR.shape)
+    second_TR = shared_TR + rng.normal(0.0, 0.5, shared_TR.shape)
+    low_T, high_T = np.transpose(
+        [
+            difference(dict(enumerate(first_R)), dict(enumerate(second_R)))["ci95"]
+            for first_R, second_R in zip(first_TR, second_TR, strict=True)
+        ]
+    )
+    expected = stats.ttest_rel(first_TR, second_TR, axis=1).confidence_interval()
+    np.testing.assert_allclose([low_T, high_T], expected, atol=1e-6)
+    assert ((low_T <= 1) & (high_T >= 1)).mean() == pytest.approx(0.95, abs=0.015)
+
+
+@pytest.mark.parametrize(
+    ("ci95", "expected"),
+    [
+        ((-0.5, -0.1), "non-inferior"),
+        ((-0.5, 9.0), "non-inferior"),
+        ((-9.0, 9.0), "inconclusive"),
+        ((-9.0, -0.5), "inconclusive"),
+        ((-1.0, 1.0), "inconclusive"),
+        (None, "inconclusive"),
+        ((-9.0, -1.5), "inferior"),
+    ],
+)
+def test_assess_noninferiority_compares_with_margin(
+    ci95: tuple[float, float] | None, expected: str
+) -> None:
+    assert assess_noninferiority(ci95, margin=1.0) == expected
 
 
 @pytest.mark.parametrize("num_seeds", [2, 3, 5, 30])
@@ -69,12 +106,6 @@ def test_without_all_of_few_seeds_there_is_nothing(values: list[float | None]) -
 
 def test_a_single_seed_has_no_interval() -> None:
     assert over_seeds([4.0]) == {"values": [4.0], "mean": 4.0, "ci95": None}
-
-
-def test_with_too_few_seeds_for_the_purpose_there_is_no_interval() -> None:
-    found = over_seeds([1.0, 2.0], fewest=3)
-    assert found is not None
-    assert found["ci95"] is None
 
 
 def test_differences_are_of_common_seeds() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.interlock.bench.outcome import answer, compare, speedup
+from mlscale.interlock.bench.outcome import compare, speedup
 from mlscale.interlock.config import BenchConfig
 
 
@@ -25,7 +25,7 @@ def test_quality_lost_and_time_won() -> None:
     run = Run("interlock.bench", config)
     for record in (
         *records("local", 0.1, (0.80, 0.81, 0.79)),
-        *records("local", 0.2, (0.85, 0.86, 0.87)),
+        *records("local", 0.2, (0.855, 0.86, 0.865)),
         *records("end-to-end", 0.1, (0.90, 0.91, 0.92)),
     ):
         run.log(record)
@@ -40,24 +40,48 @@ def test_quality_lost_and_time_won() -> None:
     assert result.tables["answer"].startswith("only at a loss of accuracy")
 
 
+REFERENCE = (0.90, 0.91, 0.92)
+CLOSE, NOISY, WORSE = (0.899, 0.908, 0.917), (0.80, 0.95, 0.86), (0.80, 0.82, 0.81)
+
+
+def compare_strategies(accuracies: dict[str, tuple[float, ...]], margin: float = 0.01) -> dict:
+    config = BenchConfig(
+        strategies=(*accuracies, "end-to-end"),
+        epochs=1,
+        lrs=(0.1,),
+        seeds=3,
+        accuracy_margin=margin,
+    )
+    run = Run("interlock.bench", config)
+    for strategy, values in {**accuracies, "end-to-end": REFERENCE}.items():
+        run.records += records(strategy, 0.1, values)
+    return dict(compare(config, run, [], status="complete").tables)
+
+
 @pytest.mark.parametrize(
-    ("speeds", "verdicts", "expected"),
+    ("accuracies", "expected"),
     [
-        ((1.6, 1.2), ("worse", "not told apart"), "yes, for pairwise: 1.20 times"),
-        ((1.6, 1.2), ("better", "better"), "yes, for local: 1.60 times"),
-        ((0.9, 1.0), ("better", "better"), "no: no strategy compared is faster"),
-        ((1.6, 1.2), ("worse", "too few seeds"), "too few seeds"),
-        ((1.6, 1.2), ("worse", "worse"), "only at a loss"),
+        ({"local": CLOSE, "pairwise": CLOSE}, "yes, for local: 1.59 times"),
+        ({"local": NOISY, "pairwise": CLOSE}, "yes, for pairwise: 1.22 times"),
+        ({"local": WORSE, "pairwise": NOISY}, "inconclusive"),
+        ({"local": WORSE, "pairwise": WORSE}, "only at a loss"),
+        ({"3-wise": CLOSE}, "no: no strategy compared is faster"),
+        ({"local": REFERENCE}, "inconclusive"),  # three ties are no evidence
+        ({"local": CLOSE[:2]}, "inconclusive"),  # one seed diverged
+        ({"local": ()}, "inconclusive"),  # all seeds diverged
     ],
 )
-def test_the_fastest_without_a_loss_is_worth_it(
-    speeds: tuple[float, ...], verdicts: tuple[str, ...], expected: str
+def test_compare_recommends_only_noninferior_strategies(
+    accuracies: dict[str, tuple[float, ...]], expected: str
 ) -> None:
-    rows = [
-        {"strategy": name, "speedup": speed, "verdict": verdict, "difference": {"seeds": [0, 1]}}
-        for name, speed, verdict in zip(("local", "pairwise"), speeds, verdicts, strict=True)
-    ]
-    assert answer(rows).startswith(expected)
+    assert compare_strategies(accuracies)["answer"].startswith(expected)
+
+
+def test_compare_applies_margin_and_keeps_stored_verdict() -> None:
+    row, _ = compare_strategies({"local": NOISY})["strategies"]
+    assert (row["verdict"], row["noninferiority"]) == ("not told apart", "inconclusive")
+    row, _ = compare_strategies({"local": NOISY}, margin=0.3)["strategies"]
+    assert (row["verdict"], row["noninferiority"]) == ("not told apart", "non-inferior")
 
 
 def test_two_strategies_take_half_of_the_time_each() -> None:

@@ -143,7 +143,7 @@ EXPLAINED = {
     "relative RMSE": "root mean square error of the int8 round trip of inputs over their root "
     "mean square",
     "change of perplexity": "perplexity under the scheme over the exact one, less 1; paired by "
-    "token, resampled by sequence",
+    "token, with a t-interval over sequences",
     "KL": "mean over positions of sum p log(p / q), p exact, q under the scheme",
 }
 PACKAGES = ("torch", "transformers", "numpy")

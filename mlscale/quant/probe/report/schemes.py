@@ -146,7 +146,7 @@ def whole_model(run: Run, rows: Sequence[Row], schemes: Sequence[str]) -> list[S
         )  # fmt: skip
         caption = "The whole model under each scheme, against the exact one."
         if any(row["kl_ci95"] for row in rows):
-            caption += " Lines: 95 % intervals over sequences."
+            caption += " Lines: 95% t-intervals over sequences."
         blocks.append(FigureBlock(svg=svg, caption=caption, alt="Damage by scheme"))
     return [Section("The whole model", (*blocks, model_table(rows), explained(schemes)))]
 

@@ -5,25 +5,27 @@ Shape letters: R seeds; K points of a learning curve.
 
 from __future__ import annotations
 
-import functools
 import itertools
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.comparison import over_many_seeds
+from mlscale.core.comparison import (
+    INTERVAL_METHOD,
+    by_seed,
+    curve_over_seeds,
+    difference,
+    over_seeds,
+)
 from mlscale.core.results import Metric, Result
-from mlscale.core.stats import bootstrap, game_means_rows
 from mlscale.rl.dqn.training.environments import success_of
 from mlscale.rl.dqn.training.episodes import learning_curve, make_grid, summarise
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.core.comparison import OverSeeds
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
-    from mlscale.core.stats import FloatArray, IntArray
     from mlscale.rl.dqn.config import StudyConfig
 
 MEASURES = {
@@ -62,11 +64,11 @@ def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
             "seeds": config.seeds,
             "success": success_of(config.env).describe(),
             "returns": "of training episodes, exploratory actions included",
-            "interval": "95 % percentile bootstrap over seeds",
+            "interval": INTERVAL_METHOD,
         },
         tables={
             "agents": rows,
-            "differences": _differences(rows, config),
+            "differences": _differences(rows),
             "grid": make_grid(config.steps).tolist(),
         },
         status=status,
@@ -91,64 +93,41 @@ def _row(agent: str, config: StudyConfig, run: Run) -> dict[str, Any]:
     knows_success = summaries[0]["successes"] is not None
     row["never_succeeded"] = sum(step is None for step in first) if knows_success else None
     row["first_success_step"] = (
-        _measure([step or config.steps for step in first], config) if knows_success else None
+        over_seeds([step or config.steps for step in first]) if knows_success else None
     )
-    row["successes"] = _measure([s["successes"] for s in summaries], config)
-    row["auc"] = _measure(curves_RK.mean(axis=1).tolist(), config)
-    row["final_return"] = _measure([s["final_return"] for s in summaries], config)
-    row["curve"] = _curve(curves_RK, config)
+    if _is_fully_censored(row):
+        row["first_success_step"]["ci95"] = None
+    row["successes"] = over_seeds([summary["successes"] for summary in summaries])
+    row["auc"] = over_seeds(curves_RK.mean(axis=1).tolist())
+    row["final_return"] = over_seeds([summary["final_return"] for summary in summaries])
+    row["curve"] = curve_over_seeds(curves_RK)
     return row
 
 
-def _measure(values: Sequence[float | None], config: StudyConfig) -> OverSeeds | None:
-    return over_many_seeds(values, resamples=config.resamples, seed=config.seed)
+def _is_fully_censored(row: Mapping[str, Any]) -> bool:
+    """Return whether no seed succeeded, so that the steps to a success are only a lower bound."""
+    return bool(row["never_succeeded"] == len(row["seeds"]))
 
 
-def _curve(curves_RK: FloatArray, config: StudyConfig) -> dict[str, Any]:
-    """Return the mean curve with an interval at each point."""
-    num_runs_K = np.full(curves_RK.shape[1], len(curves_RK))
-    interval = bootstrap(
-        curves_RK,
-        lambda x_BN: game_means_rows(x_BN, num_runs_K),
-        num_resamples=min(config.resamples, 2_000),
-        seed=config.seed,
-    )
-    return {
-        "mean": curves_RK.mean(axis=0).tolist(),
-        "low": interval.low.tolist() if interval else None,
-        "high": interval.high.tolist() if interval else None,
-    }
-
-
-def _differences(rows: Sequence[Mapping[str, Any]], config: StudyConfig) -> list[dict[str, Any]]:
-    """Return the difference of means, first less second, of each measure and pair of agents."""
-    found = []
-    for (x, y), name in itertools.product(itertools.combinations(rows, 2), MEASURES):
-        if x[name] is None or y[name] is None:
+def _differences(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return first minus second for each metric and pair of agents, paired by seed."""
+    differences = []
+    for (first, second), name in itertools.product(itertools.combinations(rows, 2), MEASURES):
+        paired = difference(*(by_seed(row["seeds"], row[name]) for row in (first, second)))
+        if paired is None:
             continue
-        x_R, y_R = x[name]["values"], y[name]["values"]
-        interval = bootstrap(
-            [x_R, y_R],
-            functools.partial(_difference_rows, num_runs=np.array([len(x_R), len(y_R)])),
-            num_resamples=config.resamples,
-            seed=config.seed,
-        )
-        found.append(
+        is_censored = name == "first_success_step" and all(map(_is_fully_censored, (first, second)))
+        differences.append(
             {
                 "measure": name,
-                "first": x["agent"],
-                "second": y["agent"],
-                "difference": float(np.mean(x_R) - np.mean(y_R)),
-                "ci95": interval.at(0) if interval else None,
+                "first": first["agent"],
+                "second": second["agent"],
+                "seeds": paired["seeds"],
+                "difference": paired["mean"],
+                "ci95": None if is_censored else paired["ci95"],
             }
         )
-    return found
-
-
-def _difference_rows(x_BN: FloatArray, num_runs: IntArray) -> FloatArray:
-    """Return the first agent's mean less the second's (B, 1) of each resample."""
-    means_B2 = game_means_rows(x_BN, num_runs)
-    return means_B2[:, :1] - means_B2[:, 1:]
+    return differences
 
 
 def _complete(agent: str, config: StudyConfig, run: Run) -> dict[int, list[dict[str, Any]]]:

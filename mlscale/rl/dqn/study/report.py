@@ -41,7 +41,7 @@ def write_report(run: Run, result: Result) -> None:
     )
     caption = "Mean return of the last 20 training episodes, averaged over seeds."
     if any(row["curve"]["low"] for row in rows):
-        caption += " Shaded: 95 % bootstrap intervals over seeds, point by point."
+        caption += " Shaded: pointwise 95% t-intervals over seeds."
     sections = (
         Section(
             "Learning curves",
@@ -115,7 +115,7 @@ def differences_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
         rows: As in the table `differences`.
     """
     return SortableTable(
-        caption="Differences of means, first agent less second.",
+        caption="First agent minus second, paired by seed.",
         columns=(
             Column("measure", short="measure"), Column("first", short="first"),
             Column("second", short="second"), *_value_columns("difference"),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.comparison import BETTER, by_seed, difference, over_seeds, side
+from mlscale.core.comparison import BETTER, INTERVAL_METHOD, by_seed, difference, over_seeds, side
 from mlscale.core.results import Metric, Result
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
             "tracking": f"while exploring, mean of the last {LAST_UPDATES} updates",
             "without_noise": "of a command of 0.5 m/s; 0 of robots that fall, as many do after so "
             "short a training",
-            "interval": "Student's over seeds",
+            "interval": INTERVAL_METHOD,
         },
         tables={"splits": rows},
         status=status,

@@ -121,8 +121,7 @@ def test_differences_are_paired_by_seed() -> None:
     assert rows["all-reduce"]["difference"] is None
     assert rows["all-reduce"]["neighbours"] is None
     assert rows["complete"]["difference"]["values"] == pytest.approx([0.01] * 3)
-    # Seeds differ by 0.01, graphs always by 0.01: paired, nothing is left to chance.
-    assert rows["complete"]["difference"]["ci95"] == pytest.approx((0.01, 0.01))
+    assert rows["complete"]["difference"]["ci95"] is None  # three identical differences
     assert rows["complete"]["accuracy"]["ci95"][0] < 0.92 < rows["complete"]["accuracy"]["ci95"][1]
     assert rows["torus"]["difference"]["mean"] == pytest.approx(-0.09)
     less = difference_in_accuracy(rows["complete"], rows["torus"])
@@ -141,7 +140,7 @@ def test_correlations_by_hand() -> None:
     rows = cell_rows(bench(RISING))
     rhos = {row["measure"]: row for row in correlations(rows)}
     assert rhos["gini"]["values"] == [-1, -1, -1]
-    assert rhos["gini"]["ci95"] == (-1, -1)
+    assert rhos["gini"]["ci95"] is None
     assert rhos["neighbours"]["mean"] == 1
     assert rhos["neighbours"]["graphs"] == 3
     # In one seed of three the two best change places: 1 - 6 (1 + 1 + 0) / 24 = 1/2.
@@ -182,18 +181,18 @@ def test_tensors_are_means_over_epochs_and_seeds() -> None:
 
 
 def test_words_follow_the_intervals() -> None:
-    sentences = said(RISING)
+    sentences = said({graph: values * 2 for graph, values in RISING.items()})
     assert sentences["connections"] == (
         "More connections went with better accuracy: rank correlation 1.00 [1.00, 1.00] over 3 "
-        "graphs, 3 seeds. complete (connections: 7) less ring (connections: 2): +22.00 points "
-        "[+19.52, +24.48]."
+        "graphs, 6 seeds. complete (connections: 7) less ring (connections: 2): +22.00 points "
+        "[+21.06, +22.94]."
     )
     assert sentences["dispersion"].startswith("Accuracy was worse where replicas' norms differed")
     worse, better = sentences["all-reduce"].split(". Better than all-reduce: ")
     assert worse.startswith("Worse than all-reduce: torus \N{MINUS SIGN}9.00")
     assert better == "complete +1.00 points [+1.00, +1.00]."
     falling = said(
-        {None: (0.9,) * 3, "complete": (0.7,) * 3, "torus": (0.8,) * 3, "ring": (0.9,) * 3}
+        {None: (0.9,) * 6, "complete": (0.7,) * 6, "torus": (0.8,) * 6, "ring": (0.9,) * 6}
     )
     assert falling["connections"].startswith("More connections went with worse accuracy")
     assert falling["dispersion"].startswith("Accuracy was better where")
@@ -210,15 +209,15 @@ def test_seeds_with_the_same_accuracy_on_all_graphs_are_counted_apart() -> None:
     assert "over 3 graphs, 2 seeds (1 seed more without any order)" in said(tied)["connections"]
 
 
-def test_two_seeds_are_too_few_for_words() -> None:
-    sentences = said({graph: values[:2] for graph, values in RISING.items()})
+def test_verdicts_need_more_than_one_seed() -> None:
+    sentences = said({graph: values[:1] for graph, values in RISING.items()})
     assert sentences["connections"].startswith("Too few seeds to tell")
-    assert "(no interval) over 3 graphs, 2 seeds" in sentences["connections"]
+    assert "(no interval) over 3 graphs, 1 seed" in sentences["connections"]
     assert sentences["all-reduce"].startswith("Beside all-reduce, with too few seeds")
 
 
 def test_ada_is_set_beside_the_graph_of_nearest_bytes() -> None:
-    sentences = said(RISING | {"ada": (0.85, 0.87, 0.89)})
+    sentences = said(RISING | {"ada": (0.86, 0.87, 0.88)})
     # Ada sends 400 bytes, all-reduce 200, the torus 300, complete 700.
     assert sentences["ada"].startswith("Ada against all-reduce: ")
     assert "with 2.00 times its bytes" in sentences["ada"]
@@ -249,7 +248,7 @@ def test_the_tables_fit_a_terminal() -> None:
     # 300 bytes, of which all-reduce sends 200.
     (apart,) = [line for line in lines[6:] if line.startswith("torus ")]
     assert apart.split() == ["torus", "0.600", "150.000", "0.0003", "1.50"]
-    assert lines[13].startswith("More connections went with better accuracy")
+    assert lines[13].startswith("Too few seeds to tell whether connections")
 
 
 def test_training_runs_that_are_missing_are_counted() -> None:

@@ -6,6 +6,7 @@ import math
 
 import pytest
 import torch  # noqa: TID253 - every test here needs it
+from scipy import stats
 
 from mlscale.quant.measures import outputs
 from mlscale.quant.measures.outputs import agreement_rows, kl_rows, nll_rows, perplexity_change
@@ -69,21 +70,22 @@ def test_the_interval_is_paired_and_covers() -> None:
     assert perplexity_change(reference, reference).ci95 == (0, 0)
 
 
-def test_sequences_are_what_is_drawn_again() -> None:
-    """A change in one sequence of four is missed by (3/4)^4 of the resamples, at least."""
+def test_perplexity_change_interval_is_over_sequences() -> None:
     reference = [torch.zeros(10) for _ in range(4)]
     quantised = [torch.zeros(10) for _ in range(3)] + [torch.full((10,), 0.4)]
     change = perplexity_change(reference, quantised)
     assert change.value == pytest.approx(math.expm1(0.1))
-    assert change.ci95 == pytest.approx((0, math.expm1(0.3)), abs=1e-6)
+    low, high = stats.ttest_1samp([0, 0, 0, 0.4], 0).confidence_interval()
+    assert change.ci95 == pytest.approx((math.expm1(low), math.expm1(high)), abs=1e-6)
 
 
 def test_longer_sequences_count_more_in_the_interval_too() -> None:
     reference = [torch.zeros(90), torch.zeros(5), torch.zeros(5)]
     quantised = [torch.full((90,), 0.1), torch.zeros(5), torch.zeros(5)]
     change = perplexity_change(reference, quantised)
-    # Drawn without the long one: 0; drawn with nothing else: 0.1, however long all three are.
-    assert change.ci95 == pytest.approx((0, math.expm1(0.1)), abs=1e-6)
+    # The mean is 0.09, and the sequences' residual sums are 0.9, -0.45 and -0.45.
+    low, high = stats.t.interval(0.95, 2, 0.09, stats.sem([0.9, -0.45, -0.45]) / (100 / 3))
+    assert change.ci95 == pytest.approx((math.expm1(low), math.expm1(high)), abs=1e-6)
 
 
 def test_what_does_not_pair_is_refused_and_nan_shows() -> None:

@@ -11,7 +11,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers  # noqa: TID253 - the s
 from transformers import PreTrainedTokenizerFast  # noqa: TID253 - the same
 
 from mlscale.core.errors import UserError
-from mlscale.quant.measures.outputs import mean_interval
+from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.quant.probing.forward import make_forward
 from mlscale.quant.quantize.task import Trial, metrics_of, read_task
 
@@ -53,7 +53,7 @@ def test_a_classifier_is_asked_for_classes(make: Make, tmp_path: Path) -> None:
     row = trial.row()
     assert (row["measured"], row["texts"]) == ("accuracy", 4)
     assert (row["before"], row["after"], row["change"]) == (0.25, 0.5, 0.25)
-    assert row["ci95"] == mean_interval([torch.tensor([one]) for one in (1.0, -1.0, 0.0, 1.0)])
+    assert row["ci95"] == paired_accuracy_interval(num_gained=2, num_lost=1, num_examples=4)
     assert metrics_of(row)["task_accuracy_change"].value == 0.25
 
 

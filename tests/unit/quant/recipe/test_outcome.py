@@ -1,5 +1,6 @@
 """Means, paired differences, effects and correlations against numbers worked out by hand."""
 
+import dataclasses
 import itertools
 from typing import Any
 
@@ -88,8 +89,8 @@ def test_rows_have_means_and_differences_to_the_control(rows: list[dict[str, Any
     assert [row["difference"]["w8a8_kl"]["values"] for row in others] == [
         [1.0, 1.5, 1.0], [4.0, 4.0, 4.5], [3.0, 3.0, 3.0]
     ]  # fmt: skip
-    # The spread of seeds drops out of differences.
-    assert others[2]["difference"]["w8a8_kl"]["ci95"] == pytest.approx((3.0, 3.0))
+    # Pairing removes the variance between seeds.
+    assert others[1]["difference"]["w8a8_kl"]["ci95"] == pytest.approx((3.44956, 4.88378), abs=1e-4)
     assert rows[2]["axes"] == ["weight decay", "clipping"]
     assert control["curve"] == {"step": [5, 8], "train_loss": [3.0, 3.0]}
 
@@ -149,25 +150,30 @@ def test_verdicts_say_which_way_it_came_out(rows: list[dict[str, Any]]) -> None:
     told = verdict(rows, effects(rows), correlations(rows))
     assert told["weight decay"].startswith(
         "Weight decay 0.001 against weight decay 0.1 (2 pairs): validation loss 0.0000 "
-        "[0.0000, 0.0000]; divergence after W8A8 more, 3,000.000 ["
+        "(no interval); divergence after W8A8 more, 3,000.000 ["
     )
-    assert "W4 by column not told apart, 0.00 [0.00, 0.00]" in told["clipping"]
-    assert told["W8A8"].startswith("W8A8 raised the validation loss by 1 % or more in 4 of 4")
+    assert "W4 by column too few seeds to tell, 0.00 (no interval)" in told["clipping"]
+    assert told["W8A8"].startswith("W8A8 raised the mean validation loss by 1 % or more in 4 of 4")
     assert "dropout" not in told  # not varied
     assert "crest 0.93" in told["predictors"]
     assert "loss" not in told  # the same in all conditions
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("changes", "words"),
     [
-        (0.002, "Too small to show degradation: W8A8 raised the validation loss by at most 0.200"),
-        (0.2, "W8A8 raised the validation loss by 1 % or more in 1 of 1 conditions; the most: 20"),
+        ((0.001, 0.002, 0.003), "Too small to show degradation: W8A8 raised the validation loss"),
+        (
+            (-0.02, 0.002, 0.024),
+            "Inconclusive: W8A8 raised the mean validation loss by at most 0.2",
+        ),
+        ((0.002,), "Inconclusive"),
+        ((0.1, 0.2, 0.3), "W8A8 raised the mean validation loss by 1 % or more in 1 of 1"),
     ],
 )
-def test_a_grid_that_shows_no_damage_says_so(change: float, words: str) -> None:
+def test_verdict_needs_interval_below_threshold(changes: tuple[float, ...], words: str) -> None:
     records = itertools.chain.from_iterable(
-        records_of(A, seed, w8a8_change=change) for seed in range(3)
+        records_of(A, seed, w8a8_change=change) for seed, change in enumerate(changes)
     )
     rows = condition_rows(training_runs(records, GRID), GRID)
     assert verdict(rows, [], [])["W8A8"].startswith(words)
@@ -175,11 +181,12 @@ def test_a_grid_that_shows_no_damage_says_so(change: float, words: str) -> None:
 
 def test_damage_that_follows_the_loss_is_said() -> None:
     records = itertools.chain.from_iterable(
-        records_of(one, seed, w8a8_kl=KL[one][seed], loss=9 - KL[one][seed])
-        for one in KL
-        for seed in range(3)
+        records_of(condition, seed, w8a8_kl=values[seed % 3], loss=9 - values[seed % 3])
+        for condition, values in KL.items()
+        for seed in range(6)
     )
-    rows = condition_rows(training_runs(records, GRID), GRID)
+    config = dataclasses.replace(GRID, seeds=6)
+    rows = condition_rows(training_runs(records, config), config)
     told = verdict(rows, effects(rows), correlations(rows))
     assert told["loss"].startswith(
         "Models with a higher loss diverged less (rank correlation after W8A8 "

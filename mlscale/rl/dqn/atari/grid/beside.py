@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.comparison import over_seeds
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.measures.curves import read_off, shared_frames
 from mlscale.rl.atari.scores.table import read_scores
-from mlscale.rl.dqn.atari.grid.outcome import FEWEST_SEEDS
+from mlscale.rl.dqn.atari.grid.outcome import summarize_curves
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -62,18 +61,12 @@ def _mean_curve(curve: Curve, frames: int) -> dict[str, Any] | None:
     # Cut first: a long curve is thinned out, which would leave few of its early points
     early = dataclasses.replace(curve, frames=curve.frames[early_P], scores=scores_SP)
     frames_P = shared_frames([early])
-    points = [
-        point
-        for scores in read_off(early, frames_P).T.tolist()
-        if (point := over_seeds(scores, fewest=FEWEST_SEEDS))
-    ]
-    if not points:
+    if not len(frames_P):
         return None
     return {
         "game": curve.game,
         "agent": curve.agent,
         "num_seeds": len(scores_SP),
         "frames": frames_P.tolist(),
-        "mean": [point["mean"] for point in points],
-        "ci95": [point["ci95"] for point in points if point["ci95"]],
+        **summarize_curves(read_off(early, frames_P)),
     }

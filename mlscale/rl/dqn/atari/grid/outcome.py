@@ -5,7 +5,15 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.comparison import BETTER, by_seed, difference, over_seeds, side
+from mlscale.core.comparison import (
+    BETTER,
+    INTERVAL_METHOD,
+    by_seed,
+    curve_over_seeds,
+    difference,
+    over_seeds,
+    side,
+)
 from mlscale.core.results import Metric, Result
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.atari.grid.job import curve_steps
@@ -14,15 +22,14 @@ from mlscale.rl.dqn.training.episodes import UNITS
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from numpy.typing import ArrayLike
+
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.atari.grid.config import AtariStudyConfig
 
     Row = dict[str, Any]
     Records = Mapping[str, Sequence[Mapping[str, Any]]]
-
-FEWEST_SEEDS = 3
-"""With fewer there is no interval."""
 
 
 def trained_frames(records: Sequence[Mapping[str, Any]]) -> int:
@@ -74,7 +81,7 @@ def outcome(
             "seeds": config.seeds,
             "conditions": config.protocol,
             "returns": "game points of training episodes, exploratory actions included",
-            "interval": f"95 %, Student's over seeds, from {FEWEST_SEEDS} on",
+            "interval": INTERVAL_METHOD,
         },
         tables={
             "games": rows,
@@ -115,15 +122,18 @@ def _summed(runs: Mapping[int, Sequence[Mapping[str, Any]]], steps: Sequence[int
         returns.append([one["final_return"] for one in own if "outcome" in one][-1])
         by_step = {one["step"]: one["return"] for one in own if "step" in one}
         curves.append([by_step[step] for step in steps])
-    points = [over_seeds(values, fewest=FEWEST_SEEDS) for values in zip(*curves, strict=True)]
     return {
         "seeds": list(runs),
-        "final_return": over_seeds(returns, fewest=FEWEST_SEEDS),
-        "curve": {
-            "mean": [one["mean"] for one in points if one],
-            "ci95": [one["ci95"] for one in points if one and one["ci95"]],
-        },
+        "final_return": over_seeds(returns),
+        "curve": summarize_curves(curves),
     }
+
+
+def summarize_curves(curves_RK: ArrayLike) -> Row:
+    """Return the mean of R curves and the interval at each of K points ([] for one seed)."""
+    curve = curve_over_seeds(curves_RK)
+    band = zip(curve["low"] or (), curve["high"] or (), strict=True)
+    return {"mean": curve["mean"], "ci95": list(band)}
 
 
 def _differences(rows: Sequence[Mapping[str, Any]]) -> list[Row]:
@@ -133,8 +143,7 @@ def _differences(rows: Sequence[Mapping[str, Any]]) -> list[Row]:
         if first["game"] != second["game"]:
             continue
         paired = difference(
-            *(by_seed(row["seeds"], row["final_return"]) for row in (first, second)),
-            fewest=FEWEST_SEEDS,
+            *(by_seed(row["seeds"], row["final_return"]) for row in (first, second))
         )
         if paired is not None:
             found.append(

@@ -44,7 +44,7 @@ def write_report(run: Run, result: Result) -> None:
     )
     caption = "Mean return of the last 20 training episodes, averaged over seeds."
     if any(row["curve"]["ci95"] for row in rows):
-        caption += " Shaded: 95 % intervals over seeds, point by point."
+        caption += " Shaded: pointwise 95% t-intervals over seeds."
     compared = [differences_table(tables["differences"])] if tables["differences"] else []
     if beside:
         caption += " Thin lines with marks: means of other agents, under conditions of their own."

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from scipy import stats
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
@@ -49,7 +50,7 @@ def records_of(agent: str, seed: int, firsts: int | None) -> list[dict]:
 
 
 def comparison(seeds: int = 3) -> dict:
-    config = StudyConfig(agents=("dqn", "dqn_mbe"), seeds=seeds, steps=1000, resamples=500)
+    config = StudyConfig(agents=("dqn", "dqn_mbe"), seeds=seeds, steps=1000)
     run = Run("rl.study", config)
     for seed in range(seeds):
         run.records += records_of("dqn", seed, None if seed == 0 else 4)
@@ -66,18 +67,18 @@ def test_a_comparison_by_hand() -> None:
     assert mbe["successes"]["values"] == [4, 4, 4]
     assert mbe["final_return"]["mean"] == -160
     assert dqn["final_return"]["values"] == [-200, -190, -190]
-    assert result["metrics"]["dqn_mbe/final_return"]["ci95"] == (-160, -160)
+    assert result["metrics"]["dqn_mbe/final_return"]["ci95"] is None  # three identical values
     (first,) = [
         row for row in result["tables"]["differences"] if row["measure"] == "first_success_step"
     ]
-    assert (first["difference"], first["ci95"]) == (600, (600, 600))
+    assert (first["difference"], first["ci95"]) == (600, None)
     title = "first success, steps"
     assert agents_table([dqn, mbe]).rows[:2] == (
-        (title, "dqn", 3, 1000, 1000, 1000, 1),
-        (title, "dqn_mbe", 3, 400, 400, 400, 0),
+        (title, "dqn", 3, 1000, None, None, 1),
+        (title, "dqn_mbe", 3, 400, None, None, 0),
     )
     differences = differences_table(result["tables"]["differences"]).rows
-    assert differences[0] == (title, "dqn", "dqn_mbe", 600, 600, 600)
+    assert differences[0] == (title, "dqn", "dqn_mbe", 600, None, None)
     assert len(differences) == 4
 
 
@@ -90,8 +91,35 @@ def test_the_report_sets_thousands_apart(tmp_path: Path) -> None:
     assert "<dt>steps</dt><dd>1,000</dd>" in page
 
 
-def test_two_seeds_have_no_interval() -> None:
-    assert comparison(seeds=2)["metrics"]["dqn/auc"]["ci95"] is None
+def test_compare_intervals_match_scipy() -> None:
+    config = StudyConfig(agents=("dqn", "dqn_mbe"), seeds=3, steps=1000)
+    run = Run("rl.study", config)
+    curves = []
+    for seed, (dqn_first, mbe_first) in enumerate([(None, 2), (3, 0), (2, 1)]):
+        episodes = records_of("dqn", seed, dqn_first)
+        curves.append(learning_curve(episodes[:-1], make_grid(1000)))
+        run.records += [*episodes, *records_of("dqn_mbe", seed, mbe_first)]
+    result = compare(config, run, status="complete")
+    dqn, mbe = result.tables["agents"]
+    assert len(result.tables["differences"]) == 4
+    for row in result.tables["differences"]:
+        first, second = (agent[row["measure"]]["values"] for agent in (dqn, mbe))
+        assert row["ci95"] == pytest.approx(stats.ttest_rel(first, second).confidence_interval())
+        assert result.metrics[f"dqn/{row['measure']}"].ci95 == pytest.approx(
+            stats.ttest_1samp(first, 0).confidence_interval()
+        )
+    last_point = stats.ttest_1samp([curve[-1] for curve in curves], 0).confidence_interval()
+    assert (dqn["curve"]["low"][-1], dqn["curve"]["high"][-1]) == pytest.approx(last_point)
+
+
+def test_compare_has_no_interval_if_all_seeds_are_censored() -> None:
+    config = StudyConfig(agents=("dqn", "dqn_rnd"), seeds=8, steps=1000)
+    run = Run("rl.study", config)
+    for seed in range(8):
+        run.records += [*records_of("dqn", seed, None), *records_of("dqn_rnd", seed, None)]
+    result = compare(config, run, status="complete")
+    assert result.metrics["dqn/first_success_step"].ci95 is None
+    assert result.tables["differences"][0]["ci95"] is None
 
 
 def test_a_training_that_is_not_complete_is_left_out() -> None:

@@ -54,10 +54,10 @@ def test_a_game_has_its_mean_and_students_interval_over_three_seeds() -> None:
     assert result.metrics["pong"].ci95 == pong["final_return"]["ci95"]
 
 
-def test_two_seeds_have_no_interval() -> None:
-    records = [*records_of("pong", 0, 1.0), *records_of("pong", 1, 2.0)]
+def test_outcome_has_no_interval_for_one_seed() -> None:
+    records = records_of("pong", 0, 1.0)
     (pong,) = summed(records, agents=("dqn",))[0].tables["games"]
-    assert (pong["seeds"], pong["final_return"]["ci95"]) == ([0, 1], None)
+    assert (pong["seeds"], pong["final_return"]["ci95"]) == ([0], None)
     assert pong["curve"]["ci95"] == []
 
 
@@ -105,7 +105,7 @@ def test_a_study_is_shown_on_a_page_and_in_eighty_columns(
     result, run = summed(records, tmp_path, games=games, agents=("dqn", "dqn_mbe"))
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "<h1>dqn, dqn_mbe on 4 games</h1>" in page
-    assert "Shaded: 95 % intervals" in page
+    assert "Shaded: pointwise 95% t-intervals" in page
     document = to_document(
         result, seed=0, config={}, artifacts=run.artifacts, elapsed_s=0, environment={}
     )
