@@ -20,14 +20,15 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.core import stats
 from mlscale.core.config import flag_name, from_dict
 from mlscale.core.errors import MlscaleError, UserError
 from mlscale.core.files import to_json, write_atomic
+from mlscale.core.intervals import mean_interval
 from mlscale.core.metrics_log import read_records
 from mlscale.core.stored_runs import StoredRun, read_run
 from mlscale.rl.atari.agents.actions import offered_actions
 from mlscale.rl.atari.config import EvalConfig
+from mlscale.rl.atari.emulator_build import UNKNOWN_BUILD, read_build
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.play.protocols import PROTOCOLS
 from mlscale.rl.dqn.atari import shipped
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
 FOLDER = Path(__file__).parent / "weights"
 MAX_BYTES = 24_000_000
 Manifest = dict[str, dict[str, dict[str, Any]]]
-RESAMPLES = 10_000
 PLAYED = ("protocol", "episodes", "seeds", "seed", "lanes")
 """Settings of an evaluation that its scores depend on, beside agent and game."""
 
@@ -87,6 +87,7 @@ def ship(
         for stored in (read_run(one.run), evaluation.stored):
             _check_run(stored, protocol, allow_dirty=allow_dirty)
         entry = _describe(one, evaluation)
+        _keep_known_build(entry, manifest.get(one.agent, {}).get(one.game))
         data[entry["file"]] = one.data
         manifest.setdefault(one.agent, {})[one.game] = entry
     _check_size(manifest)
@@ -158,11 +159,19 @@ def _describe(one: Trained, evaluation: Evaluation) -> dict[str, Any]:
             or "mlscale atari train --config CONFIG.json",
             "config": result["config"],
             **{name: environment[name] for name in ("git", "dirty", "mlscale", "torch")},
+            "emulator": read_build(one.run),
             "final_return": result["metrics"].get("final_return"),
         },
         "evaluation": evaluation.described(one.agent),
         "random": find_game(one.game).random,
     }
+
+
+def _keep_known_build(entry: dict[str, Any], previous: Mapping[str, Any] | None) -> None:
+    """Keep the manifest's training build if the same weights come from a run that recorded none."""
+    is_unrecorded = entry["training"]["emulator"] == UNKNOWN_BUILD
+    if is_unrecorded and previous and previous["sha256"] == entry["sha256"]:
+        entry["training"]["emulator"] = previous["training"].get("emulator", UNKNOWN_BUILD)
 
 
 def _check_size(manifest: Manifest) -> None:
@@ -248,26 +257,26 @@ class Evaluation:
         return {
             "command": command_line("mlscale atari eval", replayed),
             **{name: environment[name] for name in ("git", "dirty", "mlscale", "torch")},
+            "emulator": read_build(self.stored.path),
             "protocol": config["protocol"],
             "mean": mean,
             "ci95": ci95,
+            "interval": "95% t-interval over episodes",
             "episodes": self.scores_E.size,
             "seeds": config["seeds"],
         }
 
 
 def mean_score(scores_E: NDArray[np.float64]) -> tuple[float, list[float] | None]:
-    """Return the mean of a policy's episodes and its 95 % interval, over episodes.
+    """Return the mean of a policy's episodes and its 95% t-interval over episodes.
 
     The interval says how well the episodes tell this policy's score, not how training runs differ.
 
     Args:
         scores_E: (E,) game points.
     """
-    intervals = stats.bootstrap(
-        [scores_E], lambda x_BE: x_BE.mean(axis=-1, keepdims=True), num_resamples=RESAMPLES
-    )
-    return float(scores_E.mean()), list(intervals.at(0)) if intervals else None
+    ci95 = mean_interval(scores_E)
+    return float(scores_E.mean()), list(ci95) if ci95 else None
 
 
 def read_evaluations(path: Path) -> list[Evaluation]:

@@ -62,16 +62,22 @@ def shipped_agent(name: str, folder: Traversable = FOLDER) -> AgentEntry:
     frames = sorted({int(known["frames"]) for known in games.values()})
     coverage = f"{len(games)} of {NUM_GAMES} games"
     budget = " to ".join(_short(count) for count in dict.fromkeys(frames[:1] + frames[-1:]))
+    num_modified = sum(_get_build(known, "training") == "modified" for known in games.values())
+    modified = f"; {num_modified} trained on a modified ale-py build" if num_modified else ""
     return AgentEntry(
         name=name,
         factory=functools.partial(_make, folder, games),
         games=tuple(games),
         description=f"{METHODS[name]}, "
-        + (f"{budget} frames a game, {coverage}" if games else "no weights for any game yet"),
+        + (
+            f"{budget} frames a game, {coverage}{modified}"
+            if games
+            else "no weights for any game yet"
+        ),
         train_frames=frames[0] if len(frames) == 1 else None,
         uses_torch=True,
         note=f"{name} ships weights for {coverage}, trained on {budget} frames each: "
-        f"{', '.join(games)}"
+        f"{', '.join(games)}{_describe_builds(games)}"
         if games
         else "",
         other_games=f"`mlscale atari train --agent {name} --game GAME` trains one, "
@@ -81,6 +87,29 @@ def shipped_agent(name: str, folder: Traversable = FOLDER) -> AgentEntry:
             for game, known in games.items()
         },
     )
+
+
+def _get_build(known: Mapping[str, Any], stage: str) -> str:
+    """Return the kind of ale-py build used for an entry's "training" or "evaluation"."""
+    return str(known.get(stage, {}).get("emulator", {}).get("build", "unknown"))
+
+
+def _describe_builds(games: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return sentences on the weights trained on a modified ale-py build; "" if there are none."""
+    groups: dict[tuple[str, str, str], list[str]] = {}
+    for game, known in games.items():
+        if _get_build(known, "training") == "modified":
+            emulator = known["training"]["emulator"]
+            package = f"ale-py {emulator['ale_py'] or ''}".strip()
+            check = emulator.get("comparison", "It was not compared with the official wheel.")
+            groups.setdefault((package, check, _get_build(known, "evaluation")), []).append(game)
+    sentences = [
+        f"Trained on a locally modified build of {package}: "
+        f"{'all games' if len(names) == len(games) else ', '.join(names)}. {check}"
+        + (" Published scores come from the official wheel." if evaluated == "official" else "")
+        for (package, check, evaluated), names in groups.items()
+    ]
+    return f". {' '.join(sentences)}" if sentences else ""
 
 
 def _short(frames: int) -> str:

@@ -10,6 +10,7 @@ from mlscale.core.devices import choice_in_words, resolve_device, resolve_number
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.safe_text import command_line
+from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import parse_games
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.atari.parts import atari_parts, parallel_parts
@@ -74,6 +75,7 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     number_format = resolve_number_format(config.number_format, run.device)
     run.reporter.note(choice_in_words(number_format, run.device))
     budget = budget_of(config)
+    record_build(run)
 
     def result(status: Status) -> Result:
         return result_of(config, run, status, budget.describe(trainer.step, config.frames))

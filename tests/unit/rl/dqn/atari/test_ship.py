@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from scipy import stats
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import AgentEntry, Task
@@ -58,7 +59,7 @@ def test_every_number_of_the_manifest_is_a_runs(pong: Path, eval_run: MakeRun, o
     )
     assert (played["mean"], played["episodes"], played["seeds"]) == (-18.0, 8, 2)
     assert played["ci95"] == list(mean_score(np.array(SCORES, float))[1])  # type: ignore[arg-type]
-    assert -20 < played["ci95"][0] < -18 < played["ci95"][1] < -16
+    assert played["ci95"] == pytest.approx(list(stats.ttest_1samp(SCORES, 0).confidence_interval()))
     assert played["protocol"] == "saber"
 
 
@@ -69,7 +70,7 @@ def test_the_interval_is_that_of_a_mean_of_episodes() -> None:
     assert interval is not None
     half = 1.96 * scores.std() / 20
     assert interval == pytest.approx([mean - half, mean + half], abs=0.3)
-    assert mean_score(np.array([1.0, 2.0]))[1] is None
+    assert mean_score(np.array([1.0]))[1] is None
 
 
 def acts(entry: AgentEntry) -> list[list[int]]:
@@ -119,6 +120,45 @@ def test_other_games_that_ship_already_are_kept(
     assert len(list(out.glob("*.safetensors"))) == 2
     assert list(ship([alien], [second], folder=out, fresh=True)) == ["dqn"]
     assert [path.name for path in out.glob("*.safetensors")] == ["dqn-alien.safetensors"]
+
+
+def test_ship_records_emulator_build_of_each_run(
+    pong: Path, train_run: MakeRun, eval_run: MakeRun, out: Path
+) -> None:
+    modified = {"ale_py": "0.12.1", "build": "modified", "sha256": "a" * 64}
+    official = {"ale_py": "0.12.1", "build": "official", "sha256": "b" * 64}
+    evaluation = evaluation_of(eval_run, pong)
+    (pong / "emulator.json").write_text(json.dumps([modified]))
+    (evaluation / "emulator.json").write_text(json.dumps([official]))
+    entry = ship([pong], [evaluation], folder=out)["dqn_mbe"]["pong"]
+    assert (entry["training"]["emulator"], entry["evaluation"]["emulator"]) == (modified, official)
+    assert "not compared with the official wheel" in shipped.shipped_agent("dqn_mbe", out).note
+
+    # Without a record, the same weights keep their build and other weights do not inherit it.
+    (pong / "emulator.json").unlink()
+    entry = ship([pong], [evaluation], folder=out)["dqn_mbe"]["pong"]
+    assert entry["training"]["emulator"] == modified
+    retrained = train_run("retrained", scale=4.0)
+    entry = ship([retrained], [evaluation_of(eval_run, retrained, "f")], folder=out)["dqn_mbe"]
+    assert entry["pong"]["training"]["emulator"]["build"] == "unknown"
+    assert "modified" not in shipped.shipped_agent("dqn_mbe", out).note
+
+
+def test_manifest_records_emulator_build_of_every_agent() -> None:
+    manifest = shipped.read_manifest()
+    for agent, games in manifest.items():
+        builds = [entry["training"]["emulator"]["build"] for entry in games.values()]
+        assert set(builds) <= {"official", "modified", "unknown"}
+        assert {entry["evaluation"]["emulator"]["build"] for entry in games.values()} == {
+            "official"
+        }
+        described = shipped.shipped_agent(agent)
+        assert f"{builds.count('modified')} trained on a modified ale-py" in described.description
+        assert "1,500 random steps on each of 11 games" in described.note
+        # Stored evaluations hold these keys and resume only with the same weights.
+        assert all(
+            set(known) == {"sha256", "file", "frames"} for known in described.weights.values()
+        )
 
 
 def error_of(*arguments: Any, **settings: Any) -> str:
@@ -215,7 +255,7 @@ def test_the_script(
     assert main(shlex.split(command)) == 0
     shown = capsys.readouterr().out
     assert shown == table(shipped.read_manifest(out))
-    assert "| dqn_mbe | Pong | -18.0 | -19" in shown
+    assert "| dqn_mbe | Pong | -18.0 | -20.1 to -15.9 " in shown
     assert shown.endswith("| 8 | -20.7 |\n")
     assert main(shlex.split(f"{command} --protocol v5")) == 2
     assert capsys.readouterr().err == f"error: {pong} is of protocol saber, not v5\n"
