@@ -26,11 +26,12 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from mlscale.core.data.tables import Table
+    from mlscale.rl.atari.scores.cells import Cells
     from mlscale.rl.atari.scores.entries import Form
 
 Kind = Literal["measurement", "run", "progress", "scheduled", "setting", "unknown"]
 Value = float | str
-RunKey = tuple[str, int, int]
+RunKey = tuple[str, int, int | None]
 """Agent, game and seed."""
 
 MAX_VALUES = 32
@@ -104,14 +105,15 @@ class ColumnValues:
 
 
 def collect_columns(
-    table: Table, form: Form, ignore_columns: Collection[str]
-) -> tuple[dict[str, ColumnValues], dict[RunKey, dict[str, ColumnValues]]]:
+    cells: Cells, form: Form, ignore_columns: Collection[str]
+) -> dict[RunKey, dict[str, ColumnValues]]:
     """Collect the values of the unused columns that may be settings.
 
     Returns:
-        The columns that are constant in a large table, and the other columns by run. Both are
-        keyed by folded column name.
+        Each run's columns by folded name. In a large table, columns that are constant for every
+        agent and game are stored once, with the seed None.
     """
+    table = cells.table
     ignored = set(map(fold, ignore_columns))
     names = {
         index: name
@@ -119,14 +121,16 @@ def collect_columns(
         if fold(name := table.names[index]) not in ignored
         and classify_column(name) != "measurement"
     }
-    constant: dict[str, ColumnValues] = {}
-    for index, cells in _scan_large_table(table, names).items():
-        if len(cells) == 1:
-            name, value = names.pop(index), _parse_value(table, cells.pop(), None)
-            constant[fold(name)] = ColumnValues(name, counts=Counter([value]))
-        elif len(cells) > totals.ROWS_AT_ONCE and classify_column(names[index]) == "unknown":
-            del names[index]
     by_run: dict[RunKey, dict[str, ColumnValues]] = {}
+    for index, triples in _scan_large_table(cells, form, names).items():
+        name = names[index]
+        if len(triples) == len({triple[:2] for triple in triples}):
+            for agent, game, cell in triples:
+                column = ColumnValues(name, counts=Counter([_parse_value(table, cell, None)]))
+                by_run.setdefault((agent, game, None), {})[fold(name)] = column
+            del names[index]
+        elif len(triples) > totals.ROWS_AT_ONCE and classify_column(name) == "unknown":
+            del names[index]
     keys = {index: fold(name) for index, name in names.items()}
     for entry in form.entries() if names else ():
         columns = by_run.setdefault((entry.agent, entry.game, entry.seed), {})
@@ -142,19 +146,31 @@ def collect_columns(
                 seed = r"\d+" if "run" in split_words(name) else str(entry.seed)
                 seed_pattern = seed if classify_column(name) == "unknown" else None
                 column.add(_parse_value(table, cell, seed_pattern), entry.frames)
-    return constant, by_run
+    return by_run
 
 
-def _scan_large_table(table: Table, names: Mapping[int, str]) -> dict[int, set[str]]:
-    """Return distinct cells by column, so that a large table is rarely read row by row."""
-    if not names or not table.text or table.text.path.stat().st_size < totals.FAST_FROM_BYTES:
+def _scan_large_table(
+    cells: Cells, form: Form, names: Mapping[int, str]
+) -> dict[int, set[tuple[str, int, str]]]:
+    """Return each column's distinct (agent, game, cell), without reading the table row by row."""
+    table, roles = cells.table, form.long
+    is_large = table.text is not None and table.text.path.stat().st_size >= totals.FAST_FROM_BYTES
+    if not names or roles is None or not is_large:
         return {}
-    distinct: dict[int, set[str]] = {index: set() for index in names}
+    import pyarrow as pa  # type: ignore[import-untyped]
+
+    keys = {role: roles[role] for role in ("agent", "game") if role in roles}
+    distinct: dict[int, set[tuple[str, int, str]]] = {index: set() for index in names}
     try:
-        for block in column_blocks(table, texts=names, numbers=()):
-            for index, cells in distinct.items():
-                if len(cells) <= totals.ROWS_AT_ONCE:
-                    cells.update(block[index].dictionary.to_pylist())
+        for block in column_blocks(table, texts=[*keys.values(), *names], numbers=()):
+            for index, triples in distinct.items():
+                if len(triples) > totals.ROWS_AT_ONCE:
+                    continue
+                columns = {role: block[key] for role, key in keys.items()} | {"cell": block[index]}
+                for row in pa.table(columns).group_by(list(columns)).aggregate([]).to_pylist():
+                    game = cells.game(row["game"], 0) if row["game"].strip() else None
+                    if game is not None:
+                        triples.add((clean_name(row.get("agent")), game, row["cell"]))
     except NotPlain:
         return {}
     return distinct
@@ -200,6 +216,9 @@ def find_column_conflict(
         has_steps: Whether rows are identified by their training step.
     """
     kind = classify_column(runs[0].name)
+    for run in runs if has_steps else ():
+        if any(isinstance(value, float) for value in run.counts):
+            run.counts.pop("", None)  # a logger leaves cells empty at steps without an update
     values = list(dict.fromkeys(value for run in runs for value in run.counts))
     varying = [run for run in runs if len(run.counts) > 1]
     is_numeric = all(isinstance(value, float) or not value for value in values)

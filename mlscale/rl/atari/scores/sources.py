@@ -211,7 +211,7 @@ def _read_evaluation(
     stored = read_run(directory)
     if stored.study == "atari.eval" and stored.status != "complete":
         raise UserError(
-            f"{directory} holds no finished evaluation: it is {stored.status}",
+            f"the evaluation in {directory} is {stored.status}",
             "finish it with `mlscale runs resume`, or move it elsewhere",
         )
     if not (directory / "scores.csv").is_file():

@@ -172,7 +172,7 @@ def _read_runs(
     all_totals = list(totals.each())  # sorted by code, so agents keep the order of the file
     if form.has_episodes and _are_lengths(all_totals):
         all_totals = [total._replace(frames=UNKNOWN) for total in all_totals]
-    constant_columns, columns = collect_columns(table, form, ignore_columns)
+    columns = collect_columns(cells, form, ignore_columns)
     env_ids = cells.get_env_ids()
     env_ids_by_run: dict[RunKey, set[str]] = {}
     if any(len(set(map(get_env_variant, names))) > 1 for names in env_ids.values()):
@@ -192,7 +192,7 @@ def _read_runs(
                 totals=list(own_totals),
                 env_ids=sorted(env_ids_by_run.get(key, env_ids[game])),
                 score_kind=get_score_kind(form.score_name),
-                columns=constant_columns | columns.get(key, {}),
+                columns=columns.get((agents[agent], game, None), {}) | columns.get(key, {}),
             )
         )
     if not form.has_seeds:

@@ -325,6 +325,7 @@ def test_read_scores_rejects_ambiguous_rows(write: Write, content: str, cause: s
         "agent,game,seed,lr,score\na,pong,0,1,1\na,pong,1,1,2\na,qbert,0,2,0\nb,pong,0,3,0\n",
         "agent,game,seed,score\na,Pong-v4,0,1\na,Pong-v4,1,2\nb,ALE/Pong-v5,0,0\n",
         "agent,game,seed,steps,score\na,pong,0,871,1\na,pong,1,2210,2\n",
+        "agent,game,seed,step,gamma,score\na,pong,0,1,,0\na,pong,0,2,0.9,1\na,pong,1,2,0.9,2\n",
         "agent,game,seed,run_id,score\na,pong,0,3fa8,1\na,pong,1,b71c,2\n",
         "agent,game,seed,step,epsilon,checkpoint,score\n"
         "a,pong,0,1,1,c1,0\na,pong,0,2,0.5,c2,1\na,pong,1,1,1,c1,0\na,pong,1,2,0.5,c2,2\n",
