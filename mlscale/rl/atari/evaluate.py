@@ -25,6 +25,7 @@ from mlscale.core.report.exports import Table, to_csv
 from mlscale.core.results import Result
 from mlscale.rl.atari.agents.registry import CLEANRL, SB3, check_covered, find_agent
 from mlscale.rl.atari.compare import runs_of_published
+from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import all_games, find_game, is_game, parse_games
 from mlscale.rl.atari.measures.scoring import ONE_TRAINING, AgentRuns, conventions
 from mlscale.rl.atari.outcome import UNEQUAL_PROTOCOLS, outcome
@@ -99,9 +100,12 @@ def run(config: EvalConfig, run: Run) -> Result:
         preload=("ale_py", "torch") if entry.uses_torch else ("ale_py",),
     )
     progress = EvaluationProgress(run, num_finished, len(grid.jobs) * config.episodes)
-    ended = run_grid(
-        run, grid, engine, take=progress.take, begin=lambda: keep_weights(run, weights)
-    )
+
+    def begin() -> None:
+        keep_weights(run, weights)
+        record_build(run, is_remote=config.engine == "ray")
+
+    ended = run_grid(run, grid, engine, take=progress.take, begin=begin)
 
     # Score all of them
     protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
