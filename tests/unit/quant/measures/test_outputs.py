@@ -9,7 +9,13 @@ import torch  # noqa: TID253 - every test here needs it
 from scipy import stats
 
 from mlscale.quant.measures import outputs
-from mlscale.quant.measures.outputs import agreement_rows, kl_rows, nll_rows, perplexity_change
+from mlscale.quant.measures.outputs import (
+    agreement_rows,
+    kl_rows,
+    mean_interval,
+    nll_rows,
+    perplexity_change,
+)
 
 
 def draw(*shape: int, seed: int = 0) -> torch.Tensor:
@@ -86,6 +92,14 @@ def test_longer_sequences_count_more_in_the_interval_too() -> None:
     # The mean is 0.09, and the sequences' residual sums are 0.9, -0.45 and -0.45.
     low, high = stats.t.interval(0.95, 2, 0.09, stats.sem([0.9, -0.45, -0.45]) / (100 / 3))
     assert change.ci95 == pytest.approx((math.expm1(low), math.expm1(high)), abs=1e-6)
+
+
+def test_mean_interval_covers_skewed_mean_on_log_scale() -> None:
+    generator = torch.Generator().manual_seed(0)
+    trials_TS1 = torch.empty(1000, 8, 1).log_normal_(-0.125, 0.5, generator=generator)  # mean 1
+    intervals = [mean_interval(list(values_S1), log_scale=True) for values_S1 in trials_TS1]
+    assert all(low > 0 for low, _ in intervals)
+    assert 920 < sum(low <= 1 <= high for low, high in intervals) < 970
 
 
 def test_what_does_not_pair_is_refused_and_nan_shows() -> None:
