@@ -1,27 +1,50 @@
-"""Adaptive batches in a `Trainer` of transformers.
+"""Adaptive batch sizes in the Transformers `Trainer`.
 
     trainer = BatchingTrainer(model, args, train_dataset=..., controller="noise-scale")
     trainer.train()
 
-`per_device_train_batch_size` is a micro-batch, and everything that the arguments count in steps
-(`max_steps`, warm-up, logging, saving) is counted in micro-batches, so schedules go by samples.
+`per_device_train_batch_size` is the micro-batch size. Every argument that counts steps
+(`max_steps`, warmup, logging, saving) counts micro-batches, so schedules advance by samples.
 
-A callback that sets `gradient_accumulation_steps` does not do it: the Trainer reads that number at
-several places within a step, and drops or mixes up micro-batches when it changes between them.
+Each micro-batch computes its own mean loss and is weighted by the number of terms in that mean.
+This is correct whether or not the loss uses `num_items_in_batch`.
 """
 
 from __future__ import annotations
 
+import copy
 import json
-from contextlib import ExitStack
+import math
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from transformers import Trainer, TrainerCallback  # noqa: TID253 - nothing imports this early
+import torch  # noqa: TID253 - nothing imports this early
+from transformers import Trainer, TrainerCallback  # noqa: TID253
+from transformers.trainer_utils import has_length  # noqa: TID253
 
+from mlscale.batching.accumulation import (
+    FLOAT16_MAX,
+    Accumulator,
+    BatchGradient,
+    SkippedSteps,
+    clear_gradients,
+    has_finite_gradients,
+)
 from mlscale.batching.controllers.registry import make_controller
-from mlscale.batching.noise import GradientNoise
-from mlscale.batching.plan import Plan
+from mlscale.batching.guards import get_params
+from mlscale.batching.loss_terms import (
+    count_examples,
+    count_labels,
+    find_denominators,
+    find_mean_size,
+    is_causal_lm,
+)
+from mlscale.batching.plan import Plan, get_lr
+from mlscale.batching.ranks import Ranks, find_ddp_modules
+from mlscale.batching.validation import check_positive_int, parse_samples
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -32,30 +55,51 @@ if TYPE_CHECKING:
 
     from mlscale.batching.config import LrRule
     from mlscale.batching.controllers.base import Controller
-    from mlscale.batching.noise import Measured
 
 STATE_FILE = "batching.json"
+METRIC_SCHEDULERS = ("ReduceLROnPlateau", "GreedyLR")
+"""Schedulers that the `Trainer` steps after an evaluation."""
+
+
+@dataclass
+class _Batch:
+    """The batch in progress on this rank.
+
+    Attributes:
+        start: Index of its first micro-batch in the epoch.
+        size: Number of micro-batches.
+        loss_sum: Sum of the micro-batch losses, each multiplied by its number of terms.
+        proportions: Relative denominators of the loss's cross-entropy terms.
+        gradient: The reduced gradient, after the last micro-batch.
+    """
+
+    start: int = 0
+    size: int = 0
+    loss_sum: Any = 0.0
+    proportions: list[float] = field(default_factory=list)
+    gradient: BatchGradient | None = None
 
 
 class BatchingTrainer(Trainer):
-    """A `Trainer` whose batches follow a controller.
+    """A `Trainer` whose batch size follows a controller.
 
     Args:
-        *args: As for `Trainer`.
-        controller: As for `loop.Batching`.
-        first_batch: Examples of the first step on all devices; None for two micro-batches.
-        min_batch: Least examples of a step; None for two micro-batches.
-        max_batch: Most examples of a step; None for 64 times the first.
-        lr_rule: How the learning rate follows the batch: none, root, linear or adascale.
-        keep_beta2: Whether Adam's second moments look back over as many samples, not steps.
-        **kwargs: As for `Trainer`.
+        *args: Positional arguments of `Trainer`.
+        controller: A `Controller`, or a name with an optional parameter, e.g. "noise-scale:2".
+        first_batch: Initial global batch size in examples. Default: two micro-batches.
+        min_batch: Minimum global batch size. Default: two micro-batches.
+        max_batch: Maximum global batch size. Default: 64 times the initial batch size.
+        lr_rule: Learning rate scaling rule: none, root (or sqrt), linear or adascale.
+        keep_beta2: Whether to rescale Adam's beta2 to keep its half-life in samples constant.
+        measure_every: Number of optimizer steps between gradient noise measurements.
+        **kwargs: Keyword arguments of `Trainer`.
 
     Attributes:
-        plan: What is decided.
-        decisions: A record of each step.
+        plan: The current batch size and gradient noise estimate.
+        decisions: A record of each optimizer step of the latest `train` call.
 
     Raises:
-        UserError: The arguments accumulate gradients themselves.
+        UserError: An argument is invalid or not supported.
     """
 
     def __init__(
@@ -67,18 +111,15 @@ class BatchingTrainer(Trainer):
         max_batch: int | None = None,
         lr_rule: LrRule = "root",
         keep_beta2: bool = False,
+        measure_every: int = 1,
         **kwargs: Any,
     ) -> None:
+        check_positive_int("measure_every", measure_every)
         super().__init__(*args, **kwargs)
-        if self.args.gradient_accumulation_steps != 1:
-            raise UserError(
-                "gradient_accumulation_steps is what the controller decides",
-                "leave it out of the arguments; first_batch says how batches begin",
-            )
-        self._micro_batch = self.args.train_batch_size
-        self.plan = Plan(
+        self._check_supported()
+        self._make_plan = partial(
+            Plan,
             make_controller(controller) if isinstance(controller, str) else controller,
-            micro_batch=self._micro_batch,
             num_ranks=self.args.world_size,
             first_batch=first_batch,
             min_batch=min_batch,
@@ -86,59 +127,214 @@ class BatchingTrainer(Trainer):
             lr_rule=lr_rule,
             keep_beta2=keep_beta2,
         )
+        self.plan = self._make_plan(micro_batch=self.args.train_batch_size)
         self.decisions: list[dict[str, Any]] = []
-        self._noise: GradientNoise | None = None
-        self._measured: Measured | None = None
-        self._weights: list[float] = []
-        self._epoch: Iterator[Any] | None = None
-        self._taken = 0
-        self.add_callback(_Steps(self))
+        self._measure_every = measure_every
+        self._batch = _Batch()
+        self._epoch_iterator: Iterator[Any] | None = None
+        self._accumulator = Accumulator(None)
+        self._skipped = SkippedSteps()
+        self._shifts_labels = False
+        # Overrides that last for one train() call, one batch and one optimizer step
+        self._train_scope, self._batch_scope = ExitStack(), ExitStack()
+        self._step_scope = ExitStack()
+        self.add_callback(_StepCallback(self))
+
+    def _check_supported(self) -> None:
+        args, accelerator = self.args, self.accelerator
+        if args.gradient_accumulation_steps != 1 or accelerator.gradient_accumulation_steps != 1:
+            raise UserError(
+                "gradient_accumulation_steps is what the controller decides",
+                "leave it at 1, and set the initial batch size with first_batch",
+            )
+        parallelism = getattr(args, "parallelism_config", None)
+        for name, is_used in {
+            "DeepSpeed": self.is_deepspeed_enabled,
+            "FSDP": self.is_fsdp_enabled,
+            "DataParallel": args.n_gpu > 1,
+            "model parallelism": getattr(parallelism, "non_data_parallel_size", 1) > 1,
+        }.items():
+            if is_used:
+                raise UserError(
+                    f"BatchingTrainer does not support {name}",
+                    "use one device, or DistributedDataParallel with torchrun",
+                )
+        if any(word in args.optim for word in ("lomo", "layerwise")):
+            raise UserError("optimizers that step during the backward pass are not supported")
+
+    def _inner_training_loop(self, batch_size: int | None = None, *args: Any, **kwargs: Any) -> Any:
+        self._check_supported()
+        micro_batch = batch_size or self.args.train_batch_size
+        if self.plan.steps or self.plan.round != micro_batch * self.args.world_size:
+            self.plan = self._make_plan(micro_batch=micro_batch)
+        self.decisions, self._skipped = [], SkippedSteps()
+        with self._train_scope, self._batch_scope, self._step_scope:
+            try:
+                return super()._inner_training_loop(batch_size, *args, **kwargs)
+            finally:
+                self._epoch_iterator, self._accumulator = None, Accumulator(None)
+
+    def _begin_training(self) -> None:
+        """Set up accumulation, once the `Trainer` has wrapped the model."""
+        wrappers = find_ddp_modules(self.model_wrapped)
+        if self.args.world_size > 1 and not wrappers:
+            raise UserError("BatchingTrainer needs DistributedDataParallel for several processes")
+        ranks = Ranks(wrappers, self._get_params()) if wrappers else None
+        if ranks is not None:
+            self._train_scope.callback(ranks.release)
+        self._accumulator = Accumulator(ranks)
+        self._shifts_labels = is_causal_lm(self.model_wrapped)
+
+    def _get_params(self) -> list[Tensor]:
+        """Return the optimizer's parameters and the model's, which the `Trainer` clips."""
+        optimizer: Any = self.optimizer
+        return list(dict.fromkeys([*self.model_wrapped.parameters(), *get_params([optimizer])]))
 
     def get_batch_samples(
         self, epoch_iterator: Iterator[Any], num_batches: int, device: Any
     ) -> tuple[list[Any], Any]:
-        """Return the micro-batches of the next step: as many as planned, or what is left."""
-        del num_batches  # the Trainer's own plan
-        if epoch_iterator is not self._epoch:
-            loader: Any = self.callback_handler.train_dataloader
-            steps = max(1, len(loader))
-            self._epoch, self._taken = epoch_iterator, self.state.global_step % steps
-        left = max(1, self.state.max_steps - self.state.global_step)
-        batches, num_items = super().get_batch_samples(
-            epoch_iterator, min(self.plan.parts, left), device
-        )
-        # It steps when the micro-batches of the epoch so far are a multiple of this number.
-        self._taken += len(batches)
-        self.args.gradient_accumulation_steps = max(1, self._taken)
-        self._weights = self._shares(batches, num_items)
-        return batches, num_items
-
-    def _shares(self, batches: list[Any], num_items: Any) -> list[float]:
-        """Return what the mean loss over each micro-batch is multiplied with."""
-        if num_items is None:
-            return [1 / len(batches)] * len(batches) if batches else []
-        counts = [float(batch["labels"].ne(-100).sum()) for batch in batches]
-        whole = float(num_items.flatten()[0]) if hasattr(num_items, "flatten") else num_items
-        ranks = self.args.world_size if self.args.average_tokens_across_devices else 1
-        return [ranks * count / max(whole, 1) for count in counts]
+        """Return the micro-batches of the next step: as many as planned, or those remaining."""
+        del num_batches, device
+        self._batch_scope.close()
+        loader: Any = self.callback_handler.train_dataloader
+        epoch_length = max(1, len(loader)) if has_length(loader) else self.state.max_steps
+        start = self._batch.start + self._batch.size
+        if epoch_iterator is not self._epoch_iterator:
+            start = 0
+            if self._epoch_iterator is None:
+                self._begin_training()
+                if not self.args.ignore_data_skip:  # a resumed run starts within an epoch
+                    start = self.state.global_step % epoch_length
+            self._epoch_iterator = epoch_iterator
+        remaining = min(max(1, self.state.max_steps - self.state.global_step), epoch_length - start)
+        indices = range(min(self.plan.parts, remaining))
+        batches = [inputs for _, inputs in zip(indices, epoch_iterator, strict=False)]
+        self._batch = _Batch(start, len(batches))
+        if batches:
+            self._accumulator.reset()
+            clear_gradients(self._get_params())
+            # The Trainer steps when its micro-batch count in the epoch is a multiple of
+            # gradient_accumulation_steps. It reads a copy, so the caller's arguments never change.
+            args = copy.copy(self.args)
+            args.gradient_accumulation_steps = start + len(batches)
+            args.average_tokens_across_devices = False
+            self._batch_scope.enter_context(_override(self, "args", args))
+        return batches, None
 
     def training_step(self, model: nn.Module, *args: Any, **kwargs: Any) -> Tensor:
-        """Take a micro-batch's gradient, and measure it."""
-        if self._noise is None:
-            self._noise = GradientNoise(model)
-            self._noise.is_on = self.plan.controller.measures
-        loss = super().training_step(model, *args, **kwargs)
-        num, weight = self.current_gradient_accumulation_steps, self._weights.pop(0)
-        if weight:
-            self._noise.add_part(self._micro_batch * num * weight, weight)
-        return loss * num  # logs divide by micro-batches
+        """Accumulate a micro-batch's gradient. After the last one, write the batch's to `.grad`.
 
-    def _clip_grad_norm(self, model: nn.Module) -> Any:
-        self._measured = self._measure()  # before gradients are cut
-        return super()._clip_grad_norm(model)  # type: ignore[no-untyped-call]
+        Returns:
+            This rank's contribution to the logged loss after the last micro-batch, otherwise 0.
+        """
+        batch, accumulator = self._batch, self._accumulator
+        inputs = args[0] if args else kwargs["inputs"]
+        if batch.start and not accumulator.num_micro_batches:  # the Trainer sends only the first
+            self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
+        loss, num_terms = self._backward(model, inputs)
+        params, scaler = self._get_params(), self.accelerator.scaler
+        loss_scale = 1.0 if scaler is None else scaler.get_scale()
+        measure = self.plan.controller.measures and self.plan.steps % self._measure_every == 0
+        accumulator.add(params, num_terms, loss_scale=loss_scale, measure=measure)
+        zero = torch.zeros((), device=loss.device)
+        batch.loss_sum += loss.float() * num_terms if num_terms else zero
+        if accumulator.num_micro_batches < batch.size:
+            return zero
 
-    def _measure(self) -> Measured | None:
-        return None if self._noise is None else self._noise.measure()
+        self._batch_scope.close()
+        shared = self.plan.get_shared_values(get_lr(self.optimizer))
+        batch.gradient = accumulator.reduce(
+            params, loss_scale=loss_scale, measure=measure, shared=shared
+        )
+        # The Trainer averages the logged loss over ranks and divides it by the micro-batch count.
+        factor = batch.size * self.args.world_size / (batch.gradient.samples or math.nan)
+        logged_loss: Tensor = batch.loss_sum * factor
+        return logged_loss
+
+    def _backward(self, model: nn.Module, inputs: dict[str, Any]) -> tuple[Tensor, float]:
+        """Backpropagate a micro-batch's mean loss, and return it with its number of terms."""
+        num_labels = count_labels(inputs, shift=self._shifts_labels)
+        num_items = None
+        is_custom = type(self).compute_loss is not Trainer.compute_loss
+        if num_labels is not None and (
+            self.compute_loss_func is not None or (is_custom and self.model_accepts_loss_kwargs)
+        ):
+            num_items = torch.tensor(max(num_labels, 1), device=self.args.device)
+        counts, backward = [], self.accelerator.backward
+
+        def count_and_backward(loss: Tensor, **kwargs: Any) -> None:
+            counts.append(parse_samples(self.count_loss_terms(inputs, loss)))
+            backward(loss, **kwargs)
+
+        with (
+            _override(self, "current_gradient_accumulation_steps", 1),
+            _override(self.accelerator, "backward", count_and_backward),
+        ):
+            # compute_loss pops the labels from its inputs
+            loss = super().training_step(model, copy.copy(inputs), num_items)
+        return loss, counts[0]
+
+    def count_loss_terms(self, inputs: dict[str, Any], loss: Tensor) -> float:
+        """Return the number of terms that a micro-batch's loss is the mean of: its weight.
+
+        This is the denominator of the mean in the loss's autograd graph, otherwise the number of
+        labels, otherwise the number of examples. Override it for a loss normalized differently.
+
+        Raises:
+            UserError: The loss is not a mean, or sums means that need different weights.
+        """
+        denominators = find_denominators(loss)
+        total = sum(denominators)
+        if total:
+            proportions = [denominator / total for denominator in denominators]
+            expected = self._batch.proportions = self._batch.proportions or proportions
+            if len(expected) == len(proportions) and not all(
+                map(partial(math.isclose, rel_tol=1e-2), expected, proportions)
+            ):
+                raise UserError(
+                    "the loss sums means over different numbers of labels, so no weighting of "
+                    "micro-batches gives the loss of the whole batch",
+                    "override BatchingTrainer.count_loss_terms() to choose the weights",
+                )
+        if denominators:
+            return total / len(denominators)
+        count = count_labels(inputs, shift=self._shifts_labels)
+        size = find_mean_size(loss, is_masked=count == 0)
+        if size is not None:
+            return size
+        if count is None:
+            count = count_examples(inputs)
+        return self.args.train_batch_size if count is None else count
+
+    def _before_optimizer_step(self) -> None:
+        """Drop a non-finite gradient, record the step and scale the learning rate for it."""
+        gradient, params = self._batch.gradient, self._get_params()
+        if gradient is None:
+            raise UserError(
+                "BatchingTrainer.training_step() was not called for every micro-batch",
+                "call super().training_step() in the subclass, or override compute_loss() instead",
+            )
+        # Clipping by a norm that overflowed can turn a finite gradient into NaN.
+        is_finite = gradient.is_finite and (
+            gradient.norm < FLOAT16_MAX or has_finite_gradients(params)
+        )
+        scaler_skips = self.accelerator.scaler is not None and not gradient.is_finite
+        self._skipped.update(self.plan.steps + 1, is_finite=is_finite, warn=not scaler_skips)
+        if not is_finite and not scaler_skips:
+            clear_gradients(params)
+        examples, measured = self._batch.size * self.plan.round, gradient.measured
+        if measured is not None:  # convert from loss terms to examples
+            trace = measured.trace * examples / measured.samples
+            measured = measured._replace(trace=trace, samples=examples)
+        optimizer: Any = self.optimizer
+        lr = get_lr(optimizer)
+        self._step_scope.enter_context(self.plan.scaled(optimizer))
+        self.decisions.append(self.plan.stepped(examples, measured, lr))
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        super()._save_optimizer_and_scheduler(output_dir)
+        if self.args.should_save:
+            Path(output_dir, STATE_FILE).write_text(json.dumps(self.plan.state_dict()), "utf-8")
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
@@ -147,60 +343,53 @@ class BatchingTrainer(Trainer):
             self.plan.load_state_dict(json.loads(file.read_text("utf-8")))
 
 
-class _Steps(TrainerCallback):
-    """Counts an optimizer's step as the micro-batches it had."""
+class _StepCallback(TrainerCallback):
+    """Counts an optimizer step as one step per micro-batch."""
 
     def __init__(self, trainer: BatchingTrainer) -> None:
         self._trainer = trainer
-        self._scaled = ExitStack()
-        self._lr = 0.0
-        self._more = 0
 
-    def on_pre_optimizer_step(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any
-    ) -> None:
-        """Scale the learning rate for this step."""
-        del state, control
-        trainer, optimizer = self._trainer, given["optimizer"]
-        if args.max_grad_norm <= 0:  # nothing was cut, and nothing measured yet
-            trainer._measured = trainer._measure()
-        self._lr = float(optimizer.param_groups[0]["lr"])
-        self._scaled.enter_context(trainer.plan.scaled(optimizer))
+    def on_pre_optimizer_step(self, *_args: Any, **_kwargs: Any) -> None:
+        """Prepare the optimizer step."""
+        self._trainer._before_optimizer_step()
 
     def on_optimizer_step(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **given: Any
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
-        """Decide on the next batch, and let the schedule pass as many micro-batches."""
-        del control
-        trainer = self._trainer
-        self._scaled.close()
-        parts = trainer.current_gradient_accumulation_steps
-        samples = parts * trainer._micro_batch * args.world_size
-        trainer.decisions.append(trainer.plan.stepped(samples, trainer._measured, self._lr))
-        self._more = parts - 1  # the Trainer counts one itself
-        for _ in range(self._more):
-            given["lr_scheduler"].step()
-        state.global_step += self._more
+        """Restore the learning rate and advance the step count."""
+        del args, control
+        self._trainer._step_scope.close()
+        state.global_step += self._trainer._batch.size - 1  # the Trainer adds 1
 
     def on_step_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        """Log, evaluate and save also where the count of steps jumped over the one to do it at."""
-        before = state.global_step - self._more - 1
-        for name, strategy, every in (
-            ("should_log", args.logging_strategy, state.logging_steps),
-            ("should_evaluate", args.eval_strategy, state.eval_steps),
-            ("should_save", args.save_strategy, state.save_steps),
+        """Advance the scheduler, and log, evaluate or save if the step count passed a multiple."""
+        size, scheduler = self._trainer._batch.size, kwargs["lr_scheduler"]
+        if not any(cls.__name__ in METRIC_SCHEDULERS for cls in type(scheduler).__mro__):
+            for _ in range(size - 1):
+                scheduler.step()
+        previous = state.global_step - size
+        if args.logging_first_step and not previous:
+            control.should_log = True
+        for name, strategy, interval, delay in (
+            ("should_log", args.logging_strategy, state.logging_steps, 0),
+            ("should_evaluate", args.eval_strategy, state.eval_steps, args.eval_delay or 0),
+            ("should_save", args.save_strategy, state.save_steps, 0),
         ):
-            if strategy == "steps" and every and state.global_step // every > before // every:
+            is_due = interval and state.global_step // interval > previous // interval
+            if strategy == "steps" and is_due and state.global_step >= delay:
                 setattr(control, name, True)
 
-    def on_save(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
-    ) -> None:
-        """Keep the plan beside the Trainer's own checkpoint."""
-        del control
-        folder = Path(str(args.output_dir), f"checkpoint-{state.global_step}")
-        if state.is_world_process_zero and folder.is_dir():
-            text = json.dumps(self._trainer.plan.state_dict())
-            (folder / STATE_FILE).write_text(text, "utf-8")
+
+@contextmanager
+def _override(obj: object, name: str, value: object) -> Iterator[None]:
+    """Temporarily set an instance attribute."""
+    attributes = vars(obj)
+    saved = {name: attributes[name]} if name in attributes else {}
+    attributes[name] = value
+    try:
+        yield
+    finally:
+        del attributes[name]
+        attributes.update(saved)

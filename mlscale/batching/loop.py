@@ -1,68 +1,101 @@
-"""Adaptive batches in a training loop of one's own: two lines around any model and optimizer.
+"""Adaptive batch sizes in a custom training loop.
 
     batching = Batching(model, optimizer, controller="noise-scale")
     for inputs, targets in loader:  # micro-batches
-        loss_of(model(inputs), targets).backward()
-        batching.step()  # in place of optimizer.step() and optimizer.zero_grad()
+        loss_fn(model(inputs), targets).backward()
+        batching.step()  # replaces optimizer.step() and optimizer.zero_grad()
 
-A learning-rate schedule is stepped after each micro-batch, so it goes by samples. With
-DistributedDataParallel gradients cross between ranks only before the optimizer steps.
+Every optimizer step equals the step of a plain loop on the concatenated micro-batches of all
+ranks. Step a learning rate scheduler after each micro-batch, so that it advances by samples.
 """
 
 from __future__ import annotations
 
 import warnings
-from typing import TYPE_CHECKING, Any
+import weakref
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import torch  # noqa: TID253 - nothing imports this early
 from torch import nn  # noqa: TID253
 
+from mlscale.batching.accumulation import Accumulator, SkippedSteps, clear_gradients
 from mlscale.batching.controllers.registry import make_controller
-from mlscale.batching.noise import GradientNoise, is_ddp
-from mlscale.batching.plan import Plan
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.batching.guards import LoopGuard, check_optimizers, get_params
+from mlscale.batching.noise import Measured
+from mlscale.batching.plan import Plan, get_lr
+from mlscale.batching.ranks import Ranks, check_not_wrapped, find_ddp_modules
+from mlscale.batching.validation import (
+    check_positive,
+    check_positive_int,
+    check_type,
+    parse_samples,
+)
+from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
+    from torch import Tensor
+    from torch.optim import Optimizer
+
+    from mlscale.batching.accumulation import BatchGradient
     from mlscale.batching.config import LrRule
     from mlscale.batching.controllers.base import Controller
 
-MOST_SKIPPED = 30
-"""Steps in a row without a finite gradient; scaled losses need some at first."""
+CLIP_EPS = 1e-6
+"""As in `torch.nn.utils.clip_grad_norm_`."""
+
+
+@runtime_checkable
+class DecentralizedOptimizer(Protocol):
+    """The interface of `Gossip` that `Batching` uses."""
+
+    optimizer: Optimizer
+
+    def check_accumulation(self) -> None:
+        """Raise a `UserError` if gradients cannot be accumulated outside this object."""
+
+    def step_accumulated(self, max_grad_norm: float | None) -> None:
+        """Step on the gradients in `.grad`, if any, and exchange parameters."""
+
+    def mean_scalars(self, values: Sequence[float]) -> list[float]:
+        """Return the mean of each value across ranks."""
 
 
 class Batching:
-    """Steps an optimizer once a batch is full, and decides how large the next one is.
+    """Accumulates micro-batches, steps the optimizer and chooses the next batch size.
+
+    A new `Batching` for the same parameters replaces the previous one.
 
     Args:
-        model: In DistributedDataParallel where there are several processes.
-        optimizer: Any of torch's; its learning rate is that for the first batch.
-        controller: A name, with its number as in "noise-scale:2" or "simigrad:0.2", or a
-            controller.
-        micro_batch: Samples that each `backward` is for. At 1, everything is counted in
-            micro-batches, bounds too.
-        first_batch: Samples of the first step, on all ranks; None for two micro-batches.
-        min_batch: Least samples of a step; None for two micro-batches.
-        max_batch: Most samples of a step; None for 64 times the first.
-        lr_rule: How the learning rate follows the batch: none, root, linear or adascale.
-        keep_beta2: Whether Adam's second moments look back over as many samples, not steps.
-        max_grad_norm: Norm that gradients are cut to, after they were measured.
-        scaler: Of losses in half precision; it steps the optimizer.
-        measure_every: Steps from one measurement to the next.
-        log: Takes a record of each step.
+        model: The model, with its DistributedDataParallel wrapper if it has one.
+        optimizer: An optimizer, a list of optimizers, or a `Gossip`. Its learning rate applies to
+            the first batch size. With a `Gossip`, all batch sizes are per rank.
+        controller: A `Controller`, or a name with an optional parameter, e.g. "noise-scale:2".
+        micro_batch: Nominal number of samples per micro-batch. At 1, all batch sizes count
+            micro-batches.
+        first_batch: Initial global batch size. Default: two micro-batches.
+        min_batch: Minimum global batch size. Default: two micro-batches.
+        max_batch: Maximum global batch size. Default: 64 times the initial batch size.
+        lr_rule: Learning rate scaling rule: none, root (or sqrt), linear or adascale.
+        keep_beta2: Whether to rescale Adam's beta2 to keep its half-life in samples constant.
+        max_grad_norm: Maximum global L2 norm of the optimizers' gradients. Default: no clipping.
+        scaler: The `GradScaler` that scales the loss. `Batching` unscales and updates it.
+        measure_every: Number of optimizer steps between gradient noise measurements.
+        log: Called with a record of each optimizer step.
 
     Attributes:
-        plan: What is decided.
+        plan: The current batch size and gradient noise estimate.
 
     Raises:
-        UserError: What is given does not go together, or nothing is trainable.
+        UserError: An argument is invalid, or the model or optimizer is not supported.
     """
 
     def __init__(
         self,
         model: nn.Module,
-        optimizer: torch.optim.Optimizer,
+        optimizer: Optimizer | Sequence[Optimizer] | DecentralizedOptimizer,
         *,
         controller: str | Controller = "noise-scale",
         micro_batch: int = 1,
@@ -76,161 +109,215 @@ class Batching:
         measure_every: int = 1,
         log: Callable[[dict[str, Any]], object] | None = None,
     ) -> None:
-        if measure_every < 1:
-            raise UserError(f"gradients cannot be measured every {measure_every} steps")
-        self._model, self._optimizer, self._scaler = model, optimizer, scaler
-        self._max_grad_norm, self._every, self._log = max_grad_norm, measure_every, log
-        self._noise = GradientNoise(model)
-        self._is_ddp = is_ddp(model)
-        self._micro_batch = micro_batch
-        chosen = make_controller(controller) if isinstance(controller, str) else controller
+        # Validate everything before touching the model or the optimizers.
+        check_type("model", model, nn.Module, "a torch.nn.Module")
+        check_positive_int("measure_every", measure_every)
+        if max_grad_norm is not None:
+            check_positive("max_grad_norm", max_grad_norm, allow_inf=True)
+        if scaler is not None:
+            check_type("scaler", scaler, torch.amp.GradScaler, "a torch.amp.GradScaler")
+        if log is not None and not callable(log):
+            raise UserError(f"log must be callable, got {type(log).__name__}")
+        self._gossip = optimizer if isinstance(optimizer, DecentralizedOptimizer) else None
+        given: Any = optimizer if self._gossip is None else self._gossip.optimizer
+        self._optimizers: list[Optimizer] = (
+            list(given) if isinstance(given, list | tuple) else [given]
+        )
+        check_optimizers(self._optimizers)
+        params = get_params(self._optimizers)
+        trainable = {param for param in model.parameters() if param.requires_grad}
+        if trainable and trainable.isdisjoint(params):
+            raise UserError(
+                "the optimizer holds none of the model's trainable parameters",
+                "create it from model.parameters(), after moving or copying the model",
+            )
+        wrappers = find_ddp_modules(model)
+        if self._gossip is not None:
+            self._gossip.check_accumulation()
+            if wrappers:
+                raise UserError("Gossip cannot be combined with DistributedDataParallel")
+        elif not wrappers:
+            check_not_wrapped(params)
+        self._num_ranks = wrappers[0].process_group.size() if wrappers else 1
         self.plan = Plan(
-            chosen,
+            make_controller(controller) if isinstance(controller, str) else controller,
             micro_batch=micro_batch,
-            num_ranks=self._noise.num_ranks,
+            num_ranks=self._num_ranks,
             first_batch=first_batch,
             min_batch=min_batch,
             max_batch=max_batch,
             lr_rule=lr_rule,
             keep_beta2=keep_beta2,
         )
-        self._is_stepping = False
-        optimizer.register_step_pre_hook(self._refuse_foreign_steps)
-        # Schedules pass with every micro-batch, and would warn of the first ones.
-        optimizer._opt_called = True  # type: ignore[attr-defined]
-        self._num_skipped = 0
-        self._begin()
+        self._model, self._micro_batch, self._scaler = model, micro_batch, scaler
+        self._max_grad_norm, self._measure_every, self._log = max_grad_norm, measure_every, log
 
-    def step(self, samples: int | None = None) -> bool:
-        """Take the gradient of a micro-batch; step the optimizer once the batch is full.
+        # The hooks do not refer to this object, so that dropping it removes them.
+        self._guard = LoopGuard(model, self._optimizers)
+        weakref.finalize(self, self._guard.close)
+        ranks = Ranks(wrappers, params) if wrappers else None
+        if ranks is not None:
+            self._guard.own_ranks(ranks)
+        self._accumulator, self._skipped = Accumulator(ranks), SkippedSteps()
+        for member in self._optimizers:
+            # A scheduler steps after every micro-batch and would warn before the first full batch.
+            member._opt_called = True  # type: ignore[attr-defined]
+        self._guard.begin_batch()
+
+    def step(self, samples: float | Tensor | None = None) -> bool:
+        """Accumulate the gradient of a micro-batch, and step the optimizer if the batch is full.
 
         Args:
-            samples: Of this micro-batch, where it is not as large as the others.
+            samples: Number of examples or tokens that the micro-batch's loss is the mean of, in
+                the unit of `micro_batch`. 0 discards the gradient. Default: `micro_batch`.
 
         Returns:
-            Whether the optimizer stepped.
+            Whether this micro-batch completed a batch.
 
         Raises:
-            UserError: `backward` was called several times since the last call.
-            WorkFailed: Gradients have not been finite for many steps.
+            UserError: The training loop did something that would make the step incorrect.
+            WorkFailed: The gradient has not been finite for many steps.
         """
-        self._done += 1
-        self._samples += self._micro_batch if samples is None else samples
-        self._noise.add_part(self._micro_batch if samples is None else samples, self._loss_scale)
-        if self._done < self.plan.parts:
-            self._set_sync(self._done + 1 == self.plan.parts)
+        self._check_open()
+        count = float(self._micro_batch) if samples is None else parse_samples(samples)
+        if self._gossip is not None:
+            self._gossip.check_accumulation()
+        params = get_params(self._optimizers)
+        self._guard.check_micro_batch(params, count)
+        self._accumulator.add(params, count, loss_scale=self._loss_scale, measure=self._measures)
+        if self._accumulator.num_micro_batches < self.plan.parts:
             return False
-        self.finish()
+        self._complete_batch(is_last=False)
         return True
 
     def finish(self) -> None:
-        """Step with the micro-batches there are, as at the end of a training; none: do nothing.
+        """Step on an incomplete batch, if there is one, e.g. at the end of training.
 
-        With DistributedDataParallel only full batches are averaged over ranks, so it is refused
-        before.
+        With DistributedDataParallel every rank must call this. A rank that ran out of data early
+        takes part in the remaining steps of the other ranks.
         """
-        if not self._done:
-            return
-        if self._done < self.plan.parts and self._is_ddp:
+        self._check_open()
+        if self._num_ranks > 1:
+            while not self._complete_batch(is_last=True).is_last:
+                pass
+        elif self._accumulator.num_micro_batches:
+            self._complete_batch(is_last=True)
+
+    def close(self) -> None:
+        """Return the model and optimizer to a plain loop, discarding an incomplete batch."""
+        self._guard.close()
+        self._accumulator.reset()
+
+    @property
+    def _measures(self) -> bool:
+        return self.plan.controller.measures and self.plan.steps % self._measure_every == 0
+
+    @property
+    def _loss_scale(self) -> float:
+        return 1.0 if self._scaler is None else self._scaler.get_scale()
+
+    def _check_open(self) -> None:
+        if self._guard.is_closed:
             raise UserError(
-                "a batch that is not full cannot be finished on several ranks",
-                "leave its gradients out with optimizer.zero_grad()",
+                "this Batching was closed, or replaced by a newer one for the same parameters"
             )
-        gradients = [one.grad for one in self._noise.parameters if one.grad is not None]
-        was_measured = self._noise.is_on
-        measured = self._noise.measure()  # before clipping, and free of the loss's scale
-        if self._done > 1:
-            torch._foreach_div_(gradients, self._done)
-        lr = float(self._optimizer.param_groups[0]["lr"])
-        if not was_measured or measured is not None or self._done * self._noise.num_ranks < 2:
-            self._num_skipped = 0
-            self._step_optimizer()
-        else:
-            self._skip()
-        self._optimizer.zero_grad()
-        record = self.plan.stepped(self._samples * self._noise.num_ranks, measured, lr)
+
+    def _complete_batch(self, *, is_last: bool) -> BatchGradient:
+        params, lr = get_params(self._optimizers), get_lr(self._optimizers[0])
+        shared = {**self.plan.get_shared_values(lr), "measure_every": self._measure_every}
+        shared["max_grad_norm"] = self._max_grad_norm or 0
+        batch = self._accumulator.reduce(
+            params,
+            loss_scale=self._loss_scale,
+            measure=self._measures,
+            shared=shared,
+            is_last=is_last,
+        )
+        if not batch.num_micro_batches:
+            return batch
+        try:
+            self._step_optimizers(params, batch)
+        finally:
+            clear_gradients(params)
+            self._guard.begin_batch()
+        if batch.samples:
+            step = self.plan.steps + 1
+            is_scaled = self._scaler is not None and self._scaler.is_enabled()
+            self._skipped.update(step, is_finite=batch.is_finite, warn=not is_scaled)
+        record = self.plan.stepped(*self._get_statistics(batch), lr)
         if self._log is not None:
             self._log(record)
-        self._begin()
+        return batch
 
-    def _begin(self) -> None:
-        """Begin a batch."""
-        self._done, self._samples = 0, 0.0
-        self._loss_scale = 1.0 if self._scaler is None else self._scaler.get_scale()
-        is_due = self.plan.steps % self._every == 0
-        self._noise.is_on = self.plan.controller.measures and is_due
-        self._set_sync(self.plan.parts == 1)
+    def _step_optimizers(self, params: Sequence[Tensor], batch: BatchGradient) -> None:
+        """Step all optimizers, or none if the batch is empty or its gradient is not finite."""
+        if self._scaler is not None and batch.samples:
+            for optimizer in self._optimizers:
+                self._scaler.unscale_(optimizer)
+            self._scaler.update()
+        should_step = batch.is_finite and batch.samples > 0
+        with ExitStack() as stack:
+            stack.enter_context(self._guard.stepping())
+            for optimizer in self._optimizers:
+                stack.enter_context(self.plan.scaled(optimizer))
+            if self._gossip is not None:  # the neighbors wait for the exchange in any case
+                if not should_step:
+                    clear_gradients(params)
+                self._gossip.step_accumulated(self._max_grad_norm)
+            elif should_step:
+                if self._max_grad_norm is not None and batch.norm + CLIP_EPS > self._max_grad_norm:
+                    grads = [param.grad for param in params if param.grad is not None]
+                    torch._foreach_mul_(grads, self._max_grad_norm / (batch.norm + CLIP_EPS))
+                for optimizer in self._optimizers:
+                    optimizer.step()
 
-    def _set_sync(self, value: bool) -> None:
-        """Say whether the next `backward` averages gradients over ranks."""
-        if self._is_ddp:
-            # As its own no_sync() does
-            self._model.require_backward_grad_sync = value  # type: ignore[assignment]
-
-    def _step_optimizer(self) -> None:
-        optimizer, scaler = self._optimizer, self._scaler
-        if scaler is not None:
-            scaler.unscale_(optimizer)
-        if self._max_grad_norm is not None:
-            nn.utils.clip_grad_norm_(self._noise.parameters, self._max_grad_norm)
-        self._is_stepping = True
-        try:
-            with self.plan.scaled(optimizer):
-                optimizer.step() if scaler is None else scaler.step(optimizer)
-        finally:
-            self._is_stepping = False
-        if scaler is not None:
-            scaler.update()
-
-    def _skip(self) -> None:
-        """Leave out a step whose gradient is not finite."""
-        self._num_skipped += 1
-        step = self.plan.steps + 1
-        if self._scaler is not None:  # it lowers its scale when it sees such gradients
-            self._step_optimizer()
-        elif self._num_skipped == 1:
-            warnings.warn(f"step {step}: the gradient is not finite; left out", stacklevel=4)
-        if self._num_skipped >= MOST_SKIPPED:
-            raise WorkFailed(
-                f"step {step}: the gradient has not been finite for {MOST_SKIPPED} steps",
-                "a lower learning rate may help",
-            )
-
-    def _refuse_foreign_steps(self, *_: Any) -> None:
-        if not self._is_stepping:
-            raise UserError(
-                "optimizer.step() was called beside batching.step()",
-                "call batching.step() alone: it steps the optimizer once a batch is full",
-            )
+    def _get_statistics(self, batch: BatchGradient) -> tuple[float, Measured | None]:
+        """Return the controller's inputs. Gossip ranks average them to keep stepping together."""
+        if self._gossip is None:
+            return batch.samples, batch.measured
+        samples, fraction, *means = self._gossip.mean_scalars(
+            [batch.samples, batch.measured is not None, *(batch.measured or (0, 0, 0))]
+        )
+        return samples, Measured(*(mean / fraction for mean in means)) if fraction else None
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a checkpoint needs beside model and optimizer, as plain numbers.
+        """Return the controller's state as plain numbers.
 
-        Take it after `step` returned True: gradients of a batch that is not full are not in it.
+        Call this after `step` returned True or after `finish`: it contains no gradients.
         """
+        if self._accumulator.num_micro_batches:
+            warnings.warn(
+                "state_dict() omits the gradients of the incomplete batch; save after step() "
+                "returned True or after finish()",
+                stacklevel=2,
+            )
         return self.plan.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Put back what `state_dict` gave; with another number of ranks the batch stays."""
-        before, now = self.plan.load_state_dict(state), self._noise.num_ranks
-        if before != now:
+        """Restore a `state_dict`. The global batch size is kept if the world size differs."""
+        self._check_open()
+        saved_ranks = self.plan.load_state_dict(state)
+        if saved_ranks != self._num_ranks:
             warnings.warn(
-                f"saved with {before} processes and loaded with {now}: batches are shared out anew",
+                f"saved with {saved_ranks} processes and loaded with {self._num_ranks}: the batch "
+                "is redistributed",
                 stacklevel=2,
             )
-        self._begin()
+        self._accumulator.reset()
+        clear_gradients(get_params(self._optimizers))
+        self._guard.begin_batch()
 
 
 def accelerated(accelerator: Any, model: nn.Module, optimizer: Any, **settings: Any) -> Batching:
-    """Return `Batching` for what `accelerator.prepare` returned.
+    """Return a `Batching` for the objects that `accelerator.prepare` returned.
 
     The loop calls `accelerator.backward(loss)`, then `batching.step()`, without `accumulate`.
 
     Args:
-        accelerator: Of accelerate.
-        model: As prepared.
-        optimizer: As prepared.
-        **settings: As for `Batching`.
+        accelerator: An `accelerate.Accelerator`.
+        model: The prepared model.
+        optimizer: The prepared optimizer, or a list of them.
+        **settings: Keyword arguments of `Batching`.
 
     Raises:
         UserError: The accelerator accumulates gradients itself.
@@ -238,7 +325,8 @@ def accelerated(accelerator: Any, model: nn.Module, optimizer: Any, **settings: 
     if accelerator.gradient_accumulation_steps != 1:
         raise UserError(
             "the accelerator accumulates gradients itself",
-            "make it with gradient_accumulation_steps=1; Batching says when a batch is full",
+            "create it with gradient_accumulation_steps=1; Batching decides when a batch is full",
         )
-    plain = getattr(optimizer, "optimizer", optimizer)
-    return Batching(model, plain, scaler=accelerator.scaler, **settings)
+    prepared = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
+    optimizers = [getattr(member, "optimizer", member) for member in prepared]
+    return Batching(model, optimizers, scaler=accelerator.scaler, **settings)

@@ -9,22 +9,21 @@ any size).
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections import defaultdict
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch  # noqa: TID253 - nothing imports this early
 import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
 
+from mlscale.batching.ranks import find_ddp_modules
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from torch import Tensor
+    from torch import Tensor, nn
     from torch.utils.hooks import RemovableHandle
-
-SHARDED = ("DTensor", "FlatParameter")
-"""Types of parameters of which each process has only a part."""
 
 
 class Measured(NamedTuple):
@@ -109,18 +108,14 @@ class GradientNoise:
         self.parameters = [one for one in model.parameters() if one.requires_grad]
         if not self.parameters:
             raise UserError("the model has no trainable parameter")
-        if any(type(one).__name__ in SHARDED for one in self.parameters):
-            raise UserError(
-                "gradient noise cannot be measured where processes share out the parameters",
-                "use DistributedDataParallel, not FSDP",
-            )
-        group: Any = model.process_group if is_ddp(model) else None
+        wrappers = find_ddp_modules(model)
+        group: Any = wrappers[0].process_group if wrappers else None
         self._group = group
         self.num_ranks = dist.get_world_size(group) if group is not None else 1
         self._hooks: list[RemovableHandle] = []
         self._is_on = False
         self.is_on = True
-        self._norms: list[Tensor] = []
+        self._norms: list[tuple[int, Tensor]] = []
         self._parts: list[tuple[Tensor, float, float]] = []
 
     @property
@@ -135,15 +130,18 @@ class GradientNoise:
             for hook in self._hooks:
                 hook.remove()
             self._hooks = [
-                one.register_hook(self._take)  # type: ignore[no-untyped-call]
-                for one in self.parameters
+                param.register_hook(partial(self._take, index))  # type: ignore[no-untyped-call]
+                for index, param in enumerate(self.parameters)
                 if value
             ]
 
-    def _take(self, gradient: Tensor) -> None:
+    def _take(self, index: int, gradient: Tensor | None) -> None:
+        if gradient is None:
+            return
         if gradient.is_sparse:
             gradient = gradient.coalesce().values()
-        self._norms.append(torch.linalg.vector_norm(gradient, dtype=torch.float32))
+        dtype = torch.promote_types(gradient.dtype, torch.float32)
+        self._norms.append((index, torch.linalg.vector_norm(gradient, dtype=dtype)))
 
     def add_part(self, samples: float = 1.0, weight: float = 1.0) -> None:
         """Take what the last `backward` added as a part.
@@ -158,15 +156,18 @@ class GradientNoise:
         """
         if not self._is_on:
             return
-        if len(self._norms) > len(self.parameters):
-            raise UserError(
-                "backward() was called several times for one micro-batch",
-                "add the losses and call it once",
-            )
         norms, self._norms = self._norms, []
+        if len(dict(norms)) < len(norms):
+            raise UserError(
+                "backward() was called several times for one micro-batch, or a shared parameter "
+                "is used under reentrant checkpointing",
+                "sum the losses and call backward() once; checkpoint with use_reentrant=False",
+            )
         device = self.parameters[0].device
-        together = torch.stack([one.to(device) for one in norms]) if norms else torch.zeros(1)
-        self._parts.append((together.square().sum(), samples, weight))
+        together = torch.stack(
+            [norm.to(device) for _, norm in norms] or [torch.zeros(()).to(device)]
+        )
+        self._parts.append((together.square().sum(), samples, weight if samples else 0.0))
 
     def measure(self) -> Measured | None:
         """Return what the parts since the last call say; None where they say nothing.
@@ -174,15 +175,15 @@ class GradientNoise:
         That is where there are fewer than two parts or a gradient is not finite.
         """
         parts, self._parts = self._parts, []
-        if not self._is_on:
+        if not self._is_on or not parts:
             return None
         gradients = [one.grad for one in self.parameters if one.grad is not None]
-        whole = squared_norm(gradients, self.parameters[0].device)
+        whole = squared_norm(gradients).to(self.parameters[0].device)
         norms = torch.stack([norm for norm, _, _ in parts]).sum().to(whole.device)
         own = [
             sum(weight for _, _, weight in parts),
             sum(weight**2 for _, _, weight in parts),
-            sum(weight**2 / samples for _, samples, weight in parts),
+            sum(weight**2 / samples for _, samples, weight in parts if samples),
             sum(samples for _, samples, _ in parts),
         ]
         numbers = torch.stack([whole, norms, *torch.tensor(own, device=whole.device)])
@@ -197,18 +198,16 @@ class GradientNoise:
         self.is_on = False
 
 
-def is_ddp(model: nn.Module) -> bool:
-    """Return whether a model is wrapped in DistributedDataParallel."""
-    return isinstance(model, nn.parallel.DistributedDataParallel)
-
-
-def squared_norm(gradients: Sequence[Tensor], device: torch.device) -> Tensor:
-    """Return the squared norm of all gradients together, in float32."""
+def squared_norm(gradients: Sequence[Tensor]) -> Tensor:
+    """Return the squared L2 norm of all gradients together, in at least float32 precision."""
     if not gradients:
-        return torch.zeros((), device=device)
-    norms = torch._foreach_norm(
-        [one.coalesce().values() if one.is_sparse else one for one in gradients],
-        2,
-        dtype=torch.float32,
-    )
-    return torch.stack([one.to(device) for one in norms]).square().sum()
+        return torch.zeros(())
+    groups: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)
+    for grad in gradients:
+        groups[grad.device, grad.dtype].append(grad.coalesce().values() if grad.is_sparse else grad)
+    total = None
+    for (_, dtype), group in groups.items():
+        norms = torch._foreach_norm(group, 2, dtype=torch.promote_types(dtype, torch.float32))
+        squared = torch.stack(norms).square().sum()
+        total = squared if total is None else total + squared.to(total.device)
+    return cast("Tensor", total)

@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import math
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from numbers import Real
+from typing import TYPE_CHECKING, Any, get_args
 
-from mlscale.batching.controllers.base import Seen
-from mlscale.core.errors import UserError
+from mlscale.batching.config import LrRule
+from mlscale.batching.controllers.base import Controller, Seen
+from mlscale.batching.validation import check_positive, check_type
+from mlscale.core.errors import UserError, unknown_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from torch.optim import Optimizer
 
-    from mlscale.batching.config import LrRule
-    from mlscale.batching.controllers.base import Controller
     from mlscale.batching.noise import Measured
 
 SMOOTHING = 0.95
@@ -42,7 +43,7 @@ class Plan:
         keep_beta2: Whether Adam's second moments look back over as many samples, not steps.
 
     Raises:
-        UserError: The bounds cross, or a batch within them cannot be measured.
+        UserError: An argument is invalid, or the bounds admit no measurable batch.
     """
 
     def __init__(
@@ -57,7 +58,15 @@ class Plan:
         lr_rule: LrRule = "root",
         keep_beta2: bool = False,
     ) -> None:
-        self.controller, self.lr_rule, self.keep_beta2 = controller, lr_rule, keep_beta2
+        check_type("controller", controller, Controller, "a name or a Controller instance")
+        check_type("keep_beta2", keep_beta2, bool, "True or False")
+        check_positive("micro_batch", micro_batch)
+        bounds = {"first_batch": first_batch, "min_batch": min_batch, "max_batch": max_batch}
+        for name, bound in bounds.items():
+            if bound is not None:
+                check_positive(name, bound)
+        self.controller, self.keep_beta2 = controller, keep_beta2
+        self.lr_rule = _parse_lr_rule(lr_rule)
         self.round = micro_batch * num_ranks  # the samples of a micro-batch on every rank
         self._num_ranks = num_ranks
         least = 2 * micro_batch if controller.measures else micro_batch
@@ -75,6 +84,11 @@ class Plan:
             raise UserError(
                 f"the batch cannot start at {first:g} and stay between {low:g} and {high:g}",
                 "the least, the first and the largest batch must come in this order",
+            )
+        if max_batch is not None and max_batch < self.round:
+            raise UserError(
+                f"max_batch={max_batch:g} is less than one micro-batch of {micro_batch:g} on each "
+                f"of {num_ranks} ranks"
             )
         # On each rank, whole micro-batches
         self._fewest = max(1, math.ceil(low / self.round - 1e-9))
@@ -119,16 +133,27 @@ class Plan:
         groups = optimizer.param_groups
         before = [{name: group.get(name) for name in ("lr", "betas")} for group in groups]
         growth = self.parts * self.round / self._first
+        if self.lr_rule != "none" and any(group.get("lr") is None for group in groups):
+            raise UserError("the optimizer has no learning rate to scale", 'pass lr_rule="none"')
         for group in groups:
-            group["lr"] = group["lr"] * self.lr_factor()
+            if self.lr_rule != "none":
+                group["lr"] = group["lr"] * self.lr_factor()
             if self.keep_beta2 and "betas" in group:
-                beta1, beta2 = group["betas"]
-                group["betas"] = (beta1, beta2**growth)
+                beta1, beta2, *others = group["betas"]
+                group["betas"] = (beta1, beta2**growth, *others)
         try:
             yield
         finally:
             for group, values in zip(groups, before, strict=True):
                 group.update({name: value for name, value in values.items() if value is not None})
+
+    def get_shared_values(self, lr: float) -> dict[str, float]:
+        """Return the named values that all ranks must agree on before the next step."""
+        return {
+            "step count": self.steps,
+            "batch size": self.parts * self.round,
+            "learning rate": lr * self.lr_factor(),
+        }
 
     def stepped(self, samples: float, measured: Measured | None, lr: float) -> dict[str, Any]:
         """Take in a step, decide on the next batch, and return a record of it.
@@ -158,6 +183,9 @@ class Plan:
             lr_share=lr / self._largest_lr if self._largest_lr else 1.0,
         )
         wanted = self.controller.next_batch(seen)
+        if not isinstance(wanted, Real) or math.isnan(wanted):
+            name = type(self.controller).__name__
+            raise UserError(f"{name}.next_batch() must return a number, got {wanted!r}")
         self.batch = min(max(wanted, self._fewest * self.round), self._most * self.round)
         scale = self.noise_scale
         return {
@@ -179,9 +207,25 @@ class Plan:
 
         With another number the batch stays, shared out anew.
         """
+        missing = [name for name in (*STATE, "num_ranks") if name not in state]
+        if missing:
+            raise UserError(f"invalid Batching state: missing {', '.join(missing)}")
         for name in STATE:
             setattr(self, name, state[name])
         return int(state["num_ranks"])
+
+
+def get_lr(optimizer: Any) -> float:
+    """Return the learning rate of the first parameter group, or 0 if it has none."""
+    lr = optimizer.param_groups[0].get("lr")
+    return 0.0 if lr is None else float(lr)
+
+
+def _parse_lr_rule(name: str) -> str:
+    rules = (*get_args(LrRule), "sqrt")
+    if name not in rules:
+        raise unknown_name("lr_rule", str(name), rules, listing=f"rules: {', '.join(rules)}")
+    return "root" if name == "sqrt" else name
 
 
 STATE = ("batch", "steps", "samples", "_trace", "_squared", "_largest_lr", "_first")

@@ -46,7 +46,7 @@ from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.topology import Topology
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from torch.utils.hooks import RemovableHandle
 
@@ -200,6 +200,30 @@ class Gossip(Uneven):
             self.optimizer.step if scaler is None else lambda: scaler.step(self.optimizer),
             max_grad_norm,
         )
+
+    def check_accumulation(self) -> None:
+        """Check that `Batching` can accumulate gradients for `step_accumulated`.
+
+        Raises:
+            UserError: This is called inside `join`.
+        """
+        if self._join_config.enable:
+            raise UserError(
+                "Batching does not support gossip.join()",
+                "on a rank without data, call batching.step(samples=0)",
+            )
+
+    def step_accumulated(self, max_grad_norm: float | None) -> None:
+        """Like `step`, for gradients that `Batching` accumulated and wrote to `.grad`."""
+        if self._changes:
+            self._changes.found()  # these gradients are expected to differ from backward()'s
+        self.step(max_grad_norm=max_grad_norm)
+
+    def mean_scalars(self, values: Sequence[float]) -> list[float]:
+        """Return the mean of each value across ranks. All ranks must call this together."""
+        local = torch.tensor(values, dtype=torch.float64, device=self._flat.x.device)
+        means: list[float] = mean_over_ranks(local, self.monitor).tolist()
+        return means
 
     def _advance(self, step: Callable[[], object], max_grad_norm: float | None = None) -> None:
         """Take a step, with the gradients there are, and average."""

@@ -185,6 +185,13 @@ class OverlappedGossip(Gossip):
                     self._step_bucket(index)
         self._finish()
 
+    def check_accumulation(self) -> None:
+        """Reject `Batching`, which needs the gradients before the parameters change."""
+        raise UserError(
+            "Batching does not support OverlappedGossip, which steps during backward()",
+            "use Gossip",
+        )
+
     def shadow(self) -> None:
         """Take part in a step of the others without data: the model is averaged, not trained."""
         self._is_shadow = True

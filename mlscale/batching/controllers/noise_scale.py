@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.batching.controllers.base import Controller
 from mlscale.batching.controllers.simigrad import check_cosine
+from mlscale.batching.validation import check_positive
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -26,8 +27,7 @@ class NoiseScale(Controller):
     """
 
     def __init__(self, multiple: float = 1.0) -> None:
-        if multiple <= 0:
-            raise UserError(f"the multiple of the noise scale must be positive, not {multiple:g}")
+        check_positive("the multiple of the noise scale", multiple)
         self.multiple = multiple
 
     @classmethod

@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.batching.controllers.base import Controller
-from mlscale.core.errors import UserError
+from mlscale.batching.validation import check_positive
 
 if TYPE_CHECKING:
     from mlscale.batching.controllers.base import Seen
+
+MAX_DOUBLINGS = 64
+"""Exceeds any batch size limit, and keeps long runs from overflowing a float."""
 
 
 class Fixed(Controller):
@@ -20,6 +23,7 @@ class Fixed(Controller):
     """
 
     def __init__(self, multiple: float = 1.0, *, measures: bool = False) -> None:
+        check_positive("the multiple of the first batch", multiple)
         self.multiple, self.measures = multiple, measures
 
     def next_batch(self, seen: Seen) -> float:
@@ -39,13 +43,12 @@ class Doubling(Controller):
     measures = False
 
     def __init__(self, every: float) -> None:
-        if every <= 0:
-            raise UserError(f"a batch cannot double every {every:g} samples")
+        check_positive("the doubling interval", every)
         self.every = every
 
     def next_batch(self, seen: Seen) -> float:
         """Return the first batch, doubled as often as it is time to."""
-        return float(seen.first_batch * 2 ** int(seen.samples / self.every))
+        return float(seen.first_batch * 2 ** min(int(seen.samples / self.every), MAX_DOUBLINGS))
 
 
 class Seesaw(Controller):

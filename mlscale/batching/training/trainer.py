@@ -110,16 +110,19 @@ class Trainer:
         # One backward pass for each micro-batch
         self.model.train()
         losses = []
-        for _ in range(parts):
+        for index in range(parts):
+            if index:
+                self.batching.step()
             x_B, y_B = self._task.train.take(self.order.take(self.step, config.micro_batch))
             x_B, y_B = self._task.augment(x_B, self._changes).to(self._device), y_B.to(self._device)
             loss = self._task.loss(self.model(x_B), y_B)
             loss.backward()  # type: ignore[no-untyped-call]
             losses.append(loss.detach())
             self.step += config.micro_batch
-            self.batching.step()
-        self.batching.finish()
         mean_loss = float(sum(losses)) / parts
+        if math.isfinite(mean_loss):  # otherwise the run fails below, without a warning
+            self.batching.step()
+            self.batching.finish()
         self.seconds += time.perf_counter() - began_s
         for workers in WORKERS:
             self.rounds[workers] += math.ceil(parts / workers)

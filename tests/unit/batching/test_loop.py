@@ -6,7 +6,7 @@ from torch import nn  # noqa: TID253
 
 from mlscale.batching.controllers.base import Controller, Seen
 from mlscale.batching.loop import Batching
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.errors import WorkFailed
 
 
 def network() -> nn.Module:
@@ -112,15 +112,6 @@ def test_measures_every_third_step_alone() -> None:
         loss_of(model, x[number : number + 1], y[number : number + 1]).backward()
         batching.step()
     assert [record["cosine"] is not None for record in records] == [True, False, False] * 2 + [True]
-
-
-def test_steps_beside_are_refused() -> None:
-    model = network()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    Batching(model, optimizer)
-    loss_of(model, *examples(4)).backward()
-    with pytest.raises(UserError, match="called beside"):
-        optimizer.step()
 
 
 def test_gradients_that_stay_infinite_end_the_training() -> None:

@@ -1,0 +1,222 @@
+"""Checks for leftovers of a plain training loop that would silently change `Batching`'s steps."""
+
+from __future__ import annotations
+
+import warnings
+import weakref
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch  # noqa: TID253 - nothing imports this early
+from torch.optim.optimizer import register_optimizer_step_pre_hook  # noqa: TID253
+from torch.utils.hooks import unserializable_hook  # noqa: TID253
+
+from mlscale.batching.accumulation import clear_gradients
+from mlscale.core.errors import UserError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
+    from torch.utils.hooks import RemovableHandle
+
+    from mlscale.batching.ranks import Ranks
+
+_GUARDS: weakref.WeakSet[LoopGuard] = weakref.WeakSet()
+
+
+def get_params(optimizers: Iterable[Optimizer]) -> list[Tensor]:
+    """Return the parameters that the optimizers currently hold, each once."""
+    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+    return list(dict.fromkeys(param for group in groups for param in group["params"]))
+
+
+def check_optimizers(optimizers: Sequence[Any]) -> None:
+    """Check that the optimizers can step on an accumulated gradient.
+
+    Raises:
+        UserError: One is not an optimizer or needs a closure, or nothing is trainable.
+    """
+    for optimizer in optimizers:
+        name = type(optimizer).__name__
+        if not isinstance(optimizer, torch.optim.Optimizer):
+            raise UserError(f"expected an optimizer, a list of optimizers or a Gossip, got {name}")
+        if name == "AcceleratedOptimizer":
+            raise UserError(
+                "the optimizer was prepared by accelerate",
+                "use mlscale.batching.loop.accelerated(accelerator, model, optimizer)",
+            )
+        if isinstance(optimizer, torch.optim.LBFGS):
+            raise UserError(
+                "LBFGS is not supported: it reevaluates the loss within a step",
+                "use an optimizer whose step() needs no closure",
+            )
+    if len(set(map(id, optimizers))) < len(optimizers):
+        raise UserError("the same optimizer was passed twice")
+    if not any(param.requires_grad for param in get_params(optimizers)):
+        raise UserError("the optimizer has no trainable parameter")
+
+
+class LoopGuard:
+    """Owns the hooks of one `Batching`. A new guard for the same parameters closes the old one.
+
+    Args:
+        model: The trained model.
+        optimizers: Optimizers that may step only within `stepping`.
+
+    Attributes:
+        is_closed: Whether `close` was called.
+        has_pending: Whether micro-batches were accumulated since the last optimizer step.
+    """
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+        self._model, self._optimizers = model, optimizers
+        params = get_params(optimizers)
+        for other in list(_GUARDS):
+            if not set(params).isdisjoint(get_params(other._optimizers)):
+                if other.has_pending:
+                    warnings.warn(
+                        "the previous Batching's incomplete batch is discarded; call its finish() "
+                        "first to train on it",
+                        stacklevel=3,
+                    )
+                other.close()
+        _GUARDS.add(self)
+        self.is_closed = self.has_pending = self._is_stepping = self._has_warned = False
+        self._ranks: Ranks | None = None
+        self._hooks = [opt.register_step_pre_hook(self._reject_step) for opt in optimizers]
+        self._watched: set[Tensor] = set()
+        self._versions: dict[Tensor, int] = {}
+        self._stale: dict[Tensor, tuple[Tensor, int]] = {}
+        self._stale_hooks: list[RemovableHandle] = []
+        self._num_params = 0
+        clear_gradients(params)
+
+    def own_ranks(self, ranks: Ranks) -> None:
+        """Release `ranks` on `close`, and until then reject other optimizers of its model."""
+        self._ranks = ranks
+        self._hooks.append(register_optimizer_step_pre_hook(self._reject_unreduced_step))
+
+    def close(self) -> None:
+        """Remove all hooks."""
+        self.is_closed = True
+        _GUARDS.discard(self)
+        for hook in (*self._hooks, *self._stale_hooks):
+            hook.remove()
+        if self._ranks is not None:
+            self._ranks.release()
+
+    @contextmanager
+    def stepping(self) -> Iterator[None]:
+        """Allow the optimizers to step."""
+        self._is_stepping = True
+        try:
+            yield
+        finally:
+            self._is_stepping = False
+
+    def begin_batch(self) -> None:
+        """Watch the gradients of the next batch. Those of the optimizers must be cleared."""
+        self.has_pending = False
+        self._versions.clear()
+        params: list[Any] = get_params(self._optimizers)
+        for param in params:
+            if param.requires_grad and param not in self._watched:
+                self._watched.add(param)
+                self._hooks.append(param.register_post_accumulate_grad_hook(self._record_version))
+        # Nothing clears the gradient of a model parameter that no optimizer holds. It must not
+        # enter the first step after add_param_group().
+        self._forget_stale()
+        self._num_params = self._count_params()
+        for param in self._model.parameters():
+            if param.grad is not None:
+                self._stale[param] = (param.grad, param.grad._version)
+                if param.requires_grad:
+                    hook = unserializable_hook(partial(self._drop_stale, param))  # type: ignore[no-untyped-call]
+                    self._stale_hooks.append(param.register_hook(hook))
+
+    def check_micro_batch(self, params: Sequence[Tensor], samples: float) -> None:
+        """Check that `.grad` holds the unmodified gradient of one micro-batch.
+
+        Raises:
+            UserError: The gradients are missing, were modified or include earlier batches.
+        """
+        for param in params if self._stale else ():
+            grad, version = self._stale.get(param, (None, 0))
+            if grad is not None and param.grad is grad:
+                if grad._version != version:
+                    raise UserError(
+                        "a parameter was added to the optimizer between backward() and "
+                        "batching.step(), and its gradient includes earlier batches",
+                        "call add_param_group() before the forward pass",
+                    )
+                param.grad = None
+        self._forget_stale()
+        versions, self._versions = self._versions, {}
+        modified = [
+            versions.get(param, grad._version) != grad._version
+            for param in params
+            if (grad := param.grad) is not None
+        ]
+        if samples and not modified:
+            raise UserError(
+                "batching.step() found no gradients",
+                "call backward() first and remove optimizer.zero_grad(); for an empty "
+                "micro-batch, call batching.step(samples=0)",
+            )
+        if samples and all(modified):
+            raise UserError(
+                "gradients were modified between backward() and batching.step()",
+                "remove zero_grad(), clip_grad_norm_() and unscale_(); pass max_grad_norm= and "
+                "scaler= to Batching",
+            )
+        if any(modified) and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                "some gradients were modified between backward() and batching.step(); this "
+                "applies to one micro-batch, not to the whole batch",
+                stacklevel=3,
+            )
+        self.has_pending = True
+
+    def _record_version(self, param: Tensor) -> None:
+        if param.grad is not None:
+            self._versions[param] = param.grad._version
+
+    def _count_params(self) -> int:
+        return sum(len(group["params"]) for opt in self._optimizers for group in opt.param_groups)
+
+    def _drop_stale(self, param: Tensor, _grad: Tensor) -> None:
+        if (
+            param in self._stale
+            and self._count_params() != self._num_params
+            and param in set(get_params(self._optimizers))
+        ):
+            del self._stale[param]
+            param.grad = None
+
+    def _forget_stale(self) -> None:
+        for hook in self._stale_hooks:
+            hook.remove()
+        self._stale, self._stale_hooks = {}, []
+
+    def _reject_step(self, *_: Any) -> None:
+        if not self._is_stepping:
+            raise UserError(
+                "optimizer.step() was called in addition to batching.step()",
+                "remove it, or call batching.close() to return to a plain training loop",
+            )
+
+    def _reject_unreduced_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._ranks is None or any(guard._is_stepping for guard in _GUARDS):
+            return
+        if optimizer in self._optimizers:
+            self._reject_step()
+        if not self._ranks.wrapped_params.isdisjoint(get_params([optimizer])):
+            raise UserError(
+                "another optimizer steps the DistributedDataParallel model, and its gradients are "
+                "not reduced across ranks",
+                "pass all optimizers to Batching as a list, or call batching.close() first",
+            )
