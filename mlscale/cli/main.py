@@ -21,7 +21,7 @@ from mlscale.cli.groups import Root
 from mlscale.core.errors import MlscaleError, UserError, nearest
 from mlscale.core.files import NO_ROOM
 from mlscale.core.safe_text import visible
-from mlscale.core.torchrun import LEADS_FIRST_S, follows
+from mlscale.core.torchrun import LEADS_FIRST_S, torchrun_world
 
 READER_GONE = 128 + 13  # what a shell reports of a program that SIGPIPE ended
 
@@ -122,15 +122,19 @@ def _unforeseen(error: Exception, *, debug: bool) -> int:
 
 
 def _fail(message: str, hint: str | None, code: int, *, debug: bool) -> int:
-    if rank := follows():
-        time.sleep(LEADS_FIRST_S if code == UserError.exit_code else 0)
-        message = f"rank {rank}: {message}"
+    world = torchrun_world()
+    if world and world.local_rank and code == UserError.exit_code:
+        time.sleep(LEADS_FIRST_S)
     if debug:
         traceback.print_exc()
         sys.stderr.write(getattr(sys.exception(), "worker_traceback", ""))
     from mlscale.cli.render import print_error
 
-    print_error(message, hint)
+    print_error(f"rank {world.rank}: {message}" if world and world.rank else message, hint)
+    if world and world.rank != world.local_rank and code == UserError.exit_code:
+        from mlscale.core.distributed.launch import report_startup_failure
+
+        report_startup_failure(world, UserError(message, hint))
     return code
 
 

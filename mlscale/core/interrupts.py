@@ -62,14 +62,3 @@ def deferred_interrupts() -> Iterator[Interrupts]:
         yield interrupts
     if interrupts.pending:
         raise KeyboardInterrupt
-
-
-@contextmanager
-def ended_at_once() -> Iterator[None]:
-    """Let signals end this process while it waits in a library, where Python hears none."""
-    before = [signal.signal(number, signal.SIG_DFL) for number in SIGNALS]
-    try:
-        yield
-    finally:
-        for number, handler in zip(SIGNALS, before, strict=True):
-            signal.signal(number, handler)

@@ -1,96 +1,109 @@
-"""A run that processes of torchrun share: where its checkpoints go, and why it has ended.
+"""A run that the ranks of a torchrun launch share: its inputs, checkpoints and failures.
 
-Rank 0 alone has the run's directory and speaks; the others may see it too.
+Only rank 0 owns the run directory. The other ranks write checkpoints to it if they all see it.
 """
 
 from __future__ import annotations
 
 import contextlib
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
-
-from mlscale.core.distributed import FirstFailure, MissingRankError, RankMonitor
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.checkpoints import checkpoint_steps
+from mlscale.core.distributed.launch import as_missing_rank, explain_missing_rank
+from mlscale.core.distributed.session import ReportedUserError
+from mlscale.core.errors import WorkFailed
 from mlscale.core.safe_text import command_line
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
-    from torch._C._distributed_c10d import Store
-
+    from mlscale.core.data.source import Source
+    from mlscale.core.distributed import Session
     from mlscale.core.runs import Run
-    from mlscale.core.torchrun import World
 
-FOLDER = "mlscale/run"
+CHECKPOINTS = "checkpoints"
+
+
+def check_same_data(session: Session, source: Source) -> None:
+    """Check that all ranks have read the same files and loaded the same dataset.
+
+    Args:
+        session: The connection to the other ranks.
+        source: The loaded dataset. Its digest also covers data that comes from a package.
+
+    Raises:
+        UserError: A rank's inputs differ from those of rank 0.
+    """
+    session.check_inputs([(f"{source.name} from {source.origin}", source.sha256)])
 
 
 @contextlib.contextmanager
-def explained(run: Run, world: World, store: Store) -> Iterator[None]:
-    """Let rank 0 say why a training in the block has ended, and how to resume it.
+def explain_failures(run: Run, session: Session, folder_prefix: str) -> Iterator[None]:
+    """On rank 0, add to the failure of another rank which checkpoint is on disk.
 
     Args:
-        run: With a record for each epoch that was finished.
-        world: Of torchrun.
-        store: That all ranks reach.
+        run: Has one record per finished epoch.
+        session: The connection to the other ranks.
+        folder_prefix: The name of a rank's checkpoint folder, without the rank.
 
     Raises:
-        WorkFailed: On rank 0: another rank is gone, late or has failed.
+        WorkFailed: On rank 0: another rank has exited, timed out or failed.
     """
     try:
         yield
-    except (MissingRankError, KeyboardInterrupt) as error:
-        if world.rank:
+    except (WorkFailed, RuntimeError, KeyboardInterrupt) as error:
+        if session.world.rank:
             raise
-        cause = FirstFailure(store).read()  # torchrun ends this process too, as Ctrl-C would
-        if cause is None:
-            if isinstance(error, KeyboardInterrupt):
-                raise
-            cause = error.said
-        done = len(run.records)
-        kept = f"the checkpoint of epoch {done:,} is kept" if done else "no epoch was finished"
-        raise WorkFailed(f"{cause}; {kept}", _way_on(run)) from None
+        if missing := as_missing_rank(session.world, error):
+            cause = explain_missing_rank(session, missing)
+        elif isinstance(error, KeyboardInterrupt) and (reported := session.read_failure()):
+            cause = reported  # torchrun sends SIGTERM when another rank has failed
+        else:
+            raise
+        epoch = _find_last_checkpoint(run, session.world.size, folder_prefix)
+        if epoch and run.path is not None:
+            resume = command_line(["mlscale", "runs", "resume", run.path])
+            raise WorkFailed(
+                f"{cause.message}; the checkpoint of epoch {epoch:,} is kept",
+                f"resume with: torchrun ... -m {resume}",
+            ) from None
+        raise WorkFailed(f"{cause.message}; there is no checkpoint", cause.hint) from None
 
 
-def _way_on(run: Run) -> str | None:
-    """Return how to resume. A run of torchrun also resumes without it."""
-    if not run.records or run.path is None:
-        return None
-    return f"resume with: torchrun ... -m {command_line(['mlscale', 'runs', 'resume', run.path])}"
+def _find_last_checkpoint(run: Run, num_ranks: int, folder_prefix: str) -> int:
+    """Return the last logged epoch for which every rank has a checkpoint on disk, or 0."""
+    if run.path is None:
+        return 0
+    epochs = set(range(1, len(run.records) + 1))
+    for rank in range(num_ranks):
+        epochs &= set(checkpoint_steps(run.path / CHECKPOINTS / f"{folder_prefix}{rank}"))
+    return max(epochs, default=0)
 
 
-def shared_checkpoints(run: Run, world: World, store: Store, *, resumes: bool) -> Path | None:
-    """Return the folder for checkpoints; None where some rank cannot see the run's directory.
+def shared_checkpoints(run: Run, session: Session, *, resumes: bool) -> Path | None:
+    """Return the checkpoint folder, or None if a rank does not see the run directory.
 
     Args:
-        run: With a directory on rank 0 alone.
-        world: Of torchrun.
-        store: That all ranks reach.
-        resumes: Whether the training continues from checkpoints.
+        run: Has a directory only on rank 0.
+        session: The connection to the other ranks.
+        resumes: Whether training continues from a checkpoint.
 
     Raises:
-        UserError: It does, and some rank cannot see them.
-        MissingRankError: Another rank is gone or late.
+        UserError: Training resumes, and a rank does not see the checkpoints.
     """
-    if world.rank == 0:
-        store.set(FOLDER, "" if run.path is None else str(run.path.resolve()))
-    folder = store.get(FOLDER).decode()
-    if not folder:
+    directory, excluded = session.share_directory(run.path)
+    if directory is None:
         return None
-    sees = torch.tensor([Path(folder, "config.json").exists()], dtype=torch.int)
-    with RankMonitor(world.rank, world.size).watching():
-        dist.all_reduce(sees, op=dist.ReduceOp.MIN)
-    if int(sees):
-        return Path(folder, "checkpoints")
-    if resumes:
-        raise UserError(
-            "not every rank sees the run directory, so training cannot resume from it",
-            "put it on a file system that all share",
-        )
-    run.note(
-        "not every rank sees the run directory, which needs a file system that all share: no "
-        "checkpoints are kept"
+    if not excluded:
+        return directory / CHECKPOINTS
+    problem = (
+        f"not every rank sees the run directory ({session.describe_rank(excluded[0])} does not)"
     )
+    if resumes:
+        raise ReportedUserError(
+            f"{problem}, so training cannot resume from it",
+            f"put {directory} on a shared file system, or resume on its machine without torchrun",
+        )
+    run.note(f"{problem}: without a shared file system, no checkpoints are kept")
     return None

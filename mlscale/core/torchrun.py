@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from mlscale.core.errors import MlscaleError
 
 LEADS_FIRST_S = 10.0
-"""Wrong usage is most often that of all ranks: rank 0 says so, and torchrun ends the others."""
+"""Delay of a user error on all but a machine's first rank, so that it is usually printed once."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ def make_mixer(
     *,
     seed: int = 0,
 ) -> DoublingMixer:
-    """Return what carries values between the processes of the default group.
+    """Return what carries values between the ranks of the default group. All must call this.
 
     Args:
         device: Where the values are.
@@ -44,14 +44,18 @@ def make_mixer(
     Raises:
         UserError: The values are on a GPU and the group is not of NCCL.
     """
-    if device.type == "cpu":
-        return DoublingMixer(rank, num_ranks, round_at, seed)
-    if device.type != "cuda" or not _has_nccl():
+    if device.type != "cpu" and (device.type != "cuda" or not _has_nccl()):
         raise UserError(
             f"the parameters are on {device}, and this process group carries none from there",
             "call init_process_group with nccl for CUDA devices, or train on the CPU over gloo",
         )
-    return NcclMixer(rank, num_ranks, round_at, seed, device=device)
+    if device.type == "cpu":
+        mixer = DoublingMixer(rank, num_ranks, round_at, seed)
+    else:
+        mixer = NcclMixer(rank, num_ranks, round_at, seed, device=device)
+    if num_ranks > 1:
+        mixer.monitor.renew_report_keys(device)
+    return mixer
 
 
 def _has_nccl() -> bool:

@@ -7,15 +7,13 @@ import functools
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.devices import choice_in_words, resolve_device, use_threads
-from mlscale.core.distributed import joined
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
 from mlscale.decentral.training.engines.processes import train_in_processes
 from mlscale.decentral.training.engines.simulate import simulate
 from mlscale.decentral.training.engines.torchrun import (
-    check_world,
-    choose_own_device,
+    join_replicas,
     train_together,
 )
 from mlscale.decentral.training.observer import Observer, kept_mean
@@ -59,11 +57,9 @@ def run(config: TrainConfig, run: Run) -> Result:
         if world is None:
             run.device, engine = choose_device(config), ENGINES[config.engine]
         else:
-            check_world(config, world)
-            choose = functools.partial(choose_own_device, config, world)
-            met = until_done.enter_context(joined(world, choose, config.silence_limit_s))
-            run.device = met.device
-            engine = functools.partial(train_together, world=world, store=met.store)
+            session = until_done.enter_context(join_replicas(config, world))
+            run.device = session.device
+            engine = functools.partial(train_together, session=session)
 
         # The task, each replica's examples, and the graphs; what does not fit is refused here.
         setup = make_setup(config)

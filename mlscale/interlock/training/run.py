@@ -16,7 +16,6 @@ from safetensors.torch import save
 from mlscale.core.checkpoints import load_checkpoint
 from mlscale.core.config import to_dict
 from mlscale.core.devices import choice_in_words, use_threads
-from mlscale.core.distributed import joined
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.tasks.base import evaluate
@@ -36,8 +35,7 @@ from mlscale.interlock.training.processes import train_in_processes
 from mlscale.interlock.training.report import write_report
 from mlscale.interlock.training.torchrun import (
     agree,
-    check_world,
-    choose_own_device,
+    join_stages,
     train_together,
 )
 
@@ -72,14 +70,15 @@ def run(config: TrainConfig, run: Run) -> Result:
             engine = train_in_one if config.engine == "one" else train_in_processes
             pipeline, first = begin(config, run, folder)
         else:
-            check_world(config, world)
-            met = until_done.enter_context(
-                joined(world, partial(choose_own_device, world), config.silence_limit_s)
-            )
-            run.device = met.device
-            engine = partial(train_together, run=run, world=world, store=met.store)
+            session = until_done.enter_context(join_stages(config, world))
+            run.device = session.device
+            engine = partial(train_together, run=run, session=session)
             start = begin(config, run, folder) if world.rank == 0 else None
-            pipeline, first = agree(start, config, met.store)
+            pipeline, first = agree(start, config, session)
+
+        # Change the run directory only now that the settings and inputs are accepted.
+        run.write(PLACES, json.dumps(pipeline.places))
+        run.rewind(first)
 
         # Train, and look at the whole network after each epoch.
         run.reporter.note(choice_in_words("float32", run.device))
@@ -107,9 +106,7 @@ def run(config: TrainConfig, run: Run) -> Result:
 def begin(config: TrainConfig, run: Run, folder: Path) -> tuple[Pipeline, int]:
     """Return what is trained, and how many epochs of it are done."""
     pipeline = make_pipeline(config, _places(folder))
-    run.write(PLACES, json.dumps(pipeline.places))
     first = last_common(folder / "checkpoints", config.stages, len(run.records))
-    run.rewind(first)
     if first:
         run.note(f"resumes from the checkpoint of epoch {first:,}")
     left = len(pipeline.task.train) % config.batch

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
 from typing import TYPE_CHECKING, Any
 
@@ -12,29 +11,45 @@ import torch.distributed as dist  # noqa: TID253
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.devices import own_device
-from mlscale.core.distributed import RankMonitor
+from mlscale.core.distributed import RankMonitor, join_world
+from mlscale.core.distributed.agreement import get_shared_settings
 from mlscale.core.errors import UserError
-from mlscale.core.shared_run import explained, shared_checkpoints
+from mlscale.core.shared_run import check_same_data, explain_failures, shared_checkpoints
 from mlscale.interlock.training.learner import Learner, make_pipeline, stage_folder
 from mlscale.interlock.training.worker import stage_epochs, write_trace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+    from contextlib import AbstractContextManager
 
     from torch import Tensor, nn
-    from torch._C._distributed_c10d import Store
 
+    from mlscale.core.distributed import Session
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import World
     from mlscale.interlock.config import TrainConfig
     from mlscale.interlock.training.learner import Pipeline
     from mlscale.interlock.training.run import Observer
 
-START = "mlscale/start"
-TRACE = "mlscale/trace"
 WEIGHTS = 1 << 20
 """Tag of weights, beyond those of losses."""
 REPORTED = ("loss", "seconds", "busy", "bytes_sent")
+
+
+def join_stages(config: TrainConfig, world: World) -> AbstractContextManager[Session]:
+    """Return the context in which this process is one stage of a torchrun launch."""
+
+    def choose_device() -> str:
+        check_world(config, world)
+        return choose_own_device(world)
+
+    return join_world(
+        world,
+        "interlock.train",
+        get_shared_settings(config),
+        choose_device=choose_device,
+        timeout_s=config.silence_limit_s,
+    )
 
 
 def check_world(config: TrainConfig, world: World) -> None:
@@ -59,41 +74,44 @@ def choose_own_device(world: World) -> str:
 
 
 def agree(
-    start: tuple[Pipeline, int] | None, config: TrainConfig, store: Store
+    start: tuple[Pipeline, int] | None, config: TrainConfig, session: Session
 ) -> tuple[Pipeline, int]:
-    """Return what is trained and how many epochs of it are done, as rank 0 alone knows.
+    """Return the pipeline with rank 0's split points, and the number of finished epochs.
 
     Args:
-        start: On rank 0.
+        start: The same pair on rank 0, and None on the other ranks.
         config: The settings.
-        store: That all ranks reach.
+        session: The connection to the other ranks.
+
+    Raises:
+        UserError: The ranks have different inputs.
     """
-    if start is not None:
-        store.set(START, json.dumps([start[0].places, start[1]]))
-        return start
-    places, first = json.loads(store.get(START))
-    return make_pipeline(config, places), first
+    split_points, first = session.broadcast(start and [start[0].places, start[1]])
+    pipeline = start[0] if start else make_pipeline(config, split_points)
+    check_same_data(session, pipeline.task.source)
+    return pipeline, first
 
 
 def train_together(
-    pipeline: Pipeline, first: int, observer: Observer, *, run: Run, world: World, store: Store
+    pipeline: Pipeline, first: int, observer: Observer, *, run: Run, session: Session
 ) -> None:
     """Train the stage of this process.
 
     Args:
-        pipeline: What all stages have in common.
-        first: Epochs that are done.
-        observer: Measures, on rank 0.
-        run: With a directory on rank 0 alone.
-        world: Of torchrun.
-        store: That all ranks reach.
+        pipeline: The task and the split points.
+        first: The number of finished epochs.
+        observer: Evaluates and logs each epoch, on rank 0.
+        run: Has a directory only on rank 0.
+        session: The connection to the other ranks.
 
     Raises:
-        WorkFailed: A stage failed or is gone; the checkpoints are kept.
+        UserError: Training resumes, and not every rank sees the checkpoints.
+        WorkFailed: A stage has failed, exited or timed out.
     """
+    world, trace = session.world, []
     keep_freed_memory()
-    with explained(run, world, store):
-        folder = shared_checkpoints(run, world, store, resumes=first > 0)
+    with explain_failures(run, session, "stage-"):
+        folder = shared_checkpoints(run, session, resumes=first > 0)
         own = None if folder is None else stage_folder(folder, world.rank)
         learner = Learner(pipeline, world.rank, own, run.device)
         if first:
@@ -103,14 +121,14 @@ def train_together(
                 observer.progress(epoch, batch)
                 continue
             learner.save(epoch + 1)
-            store.set(f"{TRACE}/{world.rank}", json.dumps(report["trace"]))
+            trace = report["trace"]
             reports = _hand_in(report, learner.stage.body, observer.bodies, world)
             if world.rank == 0:
                 observer.take(epoch, reports)
-        is_one_clock = world.local_size == world.size and run.device == "cpu"
-        if world.rank == 0 and is_one_clock:
-            for rank in range(world.size if first < pipeline.config.epochs else 0):
-                write_trace(observer.traces, rank, json.loads(store.get(f"{TRACE}/{rank}")))
+        has_one_clock = world.local_size == world.size and run.device == "cpu"
+        if has_one_clock and first < pipeline.config.epochs:
+            for rank, rank_trace in enumerate(session.all_gather(trace)):
+                write_trace(observer.traces, rank, rank_trace)
 
 
 def _hand_in(

@@ -7,6 +7,7 @@ import json
 import queue
 import threading
 import time
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -39,7 +40,7 @@ Groups = dict[tuple[int, int, int], "dist.ProcessGroup"]
 """By sender, receiver and loss (-1 of activations), where messages need groups of their own."""
 
 
-def groups_of(table: Sequence[Route], device: str) -> Groups:
+def groups_of(table: Sequence[Route], device: str, timeout_s: float = 600.0) -> Groups:
     """Return a group for each kind of message; {} for gloo, which tells them apart by tags.
 
     NCCL has no tags, and two stages that sent to each other in one group would wait for ever. All
@@ -48,6 +49,7 @@ def groups_of(table: Sequence[Route], device: str) -> Groups:
     Args:
         table: What each stage does.
         device: Where stages compute.
+        timeout_s: Timeout of the groups, which do not inherit that of the default group.
     """
     if not device.startswith("cuda"):
         return {}
@@ -56,7 +58,10 @@ def groups_of(table: Sequence[Route], device: str) -> Groups:
         for stage, route in enumerate(table[1:], start=1)
         for kind in [(stage - 1, stage, -1), *((stage, stage - 1, one) for one in route.passes)]
     ]
-    return {kind: dist.new_group(sorted(kind[:2]), backend="nccl") for kind in kinds}
+    timeout = timedelta(seconds=timeout_s)
+    return {
+        kind: dist.new_group(sorted(kind[:2]), backend="nccl", timeout=timeout) for kind in kinds
+    }
 
 
 class Talking:
@@ -277,7 +282,7 @@ def stage_epochs(
     monitor = RankMonitor(learner.stage.number, config.stages)
     groups: Groups = {}
     for epoch in (0, config.epochs - 1):
-        groups |= groups_of(pipeline.table(epoch), learner.device)
+        groups |= groups_of(pipeline.table(epoch), learner.device, config.silence_limit_s)
     ordinary = None
     if config.strategy in PIPELINES:
         from mlscale.interlock.training.baselines import OrdinaryPipeline

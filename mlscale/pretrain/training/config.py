@@ -94,6 +94,13 @@ class RunConfig(CorpusConfig):
     checkpoint_every_s: float = opt(
         300.0, help="Seconds between checkpoints.", ge=0, may_change=True
     )
+    silence_limit_s: float = opt(
+        1_800.0,
+        help="Under torchrun, seconds to wait for another rank.",
+        gt=0,
+        flag=False,
+        may_change=True,
+    )
     compile: bool = opt(False, help="Let torch compile blocks.", flag=False, may_change=True)
     recompute: bool = opt(
         False,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.distributed import MissingRankError
 from mlscale.core.errors import WorkFailed
 from mlscale.core.interrupts import Interrupts, deferred_interrupts
+from mlscale.core.torchrun import ToldElsewhereError
 from mlscale.core.training.loop import CHECKPOINTS, Checkpoints, at_step
 from mlscale.pretrain.training.trainer import DivergedError
 
@@ -139,9 +140,14 @@ class Loop:
             with deferred_interrupts() as self._interrupts:
                 self._take_steps()
         except WorkFailed as error:
+            team = self._trainer.team
             if isinstance(error, DivergedError):
                 self._drop(self.step)
-            raise at_step(error, self.step + 1, self._checkpoints) from error
+                if 0 < team.rank == team.local_rank:  # all ranks diverge in the same step
+                    raise ToldElsewhereError(error.message) from None
+            if team.rank:  # only rank 0 knows which checkpoints exist
+                raise
+            raise at_step(team.explain(error), self.step + 1, self._checkpoints) from error
 
     def _take_steps(self) -> None:
         """Take the steps that are left, and save what was done however that ends."""

@@ -62,7 +62,7 @@ def run(config: RunConfig, run: Run) -> Result:
     _check_sizes(config, world.size if world else 1)
     use_threads(config.threads or share_of_cores(world))
     keep_freed_memory()
-    with joined(config.device, sharded=config.sharded) as team, text_folder(run) as folder:
+    with joined(config) as team, text_folder(run) as folder:
         run.device = team.device
         number_format = team.broadcast(number_format_of(config.number_format, run))
         # The corpus in tokens, and the batches of every step.

@@ -11,32 +11,29 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import torch  # noqa: TID253 - nothing imports this early
 import torch.distributed as dist  # noqa: TID253
 from torch.nn.parallel import DistributedDataParallel  # noqa: TID253
 
-from mlscale.core import distributed
 from mlscale.core.devices import own_device, resolve_device
+from mlscale.core.distributed import MissingRankError, RankMonitor, join_world
+from mlscale.core.distributed.agreement import ANY_PATH, get_shared_settings
+from mlscale.core.distributed.launch import explain_missing_rank
+from mlscale.core.distributed.monitor import is_transport_error
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.torchrun import ToldElsewhereError, torchrun_world
+from mlscale.core.torchrun import torchrun_world
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
+    from pathlib import Path
 
     from torch import Tensor
 
-    from mlscale.core.torchrun import World
+    from mlscale.core.distributed import Session
     from mlscale.pretrain.model.objective import Objective
-
-SILENCE_LIMIT_S = 1_800.0
-"""How long a process waits for another, as while rank 0 validates."""
-PATIENCE = timedelta(days=30)
-"""The same while rank 0 reads the corpus."""
-LOST = ("gloo", "NCCL", "Connection", "ProcessGroup")
-"""Words of torch's errors when another process is gone; they have no type of their own."""
+    from mlscale.pretrain.training.config import RunConfig
 
 
 class Team:
@@ -48,11 +45,13 @@ class Team:
     Attributes:
         device: As given.
         rank: Its number.
+        local_rank: Its number on its machine.
         size: How many there are.
         is_sharded: Whether each has but a part of the model.
     """
 
     rank = 0
+    local_rank = 0
     size = 1
     is_sharded = False
 
@@ -72,8 +71,23 @@ class Team:
         return list(values)
 
     def broadcast(self, text: str) -> str:
-        """Return the text of the first process; the others wait for it as long as it takes."""
+        """Return the text of rank 0."""
         return text
+
+    def heartbeat(self) -> contextlib.AbstractContextManager[Any]:
+        """Return the context in which the other ranks wait for this one as long as it is alive."""
+        return contextlib.nullcontext()
+
+    def share_directory(self, directory: Path) -> tuple[Path | None, list[int]]:
+        """Return a directory of rank 0, and the ranks that do not see it."""
+        return directory, []
+
+    def check_inputs(self, digests: Iterable[tuple[str, str]]) -> None:
+        """Raise `UserError` unless all ranks have the same digests, given as (name, digest)."""
+
+    def explain(self, error: WorkFailed) -> WorkFailed:
+        """Return the cause of an error, which another rank may have reported."""
+        return error
 
     def full_tensor(self, tensor: Tensor) -> Tensor:
         """Return a tensor of the model, whole; all processes call it together."""
@@ -92,15 +106,14 @@ class Torchrun(Team):
     """One of the processes that torchrun has started.
 
     Args:
-        world: Which.
-        device: Where it computes.
+        session: The connection to the other ranks.
     """
 
-    def __init__(self, world: World, device: str) -> None:
-        super().__init__(device)
-        self.rank, self.size = world.rank, world.size
-        self._patient = dist.new_group(backend="gloo", timeout=PATIENCE)
-        self._monitor = distributed.RankMonitor(world.rank, world.size)
+    def __init__(self, session: Session) -> None:
+        super().__init__(session.device)
+        world, self._session = session.world, session
+        self.rank, self.local_rank, self.size = world.rank, world.local_rank, world.size
+        self._monitor = RankMonitor(world.rank, world.size)
 
     def wrap(self, objective: Objective) -> Any:
         """Return what is called in the objective's place."""
@@ -120,11 +133,27 @@ class Torchrun(Team):
         return summed
 
     def broadcast(self, text: str) -> str:
-        """Return the text of the first process; the others wait for it as long as it takes."""
-        texts = [text]
-        with self.watching():
-            dist.broadcast_object_list(texts, src=0, group=self._patient)
-        return texts[0]
+        """Return the text of rank 0."""
+        return str(self._session.broadcast(text))
+
+    def heartbeat(self) -> contextlib.AbstractContextManager[Any]:
+        """Return the context in which the other ranks wait for this one as long as it is alive."""
+        return self._session.heartbeat()
+
+    def share_directory(self, directory: Path) -> tuple[Path | None, list[int]]:
+        """Return a directory of rank 0, and the ranks that do not see it."""
+        return self._session.share_directory(directory)
+
+    def check_inputs(self, digests: Iterable[tuple[str, str]]) -> None:
+        """Raise `UserError` unless all ranks have the same digests, given as (name, digest)."""
+        self._session.check_inputs(digests)
+
+    def explain(self, error: WorkFailed) -> WorkFailed:
+        """Return the cause of an error, which another rank may have reported."""
+        if not isinstance(error, MissingRankError):
+            return error
+        cause = explain_missing_rank(self._session, error)
+        return WorkFailed(cause.message, cause.hint)
 
     def load_tensor(self, target: Tensor, value: Tensor) -> None:
         """Set a tensor of the model, on all processes, to the value that the first one has."""
@@ -142,7 +171,7 @@ class Torchrun(Team):
         try:
             yield
         except RuntimeError as error:
-            if any(word in str(error) for word in LOST):
+            if is_transport_error(error):
                 raise self._monitor.missing(error) from error
             raise
 
@@ -193,31 +222,33 @@ class Sharded(Torchrun):
 
 
 @contextlib.contextmanager
-def joined(device: str, *, sharded: bool) -> Iterator[Team]:
-    """Meet the other processes of torchrun, if there are any, for as long as the block lasts.
-
-    Args:
-        device: Where to compute, as `--device` names it.
-        sharded: Whether the processes divide the model among them.
+def joined(config: RunConfig) -> Iterator[Team]:
+    """Join the other ranks of the torchrun launch, if there is one, for the duration of the block.
 
     Raises:
-        UserError: There is no such device, or there are no others to divide the model among.
-        ToldElsewhereError: Another process is gone or has failed, and rank 0 says so.
+        UserError: The device is unavailable, the ranks differ, or --sharded lacks torchrun.
+        WorkFailed: Another rank has failed, exited or timed out.
     """
     world = torchrun_world()
     if world is None:
-        if sharded:
+        if config.sharded:
             raise UserError(
                 "--sharded divides a model among the processes of torchrun, and this is none",
                 "torchrun --nproc-per-node N -m mlscale pretrain run --sharded ...",
             )
-        yield Team(resolve_device(device))
+        yield Team(resolve_device(config.device))
         return
-    choose = functools.partial(own_device, device, world)
-    with distributed.joined(world, choose, SILENCE_LIMIT_S) as met:
-        try:
-            yield (Sharded if sharded else Torchrun)(world, met.device)
-        except WorkFailed as error:
-            if world.rank and not isinstance(error, distributed.MissingRankError):
-                raise ToldElsewhereError(error.message) from None  # a loss is NaN on all ranks
-            raise
+    corpus = [name for name in config.corpus if name.startswith(("hf:", "docstrings:"))]
+    settings = get_shared_settings(
+        config,
+        corpus=[*corpus, ANY_PATH] if len(corpus) < len(config.corpus) else corpus,
+        tokenizer=config.tokenizer and ANY_PATH,
+    )
+    with join_world(
+        world,
+        "pretrain.run",
+        settings,
+        choose_device=functools.partial(own_device, config.device, world),
+        timeout_s=config.silence_limit_s,
+    ) as session:
+        yield (Sharded if config.sharded else Torchrun)(session)

@@ -142,6 +142,7 @@ class Trainer:
         device: Where the model is.
         step: Steps that are done.
         objective: As given.
+        team: As given.
     """
 
     def __init__(
@@ -152,7 +153,7 @@ class Trainer:
         team: Team,
         number_format: str,
     ) -> None:
-        self._config, self._steps, self._team, self.device = config, steps, team, team.device
+        self._config, self._steps, self.team, self.device = config, steps, team, team.device
         self.objective = objective
         self.step = 0
         self._costs = Costs(objective.model)
@@ -188,7 +189,7 @@ class Trainer:
             MissingRankError: Another process is gone or late; the same.
         """
         # Gradients of this process's part, and sums over all processes.
-        team = self._team
+        team = self.team
         step = self._steps.make(self.step, rank=team.rank, world_size=team.size)
         torch.manual_seed(derive_seed(self._config.seed, "dropout", self.step, team.rank))
         self.objective.train()
@@ -227,7 +228,7 @@ class Trainer:
     def _clipped_norm(self) -> float:
         """Scale gradients down where they are too large; return the norm that they had."""
         parameters, most = self._parameters.values(), self._config.max_grad_norm
-        return float(self._team.full_tensor(torch.nn.utils.clip_grad_norm_(parameters, most)))
+        return float(self.team.full_tensor(torch.nn.utils.clip_grad_norm_(parameters, most)))
 
     def _gradients(self, step: Step) -> list[float]:
         """Sum up gradients; return this process's sum of losses, its hits and its operations."""
@@ -235,19 +236,17 @@ class Trainer:
         last = len(step.batches) - 1
         for number, batch in enumerate(step.batches):
             inputs = to_inputs(batch, self.device)
-            with self._team.no_sync(self._wrapped) if number < last else contextlib.nullcontext():
+            with self.team.no_sync(self._wrapped) if number < last else contextlib.nullcontext():
                 with self.computing():
                     loss, found = self._wrapped(inputs, step.num_asked, step.num_word_tokens)
-                torch.autograd.backward(loss * self._team.size)  # gradients are averaged
+                torch.autograd.backward(loss * self.team.size)  # gradients are averaged
             sums += found
         flops = sum(map(self._costs.of, step.batches))
         return [*sums.tolist(), flops]
 
     def weights(self) -> dict[str, Tensor]:
         """Return the parameters of the objective by name; all processes call it together."""
-        return {
-            name: self._team.full_tensor(one.detach()) for name, one in self._parameters.items()
-        }
+        return {name: self.team.full_tensor(one.detach()) for name, one in self._parameters.items()}
 
     @torch.no_grad()
     def fill(self, model: nn.Module) -> None:
@@ -258,7 +257,7 @@ class Trainer:
 
     def saved(self) -> dict[str, Tensor]:
         """Return parameters and moments for a checkpoint; all processes call it together."""
-        return stored(self._parameters, self._optimizer, self._team.full_tensor)
+        return stored(self._parameters, self._optimizer, self.team.full_tensor)
 
     @torch.no_grad()
     def load(self, tensors: Mapping[str, Tensor] | None, step: int) -> None:
@@ -275,10 +274,10 @@ class Trainer:
                 value = torch.empty(target.shape, device=target.device)
                 if tensors is not None:
                     value.copy_(tensors[f"{key}/{name}"])
-                self._team.load_tensor(target, value)
+                self.team.load_tensor(target, value)
             self._optimizer.state[parameter] = state
         self.step = step
 
     def agree(self, number: int) -> int:
         """Return the sum of what all processes say, as when only one of them has something."""
-        return int(self._team.all_reduce([number])[0])
+        return int(self.team.all_reduce([number])[0])

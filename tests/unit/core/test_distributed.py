@@ -4,29 +4,22 @@ from __future__ import annotations
 
 import json
 import socket
-from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
 import pytest
+import torch  # noqa: TID253
 import torch.distributed as dist  # noqa: TID253
 
-from mlscale.core import distributed
 from mlscale.core.distributed import (
-    KEY,
-    FirstFailure,
     LateRankError,
     LostRankError,
     RankMonitor,
-    _common_device,
     backend_for,
-    joined,
+    join_world,
 )
+from mlscale.core.distributed import monitor as distributed
+from mlscale.core.distributed.monitor import KEY
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 CLOSED = RuntimeError("[gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:1")
 TIMED_OUT = RuntimeError("[unbound_buffer.cc:78] Timed out waiting 6000ms for recv operation")
@@ -38,6 +31,7 @@ WAITED = {"begun": 7, "has_waited": True}
 def store(monkeypatch: pytest.MonkeyPatch) -> dist.HashStore:
     made = dist.HashStore()
     monkeypatch.setattr(distributed, "_store", lambda: made)
+    monkeypatch.setattr(distributed, "_report_prefix", KEY)
     monkeypatch.setattr(distributed, "GRACE_S", 0.0)
     monkeypatch.setattr(distributed, "CLOSED_GRACE_S", 0.0)
     return made
@@ -81,39 +75,15 @@ def test_without_a_store_a_timeout_is_still_no_loss() -> None:
     assert said == ["rank 3 is gone", late]
 
 
-@pytest.mark.parametrize(
-    ("devices", "expected"),
-    [(["cuda:0", "cuda:1"], ["cuda:0", "cuda:1"]), (["cuda:0", "cpu"], ["cpu", "cpu"])],
-)
-def test_all_compute_on_gpus_or_none(devices: list[str], expected: list[str]) -> None:
-    assert together(lambda world: devices[world.rank]) == expected
-
-
-def test_all_hear_that_one_has_no_such_device() -> None:
-    def choose(world: World) -> str:
-        if world.rank == 1:
-            raise UserError("no CUDA device here")
-        return "cuda:0"
-
-    leader, short = together(choose)
-    assert isinstance(leader, UserError)
-    assert str(leader) == "rank 1: no CUDA device here"
-    assert str(short) == "no CUDA device here"
-
-
-def together(choose: Callable[[World], str]) -> list[str | Exception]:
-    """Return what two processes, each on a machine of its own, agree on or fail with."""
-    store = dist.HashStore()
-
-    def agree(rank: int) -> str | Exception:
-        world = World(rank=rank, size=2, local_rank=0, local_size=1)
-        try:
-            return _common_device(lambda: choose(world), store, world)
-        except UserError as error:
-            return error
-
-    with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(agree, range(2)))
+def test_monitor_ignores_reports_of_an_earlier_attempt(
+    store: dist.HashStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dist, "all_reduce", lambda tensor, op: None)
+    for lost in (3, 2):
+        RankMonitor(1, 4).missing(CLOSED, lost)  # rank 1 reports that it has lost a rank
+        assert RankMonitor(0, 4).missing(CLOSED, 1).rank == lost
+        RankMonitor(0, 4).renew_report_keys(torch.device("cpu"))
+        assert RankMonitor(0, 4).missing(CLOSED, 1).rank == 1
 
 
 def test_a_port_in_use_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,19 +94,11 @@ def test_a_port_in_use_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.setenv(name, str(value))
         alone = World(rank=0, size=1, local_rank=0, local_size=1)
         with (
-            pytest.raises(UserError, match=rf"^the processes cannot meet: .*{port}.*") as caught,
-            joined(alone, lambda: "cpu", 5),
+            pytest.raises(UserError, match=rf"^cannot connect to .*{port}.*") as caught,
+            join_world(alone, "study", {}, choose_device=lambda: "cpu", timeout_s=5),
         ):
             pass
     assert caught.value.hint == "give torchrun a free port with --master-port or --rdzv-endpoint"
-
-
-def test_the_first_failure_reported_stands() -> None:
-    failure = FirstFailure(dist.HashStore())
-    assert failure.read() is None
-    assert failure.report("rank 2 is gone")
-    assert not failure.report("rank 1 is gone")
-    assert failure.read() == "rank 2 is gone"
 
 
 def test_a_backend_for_each_device() -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from mlscale.core import interrupts
-from mlscale.core.interrupts import ONE_PRESS_S, SIGNALS, deferred_interrupts, ended_at_once
+from mlscale.core.interrupts import ONE_PRESS_S, SIGNALS, deferred_interrupts
 
 
 class Terminated(Exception):
@@ -135,11 +135,3 @@ def test_outside_the_main_thread_nothing_is_held_back() -> None:
     thread.start()
     thread.join()
     assert seen == [(False, signal.default_int_handler)]
-
-
-def test_signals_end_a_process_that_waits_in_a_library() -> None:
-    before = [signal.getsignal(number) for number in SIGNALS]
-    with contextlib.suppress(RuntimeError), ended_at_once():
-        assert [signal.getsignal(number) for number in SIGNALS] == [signal.SIG_DFL] * 2
-        raise RuntimeError("nobody came")
-    assert [signal.getsignal(number) for number in SIGNALS] == before

@@ -1,10 +1,10 @@
 """Stages in processes of torchrun: settings that it decides, and where all begin."""
 
 import dataclasses
+from types import SimpleNamespace
 
 import pytest
 import torch  # noqa: TID253 - devices below are torch's
-import torch.distributed as dist  # noqa: TID253
 
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World
@@ -34,8 +34,11 @@ def test_each_stage_has_a_gpu_or_none_has(
 
 
 def test_all_cut_and_begin_where_rank_0_does() -> None:
-    config, store = dataclasses.replace(tiny(), balance="time"), dist.HashStore()
-    first = make_pipeline(config, (1, 2, 4))
-    assert agree((first, 3), config, store) == (first, 3)
-    pipeline, epochs = agree(None, config, store)
+    config = dataclasses.replace(tiny(), balance="time")
+    first, sent = make_pipeline(config, (1, 2, 4)), []
+    session = SimpleNamespace(
+        broadcast=lambda value: sent.append(value) or sent[0], check_inputs=lambda digests: None
+    )
+    assert agree((first, 3), config, session) == (first, 3)
+    pipeline, epochs = agree(None, config, session)
     assert (pipeline.places, epochs) == ((1, 2, 4), 3)

@@ -5,8 +5,6 @@ Shape letters: N replicas; P parameters; K parameter tensors.
 
 from __future__ import annotations
 
-import dataclasses
-import json
 import math
 from typing import TYPE_CHECKING, Any
 
@@ -16,18 +14,21 @@ import torch.distributed as dist  # noqa: TID253
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.devices import own_device
-from mlscale.core.distributed import RankMonitor
+from mlscale.core.distributed import RankMonitor, join_world
+from mlscale.core.distributed.agreement import ANY_PATH, get_shared_settings
 from mlscale.core.errors import UserError
-from mlscale.core.shared_run import explained, shared_checkpoints
+from mlscale.core.shared_run import check_same_data, explain_failures, shared_checkpoints
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.training.engines.processes import starting_point
 from mlscale.decentral.training.observer import RankReport
 from mlscale.decentral.training.replica import Replica, replica_epochs
 
 if TYPE_CHECKING:
-    from torch import Tensor
-    from torch._C._distributed_c10d import Store
+    from contextlib import AbstractContextManager
 
+    from torch import Tensor
+
+    from mlscale.core.distributed import Session
     from mlscale.core.runs import Run
     from mlscale.core.torchrun import World
     from mlscale.decentral.training.config import TrainConfig
@@ -35,26 +36,39 @@ if TYPE_CHECKING:
     from mlscale.decentral.training.replica import FinishedEpoch
     from mlscale.decentral.training.setup import Setup
 
-PLAN = "mlscale/plan"
+
+def join_replicas(config: TrainConfig, world: World) -> AbstractContextManager[Session]:
+    """Return the context in which this process is one replica of a torchrun launch."""
+
+    def choose_device() -> str:
+        check_world(config, world)
+        return choose_own_device(config, world)
+
+    graph = f"file:{ANY_PATH}" if config.graph.startswith("file:") else config.graph
+    return join_world(
+        world,
+        "decentral.train",
+        get_shared_settings(config, graph=graph),
+        choose_device=choose_device,
+        timeout_s=config.silence_limit_s,
+    )
 
 
-def train_together(
-    setup: Setup, run: Run, observer: Observer, *, world: World, store: Store
-) -> None:
-    """Train the replica of this process, from the last checkpoint that all have.
+def train_together(setup: Setup, run: Run, observer: Observer, *, session: Session) -> None:
+    """Train the replica of this process, from the last checkpoint that all ranks have.
 
     Args:
-        setup: Of the training.
-        run: With a directory on rank 0 alone.
-        observer: Measures, on rank 0.
-        world: Of torchrun.
-        store: That all ranks reach.
+        setup: The task, data partition and graphs.
+        run: Has a directory only on rank 0.
+        observer: Evaluates and logs each epoch, on rank 0.
+        session: The connection to the other ranks.
 
     Raises:
-        WorkFailed: A replica failed or is gone; the checkpoints are kept.
+        UserError: The ranks have different inputs, or cannot all see the checkpoints.
+        WorkFailed: A replica has failed, exited or timed out.
     """
-    with explained(run, world, store):
-        _train(setup, run, observer, world, store)
+    with explain_failures(run, session, "rank-"):
+        _train(setup, run, observer, session)
 
 
 def check_world(config: TrainConfig, world: World) -> None:
@@ -88,31 +102,20 @@ def choose_own_device(config: TrainConfig, world: World) -> str:
     return device if device.startswith("cuda") else "cpu"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Plan:
-    """What rank 0 broadcasts.
-
-    Args:
-        first: Epochs that are done.
-        loads: Whose checkpoint of them each rank resumes from.
-    """
-
-    first: int
-    loads: list[int]
-
-
-def _train(setup: Setup, run: Run, observer: Observer, world: World, store: Store) -> None:
-    config, task, rank = setup.config, setup.task, world.rank
+def _train(setup: Setup, run: Run, observer: Observer, session: Session) -> None:
+    config, task, world = setup.config, setup.task, session.world
+    rank = world.rank
     keep_freed_memory()
-    plan = _agree(run, setup, world, store)
-    folder = shared_checkpoints(run, world, store, resumes=plan.first > 0)
-    run.rewind(plan.first)
+    check_same_data(session, task.source)
+    first, loads = session.broadcast(None if rank else starting_point(run, config))
+    folder = shared_checkpoints(run, session, resumes=first > 0)
+    run.rewind(first)
     mixer = make_mixer(torch.device(run.device), rank, world.size, setup.round_at, seed=config.seed)
     replica = Replica(task.make_model(config.seed), task.loss, run.device)
     trainer = setup.trainer(replica, mixer)
-    if folder and plan.first:
-        trainer.load(*load_checkpoint(folder / f"rank-{plan.loads[rank]}", plan.first))
-    for said in replica_epochs(setup, rank, replica, trainer, mixer, plan.first):
+    if folder and first:
+        trainer.load(*load_checkpoint(folder / f"rank-{loads[rank]}", first))
+    for said in replica_epochs(setup, rank, replica, trainer, mixer, first):
         if isinstance(said, int):
             done = said / setup.steps_per_epoch
             run.reporter.progress(done, config.epochs, f"step {said:,}")
@@ -122,15 +125,6 @@ def _train(setup: Setup, run: Run, observer: Observer, world: World, store: Stor
             save_checkpoint(folder / f"rank-{rank}", said.epoch + 1, *trainer.saved())
         _hand_in(said, replica.x, observer, world)
     _all_ready()
-
-
-def _agree(run: Run, setup: Setup, world: World, store: Store) -> _Plan:
-    """Return where to begin: where rank 0 does."""
-    if world.rank == 0:
-        first, loads = starting_point(run, setup.config)
-        store.set(PLAN, json.dumps({"first": first, "loads": loads}))
-    values: dict[str, Any] = json.loads(store.get(PLAN))
-    return _Plan(**values)
 
 
 def _hand_in(finished: FinishedEpoch, x: Tensor, observer: Observer, world: World) -> None:

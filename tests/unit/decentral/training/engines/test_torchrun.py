@@ -10,8 +10,8 @@ import torch  # noqa: TID253
 import torch.distributed as dist  # noqa: TID253
 
 from mlscale.core.checkpoints import load_checkpoint
-from mlscale.core.distributed import CAUSE, FirstFailure, LostRankError
-from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.distributed import Session
+from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.core.torchrun import World
 from mlscale.decentral.training.config import TrainConfig
@@ -67,75 +67,6 @@ def test_fewer_gpus_than_processes_are_not_used(monkeypatch: pytest.MonkeyPatch)
     assert choose_own_device(TrainConfig(gpus=4), WORLD) == "cuda:1"
 
 
-class Words:
-    """A store in this process, as `torch.distributed.Store` is between processes."""
-
-    def __init__(self, cause: str = "") -> None:
-        self.values = {CAUSE: cause} if cause else {}
-
-    def check(self, keys: list[str]) -> bool:
-        return all(key in self.values for key in keys)
-
-    def get(self, key: str) -> bytes:
-        return self.values[key].encode()
-
-
-def said(
-    monkeypatch: pytest.MonkeyPatch, error: BaseException, cause: str = "", rank: int = 0
-) -> str:
-    def fail(*given: Any) -> None:
-        raise error
-
-    monkeypatch.setattr(torchrun, "_train", fail)
-    run = Run("decentral.train", TrainConfig())
-    run.records = [{"epoch": 1}, {"epoch": 2}]
-    nothing: Any = None
-    store: Any = Words(cause)
-    assert FirstFailure(store).read() == (cause or None)
-    with pytest.raises(WorkFailed) as caught:
-        torchrun.train_together(nothing, run, nothing, world=World(rank, 3, rank, 3), store=store)
-    return caught.value.message
-
-
-@pytest.mark.parametrize(("rank", "who"), [(2, "rank 2"), (None, "another rank")])
-def test_rank_0_names_who_is_gone(
-    monkeypatch: pytest.MonkeyPatch, rank: int | None, who: str
-) -> None:
-    message = said(monkeypatch, LostRankError(rank))
-    assert message == f"{who} is gone; the checkpoint of epoch 2 is kept"
-
-
-def test_what_another_rank_found_out_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    kept = "; the checkpoint of epoch 2 is kept"
-    for error in (LostRankError(None), KeyboardInterrupt()):
-        assert said(monkeypatch, error, "rank 2 is gone") == f"rank 2 is gone{kept}"
-
-
-def test_other_ranks_leave_the_words_to_rank_0(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert said(monkeypatch, LostRankError(2), "rank 2 is gone", rank=1) == "rank 2 is gone"
-
-
-def test_an_interrupt_without_a_cause_stays_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(KeyboardInterrupt):
-        said(monkeypatch, KeyboardInterrupt())
-
-
-def test_there_is_no_way_on_before_the_first_epoch(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    def fail(*given: Any) -> None:
-        raise LostRankError(2)
-
-    monkeypatch.setattr(torchrun, "_train", fail)
-    run, nothing, store = Run("decentral.train", TrainConfig(), tmp_path), None, Words()
-    for records, hint in (([], None), ([{"epoch": 1}], "resume with: torchrun ... -m mlscale")):
-        run.records = records
-        with pytest.raises(WorkFailed) as caught:
-            torchrun.train_together(nothing, run, nothing, world=World(0, 3, 0, 3), store=store)  # type: ignore[arg-type]
-        assert (caught.value.hint or "").startswith(hint or "")
-        assert bool(caught.value.hint) == bool(hint)
-
-
 @pytest.fixture
 def store() -> Iterator[Any]:
     """Make a group of this process alone; return what its ranks share."""
@@ -148,7 +79,6 @@ def store() -> Iterator[Any]:
 def run_in(folder: Path, num_epochs: int, num_logged: int = 0) -> Run:
     """Return a run that has logged some epochs."""
     folder.mkdir(exist_ok=True)
-    (folder / "config.json").touch()
     config = TrainConfig(
         gpus=1, graph="complete", epochs=num_epochs, max_train=32, schedule="constant"
     )
@@ -160,7 +90,7 @@ def run_in(folder: Path, num_epochs: int, num_logged: int = 0) -> Run:
 def trained(run: Run, store: Any) -> torch.Tensor:
     """Train and return the parameters of the last checkpoint."""
     setup = make_setup(run.config)  # type: ignore[arg-type]
-    torchrun.train_together(setup, run, Observer(setup, run), world=ALONE, store=store)
+    torchrun.train_together(setup, run, Observer(setup, run), session=Session(store, ALONE, 60))
     assert run.path is not None
     return load_checkpoint(run.path / "checkpoints" / "rank-0", setup.config.epochs)[0]["x"]
 

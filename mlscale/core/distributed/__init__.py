@@ -1,0 +1,20 @@
+"""Rendezvous, agreement and failure detection for synchronous training over torch.distributed."""
+
+from mlscale.core.distributed.launch import backend_for, join_world
+from mlscale.core.distributed.monitor import (
+    LateRankError,
+    LostRankError,
+    MissingRankError,
+    RankMonitor,
+)
+from mlscale.core.distributed.session import Session
+
+__all__ = [
+    "LateRankError",
+    "LostRankError",
+    "MissingRankError",
+    "RankMonitor",
+    "Session",
+    "backend_for",
+    "join_world",
+]

@@ -1,0 +1,223 @@
+"""Join the other ranks of a torchrun launch, and turn their failures into one clear error."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import socket
+import threading
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist  # noqa: TID253 - nothing imports this early
+
+from mlscale.core.distributed.agreement import check_launches, describe_launch
+from mlscale.core.distributed.monitor import MissingRankError, RankMonitor, is_transport_error
+from mlscale.core.distributed.network import (
+    INTERFACE_VARIABLE,
+    choose_interface,
+    get_source_address,
+)
+from mlscale.core.distributed.session import (
+    TIMEOUT_HINT,
+    ReportedFailure,
+    ReportedUserError,
+    Session,
+)
+from mlscale.core.distributed.store import (
+    FAILURE_TIMEOUT_S,
+    StoreUnreachableError,
+    call_with_timeout,
+)
+from mlscale.core.errors import MlscaleError, UserError, WorkFailed, one_line
+from mlscale.core.torchrun import ToldElsewhereError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from torch._C._distributed_c10d import Store
+
+    from mlscale.core.torchrun import World
+
+STARTUP_REPORT_TIMEOUT_S = 30.0
+"""How long a rank that failed before the rendezvous waits for rank 0, to tell it why."""
+
+_join_started = threading.Event()
+
+
+@contextlib.contextmanager
+def join_world(
+    world: World,
+    study: str,
+    settings: Mapping[str, Any],
+    *,
+    choose_device: Callable[[], str],
+    timeout_s: float,
+) -> Iterator[Session]:
+    """Check that all ranks agree, and initialize the default process group for the block.
+
+    Args:
+        world: This process's position in the launch.
+        study: The command, e.g. "decentral.train".
+        settings: The result of `get_shared_settings`.
+        choose_device: Returns the device that this rank could use. Ranks use GPUs only if all can.
+        timeout_s: Maximum time to wait for another rank or the store.
+
+    Raises:
+        UserError: The ranks differ or cannot connect, or one of them has raised a user error.
+        WorkFailed: Another rank has failed, exited or timed out, or the store is unreachable.
+        ToldElsewhereError: The same, and rank 0 prints it on this machine.
+    """
+    _join_started.set()
+    session = Session(_connect(world, timeout_s), world, timeout_s)
+    with _publish_failures(session):
+        session.join()
+        launch = describe_launch(study, settings, world.size)
+        try:
+            check_launches(session.all_gather(launch), session.describe_ranks())
+        except UserError as error:
+            raise ReportedUserError(error.message, error.hint) from None
+        device = choose_device()
+        session.device = "cpu" if "cpu" in session.all_gather(device) else device
+        _init_process_group(session)
+        yield session
+    # Not after a failure: the other ranks may be gone.
+    with contextlib.suppress(TimeoutError):
+        call_with_timeout(dist.destroy_process_group, timeout_s)
+
+
+def backend_for(device: str) -> str:
+    """Return the process group backend that supports tensors on a device and on the CPU."""
+    return "cpu:gloo,cuda:nccl" if device.startswith("cuda") else "gloo"
+
+
+def report_startup_failure(world: World, error: MlscaleError) -> None:
+    """Tell the other ranks why this one will not join, so that they do not wait for the timeout."""
+    if _join_started.is_set():  # `join_world` has published the failure
+        return
+    with contextlib.suppress(OSError, MlscaleError, StoreUnreachableError):
+        # Fail at once if the store is gone: torch would keep retrying.
+        socket.create_connection(_get_store_address(), FAILURE_TIMEOUT_S).close()
+        timeout_s = STARTUP_REPORT_TIMEOUT_S
+        session = Session(_connect(world, timeout_s), world, timeout_s)
+        session.join()
+        session.report_failure(_attribute_to_rank(session, error))
+
+
+def explain_missing_rank(session: Session, error: MissingRankError) -> MlscaleError:
+    """Publish that a rank is missing, and return the first failure that any rank has published."""
+    world, rank = session.world, error.rank
+    if rank is None and world.size == 2:
+        rank = 1 - world.rank
+    message = error.said if rank is None else error.describe(session.describe_rank(rank))
+    return session.report_failure(ReportedFailure(message, error.hint))
+
+
+def _get_store_address() -> tuple[str, int]:
+    return os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+
+
+def _connect(world: World, timeout_s: float) -> Store:
+    """Open a connection to the launch's store. Rank 0 hosts the store if torchrun does not."""
+    host, port = _get_store_address()
+    is_server = world.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+
+    def connect() -> Store:
+        socket.getaddrinfo(host, port)  # torch would retry an unknown name until the timeout
+        timeout = timedelta(seconds=timeout_s)
+        return dist.TCPStore(
+            host, port, None, is_server, timeout, wait_for_workers=False, multi_tenant=True
+        )
+
+    try:
+        return call_with_timeout(connect, timeout_s)
+    except (OSError, RuntimeError) as error:
+        hint = "give each torchrun a --local-addr that the other machines can reach"
+        if is_server:
+            hint = "give torchrun a free port with --master-port or --rdzv-endpoint"
+        raise UserError(
+            f"cannot connect to the rendezvous store at {host}:{port}: {one_line(error)}", hint
+        ) from error
+
+
+def _init_process_group(session: Session) -> None:
+    """Initialize the default process group, on the interface that reaches the other machines."""
+    world = session.world
+    if world.size > world.local_size:
+        addresses = session.all_gather(get_source_address(_get_store_address()[0]))
+        interface = os.environ.get(INTERFACE_VARIABLE) or choose_interface(addresses, world.rank)
+        if interface:
+            os.environ[INTERFACE_VARIABLE] = interface
+    # A separate connection, which gloo's blocking calls do not share with the session.
+    store = dist.PrefixStore(f"{session.prefix}/group", _connect(world, session.timeout_s))
+    initialize = functools.partial(
+        dist.init_process_group,
+        backend_for(session.device),
+        store=store,
+        rank=world.rank,
+        world_size=world.size,
+        timeout=timedelta(seconds=session.timeout_s),
+    )
+    try:
+        call_with_timeout(initialize, session.timeout_s, session.raise_if_failed)
+    except StoreUnreachableError:
+        raise
+    except (RuntimeError, TimeoutError) as error:
+        interface = os.environ.get(INTERFACE_VARIABLE)
+        via = f"interface {interface}" if interface else "the address of its host name"
+        raise WorkFailed(
+            f"cannot connect to the other ranks via {via}: {one_line(error)}",
+            f"on each machine, set {INTERFACE_VARIABLE} to the interface that reaches the others, "
+            "and allow TCP connections between the machines on all ports",
+        ) from error
+
+
+@contextlib.contextmanager
+def _publish_failures(session: Session) -> Iterator[None]:
+    """Publish this rank's failure, and replace a follow-up error with its published cause."""
+    world = session.world
+    try:
+        yield
+    except StoreUnreachableError as error:
+        host, port = _get_store_address()
+        raise WorkFailed(
+            f"lost the rendezvous store at {host}:{port}: {error}", TIMEOUT_HINT
+        ) from None
+    except KeyboardInterrupt:  # torchrun also sends SIGTERM when another rank has failed
+        if cause := session.read_failure():
+            raise cause from None
+        raise
+    except (ReportedFailure, ReportedUserError):
+        raise
+    except Exception as error:
+        shares_terminal_with_rank_0 = 0 < world.rank == world.local_rank
+        missing = as_missing_rank(world, error)
+        if missing is not None:
+            cause = explain_missing_rank(session, missing)
+            if shares_terminal_with_rank_0 and missing.rank != 0:
+                raise ToldElsewhereError(cause.message) from None
+            raise cause from None
+        own = _attribute_to_rank(session, error)
+        is_first = session.report_failure(own) is own
+        if shares_terminal_with_rank_0 and isinstance(error, WorkFailed) and not is_first:
+            raise ToldElsewhereError(error.message) from None  # e.g. a NaN loss on all ranks
+        raise
+
+
+def as_missing_rank(world: World, error: BaseException) -> MissingRankError | None:
+    """Return which rank is missing if an error comes from a failed exchange, else None."""
+    if isinstance(error, MissingRankError):
+        return error
+    if isinstance(error, RuntimeError) and is_transport_error(error):
+        return RankMonitor(world.rank, world.size).missing(error)
+    return None
+
+
+def _attribute_to_rank(session: Session, error: Exception) -> MlscaleError:
+    name = session.describe_rank(session.world.rank)
+    if isinstance(error, UserError):
+        return ReportedUserError(f"{name}: {error.message}", error.hint)
+    if isinstance(error, MlscaleError):
+        return ReportedFailure(f"{name} failed: {error.message}", error.hint)
+    return ReportedFailure(f"{name} failed: {one_line(error)}")

@@ -1,0 +1,99 @@
+"""Store access with a deadline.
+
+A `TCPStore` call can block far beyond the store's own timeout when the link is down or the server
+is suspended, and it cannot be interrupted. Each call therefore runs in a daemon thread.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from torch._C._distributed_c10d import Store
+
+T = TypeVar("T")
+
+POLL_INTERVAL_S = 0.05
+FAILURE_TIMEOUT_S = 3.0
+"""Timeout of store calls after a failure, when they only serve to improve the error message."""
+
+
+class StoreUnreachableError(RuntimeError):
+    """The store closed the connection or did not respond in time."""
+
+
+def call_with_timeout(
+    function: Callable[[], T], timeout_s: float, on_poll: Callable[[], None] = lambda: None
+) -> T:
+    """Call a blocking function in a daemon thread, which is abandoned if it takes too long.
+
+    Args:
+        function: The function to call.
+        timeout_s: Maximum time to wait for it.
+        on_poll: Called periodically while waiting. It can raise to end the wait.
+
+    Raises:
+        TimeoutError: The function did not return in time.
+    """
+    future: Future[T] = Future()
+
+    def call() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller's thread
+            future.set_exception(error)
+
+    thread = threading.Thread(target=call, daemon=True)
+    deadline_s = time.monotonic() + timeout_s
+    thread.start()
+    while True:
+        thread.join(POLL_INTERVAL_S)
+        if future.done():
+            return future.result()
+        if time.monotonic() >= deadline_s:
+            raise TimeoutError(f"no response within {timeout_s:g} s")
+        on_poll()
+
+
+class BoundedStore:
+    """A store of strings whose calls raise `StoreUnreachableError` instead of hanging.
+
+    Args:
+        store: The underlying store.
+        timeout_s: Timeout of each call.
+
+    Attributes:
+        timeout_s: Timeout of each call.
+    """
+
+    def __init__(self, store: Store, timeout_s: float) -> None:
+        self._store, self.timeout_s = store, timeout_s
+        self._failure: str | None = None
+
+    def set(self, key: str, value: str) -> None:
+        """Set a key."""
+        self._call(lambda: self._store.set(key, value))
+
+    def set_default(self, key: str, value: str) -> str:
+        """Set a key unless it exists, and return its value."""
+        return self._call(lambda: self._store.compare_set(key, "", value)).decode()
+
+    def get(self, key: str) -> str | None:
+        """Return the value of a key, or None if it is not set."""
+        store = self._store
+        return self._call(lambda: store.get(key).decode() if store.check([key]) else None)
+
+    def _call(self, function: Callable[[], T]) -> T:
+        if self._failure is None:  # after a failure, the connection is closed or still blocked
+            try:
+                return call_with_timeout(function, self.timeout_s)
+            except TimeoutError as error:
+                self._failure = str(error)
+            except RuntimeError:
+                self._failure = "the connection was closed"
+        raise StoreUnreachableError(self._failure)

@@ -1,0 +1,122 @@
+"""Agreement, restarts and failures of the distributed commands, with one rank per node.
+
+The test process hosts the store, as torchrun's agent does, and keeps it across attempts.
+"""
+
+import _pydecimal
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import torch.distributed as dist  # noqa: TID253
+from runner import TIMEOUT_S, start_mlscale, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
+
+DECENTRAL = ("decentral", "train", "--preset", "tiny", "--max-train", "256")
+INTERLOCK = ("interlock", "train", "--preset", "tiny", "--max-train", "128")
+PRETRAIN = ("pretrain", "run", "--preset", "tiny", "--corpus", "text.txt")
+TEXT = Path(_pydecimal.__file__).read_text()[:60_000]
+
+
+class Launch:
+    """Two nodes, each with its own working directory."""
+
+    def __init__(self, folder):
+        self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        self.folders = [folder / f"node{rank}" for rank in range(2)]
+        self.run = self.folders[0] / "run"
+        self.processes = []
+        for node in self.folders:
+            node.mkdir()
+            (node / "text.txt").write_text(TEXT)
+            (node / "timeout.json").write_text('{"silence_limit_s": 2}')
+
+    def start(self, rank, *args, **variables):
+        env = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(self.store.port), "RANK": str(rank)}
+        env |= {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+        env |= {"TORCHELASTIC_RUN_ID": "test", "TORCHELASTIC_USE_AGENT_STORE": "True"}
+        env = {**os.environ, **env, **variables}
+        self.processes.append(start_mlscale(*args, "--out", "run", cwd=self.folders[rank], env=env))
+        return self.processes[-1]
+
+    def wait_for_epochs(self, num_epochs, process):
+        log = self.run / "metrics.jsonl"
+        wait_until(lambda: log.is_file() and log.read_text().count("\n") >= num_epochs, process)
+
+
+@pytest.fixture
+def launch(tmp_path):
+    launch = Launch(tmp_path)
+    yield launch
+    for process in launch.processes:
+        with process:
+            process.kill()
+
+
+def assert_exit(code, *processes, message=""):
+    outputs = [process.communicate(timeout=TIMEOUT_S)[1] for process in processes]
+    assert [process.returncode for process in processes] == [code] * len(processes), outputs
+    for output in outputs:
+        assert message in " ".join(output.split()), outputs
+        assert "Traceback" not in output
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "message"),
+    [
+        (DECENTRAL, (*DECENTRAL, "--lr", "0.5", "--seed", "1"), "seed is 1, not 0; lr is 0.5"),
+        (INTERLOCK, (*INTERLOCK, "--epochs", "7"), "epochs is 7"),
+        (PRETRAIN, (*PRETRAIN, "--epochs", "7"), "epochs is 7.0"),
+        (DECENTRAL, INTERLOCK, "the command is `interlock train`, not `decentral train`"),
+        (DECENTRAL, (*DECENTRAL, "--lr", "-1"), "--lr must be more than 0"),
+        (PRETRAIN, (*PRETRAIN, "--device", "cuda:99"), "CUDA"),
+    ],
+)
+def test_differing_nodes_are_rejected_on_both(launch, first, second, message):
+    assert_exit(2, launch.start(0, *first), launch.start(1, *second), message=message)
+    assert not launch.run.exists()
+
+
+def test_differing_corpus_is_rejected(launch):
+    (launch.folders[1] / "text.txt").write_text(TEXT.replace("decimal", "Decimal"))
+    ranks = [launch.start(rank, *PRETRAIN) for rank in range(2)]
+    assert_exit(2, *ranks, message="corpus text.txt")
+
+
+def test_paths_and_devices_may_differ(launch):
+    (launch.folders[1] / "text.txt").rename(launch.folders[1] / "copy.txt")
+    per_host = ("copy.txt", "--device", "cpu", "--threads", "1")
+    assert_exit(0, launch.start(0, *PRETRAIN), launch.start(1, *PRETRAIN[:-1], *per_host))
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_rank_that_never_starts_is_named(launch, rank):
+    process = launch.start(rank, *DECENTRAL, "--config", "timeout.json")
+    assert_exit(1, process, message=f"rank {1 - rank} did not join within 2 s")
+
+
+def test_an_unknown_interface_is_named(launch):
+    ranks = launch.start(0, *DECENTRAL), launch.start(1, *DECENTRAL, GLOO_SOCKET_IFNAME="missing0")
+    assert_exit(1, *ranks, message="set GLOO_SOCKET_IFNAME")
+
+
+@pytest.mark.parametrize("command", [DECENTRAL, INTERLOCK], ids=["decentral", "interlock"])
+def test_restarts_on_one_store_equal_an_uninterrupted_run(launch, command):
+    command = (*command, "--epochs", "16")
+    assert_exit(0, launch.start(0, *command), launch.start(1, *command))
+    whole = launch.run.rename(launch.run.with_name("whole"))
+
+    for num_epochs in (2, 5):
+        follower = launch.start(1, *command)  # first, so that only stale keys could answer it
+        leader = launch.start(0, *command)
+        launch.wait_for_epochs(num_epochs, leader)
+        follower.send_signal(signal.SIGKILL)
+        assert_exit(1, leader, message="is gone; the checkpoint of epoch")
+    assert_exit(0, launch.start(1, *command), launch.start(0, *command))
+
+    results = [json.loads((run / "result.json").read_text()) for run in (launch.run, whole)]
+    assert any("resumes from" in note for note in results[0]["notes"])
+    assert results[0]["metrics"] == results[1]["metrics"]
