@@ -131,7 +131,8 @@ def _why_none(rows: Sequence[Row], above: Sequence[Mapping[str, Row | None]]) ->
 def _in_words(effects: Mapping[str, Row | None], left_out: Sequence[str]) -> str:
     """Return in words what each way of giving boundaries changes."""
     parts = []
-    for kind, sign in (("better", 1), ("worse", -1), ("no clear difference", 0)):
+    labels = {1: "better", -1: "worse", 0: "no clear difference", None: "too few seeds to tell"}
+    for sign, kind in labels.items():
         names = [
             f"{name} ({one['mean']:+.3f})"
             for name, one in effects.items()

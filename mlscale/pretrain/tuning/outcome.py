@@ -172,5 +172,5 @@ def verdict(differences: Sequence[Row]) -> str:
             f"{' and '.join(below)}"
         )
     if any(one["ci95"] is None for one in differences):
-        return "one seed is too few to tell whether the trained model beats its baselines"
+        return "too few seeds to tell whether the trained model beats its baselines"
     return "the trained model beats its baselines, so this task can show what pre-training changes"

@@ -106,7 +106,7 @@ def _describe_builds(games: Mapping[str, Mapping[str, Any]]) -> str:
     sentences = [
         f"Trained on a locally modified build of {package}: "
         f"{'all games' if len(names) == len(games) else ', '.join(names)}. {check}"
-        + (" Published scores come from the official wheel." if evaluated == "official" else "")
+        + (" The documented scores use the official wheel." if evaluated == "official" else "")
         for (package, check, evaluated), names in groups.items()
     ]
     return f". {' '.join(sentences)}" if sentences else ""

@@ -61,7 +61,7 @@ def records(floor: float) -> list[dict[str, Any]]:
         *tuned(BINARY, "trained", 0.80, 0.82),
         *tuned(OTHER_NONE, "trained", 0.60, 0.62),
         *tuned(OTHER_BINARY, "trained", 0.72, 0.72),
-        *[one for cell in CELLS for one in tuned(cell, "random-start", 0.50, 0.51)],
+        *[one for cell in CELLS for one in tuned(cell, "random-start", 0.50, 0.505)],
     ]
 
 
@@ -71,7 +71,7 @@ def test_differences_are_seed_by_seed_and_within_a_tokeniser() -> None:
     assert rows[0]["to_none"] is None
     assert rows[1]["to_none"]["values"] == pytest.approx([0.10, 0.10])
     assert rows[3]["to_none"]["values"] == pytest.approx([0.12, 0.10])
-    assert rows[0]["above"]["random-start"]["values"] == pytest.approx([0.20, 0.21])
+    assert rows[0]["above"]["random-start"]["values"] == pytest.approx([0.20, 0.215])
     assert rows[0]["above"]["bag-of-words"]["values"] == pytest.approx([0.30, 0.32])
 
 
@@ -99,12 +99,12 @@ def test_a_tokeniser_that_does_not_beat_its_baselines_is_left_out() -> None:
     assert (found["discriminates"], found["left_out"]) == (True, ["unigram"])
     assert found["effects"]["binary"]["values"] == pytest.approx([0.10, 0.10])
     assert found["answer"] == (
-        "better: binary (+0.100); without unigram, not clearly above the baselines"
+        "too few seeds to tell: binary (+0.100); without unigram, not clearly above the baselines"
     )
 
 
 def test_ways_are_sorted_by_where_their_intervals_lie() -> None:
-    ways = {"binary": (0.80, 0.82), "wwm": (0.60, 0.62), "wb-head": (0.60, 0.84)}
+    ways = {"binary": (0.801, 0.819), "wwm": (0.601, 0.619), "wb-head": (0.60, 0.84)}
     others = [Cell(scale="low", tokenizer="bpe", boundary=way) for way in ways]  # type: ignore[arg-type]
     cells = [NONE, *others]
     logged = [
@@ -137,7 +137,7 @@ def test_one_seed_is_too_few() -> None:
     first = [one for one in records(0.4) if one["seed"] == 0]
     (found,) = answered(first, CELLS)
     assert found["discriminates"] is None
-    assert "one seed is too few" in found["answer"]
+    assert "too few seeds" in found["answer"]
 
 
 def wrong(num: int, **names: Any) -> dict[str, Any]:
@@ -148,7 +148,7 @@ def wrong(num: int, **names: Any) -> dict[str, Any]:
 
 
 def test_answers_hold_for_other_texts_where_records_keep_predictions() -> None:
-    """All seeds agree, so over seeds alone every difference would be clear."""
+    """All seeds agree, so only the variance over texts gives the differences an interval."""
     binary, wwm = (Cell(scale="low", tokenizer="bpe", boundary=way) for way in ("binary", "wwm"))
     cells = [NONE, binary, wwm]
 
@@ -171,7 +171,7 @@ def test_answers_hold_for_other_texts_where_records_keep_predictions() -> None:
     earlier = [{name: one[name] for name in one if name != "told"} for one in logged(60)]
     (found,) = answered(earlier, cells)
     assert found["over_texts"] is False
-    assert found["answer"] == "better: binary (+0.025), wwm (+0.250)"
+    assert found["answer"].startswith("too few seeds to tell")
 
 
 def test_pretraining_is_compared_by_its_last_measurement() -> None:

@@ -41,7 +41,7 @@ def test_scores_are_over_seeds_and_differences_seed_by_seed() -> None:
 
 @pytest.mark.parametrize(
     ("low", "words"),
-    [(None, "one seed is too few"), (-0.1, "cannot discriminate"), (0.1, "beats its baselines")],
+    [(None, "too few seeds"), (-0.1, "cannot discriminate"), (0.1, "beats its baselines")],
 )
 def test_the_verdict_follows_from_the_intervals(low: float | None, words: str) -> None:
     sure = {"floor": "random-start", "ci95": (0.2, 0.3)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from mlscale.tokenize.measures.bootstrap import interval, resampled_sums
+from mlscale.tokenize.measures.bootstrap import interval, note_small_samples, resampled_sums
 
 
 def test_sums_are_distributed_as_those_of_drawn_words() -> None:
@@ -28,3 +28,10 @@ def test_a_seed_gives_the_same_sums() -> None:
 def test_an_interval_is_the_middle_95_percent() -> None:
     assert interval(np.arange(1001.0)) == pytest.approx((25, 975))
     assert interval(np.array([1.0, np.nan])) is None
+
+
+def test_note_small_samples_names_only_small_samples() -> None:
+    notes: list[str] = []
+    note_small_samples([("words in tiny", 29), ("parallel lines", 30)], notes.append)
+    (note,) = notes
+    assert "words in tiny" in note

@@ -241,7 +241,7 @@ def test_metrics_of_one_agent_and_of_several() -> None:
 
 
 def test_notes_say_what_is_missing_once() -> None:
-    a = runs("a", alien=[1, 2, 3], pong=[1, 1, 1])
+    a = runs("a", alien=[1, 2] * 5, pong=[1] * 10)
     b = dataclasses.replace(runs("b", alien=[1], pong=[1]), caveats=("measured by hand",))
     *notes, caveats = notes_on(tables(a, b), REFERENCE)
     assert notes == [
@@ -249,8 +249,10 @@ def test_notes_say_what_is_missing_once() -> None:
         "no intervals for b: they need at least 3 seeds of every game",
     ]
     assert caveats.startswith("caveats on b: ")
-    assert notes_on(tables(runs(alien=[1, 2, 3])), REFERENCE) == []
-    played = dataclasses.replace(runs(alien=[1, 2, 3]), origin=f"played{ONE_TRAINING}")
+    assert notes_on(tables(runs(alien=[1, 2] * 5)), REFERENCE) == []
+    (note,) = notes_on(tables(runs(alien=[1, 2, 3] * 3)), REFERENCE)
+    assert note.startswith("fewer than 10 seeds for a: 95% bootstrap intervals are too narrow")
+    played = dataclasses.replace(runs(alien=[1, 2] * 5), origin=f"played{ONE_TRAINING}")
     (note,) = notes_on(tables(played), REFERENCE)
     assert note.startswith("intervals of a are over evaluations of one training run a game")
 
@@ -315,8 +317,8 @@ def test_the_unusual_random_score_of_video_pinball_is_said_of_fresh_scores_only(
 
 
 def test_fewer_resamples_than_asked_for_are_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mlscale.core.stats.MAX_DRAWS", 450)
-    assert notes_on(tables(runs(alien=[1, 2, 3])), REFERENCE) == [
+    monkeypatch.setattr("mlscale.core.stats.MAX_DRAWS", 1500)
+    assert notes_on(tables(runs(alien=[1, 2] * 5)), REFERENCE) == [
         "fewer bootstrap resamples than asked for, over so many runs: a (150)"
     ]
 
