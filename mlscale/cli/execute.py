@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from mlscale.cli.follow import follow
 from mlscale.cli.render import TerminalReporter, make_console, print_document
+from mlscale.cli.run_policies import get_run_policy
 from mlscale.cli.studies import find_study, load
 from mlscale.core.config import to_dict
 from mlscale.core.errors import Interrupted, MlscaleError, UserError
+from mlscale.core.inputs import recording
 from mlscale.core.interrupts import deferred_interrupts
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.core.safe_text import visible
+from mlscale.core.stored_runs import read_run
 from mlscale.core.tensorboard import TensorBoard, check_tensorboard
 from mlscale.core.torchrun import follows
 from mlscale.core.trust import resume_command
@@ -25,6 +29,7 @@ if TYPE_CHECKING:
 
     from mlscale.cli.options import Common
     from mlscale.cli.studies import Study
+    from mlscale.core.run_files import RunPolicy
 
 TO_LOOK_AT = {"report": ("report.html",), "film": ("episode.mp4", "episode.gif")}
 
@@ -48,8 +53,9 @@ def execute(study_name: str, config: Any, common: Common, *, name: str = "run") 
         return
     reporter = TerminalReporter(quiet=common.quiet, plain=common.json)
     run = _open(study, config, common, name, reporter)
+    inputs = recording(run.inputs) if run.inputs else nullcontext()
     try:
-        with reporter, _terminated_like_interrupted(), _interrupts_let_through():
+        with reporter, inputs, _terminated_like_interrupted(), _interrupts_let_through():
             if study.prepare:
                 load(study.prepare)(config)
             result: Result = load(study.run)(config, run)
@@ -84,10 +90,30 @@ def _open(study: Study, config: Any, common: Common, name: str, reporter: Termin
     wants_tensorboard = getattr(config, "tensorboard", False)
     if wants_tensorboard:
         check_tensorboard()
-    run = open_run(study.name, config, out=common.out, name=name, reporter=reporter)
+    run = open_run(
+        study.name,
+        config,
+        out=common.out,
+        name=name,
+        reporter=reporter,
+        policy=get_run_policy(study.name),
+        replace=_policy_to_replace(study, common),
+    )
     if wants_tensorboard and run.path is not None:
         run.listeners.append(TensorBoard(run.path))
     return run
+
+
+def _policy_to_replace(study: Study, common: Common) -> RunPolicy | None:
+    """Return the policy of the run that --overwrite replaces, or None to resume."""
+    # torchrun repeats the command line after a failure; that attempt must keep the checkpoints.
+    is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    if not common.overwrite or common.out is None or is_restart:
+        return None
+    try:
+        return get_run_policy(read_run(common.out).study)
+    except UserError:
+        return get_run_policy(study.name)
 
 
 def _show(study: Study, document: dict[str, Any], run: Run, common: Common) -> None:

@@ -42,12 +42,14 @@ class Common:
     Args:
         json: Print `result.json` on stdout and nothing else there.
         out: The run directory.
+        overwrite: Replace the run in `out` instead of resuming it.
         quiet: Say nothing on stderr but warnings and errors.
         debug: Show tracebacks.
     """
 
     json: bool = False
     out: Path | None = None
+    overwrite: bool = False
     quiet: bool = False
     debug: bool = False
 
@@ -57,6 +59,10 @@ COMMON_PARAMETERS = {
     "out": Annotated[
         Path | None,
         typer.Option("--out", metavar="DIR", help="Run directory to write, or to resume."),
+    ],
+    "overwrite": Annotated[
+        bool,
+        typer.Option("--overwrite", help="Replace the run in --out instead of resuming it."),
     ],
     "quiet": Annotated[bool, typer.Option("--quiet", "-q", help="No progress and no notes.")],
     "debug": Annotated[bool, typer.Option("--debug", help="Show tracebacks.")],

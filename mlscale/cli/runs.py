@@ -123,6 +123,11 @@ def compare_command(config: CompareConfig, common: Common) -> None:
 @takes(ResumeConfig)
 def go_on_command(config: ResumeConfig, common: Common) -> None:
     """Go on with a run that was interrupted, killed or failed; what is done is kept."""
+    if common.overwrite:
+        raise UserError(
+            "--overwrite cannot be used when resuming a run",
+            "to start again, repeat the original command with --overwrite",
+        )
     stored = read_run(config.run)
     study = find_study(stored.study)
     if not config.trust:

@@ -93,7 +93,7 @@ def to_json(value: Any, *, indent: int | None = 2, encoding: str = "utf-8") -> s
     return text
 
 
-_NAMES = r"(tensors\.safetensors|state\.json|config\.json|result\.json|metrics\.jsonl)"
+_NAMES = r"(tensors\.safetensors|(state|config|result|run_manifest)\.json|metrics\.jsonl)"
 _WRITTEN = re.compile(rf"{_NAMES}|\.{_NAMES}\.\d+\.tmp")  # the latter where a kill came between
 
 

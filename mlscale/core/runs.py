@@ -14,9 +14,27 @@ from mlscale.core import environment
 from mlscale.core.config import to_dict, with_defaults
 from mlscale.core.errors import UserError
 from mlscale.core.files import from_json, to_json, write_atomic, writing
+from mlscale.core.inputs import InputRecorder
 from mlscale.core.metrics_log import MetricsLog, drop_torn_line, read_records, unlink_log
 from mlscale.core.reporter import Listener, Reporter, Silent
 from mlscale.core.results import Result, clean, to_document
+from mlscale.core.run_files import (
+    REPLACED_FOLDER,
+    RunPolicy,
+    discard_replaced,
+    has_reusable_state,
+    list_outputs,
+    remove_run_files,
+    restore_replaced,
+    set_aside_run,
+)
+from mlscale.core.run_manifest import (
+    MANIFEST,
+    Manifest,
+    read_manifest,
+    verify_inputs,
+    write_manifest,
+)
 from mlscale.core.stored_runs import RUNS_FOLDER, elapsed_of, read_run
 from mlscale.core.trust import TRUST, resume_command
 
@@ -41,6 +59,7 @@ class Run:
         listeners: Who else takes in the records.
         notes: What was said so far.
         artifacts: Names of the files written so far.
+        inputs: Collects input fingerprints; see `keep_manifest`. None if nothing is reused.
     """
 
     def __init__(
@@ -64,10 +83,30 @@ class Run:
         self._earlier: dict[str, bytes] = {}  # files of a reopened run, as they were
         self._earlier_s = 0.0
         self.device = "cpu"
+        self.inputs: InputRecorder | None = None
+        self._policy: RunPolicy | None = None
+        self._outputs: set[str] = set()
+
+    def keep_manifest(self, policy: RunPolicy, stored: Manifest) -> None:
+        """Maintain `run_manifest.json` from now on, starting from the stored content."""
+        self._policy, self._outputs = policy, set(stored.outputs)
+        if not policy.recomputes:
+            self.inputs = InputRecorder(self.path, stored.inputs, self._save_manifest)
+        self._save_manifest()
+
+    def _save_manifest(self) -> None:
+        if self.path is not None and self._policy is not None:
+            self._outputs.update(self.artifacts)
+            inputs = list(self.inputs.fingerprints.values()) if self.inputs else []
+            write_manifest(self.path, inputs, self._outputs)
 
     def log(self, record: Mapping[str, Any]) -> None:
         """Append a flat record to `metrics.jsonl` and keep it in `records`, as it reads back."""
         record = clean(record)
+        if self.inputs is not None:
+            self.inputs.flush()
+        if not self.records and self.path is not None:
+            discard_replaced(self.path)
         if self._log is not None:
             self._log.append(record)
         self.records.append(dict(record))
@@ -104,27 +143,42 @@ class Run:
             write_atomic(target, content)
             if name not in self.artifacts:
                 self.artifacts.append(name)
+            if name not in self._outputs:
+                self._save_manifest()
 
     def finish(self, result: Result) -> dict[str, Any]:
         """Write `result.json` and return the document it holds."""
         self._close_log()
         document = self._document(result)
         if self.path is not None:
+            discard_replaced(self.path)
             write_atomic(self.path / "result.json", to_json(document) + "\n")
+            self._save_manifest()
         return document
 
     def withdraw(self) -> None:
         """Undo `begin` when the work was refused: nothing was measured or written since.
 
-        A directory that this run created is removed; one it reopened is as it was.
+        A directory that this run created is removed. One that it reopened or overwrote is
+        restored.
         """
-        if self.path is None or self.artifacts:
+        if self.path is None:
+            return
+        if self._policy is not None and (self.path / REPLACED_FOLDER).is_dir():
+            self._close_log()
+            self._save_manifest()
+            remove_run_files(self.path, self._policy)
+            restore_replaced(self.path)
+            return
+        if self.artifacts:
             return
         self._close_log()
+        if self._earlier and MANIFEST not in self._earlier:
+            (self.path / MANIFEST).unlink(missing_ok=True)
         for name, content in self._earlier.items():
             write_atomic(self.path / name, content)
         if not self._earlier and self._is_new and not self.records:
-            for name in ("metrics.jsonl", "config.json", "result.json"):
+            for name in ("metrics.jsonl", "config.json", "result.json", MANIFEST):
                 (self.path / name).unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # the user's own files are in it
                 self.path.rmdir()
@@ -161,6 +215,7 @@ class Run:
                 self._earlier[name] = (folder / name).read_bytes()
             result = from_json(self._earlier["result.json"])
             self._earlier_s = (elapsed_of(result) if isinstance(result, dict) else None) or 0.0
+            self._earlier[MANIFEST] = (folder / MANIFEST).read_bytes()
         write_atomic(folder / "config.json", to_json(to_dict(self.config)) + "\n")
         unfinished = Result(study=self.study, status="unfinished")
         document = to_json(self._document(unfinished)) + "\n"
@@ -186,6 +241,8 @@ def open_run(
     out: Path | None = None,
     name: str = "run",
     reporter: Reporter | None = None,
+    policy: RunPolicy | None = None,
+    replace: RunPolicy | None = None,
 ) -> Run:
     """Create a run directory, or reopen the one at `out` when it holds the same configuration.
 
@@ -195,18 +252,56 @@ def open_run(
         out: The directory; by default `runs/<study>/<UTC time>-<name>-s<seed>`.
         name: What the default directory is called after.
         reporter: Who is told of progress and notes.
+        policy: What the study reuses. With a policy, the run keeps a manifest, and it is reopened
+            only if its inputs are unchanged.
+        replace: To overwrite the run at `out`, the policy of that run's study.
 
     Raises:
-        UserError: `out` cannot be written, is not a run directory, or holds another run.
+        UserError: `out` cannot be written, is not a run directory, or holds a run with other
+            settings or inputs.
     """
     path = out or _make_default(study, name, int(getattr(config, "seed", 0)))
     with writing(path):
-        if path.exists():
+        if replace is not None and _holds_run(path):
+            with MetricsLog(path / "metrics.jsonl"):  # fails if the run is still active
+                set_aside_run(path, replace)
+        elif path.exists():
             _check_same_run(path, study, config)
+            discard_replaced(path)
         path.mkdir(parents=True, exist_ok=True)
     run = Run(study, config, path, reporter)
+    stored = _verify_manifest(run, path, policy) if policy else Manifest()
     run.begin()
+    if policy is not None:
+        run.keep_manifest(policy, stored)
     return run
+
+
+def _holds_run(path: Path) -> bool:
+    """Return whether a directory was written by a run, even if some of its files are corrupt."""
+    if (path / MANIFEST).is_file():
+        return True
+    with contextlib.suppress(UserError):
+        read_run(path)
+        return True
+    return False
+
+
+def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> Manifest:
+    """Return the manifest to continue from, after checking the inputs of any reused work."""
+    outputs = tuple(list_outputs(path))
+    if not has_reusable_state(path, policy):
+        return Manifest(outputs=outputs)
+    manifest = read_manifest(path)
+    if manifest is None:
+        run.note(
+            "this run has no input fingerprints, so its inputs are assumed to be unchanged; "
+            "if they have changed, start again with --overwrite"
+        )
+        return Manifest(outputs=outputs)
+    for name in verify_inputs(path, manifest, allow_missing=policy.copies_inputs):
+        run.note(f"{name} no longer exists; using the copy in the run directory")
+    return Manifest(manifest.inputs, outputs)
 
 
 def _make_default(study: str, name: str, seed: int) -> Path:
@@ -235,18 +330,19 @@ def _check_same_run(path: Path, study: str, config: DataclassInstance) -> None:
     earlier = read_run(
         path,
         none="choose an empty or new directory with --out DIR",
-        damaged="start again in another directory with --out DIR",
+        damaged="start again with --overwrite, or in another directory with --out DIR",
     )
     if earlier.study != study:
         raise UserError(
             f"{path} holds a run of {earlier.study}, not of {study}",
-            "choose another directory with --out DIR",
+            "choose another directory with --out DIR, or replace it with --overwrite",
         )
     changed = changed_fields(config, earlier.config)
     if changed:
         raise UserError(
             f"{path} holds a run with other settings: {', '.join(changed)}",
-            f"choose another directory with --out DIR, or `{resume_command(path, earlier.config)}`",
+            "choose another directory with --out DIR, replace it with --overwrite, or "
+            f"`{resume_command(path, earlier.config)}`",
         )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, nearest, one_line
+from mlscale.core.inputs import watch_user_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -40,7 +41,7 @@ def load_function(reference: str, flag: str) -> Callable[..., Any]:
     if is_file and not Path(location).is_file():
         raise UserError(f"{flag}: {location} does not exist")
     with user_errors(f"{flag}: importing {location}"):
-        module = _import_file(Path(location)) if is_file else _import_module(location)
+        module = _import_file(Path(location)) if is_file else import_user_module(location)
     function: Callable[..., Any] | None = getattr(module, name, None)
     if not callable(function):
         close = nearest(name, [key for key, value in vars(module).items() if callable(value)])
@@ -68,9 +69,11 @@ def user_errors(action: str) -> Iterator[None]:
         raise UserError(f"{action} failed: {one_line(error)}", hint) from error
 
 
-def _import_module(name: str) -> ModuleType:
+def import_user_module(name: str) -> ModuleType:
+    """Import a user's module and record it, and the files that it reads, as inputs of the run."""
     _add_to_path(Path.cwd())  # console scripts do not search the working directory
-    return importlib.import_module(name)
+    with watch_user_code(name):
+        return importlib.import_module(name)
 
 
 def _import_file(path: Path) -> ModuleType:
@@ -83,7 +86,9 @@ def _import_file(path: Path) -> ModuleType:
         raise ImportError(f"{path} is not a Python file")
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     # Compile the source directly: cached bytecode can be stale within a second of an edit.
-    exec(compile(path.read_bytes(), str(path), "exec", dont_inherit=True), vars(module))  # noqa: S102
+    with watch_user_code():
+        code = compile(path.read_bytes(), str(path), "exec", dont_inherit=True)
+        exec(code, vars(module))  # noqa: S102
     return module
 
 

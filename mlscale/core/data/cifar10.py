@@ -13,6 +13,7 @@ from mlscale.core.data.hub import images_of, load_split, version_of_split
 from mlscale.core.data.images import Images, image_set
 from mlscale.core.data.pickles import read_plain_pickle
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_input
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -117,6 +118,7 @@ def _find(data_dir: Path) -> tuple[Path, str, Callable[[bytes], Images]]:
 
 
 def _read(path: Path, parse: Callable[[bytes], Images]) -> Images:
+    track_input(path)
     try:
         content = path.read_bytes()
     except OSError as error:

@@ -16,6 +16,7 @@ import numpy as np
 from mlscale.core.data.hub import FOLDER, images_of, load_split, version_of_split
 from mlscale.core.data.images import Images, image_set
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_input
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -96,6 +97,7 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
     Raises:
         UserError: It cannot be read, or is no idx file of bytes, whole and nothing more.
     """
+    track_input(path)
     try:
         content = path.read_bytes()
         if content.startswith(GZIP_MAGIC):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from mlscale.core.data.hub import PREFIX, hub_errors
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_digest, track_input, track_inputs
 
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
 _FILE = re.compile(r".*\.(pt|pth|bin|ckpt|safetensors|gguf|onnx|npz|zip|tar|gz|json|model|txt)")
@@ -24,6 +25,16 @@ OLD_WEIGHTS = (
     "pytorch_model.bin.index.json",
     "adapter_model.bin",
 )
+CONFIG_SUFFIXES = (".json", ".txt", ".model", ".tiktoken")
+SIDECAR_FILES = (
+    "adapter_config.json",
+    "config.json",
+    "preprocessor_config.json",
+    "special_tokens_map.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+)
+"""Files that are read along with a weights or tokenizer file in the same directory."""
 
 
 def hub_name(name: Path | str) -> str | None:
@@ -55,6 +66,7 @@ def local_model(name: Path | str, *, weights: bool = True) -> Path:
     """
     repository = hub_name(name)
     if repository is None:
+        track_model(Path(name), weights=weights)
         return Path(name)
     folder = download_files(repository, (*TOKENIZER_FILES, *(WEIGHTS if weights else ())))
     if weights and not any(folder.glob("*.safetensors")):
@@ -74,4 +86,30 @@ def download_files(repository: str, patterns: tuple[str, ...]) -> Path:
     disable_progress_bars()
     hint = f"check the name, or where there is a network: hf download {repository}"
     with hub_errors(repository, f"{hint}; or name a folder"):
-        return Path(snapshot_download(repository, allow_patterns=list(patterns)))
+        folder = Path(snapshot_download(repository, allow_patterns=list(patterns)))
+    track_model(folder)
+    return folder
+
+
+def track_model(path: Path, *, weights: bool = True) -> None:
+    """Record a model or tokenizer as an input of the run.
+
+    Args:
+        path: A file, a model directory, a training run, or a snapshot in the Hub cache.
+        weights: Whether the weights are read.
+    """
+    repository = path.parent.parent.name
+    if path.parent.name == "snapshots" and repository.startswith("models--"):
+        name = repository.removeprefix("models--").replace("--", "/")
+        track_digest(f"the Hub revision of {name}", path.name)
+    elif path.is_dir():
+        for folder in filter(Path.is_dir, (path, path / "model")):
+            track_input(folder, CONFIG_SUFFIXES, recursive=False)
+            if weights:
+                track_inputs(sorted(file for file in folder.glob("*") if _is_weights(file)))
+    else:
+        track_inputs([path, *(path.parent / name for name in SIDECAR_FILES)])
+
+
+def _is_weights(file: Path) -> bool:
+    return file.suffix in (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".gguf")

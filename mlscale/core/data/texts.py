@@ -21,6 +21,7 @@ from mlscale.core.data.hub import load_split, version_of_split
 from mlscale.core.data.source import Source
 from mlscale.core.environment import version_of
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_input, track_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -66,6 +67,7 @@ def load_text(data_dir: Path | None) -> TextSet:
         UserError: There is no such file below it.
     """
     if data_dir is not None:
+        track_input(data_dir, SUFFIXES)
         files = _files_below(data_dir, SUFFIXES)
         if not files:
             raise UserError(
@@ -98,6 +100,7 @@ def load_wikitext2(data_dir: Path | None, prefer: WikiForm = "raw") -> TextSet:
     version, form = "", prefer
     if data_dir is not None:
         form = _form_in(data_dir, prefer)
+        track_inputs(_wiki_file(data_dir, part, form) for part in PARTS)
         train, test = (_read(_wiki_file(data_dir, part, form)) for part in PARTS)
         origin = f"folder {data_dir}"
     else:

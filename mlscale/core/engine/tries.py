@@ -13,7 +13,8 @@ from mlscale.core.engine.jobs import (
     Recorded,
 )
 from mlscale.core.engine.work import Done, Failure
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import MlscaleError, WorkFailed
+from mlscale.core.inputs.recorder import InputReport, active_recorder
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -63,6 +64,8 @@ class Tries:
         self.silent_s = 0.0
         if self.over or message is None:
             return None
+        if isinstance(message, InputReport):
+            return self._check_inputs(message)
         if isinstance(message, Progress):
             return Progressed(self.job, message.values)
         if isinstance(message, Done):
@@ -73,6 +76,16 @@ class Tries:
             return Failed(self.job, message.error, message.traceback)
         self.records.append(message)
         return Recorded(self.job, message)
+
+    def _check_inputs(self, report: InputReport) -> Failed | None:
+        """Record a worker's inputs, and fail the job if they differ from the run's."""
+        try:
+            if recorder := active_recorder():
+                recorder.merge(report)
+        except MlscaleError as error:
+            self.over = True
+            return Failed(self.job, error)
+        return None
 
     def lose(self, reason: str) -> Lost | Failed:
         """Note that the worker died: the job is tried again, or given up after too many."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import MlscaleError, WorkFailed, one_line
+from mlscale.core.inputs.recorder import InputReport, recording
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -40,13 +41,15 @@ class Failure:
     traceback: str = ""
 
 
-Message = Record | Progress | None | Done | Failure
+Message = Record | Progress | None | Done | Failure | InputReport
 
 
 def perform(
     work: str, payload: Mapping[str, Any], finished: Sequence[Record], num_threads: int
 ) -> Iterator[Message]:
     """Run one job and yield what it yields, then `Done` or `Failure`; never raise.
+
+    Each item is preceded by a report of the inputs that the job has read since the last one.
 
     Args:
         work: The `Work` function, as "module:function".
@@ -57,9 +60,12 @@ def perform(
     yield None  # the worker is up; what follows may be a slow import
     try:
         limit_threads(num_threads)
-        for item in load_work(work)(payload, finished):
-            _check(item)
-            yield item
+        with recording() as inputs:
+            for item in load_work(work)(payload, finished):
+                _check(item)
+                if report := inputs.take_report():
+                    yield report
+                yield item
         yield Done()
     except (Exception, SystemExit) as error:  # noqa: BLE001 - whatever it is, the caller reports it
         yield describe(error)

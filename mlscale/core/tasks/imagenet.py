@@ -14,6 +14,7 @@ from mlscale.core.data.hub_images import load_hub_images
 from mlscale.core.data.image_folder import list_images
 from mlscale.core.data.source import Source, hash_arrays, hash_texts
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_inputs
 from mlscale.core.tasks.base import Task, some
 from mlscale.core.tasks.image_examples import ResizedCrop, Scale
 from mlscale.core.tasks.image_models import make_resnet50
@@ -111,6 +112,7 @@ def make_imagenet(name: str, *, data_dir: Path | None, max_train: int | None, se
 
 
 def _from_folder(folder: Path) -> tuple[LabelledImages, LabelledImages, Source]:
+    track_inputs([folder / "train", folder / "val"])
     train, test = list_images(folder / "train"), list_images(folder / "val")
     odd = sorted({*train.classes} ^ {*test.classes})
     if odd:

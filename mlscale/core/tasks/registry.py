@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, cast
 
 from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.inputs import track_digest
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -85,4 +86,6 @@ def make_task(
     if data_dir is not None and not data_dir.is_dir():
         raise UserError(f"{data_dir} is not a folder", "--data-dir takes a folder that exists")
     make = TASKS[name].find()
-    return make(name, data_dir=data_dir, max_train=max_train, seed=seed)
+    task = make(name, data_dir=data_dir, max_train=max_train, seed=seed)
+    track_digest(f"the data of task {name}", task.source.sha256)
+    return task

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.text_files import read_text
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_input
 from mlscale.decentral.graphs.edge_text import Written, take_apart
 from mlscale.decentral.graphs.links import Links
 from mlscale.decentral.graphs.mixing import TOLERANCE, Mixing, Periodic, check_connected
@@ -70,6 +71,7 @@ def read_graph(path: Path, num_ranks: int, weights: WeightsName = "default") -> 
     Raises:
         UserError: The file cannot be read, a line is wrong, or the graph falls into parts.
     """
+    track_input(path)
     text, _ = read_text(path)
     edges = parse_edges(text, num_ranks, str(path))
     name = f"file:{path}"

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.devices import choice_in_words
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.results import Result
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.factory import load_custom_model
@@ -49,6 +50,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
         UserError: The checkpoint or the text cannot be used, or no matrix is covered.
         WorkFailed: The exact model's numbers are not finite.
     """
+    track_inputs([config.text, config.images, config.audio, config.model_config])
     examples: Examples | None = None
     if config.model_factory:
         checkpoint, examples = load_custom_model(config, run)
@@ -59,6 +61,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
         result = probe_weights(checkpoint, run)
     else:
         examples = examples or examples_of(config, checkpoint, run.reporter)
+        track_digest("the probe data", examples.source.sha256)
         for note in (*examples.notes, examples.source.sentence()):
             run.note(note)
         run.reporter.note(choice_in_words("float32", run.device))

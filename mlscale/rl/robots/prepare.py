@@ -6,12 +6,14 @@ a floor, a light and touch sensors are added. Masses, joints and their friction 
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_inputs
 from mlscale.rl.robots.robot import NUM_FEET, NUM_JOINTS, read_robot
 
 if TYPE_CHECKING:
@@ -23,8 +25,7 @@ TIMESTEP_S = 0.005
 FOOT_RADIUS_SHARE = 1.35
 """Radius of the site that a touch sensor covers, as a share of the foot's."""
 STAND_S = 2.0
-
-
+INCLUDE = re.compile(r"""<include\s+file\s*=\s*["']([^"']+)["']""")
 STIFFNESS_PER_KG_M = 10.0
 """Of joints whose file has motors: for a Unitree Go1 of 12.7 kg, 0.27 m high, 35 N m per radian."""
 DAMPING_SHARE_S = 1 / 70
@@ -66,6 +67,7 @@ def prepare_robot(path: Path, *, feet: tuple[str, ...] = (), gains: Gains = Gain
         model = spec.compile()
     except (ValueError, OSError) as error:
         raise UserError(f"{path} is no robot that MuJoCo loads: {_whole(error)}") from None
+    track_inputs(_source_files(path, spec))
     joints = _driven_joints(model, path)
     home = _home(model, path)
     found = _feet(model, home, joints, feet, path)
@@ -77,6 +79,18 @@ def prepare_robot(path: Path, *, feet: tuple[str, ...] = (), gains: Gains = Gain
         raise UserError(f"{path} cannot be simplified: {_whole(error)}") from None
     check_stands(robot, path)
     return robot
+
+
+def _source_files(path: Path, spec: Any) -> list[Path]:
+    """Return an MJCF file, the files that it includes, and its meshes, which determine inertias."""
+    files = [path]
+    for file in files:  # grows as includes are found
+        for name in INCLUDE.findall(file.read_text("utf-8", "replace")):
+            candidates = (path.parent / name, file.parent / name)
+            files += [
+                new for new in dict.fromkeys(candidates) if new.is_file() and new not in files
+            ]
+    return files + [path.parent / spec.meshdir / mesh.file for mesh in spec.meshes if mesh.file]
 
 
 def _whole(error: BaseException) -> str:

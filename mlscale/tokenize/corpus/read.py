@@ -13,6 +13,7 @@ from mlscale.core.data.json_records import is_by_line
 from mlscale.core.data.source import Source
 from mlscale.core.data.text_files import PACKED, TextFile, find_text, is_packed
 from mlscale.core.errors import UserError
+from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.tokenize.corpus.config import Rules
 from mlscale.tokenize.corpus.docstrings import SPEC, cached_docstrings, find_packages
 from mlscale.tokenize.corpus.records import (
@@ -259,6 +260,7 @@ def open_corpus(
     hub: list[str] = []
     versions: list[str] = []
     notes: list[str] = []
+    local_names: list[str] = []
     for name in wanted:
         if name.startswith(PREFIX):
             hub.append(name)
@@ -266,10 +268,13 @@ def open_corpus(
             packages = find_packages(name)
             paths.append(cached_docstrings(packages, collecting or (lambda _done, _all: None)))
             versions.append(packages.sentence())
+            track_digest(f"the corpus {name}", packages.sentence())
             if packages.missing:
                 notes.append(f"not installed, so not read: {', '.join(packages.missing)}")
         else:
             paths += _files_at(Path(name))
+            local_names.append(name)
+    track_inputs(local_names, IN_FOLDERS)
     return Corpus(
         names=wanted if names else ("documentation strings of installed packages",),
         paths=tuple(paths),

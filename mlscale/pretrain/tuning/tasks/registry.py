@@ -15,6 +15,7 @@ from mlscale.core.data.hub import parse_set
 from mlscale.core.data.json_records import is_json
 from mlscale.core.data.text_files import find_text
 from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.inputs import track_input, track_inputs
 from mlscale.pretrain.tuning.tasks.brown import load_genre, load_names, load_tags
 from mlscale.pretrain.tuning.tasks.columns import KNOWN, Columns
 from mlscale.pretrain.tuning.tasks.conll import load_conll
@@ -152,8 +153,11 @@ def load_task(
         )
     folders = folders_at(path)
     if folders:
+        track_input(path)
         return load_folders(path, folders, asked)
-    form = form_of(parts_at(path)["train"])
+    parts = parts_at(path)
+    track_inputs(parts.values())
+    form = form_of(parts["train"])
     if form in ("fasttext", "label first"):
         return load_lines(path, asked, is_fasttext=form == "fasttext")
     if form == "words" and asked in (None, "tags"):

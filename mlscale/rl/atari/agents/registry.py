@@ -11,7 +11,6 @@ directories, one a game, to an `AgentEntry`.
 from __future__ import annotations
 
 import functools
-import importlib
 import importlib.metadata
 import sys
 from pathlib import Path
@@ -19,7 +18,9 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.checkpoints import checkpoint_steps
 from mlscale.core.errors import UserError, one_line, unknown_name
+from mlscale.core.inputs import track_input, watch_user_code
 from mlscale.core.stored_runs import read_run
+from mlscale.core.user_code import import_user_module
 from mlscale.rl.atari.agents.base import Agent, AgentEntry, AgentFactory, Task
 
 if TYPE_CHECKING:
@@ -123,7 +124,9 @@ def find_agent(
         return SHIPPED[name]
     point = _entry_points().get(name)
     if point is not None:
-        return _from_object(name, _import_guarded(name, point.load))
+        return _from_object(
+            name, _import_guarded(name, functools.partial(_load_entry_point, point))
+        )
     path = Path(name)
     if path.suffix in KINDS:
         return agent_of_file(path, trust=trust, deterministic=deterministic)
@@ -152,9 +155,12 @@ def _from_runs(name: str, checkpoints: Sequence[Path]) -> AgentEntry:
 
 def _attribute(reference: str) -> Any:
     module, _, attribute = reference.partition(":")
-    if "" not in sys.path and str(Path.cwd()) not in sys.path:
-        sys.path.insert(0, str(Path.cwd()))  # console scripts leave the user's own folder out
-    return getattr(importlib.import_module(module), attribute)
+    return getattr(import_user_module(module), attribute)
+
+
+def _load_entry_point(point: EntryPoint) -> Any:
+    with watch_user_code(point.module):
+        return point.load()
 
 
 def _import_guarded(name: str, load: Any) -> Any:
@@ -243,6 +249,7 @@ def agent_of_file(path: Path, *, trust: bool, deterministic: bool) -> AgentEntry
     """
     if not path.is_file():
         raise UserError(f"{path}: no such file")
+    track_input(path)
     if path.suffix == EXPORTED:
         if not trust:
             raise UserError(

@@ -9,6 +9,7 @@ Shape letters: L lanes; D observation values.
 
 from __future__ import annotations
 
+import contextlib
 import warnings
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.errors import UserError, WorkFailed, unknown_name
+from mlscale.core.inputs import watch_user_code
 from mlscale.core.seeding import derive_seed
 from mlscale.rl.atari.games import find_game, is_game
 
@@ -48,7 +50,7 @@ def make_environment(env_id: str, *, render_mode: str | None = None) -> gymnasiu
     if render_mode is not None:  # an environment that draws nothing may not even take None
         settings["render_mode"] = render_mode
     try:
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), _watch_environment(env_id):
             warnings.simplefilter("ignore")  # of ids: an error below says it, or it is no matter
             env = gymnasium.make(env_id, disable_env_checker=True, **settings)
     except DependencyNotInstalled as error:
@@ -60,6 +62,12 @@ def make_environment(env_id: str, *, render_mode: str | None = None) -> gymnasiu
         raise unknown_name("environment", env_id, gymnasium.registry, listing=LISTING) from None
     _check_spaces(env_id, env)
     return env
+
+
+def _watch_environment(env_id: str) -> contextlib.AbstractContextManager[None]:
+    """Record the code of an environment named `module:id` as an input of the run."""
+    module, has_module, _ = env_id.partition(":")
+    return watch_user_code(module) if has_module else contextlib.nullcontext()
 
 
 def _check_no_screen(env_id: str) -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import importlib
-import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, nearest, one_line
+from mlscale.core.user_code import import_user_module
 from mlscale.rl.qd.cells import read_cells
 from mlscale.rl.qd.tasks.base import Descriptor, Evaluated, Task
 
@@ -127,10 +125,10 @@ def _descriptors(cells: str, bounds: Sequence[float]) -> tuple[Descriptor, ...]:
 def _find(name: str) -> tuple[Callable[[Any], Any], ModuleType]:
     """Return the function called module:function, and its module."""
     module_name, _, attribute = name.partition(":")
-    if "" not in sys.path and str(Path.cwd()) not in sys.path:
-        sys.path.insert(0, str(Path.cwd()))  # console scripts leave the user's own folder out
     try:
-        module = importlib.import_module(module_name)
+        module = import_user_module(module_name)
+    except UserError:
+        raise
     except (Exception, SystemExit) as error:  # a script may exit when it is imported
         raise UserError(
             f"{module_name} cannot be imported: {one_line(error)}",

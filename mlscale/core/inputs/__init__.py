@@ -1,0 +1,27 @@
+"""Fingerprints of the inputs that a run reads, so that stale results are never reused.
+
+Code that reads user data calls `track_inputs` or `track_digest`; code that imports a user's
+module does so inside `watch_user_code`. These calls do nothing outside `recording`.
+"""
+
+from mlscale.core.inputs.fingerprints import Fingerprint
+from mlscale.core.inputs.recorder import (
+    InputRecorder,
+    current_fingerprints,
+    recording,
+    track_digest,
+    track_input,
+    track_inputs,
+)
+from mlscale.core.inputs.user_files import watch_user_code
+
+__all__ = [
+    "Fingerprint",
+    "InputRecorder",
+    "current_fingerprints",
+    "recording",
+    "track_digest",
+    "track_input",
+    "track_inputs",
+    "watch_user_code",
+]

@@ -1,0 +1,173 @@
+"""Computing and comparing content fingerprints of files and directories."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+MAX_HASHED_BYTES = 2 << 30
+"""Larger files are identified by their size, modification time and sampled blocks."""
+MAX_HASHED_FILES = 20_000
+"""Directories with more files are identified by file names, sizes and modification times."""
+BLOCK_BYTES = 1 << 20
+NUM_SAMPLED_BLOCKS = 16
+RUN_FILES = ("config.json", "result.json", "metrics.jsonl", "run_manifest.json")
+"""The bookkeeping files of a run directory, which every rerun rewrites."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fingerprint:
+    """The state of one input when a run read it.
+
+    Attributes:
+        name: The path, relative to the working directory if inside it, or a label for data that
+            is not a path.
+        kind: `"digest"` is data that can only be compared when it is loaded again.
+        digest: Hash of the content; independent of the host and of the location.
+        mtimes: Hash of the modification times of files that were too large to hash completely.
+        suffixes: For a directory, the file suffixes that count. Empty for all files.
+        recursive: For a directory, whether subdirectories count.
+        files: For a directory, the digest of each file, to name the one that changed.
+        is_observed: Whether the user's own code opened it, rather than mlscale.
+    """
+
+    name: str
+    kind: Literal["file", "directory", "digest"]
+    digest: str
+    mtimes: str = ""
+    suffixes: tuple[str, ...] = ()
+    recursive: bool = True
+    files: dict[str, str] = field(default_factory=dict)
+    is_observed: bool = False
+
+
+def input_name(path: Path) -> str:
+    """Return the name under which a path is recorded. It survives moving the whole project."""
+    absolute, cwd = path.absolute(), Path.cwd()
+    return str(absolute.relative_to(cwd) if absolute.is_relative_to(cwd) else absolute)
+
+
+def compute_fingerprint(
+    path: Path,
+    *,
+    suffixes: Iterable[str] = (),
+    recursive: bool = True,
+    exclude: Path | None = None,
+) -> Fingerprint | None:
+    """Fingerprint a file or directory. Return None if it is missing, unreadable or a pipe.
+
+    Args:
+        path: The file or directory.
+        suffixes: For a directory, count only files with one of these suffixes, compressed or not.
+        recursive: For a directory, whether to include subdirectories.
+        exclude: A resolved subdirectory to skip: the run's own directory.
+    """
+    try:
+        if path.is_file():
+            digest, mtime = _hash_file(path)
+            return Fingerprint(name=input_name(path), kind="file", digest=digest, mtimes=mtime)
+        if path.is_dir():
+            return _fingerprint_directory(path, tuple(sorted(suffixes)), recursive, exclude)
+    except (OSError, ValueError):  # the code that reads the path reports why it cannot
+        pass
+    return None
+
+
+def describe_change(before: Fingerprint, after: Fingerprint | None) -> str | None:
+    """Return a phrase that names what changed between two fingerprints, or None if nothing did."""
+    if after is None:
+        return f"{before.name} is missing or unreadable"
+    if before.digest == after.digest:
+        if before.mtimes == after.mtimes:
+            return None
+        return f"{before.name} has a new modification time and is too large to compare by content"
+    for name in sorted(before.files.keys() | after.files.keys()):
+        path = Path(before.name, name)
+        if name not in after.files:
+            return f"{path} was removed"
+        if name not in before.files:
+            return f"{path} was added"
+        if before.files[name] != after.files[name]:
+            return f"{path} has changed"
+    return f"{before.name} has changed"
+
+
+def _fingerprint_directory(
+    folder: Path, suffixes: tuple[str, ...], recursive: bool, exclude: Path | None
+) -> Fingerprint:
+    names = sorted(_list_files(folder, suffixes, recursive, exclude))
+    is_large = len(names) > MAX_HASHED_FILES
+    digests, mtimes = {}, []
+    for name in names:
+        try:
+            digests[name], mtime = (_stat_file if is_large else _hash_file)(folder / name)
+        except OSError:  # the run cannot have read it either
+            continue
+        if mtime:
+            mtimes.append(mtime)
+    return Fingerprint(
+        name=input_name(folder),
+        kind="directory",
+        digest=_hash_lines([f"{name}\0{digest}" for name, digest in digests.items()]),
+        mtimes=_hash_lines(mtimes) if mtimes else "",
+        suffixes=suffixes,
+        recursive=recursive,
+        files={} if is_large else digests,
+    )
+
+
+def _list_files(
+    folder: Path, suffixes: Sequence[str], recursive: bool, exclude: Path | None
+) -> Iterator[str]:
+    """Yield the relative names of the regular files in a directory, except hidden ones."""
+    visited = {exclude} - {folder.resolve()}
+    for parent, subfolders, files in os.walk(folder, followlinks=True):
+        directory = Path(parent)
+        if (resolved := directory.resolve()) in visited:  # also ends cycles of symbolic links
+            subfolders.clear()
+            continue
+        visited.add(resolved)
+        subfolders[:] = sorted(
+            name for name in subfolders if recursive and not name.startswith((".", "__pycache__"))
+        )
+        is_run = "result.json" in files and "metrics.jsonl" in files
+        for name in set(files).difference(RUN_FILES if is_run else ()):
+            path = directory / name
+            is_wanted = not suffixes or any(end.lower() in suffixes for end in path.suffixes[-2:])
+            if is_wanted and not name.startswith(".") and path.is_file():
+                yield path.relative_to(folder).as_posix()
+
+
+def _stat_file(path: Path) -> tuple[str, str]:
+    status = path.stat()
+    return str(status.st_size), str(status.st_mtime_ns)
+
+
+def _hash_file(path: Path) -> tuple[str, str]:
+    """Return a file's digest, and its modification time if the digest covers only samples."""
+    import xxhash
+
+    digest = xxhash.xxh3_128()
+    with path.open("rb", buffering=0) as file:
+        status = os.fstat(file.fileno())
+        if status.st_size <= MAX_HASHED_BYTES:
+            for _ in range(0, status.st_size, BLOCK_BYTES):
+                digest.update(file.read(BLOCK_BYTES))
+            return digest.hexdigest(), ""
+        digest.update(str(status.st_size).encode())
+        last_offset = max(status.st_size - BLOCK_BYTES, 0)
+        for index in range(NUM_SAMPLED_BLOCKS):
+            file.seek(last_offset * index // (NUM_SAMPLED_BLOCKS - 1))
+            digest.update(file.read(BLOCK_BYTES))
+    return digest.hexdigest(), str(status.st_mtime_ns)
+
+
+def _hash_lines(lines: Sequence[str]) -> str:
+    import xxhash
+
+    return xxhash.xxh3_128_hexdigest(os.fsencode("\n".join(lines)))

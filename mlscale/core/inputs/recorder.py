@@ -1,0 +1,238 @@
+"""Collecting the fingerprints of the inputs that a process reads."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import socket
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import UserError
+from mlscale.core.inputs.fingerprints import (
+    Fingerprint,
+    compute_fingerprint,
+    describe_change,
+    input_name,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+RESTART_HINT = "restore it, or start again with --overwrite or another --out DIR"
+
+
+@dataclass(frozen=True, slots=True)
+class InputReport:
+    """The inputs that a worker has read since its last report.
+
+    Attributes:
+        host: The worker's host name.
+        fingerprints: The new inputs.
+        written: Names of files that the user's code wrote, which are therefore not inputs.
+    """
+
+    host: str
+    fingerprints: tuple[Fingerprint, ...]
+    written: tuple[str, ...]
+
+
+class InputRecorder:
+    """The fingerprints of one run, or of one job of a run.
+
+    Args:
+        run_path: The run directory. Its files are outputs, not inputs.
+        stored: Verified fingerprints from the earlier process, if the run is resumed.
+        save: Persists the fingerprints.
+
+    Attributes:
+        fingerprints: All inputs by name, including the stored ones.
+        tracked: The inputs that this process has read.
+        watches_user_code: Whether files that the user's code opens are recorded.
+    """
+
+    def __init__(
+        self,
+        run_path: Path | None = None,
+        stored: Iterable[Fingerprint] = (),
+        save: Callable[[], None] | None = None,
+    ) -> None:
+        self.fingerprints = {fingerprint.name: fingerprint for fingerprint in stored}
+        self.tracked: dict[str, Fingerprint] = {}
+        self.watches_user_code = False
+        self._run_path = run_path and run_path.resolve()
+        self._save = save
+        self._started_ns = time.time_ns()
+        self._written: set[str] = set()
+        self._unsaved: set[str] = set()
+
+    def track(self, path: Path, suffixes: Iterable[str] = (), *, recursive: bool = True) -> None:
+        """Record a file or directory that mlscale reads."""
+        name = input_name(path)
+        if name in self.tracked or self._is_output(path):
+            return
+        fingerprint = self.fingerprints.get(name) or compute_fingerprint(
+            path, suffixes=suffixes, recursive=recursive, exclude=self._run_path
+        )
+        if fingerprint is not None:
+            self.add(fingerprint)
+
+    def add(self, fingerprint: Fingerprint) -> None:
+        """Record a fingerprint.
+
+        Raises:
+            UserError: The run has already used other content under the same name.
+        """
+        earlier = self.fingerprints.get(fingerprint.name)
+        if earlier is None:
+            self.fingerprints[fingerprint.name] = fingerprint
+            self._unsaved.add(fingerprint.name)
+        elif change := describe_change(earlier, fingerprint):
+            raise UserError(f"cannot reuse the run's earlier results: {change}", RESTART_HINT)
+        self.tracked[fingerprint.name] = fingerprint
+
+    def observe_read(self, path: Path) -> None:
+        """Record a file that the user's code reads, unless the run itself produced it."""
+        name = input_name(path)
+        if name in self.fingerprints or name in self._written or self._is_produced(path):
+            return
+        if path.is_file() and (fingerprint := compute_fingerprint(path)):
+            self.add(dataclasses.replace(fingerprint, is_observed=True))
+
+    def observe_write(self, name: str) -> None:
+        """Exclude a file that the user's code writes, such as a log or a cache."""
+        fingerprint = self.fingerprints.get(name)
+        if name in self._written or (fingerprint and not fingerprint.is_observed):
+            return
+        self._written.add(name)
+        self.tracked.pop(name, None)
+        if self.fingerprints.pop(name, None) or self._save is None:
+            self._unsaved.add(name)
+
+    def flush(self) -> None:
+        """Persist new fingerprints."""
+        if self._unsaved and self._save is not None:
+            self._unsaved.clear()
+            self._save()
+
+    def take_report(self) -> InputReport | None:
+        """In a worker, return what the driver has not been told yet."""
+        if not self._unsaved:
+            return None
+        names, self._unsaved = sorted(self._unsaved), set()
+        return InputReport(
+            socket.gethostname(),
+            tuple(self.fingerprints[name] for name in names if name in self.fingerprints),
+            tuple(name for name in names if name in self._written),
+        )
+
+    def merge(self, report: InputReport) -> None:
+        """In the driver, record a worker's inputs.
+
+        Raises:
+            UserError: The worker read other content than the driver or another worker.
+        """
+        for name in report.written:
+            self.observe_write(name)
+        for theirs in report.fingerprints:
+            ours = self.fingerprints.get(theirs.name) or self._recompute(theirs)
+            if ours is None:
+                continue
+            if ours.digest != theirs.digest:
+                raise UserError(
+                    f"the worker on {report.host} read different input than the driver: "
+                    f"{describe_change(ours, theirs)}",
+                    "every host needs the same files, and they must not change during the run",
+                )
+            self.add(ours)
+        self.flush()
+
+    def _recompute(self, theirs: Fingerprint) -> Fingerprint | None:
+        """Return the driver's view of a worker's input, or None if it is not an input."""
+        if theirs.kind == "digest":
+            return theirs
+        path = Path(theirs.name)
+        is_produced = theirs.name in self._written or self._is_produced(path)
+        if self._is_output(path) or (theirs.is_observed and is_produced):
+            return None
+        ours = compute_fingerprint(
+            path, suffixes=theirs.suffixes, recursive=theirs.recursive, exclude=self._run_path
+        )
+        if ours is None:  # it exists only on the workers, which must agree with one another
+            return Fingerprint(name=theirs.name, kind="digest", digest=theirs.digest)
+        return dataclasses.replace(ours, is_observed=theirs.is_observed)
+
+    def _is_output(self, path: Path) -> bool:
+        return self._run_path is not None and path.resolve().is_relative_to(self._run_path)
+
+    def _is_produced(self, path: Path) -> bool:
+        """Return whether a data file appeared during the run, e.g. a simulator's output."""
+        if self._is_output(path):
+            return True
+        try:
+            modified_ns = path.stat().st_mtime_ns
+        except OSError:
+            return False
+        return path.suffix != ".py" and self._started_ns < modified_ns <= time.time_ns()
+
+
+_recorders: list[InputRecorder] = []
+
+
+def active_recorder() -> InputRecorder | None:
+    """Return the recorder of the innermost `recording` block, if any."""
+    return _recorders[-1] if _recorders else None
+
+
+@contextlib.contextmanager
+def recording(recorder: InputRecorder | None = None) -> Iterator[InputRecorder]:
+    """Record the inputs that are read in this block, in any thread."""
+    recorder = recorder or InputRecorder()
+    _recorders.append(recorder)
+    try:
+        yield recorder
+    finally:
+        _recorders.remove(recorder)
+
+
+def track_inputs(
+    paths: Iterable[Path | str | None], suffixes: Iterable[str] = (), *, recursive: bool = True
+) -> None:
+    """Record files or directories as inputs of the current run. Call this before reading them.
+
+    Args:
+        paths: Entries that are None or do not exist are skipped, so optional settings and
+            settings that may also be names can be passed as they are.
+        suffixes: In directories, count only files with one of these suffixes. Default: all files.
+        recursive: Whether subdirectories count.
+    """
+    if recorder := active_recorder():
+        for path in filter(None, paths):
+            recorder.track(Path(path), suffixes, recursive=recursive)
+        recorder.flush()
+
+
+def track_input(
+    path: Path | str | None, suffixes: Iterable[str] = (), *, recursive: bool = True
+) -> None:
+    """Record one file or directory; see `track_inputs`."""
+    track_inputs([path], suffixes, recursive=recursive)
+
+
+def track_digest(label: str, digest: str) -> None:
+    """Record an input that is not a local path, such as a Hub revision or a loaded dataset.
+
+    Raises:
+        UserError: The resumed run recorded another digest under this label.
+    """
+    if recorder := active_recorder():
+        recorder.add(Fingerprint(name=label, kind="digest", digest=digest))
+        recorder.flush()
+
+
+def current_fingerprints() -> list[Fingerprint]:
+    """Return the inputs that this process has read so far, in the order of reading."""
+    recorder = active_recorder()
+    return list(recorder.tracked.values()) if recorder else []

@@ -1,0 +1,164 @@
+"""Recording the files that the user's own code reads: its modules, weights and data.
+
+mlscale cannot know in advance what an agent, environment or fitness function loads, so an audit
+hook observes `open` calls once such code has been imported. Libraries that open files from native
+code raise no audit event; their files are found as string literals in the user's source.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import functools
+import importlib.util
+import os
+import site
+import sys
+import threading
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.inputs.fingerprints import compute_fingerprint, input_name
+from mlscale.core.inputs.recorder import active_recorder, track_digest
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from mlscale.core.inputs.recorder import InputRecorder
+
+NATIVE_SUFFIXES = (
+    ".safetensors", ".onnx", ".gguf", ".pt", ".pt2", ".tflite", ".h5", ".hdf5", ".parquet",
+    ".arrow", ".xml", ".urdf", ".json", ".model", ".png", ".so",
+)  # fmt: skip
+"""Formats that are commonly opened from C++ or Rust."""
+SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/usr/lib", "/usr/share", "/var/cache")
+
+_user_packages: set[str] = set()
+"""Path prefixes of the packages that the user named. They count even if they are installed."""
+_thread_state = threading.local()
+
+
+@contextlib.contextmanager
+def watch_user_code(module_name: str = "") -> Iterator[None]:
+    """Record the user's code that is imported in this block, and every file it reads afterward.
+
+    Args:
+        module_name: The module that the block imports by name, if any.
+
+    Raises:
+        UserError: The name now resolves to other code than in the run that is resumed.
+    """
+    recorder, package = active_recorder(), module_name.partition(".")[0]
+    if recorder is None or package == "mlscale":
+        yield
+        return
+    _install_hook()
+    recorder.watches_user_code = True
+    try:
+        yield
+    finally:
+        _track_package(recorder, package)
+        recorder.flush()
+    # Another directory on the import path can shadow a module without changing its file.
+    file = getattr(sys.modules.get(module_name), "__file__", None)
+    if file and (fingerprint := compute_fingerprint(Path(file))):
+        track_digest(f"module {module_name}", fingerprint.digest)
+
+
+def _track_package(recorder: InputRecorder, package: str) -> None:
+    """Record the loaded modules of a package, also if it is installed or was imported earlier."""
+    if package not in sys.modules:
+        return
+    folders = getattr(sys.modules[package], "__path__", ())
+    _user_packages.update(f"{folder}{os.sep}" for folder in folders)
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] == package and (file := vars(module).get("__file__")):
+            with _paused():
+                _observe_read(recorder, Path(file))
+
+
+@functools.cache
+def _install_hook() -> None:
+    _library_prefixes()
+    sys.addaudithook(_audit)
+
+
+@functools.cache
+def _library_prefixes() -> tuple[str, ...]:
+    """Return the path prefixes of installed libraries, caches and system files."""
+    folders = (
+        *SYSTEM_FOLDERS,
+        *site.getsitepackages(),
+        site.getusersitepackages(),
+        Path(os.__file__).parent,
+        Path(__file__).parents[2],
+        os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache",
+        Path.home() / ".config",
+    )
+    return tuple(f"{folder}{os.sep}" for folder in folders)
+
+
+@contextlib.contextmanager
+def _paused() -> Iterator[None]:
+    """Ignore the files that fingerprinting itself opens."""
+    _thread_state.is_paused = True
+    try:
+        yield
+    finally:
+        _thread_state.is_paused = False
+
+
+def _audit(event: str, args: tuple[Any, ...]) -> None:
+    if event != "open":
+        return
+    recorder = active_recorder()
+    if recorder is None or not recorder.watches_user_code:
+        return
+    file, _, flags = args
+    if isinstance(file, int) or getattr(_thread_state, "is_paused", False):
+        return
+    # An exception here would surface in the caller's `open`.
+    with _paused(), contextlib.suppress(OSError, ValueError):
+        path = Path(os.fsdecode(file)).absolute()
+        if not _is_user_file(path):
+            return
+        if flags & (os.O_WRONLY | os.O_RDWR):
+            recorder.observe_write(input_name(path))
+        elif path.suffix == ".pyc":
+            _observe_read(recorder, Path(importlib.util.source_from_cache(str(path))))
+        else:
+            _observe_read(recorder, path)
+
+
+def _is_user_file(path: Path) -> bool:
+    name = str(path)
+    if name.startswith(tuple(_user_packages)):
+        return True
+    is_installed = "site-packages" in path.parts or path.parent.name.endswith("-info")
+    return not is_installed and not name.startswith(_library_prefixes())
+
+
+def _observe_read(recorder: InputRecorder, path: Path) -> None:
+    is_new = input_name(path) not in recorder.fingerprints
+    recorder.observe_read(path)
+    if is_new and path.suffix == ".py":
+        for literal in _file_literals(path):
+            recorder.observe_read(Path(literal))
+            recorder.observe_read(path.parent / literal)
+
+
+def _file_literals(source: Path) -> list[str]:
+    """Return the string literals in a source file that look like names of native formats."""
+    try:
+        tree = ast.parse(source.read_bytes())
+    except (OSError, SyntaxError, ValueError):
+        return []
+    strings = (node.value for node in ast.walk(tree) if isinstance(node, ast.Constant))
+    return [
+        text
+        for text in strings
+        if isinstance(text, str)
+        and text.endswith(NATIVE_SUFFIXES)
+        and text.isprintable()
+        and len(text) < 255
+    ]

@@ -1,0 +1,160 @@
+"""Which files in a run directory belong to the run, and replacing them for `--overwrite`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import UserError
+from mlscale.core.files import from_json, writing
+from mlscale.core.inputs.fingerprints import RUN_FILES
+from mlscale.core.run_manifest import read_manifest
+from mlscale.core.stored_runs import read_run
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+CHECKPOINT_FILES = tuple(
+    f"checkpoints/{folder}/{name}"
+    for folder in ("[0-9]*", "rank-*/[0-9]*", "stage-*/[0-9]*")
+    for name in ("tensors.safetensors", "state.json")
+)
+LOG_FILES = ("tensorboard/events.out.tfevents.*",)
+REPLACED_FOLDER = ".replaced"
+"""Holds the files of an overwritten run until the new run has passed its checks."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunPolicy:
+    """What a command keeps in its run directory and reuses when it is run again.
+
+    Attributes:
+        state: Glob patterns of the files that it writes for later reuse, other than records,
+            checkpoints and the artifacts that `result.json` lists.
+        nested_runs: Glob patterns of subdirectories that are themselves run directories.
+        nested_study: The study of those runs. Runs of other studies there are the user's.
+        recomputes: Whether it reuses nothing, so that changed inputs cannot make it stale.
+        copies_inputs: Whether it stores its inputs and can resume after they were deleted.
+    """
+
+    state: tuple[str, ...] = ()
+    nested_runs: tuple[str, ...] = ()
+    nested_study: str = ""
+    recomputes: bool = False
+    copies_inputs: bool = False
+
+
+def has_reusable_state(run_path: Path, policy: RunPolicy) -> bool:
+    """Return whether running the command again would build on earlier work in this directory."""
+    if policy.recomputes:
+        return False
+    metrics = run_path / "metrics.jsonl"
+    if metrics.is_file() and metrics.stat().st_size:
+        return True
+    patterns = (*CHECKPOINT_FILES, *policy.state, *policy.nested_runs)
+    return any(any(run_path.glob(pattern)) for pattern in patterns)
+
+
+def list_outputs(run_path: Path) -> set[str]:
+    """Return the artifacts that a run's manifest and result list, as far as they are readable."""
+    names: set[str] = set()
+    with contextlib.suppress(UserError):
+        if manifest := read_manifest(run_path):
+            names.update(manifest.outputs)
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        artifacts = from_json((run_path / "result.json").read_bytes())["artifacts"]
+        names.update(name for name in artifacts if isinstance(name, str))
+    return names
+
+
+def find_run_files(run_path: Path, policy: RunPolicy) -> list[Path]:
+    """Return the files that the run itself wrote."""
+    files = set(_find_in_run(run_path, policy.state))
+    for nested in _find_nested_runs(run_path, policy):
+        files.update(_find_in_run(nested, ()))
+    return sorted(file for file in files if file.is_symlink() or file.is_file())
+
+
+def _find_nested_runs(run_path: Path, policy: RunPolicy) -> Iterator[Path]:
+    for pattern in policy.nested_runs:
+        for nested in run_path.glob(pattern):
+            with contextlib.suppress(UserError):
+                is_own = read_run(nested).study == policy.nested_study
+                if is_own and _is_inside(nested / "result.json", run_path):
+                    yield nested
+
+
+def _find_in_run(run_path: Path, state: Iterable[str]) -> Iterator[Path]:
+    for pattern in (*RUN_FILES, *CHECKPOINT_FILES, *LOG_FILES):
+        yield from run_path.glob(pattern)  # `checkpoints` may be a link to another disk
+    # A run directory can come from anywhere, so the names that it lists must stay inside it.
+    listed = [run_path / name for name in list_outputs(run_path)]
+    matched = [file for pattern in state for file in run_path.glob(pattern)]
+    yield from (file for file in (*listed, *matched) if _is_inside(file, run_path))
+
+
+def _is_inside(file: Path, folder: Path) -> bool:
+    try:
+        is_plain = ".." not in file.relative_to(folder).parts
+        return is_plain and file.parent.resolve().is_relative_to(folder.resolve())
+    except (OSError, ValueError):
+        return False
+
+
+def set_aside_run(run_path: Path, policy: RunPolicy) -> None:
+    """Move a run's own files to a hidden folder, so that a new run can start in its directory."""
+    discard_replaced(run_path)
+    files = find_run_files(run_path, policy)
+    # These go last: after a crash, the directory is still a run that can be overwritten.
+    files.sort(key=lambda file: file.parent == run_path and file.name in RUN_FILES)
+    with writing(run_path):
+        try:
+            for file in files:
+                _move(file, run_path / REPLACED_FOLDER / file.relative_to(run_path))
+        except BaseException:
+            restore_replaced(run_path)
+            raise
+    _remove_empty_parents(files, run_path)
+
+
+def remove_run_files(run_path: Path, policy: RunPolicy) -> None:
+    """Delete a run's own files."""
+    files = find_run_files(run_path, policy)
+    for file in files:
+        file.unlink(missing_ok=True)
+    _remove_empty_parents(files, run_path)
+
+
+def restore_replaced(run_path: Path) -> None:
+    """Undo `set_aside_run`."""
+    replaced = run_path / REPLACED_FOLDER
+    for parent, subfolders, names in os.walk(replaced):
+        links = [name for name in subfolders if Path(parent, name).is_symlink()]
+        for name in (*names, *links):
+            file = Path(parent, name)
+            _move(file, run_path / file.relative_to(replaced))
+    discard_replaced(run_path)
+
+
+def discard_replaced(run_path: Path) -> None:
+    """Delete the files that `set_aside_run` moved."""
+    replaced = run_path / REPLACED_FOLDER
+    if replaced.is_symlink():
+        replaced.unlink()
+    shutil.rmtree(replaced, ignore_errors=True)
+
+
+def _move(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    shutil.move(source, target)
+
+
+def _remove_empty_parents(files: Iterable[Path], run_path: Path) -> None:
+    folders = {parent for file in files for parent in file.relative_to(run_path).parents[:-1]}
+    for folder in sorted(folders, reverse=True):
+        with contextlib.suppress(OSError):  # it holds files of the user
+            (run_path / folder).rmdir()

@@ -1,0 +1,106 @@
+"""`run_manifest.json`: the inputs that a run has read and the files that it has written."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from mlscale.core.errors import UserError, one_line
+from mlscale.core.files import from_json, to_json, write_atomic
+from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
+from mlscale.core.inputs.recorder import RESTART_HINT
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+MANIFEST = "run_manifest.json"
+SCHEMA = "mlscale.run_manifest/1"
+MAX_NAMED_CHANGES = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """The content of `run_manifest.json`.
+
+    Attributes:
+        inputs: Fingerprints of everything that the run has read.
+        outputs: Files that the run has written, relative to its directory.
+    """
+
+    inputs: tuple[Fingerprint, ...] = ()
+    outputs: tuple[str, ...] = ()
+
+
+def read_manifest(run_path: Path) -> Manifest | None:
+    """Return a run's manifest, or None for a run of a version that did not write one.
+
+    Raises:
+        UserError: The file is corrupt.
+    """
+    file = run_path / MANIFEST
+    try:
+        document = from_json(file.read_bytes())
+        inputs = tuple(
+            Fingerprint(**{**entry, "suffixes": tuple(entry["suffixes"])})
+            for entry in document["inputs"]
+        )
+        outputs = tuple(document["outputs"])
+        names = (*outputs, *(fingerprint.name for fingerprint in inputs))
+        if not all(isinstance(name, str) for name in names):
+            raise TypeError("file names must be strings")
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        raise UserError(
+            f"{file} is corrupt: {one_line(error)}",
+            "delete it to resume without checking the inputs, or start again with --overwrite",
+        ) from None
+    return Manifest(inputs, outputs)
+
+
+def write_manifest(run_path: Path, inputs: Iterable[Fingerprint], outputs: Iterable[str]) -> None:
+    """Write a run's manifest atomically."""
+    document = {
+        "schema": SCHEMA,
+        "inputs": [dataclasses.asdict(fingerprint) for fingerprint in inputs],
+        "outputs": sorted(outputs),
+    }
+    write_atomic(run_path / MANIFEST, to_json(document) + "\n")
+
+
+def verify_inputs(run_path: Path, manifest: Manifest, *, allow_missing: bool) -> list[str]:
+    """Check that the files a run has read are unchanged.
+
+    Args:
+        run_path: The run directory.
+        manifest: Its manifest.
+        allow_missing: Accept inputs that no longer exist, because the run keeps a copy.
+
+    Returns:
+        The names of the missing inputs that were accepted.
+
+    Raises:
+        UserError: An input has changed.
+    """
+    changes, missing = [], []
+    for stored in manifest.inputs:
+        if stored.kind == "digest":
+            continue
+        current = compute_fingerprint(
+            Path(stored.name),
+            suffixes=stored.suffixes,
+            recursive=stored.recursive,
+            exclude=run_path.resolve(),
+        )
+        if current is None and allow_missing:
+            missing.append(stored.name)
+        elif change := describe_change(stored, current):
+            changes.append(change)
+    if changes:
+        named = "; ".join(changes[:MAX_NAMED_CHANGES])
+        num_more = len(changes) - MAX_NAMED_CHANGES
+        more = f" (and {num_more} more)" if num_more > 0 else ""
+        raise UserError(f"cannot reuse the results in {run_path}: {named}{more}", RESTART_HINT)
+    return missing
