@@ -26,8 +26,10 @@ from stored_models import (
 from surface import lost, result_keys
 
 from mlscale.cli.main import run_command
+from mlscale.cli.run_policies import get_run_policy
 from mlscale.cli.studies import find_study, load
 from mlscale.core.config import from_dict, to_dict, with_defaults
+from mlscale.core.run_files import find_run_files
 
 HERE = Path(__file__).parent
 EXPECTED = {
@@ -114,12 +116,19 @@ def numbers(value: Any, path: str = "") -> dict[str, float]:
     return {path: value} if is_number else {}
 
 
+def is_zero_width_bound(path: str, released: dict[str, float]) -> bool:
+    """Return whether this is a bound of a zero-width interval, which a few ties no longer get."""
+    parent = path.rpartition("/")[0]
+    return parent.endswith("/ci95") and released.get(f"{parent}/0") == released.get(f"{parent}/1")
+
+
 def differences(before: Any, now: Any, abs_tol: float = 1e-4) -> list[str]:
     """Describe each number that is missing or has changed, except for timings."""
-    today = numbers(now)
+    released, today = numbers(before), numbers(now)
     return [
         f"{path}: {number} -> {today.get(path)}"
-        for path, number in numbers(before).items()
+        for path, number in released.items()
+        if path in today or not is_zero_width_bound(path, released)
         if not math.isclose(number, today.get(path, math.nan), rel_tol=1e-3, abs_tol=abs_tol)
         and not (TIMING.search(path) and path in today)
     ]
@@ -144,6 +153,13 @@ def test_runs_show_renders_stored_run(
     assert capsys.readouterr().out.strip()
     assert run_command(["runs", "show", name, "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == read_result(stored / name)
+
+
+@pytest.mark.parametrize(("commit", "name"), get_cases(FINISHED, STOPPED))
+def test_overwrite_finds_all_files_of_stored_run(name: str, stored: Path) -> None:
+    path = stored / name
+    files = [file for file in path.rglob("*") if file.is_file() or file.is_symlink()]
+    assert find_run_files(path, get_run_policy(read_result(path)["study"])) == sorted(files)
 
 
 @pytest.mark.parametrize(("commit", "name"), get_cases(FINISHED))
@@ -217,6 +233,7 @@ def test_runs_resume_completes_stored_run(
     shutil.copytree(stored / "stopped" / name, tmp_path / name)
     result = resume(tmp_path / name)
     assert result["status"] == "complete"
+    assert any("no input fingerprints" in note for note in result["notes"])
     surface = json.loads((HERE / commit / "surface.json").read_bytes())
     assert not lost(surface["results"][name], result_keys(result))
     kept, records = read_records(stored / "stopped" / name), read_records(tmp_path / name)
