@@ -28,7 +28,8 @@ _RECOMPUTING_STUDIES = (
     "runs.compare",
 )
 _TOKENIZER_FILES = ("tokenizer*.json", "mlscale*.json", "special_tokens_map.json")
-_TEXT_FILES = ("ids.*", "chars.npy", "text.json")
+_ID_FILES = ("ids.bin", "ids.words.bin", "ids.documents.bin", "ids.json")
+_TEXT_FILES = (*_ID_FILES, "chars.npy", "text.json")
 _MODEL_FILES = ("config.json", "model*.safetensors*", "boundary_inputs.py", *_TOKENIZER_FILES)
 
 
@@ -63,11 +64,15 @@ POLICIES = {
             *_under("models/*", _MODEL_FILES),
         )
     ),
-    "tokenize.encode": RunPolicy(state=("unfinished/*.npz", "unfinished/tokenizer.json")),
+    "tokenize.encode": RunPolicy(
+        state=(*_ID_FILES, "unfinished/*.npz", "unfinished/tokenizer.json")
+    ),
     "pretrain.run": RunPolicy(state=_pretraining_state(""), copies_inputs=True),
     "pretrain.finetune": RunPolicy(
         state=(
             *_job_checkpoints("unfinished"),
+            "number_format.txt",
+            "tokenization.txt",
             *_under("kept/seed-*", (*_MODEL_FILES, "README.md")),
         )
     ),

@@ -5,15 +5,11 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.files import from_json, to_json, write_atomic
 from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
 from mlscale.core.inputs.recorder import RESTART_HINT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 MANIFEST = "run_manifest.json"
 SCHEMA = "mlscale.run_manifest/1"
@@ -27,10 +23,13 @@ class Manifest:
     Attributes:
         inputs: Fingerprints of everything that the run has read.
         outputs: Files that the run has written, relative to its directory.
+        has_untracked_work: Whether the run began without a manifest, so that `inputs` may not
+            describe its earlier work.
     """
 
     inputs: tuple[Fingerprint, ...] = ()
     outputs: tuple[str, ...] = ()
+    has_untracked_work: bool = False
 
 
 def read_manifest(run_path: Path) -> Manifest | None:
@@ -57,16 +56,12 @@ def read_manifest(run_path: Path) -> Manifest | None:
             f"{file} is corrupt: {one_line(error)}",
             "delete it to resume without checking the inputs, or start again with --overwrite",
         ) from None
-    return Manifest(inputs, outputs)
+    return Manifest(inputs, outputs, bool(document.get("has_untracked_work")))
 
 
-def write_manifest(run_path: Path, inputs: Iterable[Fingerprint], outputs: Iterable[str]) -> None:
+def write_manifest(run_path: Path, manifest: Manifest) -> None:
     """Write a run's manifest atomically."""
-    document = {
-        "schema": SCHEMA,
-        "inputs": [dataclasses.asdict(fingerprint) for fingerprint in inputs],
-        "outputs": sorted(outputs),
-    }
+    document = {"schema": SCHEMA, **dataclasses.asdict(manifest)}
     write_atomic(run_path / MANIFEST, to_json(document) + "\n")
 
 

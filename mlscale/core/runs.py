@@ -85,20 +85,23 @@ class Run:
         self.device = "cpu"
         self.inputs: InputRecorder | None = None
         self._policy: RunPolicy | None = None
-        self._outputs: set[str] = set()
+        self._manifest = Manifest()
 
     def keep_manifest(self, policy: RunPolicy, stored: Manifest) -> None:
         """Maintain `run_manifest.json` from now on, starting from the stored content."""
-        self._policy, self._outputs = policy, set(stored.outputs)
+        self._policy, self._manifest = policy, stored
         if not policy.recomputes:
             self.inputs = InputRecorder(self.path, stored.inputs, self._save_manifest)
         self._save_manifest()
 
     def _save_manifest(self) -> None:
         if self.path is not None and self._policy is not None:
-            self._outputs.update(self.artifacts)
-            inputs = list(self.inputs.fingerprints.values()) if self.inputs else []
-            write_manifest(self.path, inputs, self._outputs)
+            self._manifest = dataclasses.replace(
+                self._manifest,
+                inputs=tuple(self.inputs.fingerprints.values()) if self.inputs else (),
+                outputs=tuple(sorted({*self._manifest.outputs, *self.artifacts})),
+            )
+            write_manifest(self.path, self._manifest)
 
     def log(self, record: Mapping[str, Any]) -> None:
         """Append a flat record to `metrics.jsonl` and keep it in `records`, as it reads back."""
@@ -143,7 +146,7 @@ class Run:
             write_atomic(target, content)
             if name not in self.artifacts:
                 self.artifacts.append(name)
-            if name not in self._outputs:
+            if name not in self._manifest.outputs:
                 self._save_manifest()
 
     def finish(self, result: Result) -> dict[str, Any]:
@@ -292,16 +295,15 @@ def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> Manifest:
     outputs = tuple(list_outputs(path))
     if not has_reusable_state(path, policy):
         return Manifest(outputs=outputs)
-    manifest = read_manifest(path)
-    if manifest is None:
+    manifest = read_manifest(path) or Manifest(has_untracked_work=True)
+    if manifest.has_untracked_work:
         run.note(
-            "this run has no input fingerprints, so its inputs are assumed to be unchanged; "
-            "if they have changed, start again with --overwrite"
+            "this run began with no input fingerprints, so its inputs are assumed to be "
+            "unchanged; if they have changed, start again with --overwrite"
         )
-        return Manifest(outputs=outputs)
     for name in verify_inputs(path, manifest, allow_missing=policy.copies_inputs):
-        run.note(f"{name} no longer exists; using the copy in the run directory")
-    return Manifest(manifest.inputs, outputs)
+        run.note(f"{name} no longer exists, so it is not compared with the copy in the run")
+    return dataclasses.replace(manifest, outputs=outputs)
 
 
 def _make_default(study: str, name: str, seed: int) -> Path:

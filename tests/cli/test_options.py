@@ -328,9 +328,10 @@ def commands() -> list[Any]:
 def test_every_command_keeps_the_rules(command: Any) -> None:
     options = [item for item in command.params if item.param_type_name == "option"]
     flags = {flag for item in options for flag in item.opts}
-    assert {"--json", "--out", "--seed", "--quiet", "--debug", "--config"} <= flags
-    # New commands stay at 25. These have released flags that cannot move to the config file.
-    assert len(options) <= {"probe": 27, "quantize": 28}.get(command.name, 26)
+    common = {"--json", "--out", "--overwrite", "--seed", "--quiet", "--debug", "--config"}
+    assert common <= flags
+    # New commands stay at 19 of their own. These have released flags that cannot move to the config file.
+    assert len(options) - len(common) <= {"probe": 21, "quantize": 22}.get(command.name, 20)
     assert command.help
     for item in command.params:
         assert re.fullmatch(r"\S.*\.( \[(required|default: .+)\])?", item.help or ""), item.name

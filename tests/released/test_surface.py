@@ -1,6 +1,7 @@
 """The public interface of each released commit still exists: see COMMIT/surface.json."""
 
 import functools
+import itertools
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +11,10 @@ import pytest
 from commands import COMMANDS, ONLY_RESUMED, Command, run, write_decoder, write_inputs
 from names import ROOT, is_there
 from surface import lost, members, offered_commands, project, result_keys
+
+from mlscale.cli.run_policies import get_run_policy
+from mlscale.core.run_files import find_run_files
+from mlscale.core.run_manifest import read_manifest
 
 RELEASED = {
     commit: json.loads((Path(__file__).parent / commit / "surface.json").read_bytes())
@@ -67,10 +72,15 @@ def test_documented_package_file_exists(commit: str, name: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def result_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], dict[str, Any]]:
-    """Return a command's result; what it reads of others is made first, once for all tests."""
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("commands")
     write_inputs(folder)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def result_of(folder: Path) -> Callable[[str], dict[str, Any]]:
+    """Return a command's result; what it reads of others is made first, once for all tests."""
 
     @functools.cache
     def result(name: str) -> dict[str, Any]:
@@ -84,7 +94,7 @@ def result_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], dict[
     return result
 
 
-@pytest.mark.parametrize(
+each_command = pytest.mark.parametrize(
     "name",
     [
         pytest.param(name, marks=() if command.is_quick else pytest.mark.slow)
@@ -92,6 +102,9 @@ def result_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], dict[
         if name not in ONLY_RESUMED
     ],
 )
+
+
+@each_command
 def test_result_keeps_released_keys(name: str, result_of: Callable[[str], dict[str, Any]]) -> None:
     today = result_keys(result_of(name))
     released = {
@@ -102,3 +115,18 @@ def test_result_keeps_released_keys(name: str, result_of: Callable[[str], dict[s
     assert released
     for commit, keys in released.items():
         assert not lost(keys, today), commit
+
+
+@each_command
+def test_run_accounts_for_its_inputs_and_outputs(name, result_of, folder):
+    """--overwrite finds every file of the run, and every path argument has a fingerprint."""
+    policy, command = get_run_policy(result_of(name)["study"]), BY_OUT[name]
+    files = [file for file in (folder / name).rglob("*") if file.is_file() or file.is_symlink()]
+    assert find_run_files(folder / name, policy) == sorted(files)
+    if policy.recomputes or name == "atari-parallel-eval":  # it compares the weights' own hashes
+        return
+    words = command.arguments.split()
+    tracked = [Path(entry.name) for entry in read_manifest(folder / name).inputs]
+    for flag, word in itertools.pairwise(words[1:]):
+        if flag != "--config" and word != "." and (folder / word).exists():
+            assert any(path.is_relative_to(word) for path in tracked), word

@@ -26,14 +26,8 @@ OLD_WEIGHTS = (
     "adapter_model.bin",
 )
 CONFIG_SUFFIXES = (".json", ".txt", ".model", ".tiktoken")
-SIDECAR_FILES = (
-    "adapter_config.json",
-    "config.json",
-    "preprocessor_config.json",
-    "special_tokens_map.json",
-    "tokenizer.json",
-    "tokenizer_config.json",
-)
+MODEL_SIDECARS = ("adapter_config.json", "config.json", "preprocessor_config.json")
+TOKENIZER_SIDECARS = ("special_tokens_map.json", "tokenizer.json", "tokenizer_config.json")
 """Files that are read along with a weights or tokenizer file in the same directory."""
 
 
@@ -108,7 +102,8 @@ def track_model(path: Path, *, weights: bool = True) -> None:
             if weights:
                 track_inputs(sorted(file for file in folder.glob("*") if _is_weights(file)))
     else:
-        track_inputs([path, *(path.parent / name for name in SIDECAR_FILES)])
+        sidecars = (*TOKENIZER_SIDECARS, *(MODEL_SIDECARS if weights else ()))
+        track_inputs([path, *(path.parent / name for name in sidecars)])
 
 
 def _is_weights(file: Path) -> bool:

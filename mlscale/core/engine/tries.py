@@ -51,6 +51,7 @@ class Tries:
         self.silent_s = 0.0
         self._attempt = 0
         self._max_attempts = max_attempts
+        self._inputs = active_recorder()
 
     def begin(self) -> None:
         """Note that a worker was given the job."""
@@ -80,8 +81,8 @@ class Tries:
     def _check_inputs(self, report: InputReport) -> Failed | None:
         """Record a worker's inputs, and fail the job if they differ from the run's."""
         try:
-            if recorder := active_recorder():
-                recorder.merge(report)
+            if self._inputs is not None:
+                self._inputs.merge(report)
         except MlscaleError as error:
             self.over = True
             return Failed(self.job, error)

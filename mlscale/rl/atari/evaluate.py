@@ -340,7 +340,7 @@ def check_weights(run: Run, weights: Weights) -> None:
     if changed:
         raise UserError(
             f"{run.path} was begun with other weights for {', '.join(changed)}",
-            "name those, --ckpt RUN/checkpoints/STEP, or begin in another directory, --out DIR",
+            "select them with --ckpt RUN/checkpoints/STEP, or start again with --overwrite",
         )
 
 

@@ -1,0 +1,64 @@
+"""Fingerprints of large inputs, and the comparison of a worker's inputs with the driver's."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from mlscale.core.data.hub_models import track_model
+from mlscale.core.errors import UserError
+from mlscale.core.inputs import InputRecorder, fingerprints, recording, track_input
+from mlscale.core.inputs.fingerprints import compute_fingerprint, describe_change
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    Path("data/a.txt").write_bytes(bytes(1000))
+
+
+@pytest.mark.parametrize("limit", [None, "MAX_HASHED_BYTES", "MAX_HASHED_FILES"])
+@pytest.mark.parametrize("name", ["data", "data/a.txt"])
+def test_fingerprint_detects_edit_of_one_byte(monkeypatch, limit, name):
+    monkeypatch.setattr(fingerprints, "BLOCK_BYTES", 4)
+    if limit:
+        monkeypatch.setattr(fingerprints, limit, 0)
+    os.utime("data/a.txt", (1, 1))
+    before = compute_fingerprint(Path(name))
+    assert describe_change(before, compute_fingerprint(Path(name))) is None
+    Path("data/a.txt").write_bytes(bytes(30) + b"x" + bytes(969))  # between sampled blocks
+    if limit is None:
+        os.utime("data/a.txt", (1, 1))
+    assert name in describe_change(before, compute_fingerprint(Path(name)))
+
+
+def test_fingerprint_skips_own_run_pipes_and_link_cycles():
+    before = compute_fingerprint(Path("data"))
+    Path("data/run").mkdir()
+    Path("data/run/log.txt").write_text("output")
+    Path("data/loop").symlink_to(".")
+    os.mkfifo("data/pipe")
+    assert compute_fingerprint(Path("data"), exclude=Path("data/run").resolve()) == before
+    assert compute_fingerprint(Path("data/pipe")) is None
+
+
+def test_merge_names_host_and_file_that_differ():
+    with recording() as worker:
+        track_input("data")
+    report = worker.take_report()
+    assert worker.take_report() is None
+    driver = InputRecorder()
+    driver.merge(report)
+    assert driver.fingerprints == worker.fingerprints
+    Path("data/a.txt").write_text("the driver's copy")
+    with pytest.raises(UserError, match=rf"{report.host}.*data/a\.txt"):
+        InputRecorder().merge(report)
+
+
+def test_track_model_compares_hub_revisions_not_cache_paths():
+    with recording():
+        track_model(Path("cache/models--org--net/snapshots/abc"))
+        track_model(Path("other_cache/models--org--net/snapshots/abc"))
+        with pytest.raises(UserError, match="org/net"):
+            track_model(Path("cache/models--org--net/snapshots/def"))
