@@ -103,7 +103,8 @@ def record_build(run: Run, *, is_remote: bool = False) -> None:
     builds = _read_builds(run.path) if is_resumed else []
     current = UNKNOWN_BUILD if is_remote else get_current_build()
     if current not in builds:
-        run.write(BUILDS_FILE, to_json([*builds, current]) + "\n")
+        builds.append(current)
+    run.write(BUILDS_FILE, to_json(builds) + "\n")
 
 
 def read_build(run_dir: Path) -> EmulatorBuild:

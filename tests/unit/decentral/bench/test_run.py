@@ -151,7 +151,7 @@ def test_the_report_holds_findings_figures_and_graphs(tmp_path: Path) -> None:
     logged(run, SMALL)
     result = run_bench(SMALL, run)  # with nothing left to train
     page = (tmp_path / "run" / "report.html").read_text(encoding="utf-8")
-    assert "More connections went with better accuracy" in page
+    assert "rank correlation 1.00 (no interval)" in page  # a few identical values
     assert page.count("<img") == 5
     assert {"accuracy_gini.svg", "disagreement.png", "graphs.svg"} <= {
         path.name for path in (tmp_path / "run" / "figures").iterdir()
