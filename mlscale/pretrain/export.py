@@ -15,6 +15,7 @@ from tokenizers import Tokenizer as Backend  # noqa: TID253 - nothing imports th
 from tokenizers import processors  # noqa: TID253
 
 from mlscale.core.files import to_json, writing
+from mlscale.core.tokenizer_files import AS_WRITTEN_KEY, align_auto_tokenizer
 from mlscale.core.transformers_models import most_positions, quiet_transformers
 from mlscale.pretrain.reading.tokenizer import find_specials
 from mlscale.tokenize.loaded.loading import variant_of, vocabulary_of
@@ -147,6 +148,8 @@ def write_tokenizer(tokenizer: Tokenizer, stream: Stream, folder: Path, most: in
     files[SETTINGS] = to_json(settings) + "\n"
     for name, content in files.items():
         (folder / name).write_text(content, encoding="utf-8")
+    if not tokenizer.facts:
+        align_auto_tokenizer(folder)
 
 
 def most_tokens(model: PreTrainedModel) -> int:
@@ -181,9 +184,10 @@ def _of_others(tokenizer: Tokenizer) -> dict[str, str]:
         beside = {file.name: file.read_text("utf-8-sig") for file in files if file.is_file()}
     if not Backend.from_str(text).num_special_tokens_to_add(is_pair=False):
         text = _framed(text, tokenizer)
-    settings = {"tokenizer_class": "PreTrainedTokenizerFast", **_roles(tokenizer)}
+    settings: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", **_roles(tokenizer)}
     for name in reversed(beside):
         settings |= json.loads(beside[name])
+    settings[AS_WRITTEN_KEY] = True
     return {JSON_NAME: text, **beside, SETTINGS: to_json(settings) + "\n"}
 
 

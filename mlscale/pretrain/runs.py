@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 LAST = Path("last")
 FILE = "number_format.txt"
+TOKENIZATION_FILE = "tokenization.txt"
 
 
 def newest_or(path: Path | None, study: str, run: Run, *, hint: str) -> Path:
@@ -48,6 +49,19 @@ def number_format_of(name: str, run: Run) -> str:
     if kept != found:
         run.note(f"computes in {kept}, as this run began; the device would take {found}")
     return kept
+
+
+def has_legacy_tokenization(run: Run) -> bool:
+    """Return whether an earlier version began this fine-tuning run, with `AutoTokenizer`'s IDs."""
+    if run.path is None or (run.path / TOKENIZATION_FILE).is_file():
+        return False
+    return bool(run.records) or (run.path / FILE).is_file()
+
+
+def keep_tokenization(run: Run) -> None:
+    """Record that this run uses `tokenizer.json` as written. Call before `keep_number_format`."""
+    if run.path is not None:
+        write_atomic(run.path / TOKENIZATION_FILE, "tokenizer.json\n")
 
 
 def keep_number_format(number_format: str, run: Run) -> None:

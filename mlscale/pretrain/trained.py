@@ -17,6 +17,7 @@ from transformers import AutoConfig, AutoModel, PreTrainedModel  # noqa: TID253
 
 from mlscale.core.data.hub_models import hub_name, local_model
 from mlscale.core.errors import UserError, one_line
+from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.pretrain.boundaries import Boundary, make_boundary
 from mlscale.pretrain.export import FOLDER, most_tokens
@@ -49,6 +50,7 @@ class Trained:
         library: Frames texts for others' models; None of ours, which are framed as in training.
         missing: Weights that the folder lacks, which are random.
         pooler: Weights of the encoder that only heads for whole texts use, by name.
+        notes: Messages for the user about the tokenizer.
     """
 
     model: PreTrainedModel
@@ -58,6 +60,7 @@ class Trained:
     library: LibraryTokenizer | None = None
     missing: tuple[str, ...] = ()
     pooler: dict[str, Tensor] = dataclasses.field(default_factory=dict)
+    notes: tuple[str, ...] = ()
 
     @property
     def most_tokens(self) -> int:
@@ -129,17 +132,18 @@ def as_tuned(boundary: Boundary) -> Boundary:
     return dataclasses.replace(boundary, table=table, tuned_table=None)
 
 
-def load_trained(path: Path | str) -> Trained:
+def load_trained(path: Path | str, *, legacy: bool = False) -> Trained:
     """Return the encoder that `mlscale pretrain run` wrote, or another masked language model.
 
     Args:
         path: The run's directory, the folder of the model in it, any folder that
             `AutoModelForMaskedLM` loads, or a name of the hub.
+        legacy: Keep `AutoTokenizer`'s IDs, to resume a run of an earlier version.
 
     Raises:
         UserError: There is none, or it cannot be read.
     """
-    return load_model(path, "MaskedLM", HINT)
+    return load_model(path, "MaskedLM", HINT, legacy=legacy)
 
 
 def load_tuned(path: Path | str) -> Trained:
@@ -158,13 +162,14 @@ def load_tuned(path: Path | str) -> Trained:
     return tuned
 
 
-def load_model(path: Path | str, head: Head | None, hint: str) -> Trained:
+def load_model(path: Path | str, head: Head | None, hint: str, *, legacy: bool = False) -> Trained:
     """Return a model with what belongs to it.
 
     Args:
         path: As `load_trained` takes it.
         head: What it is to predict; None for what it was saved for.
         hint: What the folder of such a model would be.
+        legacy: See `load_trained`.
 
     Raises:
         UserError: There is none, or it cannot be read.
@@ -183,22 +188,25 @@ def load_model(path: Path | str, head: Head | None, hint: str) -> Trained:
             raise UserError(f"{name or folder} lacks weights of its encoder, as {missing[0]}", hint)
         # A model of others keeps its own tokeniser.
         if not is_ours:
-            library = LibraryTokenizer(folder, model)
+            library = LibraryTokenizer(folder, model, legacy=legacy)
             return Trained(
                 model=model.eval(),
-                tokenizer=load_tokenizer(folder),
+                tokenizer=load_tokenizer(folder, legacy=legacy),
                 boundary=FOREIGN,
                 specials=library.specials,
                 library=library,
                 missing=missing,
                 pooler=_pooler(folder, found["unexpected_keys"]),
+                notes=get_tokenizer_notes(library.tokenizer),
             )
     # One of ours has a boundary, with its table from fine-tuning on.
     boundary = make_boundary(shape.mlscale_boundary)
     if boundary.table is None and hasattr(shape, "boundary_rows"):
         boundary = as_tuned(boundary)
-    tokenizer = load_tokenizer(folder)
-    return Trained(model.eval(), tokenizer, boundary, find_specials(tokenizer), missing=missing)
+    notes: list[str] = []
+    tokenizer = load_tokenizer(folder, note=notes.append)
+    specials = find_specials(tokenizer)
+    return Trained(model.eval(), tokenizer, boundary, specials, missing=missing, notes=tuple(notes))
 
 
 def model_folder(path: Path | str, hint: str) -> Path:

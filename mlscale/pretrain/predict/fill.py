@@ -111,6 +111,8 @@ def run(config: FillConfig, run: Run) -> Result:
     trained = load_trained(path)
     if trained.missing:
         raise UserError(f"the model in {path} has not learnt to fill in masks: it lacks weights")
+    for note in trained.notes:
+        run.note(note)
     own = _mask_of(trained)
     pieces = {number: piece for piece, number in trained.tokenizer.vocabulary.items()}
     rows = []
@@ -187,7 +189,11 @@ def _framed(trained: Trained, text: str) -> Framed:
     """Return the tokens of a text with masks in it."""
     specials, boundary, most = trained.specials, trained.boundary, trained.most_tokens
     if trained.library is not None:
-        own = text.replace(MASK, trained.library.tokenizer.mask_token)
+        tokenizer = trained.library.tokenizer
+        if tokenizer.mask_token not in tokenizer.get_added_vocab():
+            # tokenizer.json may list the mask as a regular token, which text never matches.
+            tokenizer.add_tokens(tokenizer.mask_token, special_tokens=True)
+        own = text.replace(MASK, tokenizer.mask_token)
         return trained.library.frame_all([[own]], most)[0]
     encoded = encode_masked(text, trained.tokenizer, specials.mask, boundary.stream)
     return frame([encoded], specials, boundary.table, most)

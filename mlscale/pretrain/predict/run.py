@@ -48,7 +48,7 @@ def run(config: PredictConfig, run: Run) -> Result:
     with open_texts(config) as texts, contextlib.ExitStack() as stack:
         tuned = load_tuned(path)
         model = Model(tuned, device=run.device, batch=config.batch)
-        for note in texts.notes:
+        for note in (*tuned.notes, *texts.notes):
             run.note(note)
         # Answers go to the file as they come; without one some of them stay for the terminal.
         write = None

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch  # noqa: TID253 - nothing imports this early
 from numpy.typing import NDArray
-from transformers import AutoTokenizer  # noqa: TID253 - nothing imports this early
 
+from mlscale.core.tokenizer_files import load_transformers_tokenizer
 from mlscale.pretrain.boundaries import Words
 from mlscale.pretrain.model.batches import Specials
 
@@ -151,6 +151,7 @@ class LibraryTokenizer:
     Args:
         folder: Holds it.
         model: That it is of.
+        legacy: Keep `AutoTokenizer`'s IDs instead of those of `tokenizer.json`.
 
     Attributes:
         tokenizer: Itself.
@@ -158,8 +159,8 @@ class LibraryTokenizer:
         most_tokens: How many it gives at most, special ones included.
     """
 
-    def __init__(self, folder: Path, model: Any) -> None:
-        self.tokenizer: Any = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+    def __init__(self, folder: Path, model: Any, *, legacy: bool = False) -> None:
+        self.tokenizer: Any = load_transformers_tokenizer(folder, legacy=legacy)
         takes_types = TYPES in inspect.signature(model.forward).parameters
         self.has_types = takes_types and TYPES in self.tokenizer.model_input_names
         self.most_tokens = int(self.tokenizer.model_max_length)

@@ -61,15 +61,19 @@ def text_ids(tokenizer: Tokenizer) -> NDArray[np.int64]:
     return np.array([one for one in tokenizer.vocabulary.values() if one not in others], np.int64)
 
 
-def find_tokenizer(config: RunConfig, boundary: Boundary, run: Run, folder: Path) -> Tokenizer:
-    """Return the tokeniser that was asked for, else one trained on the corpus; the folder keeps it.
+def find_tokenizer(
+    config: RunConfig, boundary: Boundary, run: Run, folder: Path, *, legacy: bool = False
+) -> Tokenizer:
+    """Load `config.tokenizer`, or train a tokenizer on the corpus and store it in `folder`.
+
+    With `legacy`, use `AutoTokenizer`'s IDs, as the version that encoded the corpus did.
 
     Raises:
         UserError: The tokeniser or the corpus cannot be read.
         WorkFailed: The disk is full.
     """
     if config.tokenizer is not None:
-        return load_tokenizer(config.tokenizer)
+        return load_tokenizer(config.tokenizer, note=run.note, legacy=legacy)
     variant = Variant(model="bpe", spaces="default" if boundary.needs == "marks" else "prime")
     own = folder / name_of(variant)
     if not (own / OURS).is_file():

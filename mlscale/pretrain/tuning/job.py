@@ -69,7 +69,7 @@ def tune_job(
     # An encoder, from its last checkpoint on.
     tuner = Tuner(
         config,
-        load_trained(config.ckpt),
+        load_trained(config.ckpt, legacy=bool(payload.get("legacy"))),
         task,
         examples,
         seed=int(str(names["seed"])),

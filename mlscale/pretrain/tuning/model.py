@@ -18,6 +18,7 @@ from torch import nn  # noqa: TID253
 
 from mlscale.core.files import writing
 from mlscale.core.seeding import derive_seed
+from mlscale.core.tokenizer_files import save_transformers_tokenizer
 from mlscale.pretrain.export import FOLDER, move_files, whole_folder, write_model, write_tokenizer
 from mlscale.pretrain.model.build import library_class, model_class
 
@@ -168,7 +169,7 @@ def write_tuned(
             stream = trained.boundary.stream
             write_tokenizer(trained.tokenizer, stream, unfinished, trained.most_tokens)
         else:
-            trained.library.tokenizer.save_pretrained(unfinished)
+            save_transformers_tokenizer(trained.library.tokenizer, unfinished)
         (unfinished / "README.md").write_text(README.format(**facts, code=code), encoding="utf-8")
 
 

@@ -14,7 +14,12 @@ from mlscale.core.engine.jobs import Job, Record
 from mlscale.core.engine.make import engine_for
 from mlscale.core.files import remove_written
 from mlscale.core.grid import Grid, GridProgress, run_grid
-from mlscale.pretrain.runs import keep_number_format, number_format_of
+from mlscale.pretrain.runs import (
+    has_legacy_tokenization,
+    keep_number_format,
+    keep_tokenization,
+    number_format_of,
+)
 from mlscale.pretrain.trained import load_trained
 from mlscale.pretrain.tuning.job import (
     BAG_OF_WORDS,
@@ -52,26 +57,40 @@ def run(config: FinetuneConfig, run: Run) -> Result:
     run.device = resolve_device(config.device)
     number_format: Any = number_format_of(config.number_format, run)
     config = replace(config, number_format=number_format)
-    trained = load_trained(config.ckpt)
+    legacy = has_legacy_tokenization(run)
+    trained = load_trained(config.ckpt, legacy=legacy)
     task = task_of(config)
     check_texts(task, run.records)
     run.note(task.source.sentence())
-    for note in task.notes:
+    for note in (*trained.notes, *task.notes):
         run.note(note)
     # One job for each model and seed.
     folder = None if run.path is None or config.engine == "ray" else run.path / UNFINISHED
     devices = devices_for_jobs(run.device)
-    jobs = make_jobs(config, data=task.source.sha256, devices=devices, folder=folder, kept=run.path)
+    jobs = make_jobs(
+        config,
+        data=task.source.sha256,
+        devices=devices,
+        folder=folder,
+        kept=run.path,
+        legacy=legacy,
+    )
     grid = without_older_heads(run, Grid(work=WORK, jobs=jobs, key_of=key_of))
     # Train those that are not finished.
     engine = engine_for(config, devices, PRELOAD)
     steps = config.epochs * -(-len(chosen(task, config)) // config.batch)
+
+    def begin() -> None:
+        if trained.library is not None and not legacy:
+            keep_tokenization(run)
+        keep_number_format(number_format, run)
+
     ended = run_grid(
         run,
         grid,
         engine,
         take=GridProgress(run, "step", {job.key: steps for job in jobs}).take,
-        begin=lambda: keep_number_format(number_format, run),
+        begin=begin,
     )
     if folder is not None and not ended.failures:
         remove_written(folder)
@@ -123,6 +142,7 @@ def make_jobs(
     devices: Sequence[str],
     folder: Path | None,
     kept: Path | None = None,
+    legacy: bool = False,
 ) -> list[Job]:
     """Return one job for each training run; bags of words have no seed, so there is one of them.
 
@@ -132,6 +152,7 @@ def make_jobs(
         devices: Where they train, taking turns.
         folder: Of checkpoints; None for nowhere.
         kept: The run's directory, for models; None for nowhere.
+        legacy: Keep `AutoTokenizer`'s IDs, to resume a run of an earlier version.
     """
     settings = to_dict(with_whole_paths(config))
     jobs: list[Job] = []
@@ -145,6 +166,7 @@ def make_jobs(
                 "names": names,
                 "config": settings,
                 "data": data,
+                "legacy": legacy,
                 "device": devices[len(jobs) % len(devices)],
                 "folder": None if folder is None else str((folder / own).absolute()),
                 "kept": None if kept is None or model != TRAINED else str(kept_folder(kept, seed)),

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.quant.loading.adapted_model import load_with_adapter
 from mlscale.quant.loading.adapters import find_adapter
 from mlscale.quant.loading.checkpoint import (
@@ -109,6 +110,7 @@ def load_checkpoint(
     checkpoint = build_checkpoint(contents, found, heads)
     tokenizer, notes = read_tokenizer(checkpoint.folder, vocabulary_size(checkpoint))
     checkpoint = replace(checkpoint, tokenizer=tokenizer)
+    notes += get_tokenizer_notes(tokenizer)
     return checkpoint.with_notes(*notes) if takes_text(checkpoint.model) else checkpoint
 
 

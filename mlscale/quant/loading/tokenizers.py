@@ -6,9 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from transformers import AutoTokenizer  # noqa: TID253 - nothing imports this early
-
 from mlscale.core.errors import one_line
+from mlscale.core.tokenizer_files import load_transformers_tokenizer
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.words import printable
 
@@ -40,7 +39,7 @@ def has_tokenizer(folder: Path) -> bool:
 
 
 def load_tokenizer(folder: Path, vocab_size: int | None) -> Any:
-    """Load the tokenizer in a directory.
+    """Load the tokenizer in a directory. Its `tokenizer.json`, if any, is used as written.
 
     Args:
         folder: Directory with the tokenizer files.
@@ -55,9 +54,7 @@ def load_tokenizer(folder: Path, vocab_size: int | None) -> Any:
         raise UnusableTokenizerError(f"is not supported: {reason}")
     try:
         with quiet_transformers():
-            tokenizer = AutoTokenizer.from_pretrained(
-                folder, local_files_only=True, trust_remote_code=False
-            )
+            tokenizer = load_transformers_tokenizer(folder)
             ids = tokenizer("a test")["input_ids"]
             vocab = tokenizer.get_vocab()
             # Some models have no row for a special token, e.g. <mask> in BART.

@@ -9,6 +9,7 @@ from mlscale import __version__
 from mlscale.core.errors import WorkFailed
 from mlscale.core.files import writing
 from mlscale.core.results import Result
+from mlscale.core.tokenizer_files import align_auto_tokenizer
 from mlscale.quant.int8.compressed import METHOD
 from mlscale.quant.int8.restore import SUBFOLDER
 from mlscale.quant.int8.stored import CODE, DESCRIPTION, NAMES, copy_beside, save_quantised
@@ -98,6 +99,7 @@ def _write(folder: Path, config: QuantizeConfig, checkpoint: Checkpoint, done: D
     if checkpoint.kind == "gguf" and tokenizer is not None:
         with writing(folder):
             tokenizer.save_pretrained(folder)
+    align_auto_tokenizer(folder)
 
 
 def _verify(

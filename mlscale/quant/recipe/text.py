@@ -17,6 +17,7 @@ from mlscale.core.data.hub_models import local_model
 from mlscale.core.data.texts import load_text
 from mlscale.core.errors import UserError
 from mlscale.core.files import write_atomic, writing
+from mlscale.core.inputs import track_digest
 from mlscale.core.seeding import generator
 from mlscale.quant.recipe.config import BYTES
 
@@ -76,6 +77,7 @@ def load_tokens(config: RecipeConfig) -> tuple[Tokens, int, Source]:
         UserError: Text or tokenizer cannot be read, or one is too short or too large.
     """
     loaded = load_text(config.data_dir)
+    track_digest("the training text", loaded.source.sha256)
     train: NDArray[np.integer[Any]]
     validation: NDArray[np.integer[Any]]
     if config.tokenizer is None:
@@ -106,17 +108,14 @@ def _encoded(
     name: Path, train: Sequence[bytes], validation: Sequence[bytes]
 ) -> tuple[NDArray[np.int32], NDArray[np.int32], int]:
     """Return the ids of texts and the number of words, by a tokenizer of a folder or the hub."""
-    from tokenizers import Tokenizer
+    from mlscale.core.tokenizer_files import read_tokenizer_json
 
     file = local_model(name, weights=False) / "tokenizer.json"
     if not file.is_file():
         raise UserError(
             f"{name} has no tokenizer.json", "--tokenizer takes the folder of one, or OWNER/NAME"
         )
-    try:
-        tokenizer = Tokenizer.from_file(str(file))
-    except Exception as error:  # noqa: BLE001 - the library raises nothing narrower
-        raise UserError(f"{file} is not a tokenizer: {error}") from None
+    tokenizer = read_tokenizer_json(file)
 
     def ids(texts: Sequence[bytes]) -> NDArray[np.int32]:
         found = tokenizer.encode_batch(

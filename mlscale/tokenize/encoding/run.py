@@ -114,7 +114,7 @@ class Encoding:
         self._config, self._run = config, run
         self.folder: Path = run.path / UNFINISHED
         self._target: Path = config.file or run.path / FILE_NAME
-        self._tokenizer: Tokenizer = load_tokenizer(config.tokenizer)
+        self._tokenizer: Tokenizer = load_tokenizer(config.tokenizer, note=run.note)
         self.stream: Stream = (
             self._tokenizer.own_stream if config.spaces == "own" else config.spaces
         )
@@ -129,11 +129,33 @@ class Encoding:
         """
         seen = to_json([fingerprint(corpus), self.about_tokenizer()["sha256"]])
         plan = hashlib.sha256(seen.encode()).hexdigest()[:16]
-        if all(len(one["spans"]) == 1 for one in shards):
+        if any(len(shard["spans"]) != 1 for shard in shards):
+            if self._has_records_of(plan):
+                self._run.rewind(0)
+            plan = f"{plan}-together"
+        if not self._reads_tokenizer_json():
             return plan
-        if self._run.records and all(record["plan"] == plan for record in self._run.records):
+        if self._has_records_of(plan):
+            if self.is_written() and self._matches_auto_tokenizer():
+                return plan
+            self._run.note(
+                "an earlier version encoded this output with AutoTokenizer, whose token IDs may "
+                "differ from those of tokenizer.json: encoding again from the start"
+            )
             self._run.rewind(0)
-        return f"{plan}-together"
+        return f"{plan}-as-written"
+
+    def _has_records_of(self, plan: str) -> bool:
+        records = self._run.records
+        return bool(records) and all(record["plan"] == plan for record in records)
+
+    def _reads_tokenizer_json(self) -> bool:
+        """Return whether this is a tokenizer that earlier versions loaded with `AutoTokenizer`."""
+        path = self._tokenizer.path
+        return path is not None and path.name == JSON_NAME
+
+    def _matches_auto_tokenizer(self) -> bool:
+        return load_tokenizer(self._config.tokenizer, legacy=True).path == self._tokenizer.path
 
     def about_tokenizer(self) -> dict[str, Any]:
         """Return the name, hash and size of the tokeniser."""
@@ -201,13 +223,15 @@ class Encoding:
                 progress.take(event)
 
     def _handed_over(self) -> Path:
-        """Return what processes read the tokeniser from.
+        """Return the path from which the workers load the tokenizer.
 
-        One that transformers made is written as it is: reading that takes them no second.
+        A backend built by Transformers is serialized, so that workers need not import it.
         """
         backend = self._tokenizer.backend
+        if self._tokenizer.path is not None and self._reads_tokenizer_json():
+            return self._tokenizer.path.absolute()
         is_single = bool(self._tokenizer.facts) or not self._config.tokenizer.is_dir()
-        if is_single or backend.encode_special_tokens:  # which no file says
+        if is_single or backend.encode_special_tokens:  # which is not serialized
             return self._config.tokenizer
         file = self.folder.absolute() / "backend.json"
         with writing(file):

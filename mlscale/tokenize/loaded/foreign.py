@@ -1,7 +1,7 @@
-"""Others' tokenisers: folders of transformers, new and old, and single `tokenizer.json` files.
+"""Third-party tokenizers: Transformers directories and single `tokenizer.json` files.
 
-A folder is read by transformers itself, so that every id is the one that its models were trained
-with. Code that a folder brings is never run.
+`tokenizer.json` is used as written. Only a directory without one is converted by Transformers.
+Custom code in a directory is never run.
 """
 
 from __future__ import annotations
@@ -11,10 +11,16 @@ import json
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from tokenizers import Tokenizer as Backend  # noqa: TID253 - nothing imports this early
-
 from mlscale.core.errors import UserError, nearest, one_line
-from mlscale.core.transformers_models import quiet_transformers
+from mlscale.core.tokenizer_files import (
+    LEGACY_NOTE,
+    describe_difference,
+    find_difference,
+    get_backend,
+    has_same_pipeline,
+    load_auto_tokenizer,
+    read_tokenizer_json,
+)
 from mlscale.tokenize.loaded.saving import JSON_NAME
 from mlscale.tokenize.loaded.sentencepiece_reading import EXTRA, read_model
 from mlscale.tokenize.loaded.splitting import BYTE_SPACE, MARKER
@@ -23,6 +29,8 @@ from mlscale.tokenize.loaded.tokenizer import Tokenizer
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
+
+    from tokenizers import Tokenizer as Backend
 
 KINDS = {"BPE": "bpe", "WordPiece": "wordpiece", "Unigram": "unigram", "WordLevel": "wordlevel"}
 OWN_IDS = ("tokenizer.model", "spiece.model")
@@ -34,33 +42,63 @@ HINT = "a tokeniser is a folder with tokenizer.json, a tokenizer.json or a Sente
 
 
 def read_folder(folder: Path) -> Tokenizer:
-    """Return the tokeniser of a folder, with the ids that transformers gives.
+    """Load the `tokenizer.json` in a directory, or else convert its older tokenizer files.
 
     Raises:
-        UserError: There is none, or it is of a kind that is not known.
+        UserError: The directory has no tokenizer, or its type is not supported.
     """
-    file = folder / JSON_NAME
+    if (folder / JSON_NAME).is_file():
+        return read_json(folder / JSON_NAME)
     try:
-        backend = _of_transformers(folder)
+        backend = _load_auto_backend(folder)
     except Exception as error:  # noqa: BLE001 - settings may be missing, wrong, or ask for code
-        if file.is_file():
-            return read_json(file)
         return _by_names(folder, error)
-    return foreign(backend, path=file if file.is_file() else None)
+    return foreign(backend, path=None)
 
 
-def _of_transformers(folder: Path, **settings: Any) -> Backend:
-    """Return what `AutoTokenizer` makes of a folder."""
-    from transformers import AutoTokenizer
+def read_legacy_folder(folder: Path) -> Tokenizer:
+    """Load a directory as earlier versions did, with `AutoTokenizer`'s IDs.
 
-    auto: Any = AutoTokenizer
-    with quiet_transformers():
-        found = auto.from_pretrained(
-            folder, trust_remote_code=False, local_files_only=True, **settings
-        )
-    backend = getattr(found, "backend_tokenizer", None)
-    if not isinstance(backend, Backend):
-        raise TypeError(f"{type(found).__name__} is written in Python, not with `tokenizers`")
+    If these are not the IDs of `tokenizer.json`, the result has no `path`, so that an export
+    writes the pipeline that is in use instead of copying the file.
+    """
+    tokenizer = read_folder(folder)
+    if tokenizer.path is None or tokenizer.path.name != JSON_NAME:
+        return tokenizer
+    try:
+        backend = _load_auto_backend(folder)
+    except Exception:  # noqa: BLE001 - earlier versions also fell back to the file
+        return tokenizer
+    return (
+        tokenizer if has_same_pipeline(tokenizer.backend, backend) else foreign(backend, path=None)
+    )
+
+
+def compare_with_auto_tokenizer(tokenizer: Tokenizer, folder: Path) -> str | None:
+    """Return a note if `AutoTokenizer` and the `tokenizer.json` in a directory give different IDs.
+
+    Args:
+        tokenizer: The tokenizer that was loaded from the directory.
+        folder: A directory with a `tokenizer.json`.
+    """
+    try:
+        auto = load_auto_tokenizer(folder)
+    except Exception:  # noqa: BLE001 - there is nothing to compare with
+        return None
+    is_legacy = tokenizer.path is None
+    backend = read_tokenizer_json(folder / JSON_NAME) if is_legacy else tokenizer.backend
+    example = find_difference(backend, auto, add_special_tokens=False)
+    if example is None:
+        return None
+    return LEGACY_NOTE if is_legacy else describe_difference(type(auto).__name__, example)
+
+
+def _load_auto_backend(folder: Path, **settings: Any) -> Backend:
+    """Return the backend that `AutoTokenizer` builds from a directory."""
+    auto = load_auto_tokenizer(folder, **settings)
+    backend = get_backend(auto)
+    if backend is None:
+        raise TypeError(f"{type(auto).__name__} is written in Python, not with `tokenizers`")
     return backend
 
 
@@ -84,7 +122,7 @@ def _by_names(folder: Path, error: Exception) -> Tokenizer:
     else:
         raise UserError(f"{folder} has no {JSON_NAME}", HINT) from error
     try:
-        return foreign(_of_transformers(folder, **settings), path=None)
+        return foreign(_load_auto_backend(folder, **settings), path=None)
     except Exception as again:
         raise UserError(f"{folder} cannot be read: {one_line(again)}", HINT) from again
 
@@ -106,22 +144,19 @@ def read_json(file: Path) -> Tokenizer:
         UserError: It is none, or is of a kind that is not known.
     """
     try:
-        text = file.read_text(encoding="utf-8-sig")
-    except OSError as error:
-        raise UserError(f"cannot read {file}: {error.strerror}") from error
-    except ValueError as error:
-        raise UserError(f"{file} is not JSON: {one_line(error)}", HINT) from error
-    try:
-        backend = Backend.from_str(text)
-    except Exception as error:
-        raise _refusal(text, file, error) from error
+        backend = read_tokenizer_json(file)
+    except UserError as error:
+        cause = error.__cause__
+        if isinstance(cause, OSError) or not isinstance(cause, Exception):
+            raise
+        raise _explain_invalid_file(file, cause) from cause
     return foreign(backend, path=file)
 
 
-def _refusal(text: str, file: Path, error: Exception) -> UserError:
-    """Return why a file is not read, as far as its content tells."""
+def _explain_invalid_file(file: Path, error: Exception) -> UserError:
+    """Return the most specific error for a file that `tokenizers` rejected."""
     try:
-        document = json.loads(text)
+        document = json.loads(file.read_text(encoding="utf-8-sig"))
     except ValueError as cause:
         return UserError(f"{file} is not JSON: {one_line(cause)}", HINT)
     model = document.get("model") if isinstance(document, dict) else None
@@ -145,8 +180,6 @@ def foreign(backend: Backend, *, name: str = "", path: Path | None) -> Tokenizer
         name: What tables call it.
         path: Its `tokenizer.json`, None without one.
     """
-    backend.no_truncation()
-    backend.no_padding()
     backend.post_processor = None  # it may take whitespace out of where tokens lie
     model: Any = backend.model
     cuts = _types(backend.pre_tokenizer)

@@ -8,15 +8,23 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub_models import local_model
 from mlscale.core.errors import UserError, one_line
-from mlscale.tokenize.loaded.foreign import HINT, SENTENCEPIECE_NAMES, read_folder, read_json
+from mlscale.core.tokenizer_files import is_legacy_model
+from mlscale.tokenize.loaded.foreign import (
+    HINT,
+    SENTENCEPIECE_NAMES,
+    compare_with_auto_tokenizer,
+    read_folder,
+    read_json,
+    read_legacy_folder,
+)
 from mlscale.tokenize.loaded.saving import JSON_NAME, OURS, facts_in
 from mlscale.tokenize.loaded.sentencepiece_reading import read_model
 from mlscale.tokenize.loaded.tokenizer import Tokenizer
 from mlscale.tokenize.loaded.variants import Variant, build
-from mlscale.tokenize.loaded.vocabulary import Vocabulary
+from mlscale.tokenize.loaded.vocabulary import SPECIALS, Vocabulary
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from pathlib import Path
 
 
@@ -24,28 +32,53 @@ OF_FOLDERS = (JSON_NAME, "vocab.txt", "vocab.json", "merges.txt")
 """Files that are read with what lies beside them."""
 
 
-def load_tokenizer(path_or_name: Path | str) -> Tokenizer:
-    """Return the tokeniser at a path, or of a name on the hub.
+def load_tokenizer(
+    path_or_name: Path | str, *, note: Callable[[str], None] | None = None, legacy: bool = False
+) -> Tokenizer:
+    """Load a tokenizer from a path or the Hugging Face Hub. `tokenizer.json` is used as written.
 
     Args:
-        path_or_name: A folder of ours or of transformers, a `tokenizer.json`, a SentencePiece
-            model, or `OWNER/NAME`.
+        path_or_name: An mlscale or Transformers directory, a `tokenizer.json`, a SentencePiece
+            model, or a Hub ID.
+        note: Called with a message if `AutoTokenizer` gives different IDs for a directory or Hub
+            ID. The comparison imports Transformers.
+        legacy: Use `AutoTokenizer`'s IDs, to resume a run of an earlier version. This is implied
+            for the directory of a model that such a version trained.
 
     Raises:
-        UserError: There is none, or it is of a kind that is not known.
+        UserError: There is no tokenizer, or its type is not supported.
     """
     path = local_model(path_or_name, weights=False)
     if not path.exists():
         raise UserError(f"{path}: no such file or folder", HINT)
     folder = path.parent if path.name in OF_FOLDERS else path
     if (folder / OURS).is_file():
-        return _ours(folder)
-    if folder.is_dir():
-        found = read_folder(folder)
+        tokenizer = _ours(folder)
+        if legacy or not _was_edited(tokenizer, folder / JSON_NAME):
+            return tokenizer
+    if not folder.is_dir():
+        tokenizer = read_model(path) if path.suffix == ".model" else read_json(path)
+    elif legacy or (path.name != JSON_NAME and is_legacy_model(folder)):
+        tokenizer = read_legacy_folder(folder)
     else:
-        found = read_model(path) if path.suffix == ".model" else read_json(path)
-    found.name = _name_of(path)
-    return found
+        tokenizer = read_folder(folder)
+    tokenizer.name = _name_of(path)
+    should_compare = (legacy or path.name != JSON_NAME) and (folder / JSON_NAME).is_file()
+    if note and should_compare and (message := compare_with_auto_tokenizer(tokenizer, folder)):
+        note(f"{tokenizer.name}: {message}")
+    return tokenizer
+
+
+def _was_edited(tokenizer: Tokenizer, file: Path) -> bool:
+    """Return whether a `tokenizer.json` of mlscale was changed since, e.g. by adding tokens."""
+    document = json.loads(file.read_text(encoding="utf-8"))
+    placeholder = Vocabulary(
+        model="wordpiece", pieces=SPECIALS
+    )  # only the other steps are compared
+    expected = json.loads(build(variant_of(tokenizer.facts), placeholder).to_str())
+    added = [token["content"] for token in document.get("added_tokens") or ()]
+    steps = ("normalizer", "pre_tokenizer")
+    return added != list(SPECIALS) or any(document.get(step) != expected[step] for step in steps)
 
 
 def _name_of(path: Path) -> str:

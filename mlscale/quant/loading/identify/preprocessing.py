@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
+from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.quant.loading.checkpoint import takes_text, vocabulary_size
 from mlscale.quant.loading.identify.catalog import find_by_shapes, find_by_vocabulary
 from mlscale.quant.loading.identify.evidence import Evidence, check_tokenizer
@@ -154,5 +155,6 @@ def _with_tokenizer(
             f"WARNING: the tokenizer from {source} does not appear to match these weights "
             f"({evidence.describe()}); the results may be unreliable"
         )
+    checkpoint = checkpoint.with_notes(*get_tokenizer_notes(tokenizer))
     checkpoint = _with_folder(replace(checkpoint, tokenizer=tokenizer), folder, source)
     return checkpoint.identified(confirmed_by=evidence.confirmed_by, loss=evidence.loss)

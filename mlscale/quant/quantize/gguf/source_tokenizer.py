@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from tokenizers import Tokenizer  # noqa: TID253 - nothing imports this early
 
 from mlscale.core.errors import UserError, one_line
+from mlscale.core.tokenizer_files import read_tokenizer_json
 from mlscale.quant.loading.gguf import APPROXIMATION_ATTRIBUTE
 from mlscale.quant.loading.gguf_vocabulary import SPACE_MARKER
 from mlscale.quant.loading.words import printable
@@ -118,9 +119,10 @@ def load_source_backend(tokenizer: Any) -> Tokenizer:
     path = Path(tokenizer.name_or_path) / "tokenizer.json"
     if tokenizer.name_or_path and path.is_file():
         try:
-            backend = Tokenizer.from_file(str(path))
-        except Exception as error:  # noqa: BLE001 - tokenizers raises a plain Exception
-            raise UserError(f"cannot read {path}: {printable(one_line(error), 200)}") from None
+            backend = read_tokenizer_json(path)
+        except UserError as error:
+            reason = printable(one_line(error.__cause__ or error), 200)
+            raise UserError(f"cannot read {path}: {reason}") from None
     elif hasattr(tokenizer, "backend_tokenizer"):
         backend = Tokenizer.from_str(tokenizer.backend_tokenizer.to_str())
     else:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from tokenizers import Tokenizer  # noqa: TID253 - nothing imports this early
 
 from mlscale.core.errors import UserError
+from mlscale.core.tokenizer_files import get_auto_tokenizer
 from mlscale.quant.loading.gguf_vocabulary import (
     ADDED_TYPES,
     SENTENCEPIECE,
@@ -92,6 +93,8 @@ def convert_tokenizer(tokenizer: Any, model: Any) -> ConvertedTokenizer:
     Raises:
         UserError: llama.cpp has no equivalent tokenizer, or the tokenizer does not fit the model.
     """
+    # Stop tokens may be declared only in tokenizer_config.json, where AutoTokenizer finds them.
+    tokenizer = get_auto_tokenizer(tokenizer)
     source = load_source_backend(tokenizer)
     spec = get_spec(source)
     converted = convert_model(spec)

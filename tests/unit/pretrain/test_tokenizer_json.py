@@ -1,0 +1,93 @@
+"""New runs use `tokenizer.json` as written; earlier models and runs keep their token IDs."""
+
+import dataclasses
+import json
+
+import pytest
+from mismatched_tokenizer import TEXTS, encode, write_tokenizer
+from transformers import AutoTokenizer, RobertaConfig, RobertaForMaskedLM  # noqa: TID253
+
+from mlscale.core.engine.jobs import Finished, Recorded
+from mlscale.core.runs import open_run
+from mlscale.pretrain.reading import text as corpus
+from mlscale.pretrain.runs import keep_number_format
+from mlscale.pretrain.trained import load_trained, load_tuned
+from mlscale.pretrain.training import run as pretrain
+from mlscale.pretrain.tuning import run as finetune
+from mlscale.pretrain.tuning.config import FinetuneConfig
+from mlscale.pretrain.tuning.job import tune_job
+from mlscale.tokenize.loaded.loading import load_tokenizer
+
+TEXT = "in 12 days"
+
+
+class InlineEngine:
+    def run(self, work, jobs, finished):
+        for job in jobs:
+            for item in tune_job(job.payload, finished[job.key]):
+                if isinstance(item, dict):
+                    yield Recorded(job, item)
+            yield Finished(job)
+
+
+def get_ids(trained):
+    return trained.inputs([TEXT])["input_ids"][0].tolist()
+
+
+def save_model(folder, **settings):
+    oracle = write_tokenizer(folder)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
+    config = RobertaConfig(vocab_size=263, num_hidden_layers=1, **sizes, **settings)
+    RobertaForMaskedLM(config).save_pretrained(folder)
+    auto_ids = AutoTokenizer.from_pretrained(folder).encode(TEXT)
+    assert auto_ids != oracle.encode(TEXT).ids
+    return oracle, auto_ids
+
+
+def test_load_trained_follows_tokenizer_json(tmp_path):
+    oracle, _ = save_model(tmp_path)
+    trained = load_trained(tmp_path)
+    framed = trained.read([[text] for text in TEXTS])
+    assert [text.ids_T.tolist() for text in framed] == encode(oracle)
+    assert len(trained.notes) == 1
+
+
+@pytest.mark.usefixtures("small")
+@pytest.mark.parametrize("legacy", [False, True])
+def test_pretrain_exports_training_tokenization(legacy, config, tmp_path):
+    oracle, auto_ids = save_model(tmp_path / "source")
+    config = dataclasses.replace(
+        config, tokenizer=tmp_path / "source", epochs=0.1, boundary="marker"
+    )
+    run = open_run("pretrain.run", config, out=tmp_path / "run")
+    if legacy:  # interrupted after encoding the corpus
+        folder = tmp_path / "run" / corpus.FOLDER
+        tokenizer = load_tokenizer(config.tokenizer, legacy=True)
+        corpus.write_text(config, tokenizer, "kept", run, folder)
+        stored = json.loads((folder / corpus.REST).read_text())
+        del stored[corpus.AS_WRITTEN]
+        (folder / corpus.REST).write_text(json.dumps(stored))
+    run.finish(pretrain.run(config, run))
+    expected = auto_ids if legacy else oracle.encode(TEXT).ids
+    assert get_ids(load_trained(tmp_path / "run")) == expected
+    assert AutoTokenizer.from_pretrained(tmp_path / "run" / "model").encode(TEXT) == expected
+
+
+@pytest.mark.parametrize("origin", ["new", "legacy_run", "legacy_model"])
+def test_finetune_exports_training_tokenization(origin, tmp_path, monkeypatch):
+    settings = {"mlscale_boundary": "marker"} if origin == "legacy_model" else {}
+    oracle, auto_ids = save_model(tmp_path / "source", **settings)
+    expected = oracle.encode(TEXT).ids if origin == "new" else auto_ids
+    (tmp_path / "task.csv").write_text("text,label\n" + "12 days,1\nnever,0\n" * 20)
+    config = FinetuneConfig(
+        ckpt=tmp_path / "source", task=str(tmp_path / "task.csv"), epochs=1, seeds=1, device="cpu"
+    )
+    monkeypatch.setattr(finetune, "engine_for", lambda *_, **__: InlineEngine())
+    run = open_run("pretrain.finetune", config, out=tmp_path / "run")
+    if origin == "legacy_run":  # interrupted in its first epoch
+        (tmp_path / "run").mkdir(exist_ok=True)
+        keep_number_format("float32", run)
+    run.finish(finetune.run(config, run))
+    assert get_ids(load_tuned(tmp_path / "run")) == expected
+    assert AutoTokenizer.from_pretrained(tmp_path / "run" / "model").encode(TEXT) == expected
+    assert finetune.has_legacy_tokenization(run) == (origin != "new")
