@@ -18,6 +18,27 @@ if TYPE_CHECKING:
 NAMES = {"local": 1, "pairwise": 2}
 PIPELINES = ("gpipe", "1f1b")
 """End-to-end training by torch's own pipelines."""
+MIN_PIPELINE_TORCH = (2, 8)
+
+
+def check_pipeline_support(strategy: str) -> None:
+    """Reject GPipe and 1F1B on a torch whose schedules sum micro-batch gradients or hang.
+
+    Raises:
+        UserError: The strategy needs a newer torch.
+    """
+    if strategy not in PIPELINES:
+        return
+    from importlib.metadata import version
+
+    installed = version("torch")
+    if tuple(map(int, re.findall(r"\d+", installed)[:2])) < MIN_PIPELINE_TORCH:
+        required = ".".join(map(str, MIN_PIPELINE_TORCH))
+        raise UserError(
+            f"{strategy} requires torch {required} or later: the pipeline schedules of torch "
+            f"{installed} compute wrong gradients or hang",
+            f"pip install 'torch>={required}', or use the end-to-end strategy",
+        )
 
 
 def reach_of(strategy: str, num_stages: int) -> int:
@@ -113,6 +134,7 @@ class TrainConfig(Seeded):
         for strategy in (self.strategy, self.finish):
             if strategy is not None:
                 reach_of(strategy, self.stages)
+                check_pipeline_support(strategy)
         if self.batch % self.micro_batches:
             raise UserError(
                 f"--batch {self.batch} does not divide into {self.micro_batches} micro-batches",

@@ -1,5 +1,6 @@
 """Models from configs: everything is accounted for, nothing is random, and no code is run."""
 
+import dataclasses
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -239,6 +240,8 @@ def test_why_there_is_no_model(
     state: dict,
     tmp_path: Path,
 ) -> None:
+    if "hidden_size" in settings and not dataclasses.is_dataclass(BERT):
+        reason = "no model can be built"  # transformers 5.2 does not validate config types
     (tmp_path / "config.json").write_text(json.dumps(settings))
     found = load_checkpoint(saved(state))
     assert found.model is None

@@ -16,6 +16,7 @@ from transformers import (  # noqa: TID253 - the same
     ViTConfig,
     ViTForImageClassification,
 )
+from transformers.conversion_mapping import get_model_conversion_mapping  # noqa: TID253
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
@@ -285,7 +286,10 @@ def test_a_convolution_of_patches_stays_and_all_else_is_for_others(tmp_path: Pat
 
 def test_select_format_uses_mlscale_if_transformers_splits_weights(tmp_path: Path) -> None:
     sizes: dict[str, Any] = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 4}
-    Dinov2Model(Dinov2Config(**sizes, image_size=16, patch_size=4)).save_pretrained(tmp_path)
+    model = Dinov2Model(Dinov2Config(**sizes, image_size=16, patch_size=4))
+    if all(len(rule.target_patterns) == 1 for rule in get_model_conversion_mapping(model)):
+        pytest.skip("this version of transformers (e.g. 5.2) does not split DINOv2's weights")
+    model.save_pretrained(tmp_path)
     settings = {"image_processor_type": "ViTImageProcessor", "size": {"height": 16, "width": 16}}
     (tmp_path / "preprocessor_config.json").write_text(json.dumps(settings))
     config = QuantizeConfig(ckpt=tmp_path, sequences=1, check_sequences=1)

@@ -162,7 +162,7 @@ def test_gpt2_is_not_written_as_opt_if_that_changes_its_output(
 ) -> None:
     monkeypatch.setattr(gpt2, "FIXED", {})  # as if the setting were new and unknown
     model = make("gpt2")
-    model.config.scale_attn_by_inverse_layer_idx = True
+    model.config.layer_norm_epsilon = 0.1
     result, run = quantise("gpt2", model=model)
     assert result.protocol["format"] == "mlscale"
     assert any("different function when written as OPT" in note for note in run.notes)

@@ -85,7 +85,7 @@ def test_gradients_pass_through_wide_products_rounded() -> None:
 
 
 def test_only_float16_on_a_plain_cpu_is_multiplied_wide(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cpu, "get_capabilities", dict)
+    monkeypatch.setattr(torch.cpu, "get_capabilities", dict, raising=False)
     assert isinstance(products("float16", "cpu"), WideProducts)
     for name, device in (("float32", "cpu"), ("bfloat16", "cpu"), ("float16", "cuda")):
         assert not isinstance(products(name, device), WideProducts)

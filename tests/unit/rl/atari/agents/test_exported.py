@@ -50,7 +50,8 @@ class Flat(Policy):
 
 
 def save(path: Path, module: nn.Module, *inputs: object, dynamic: bool = False) -> Path:
-    shapes = ({0: torch.export.Dim("num")},) if dynamic else None
+    # Older versions of torch cannot export these policies with an unbounded batch size.
+    shapes = ({0: torch.export.Dim("num", max=1 << 16)},) if dynamic else None
     program = torch.export.export(module, inputs or (FRAMES,), dynamic_shapes=shapes)
     torch.export.save(program, path)
     return path
