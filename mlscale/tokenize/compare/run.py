@@ -11,6 +11,7 @@ from mlscale.tokenize.compare.report import write_report
 from mlscale.tokenize.compare.trained import PairTrainer
 from mlscale.tokenize.encoding.flota import all_with_flota
 from mlscale.tokenize.gold.registry import load_golds
+from mlscale.tokenize.measures.bootstrap import note_small_samples
 from mlscale.tokenize.measures.judge import ALPHA
 from mlscale.tokenize.measures.run import load_all
 from mlscale.tokenize.measures.token_counts import TextCounts
@@ -35,8 +36,9 @@ def run(config: CompareConfig, run: Run) -> Result:
         WorkFailed: A trainer gave up, or the disk is full.
     """
     # Load everything first, so that what cannot be read is refused before the work begins.
-    others = load_all(config.tokenizers)
+    others = load_all(config.tokenizers, run.note)
     golds = load_golds(config.gold, run.note)
+    note_small_samples([(f"words in {gold.name}", len(gold.words)) for gold in golds], run.note)
 
     # Read the corpus once: for the trainers its words, for the measures their places in lines.
     text = TextCounts()

@@ -12,13 +12,14 @@ from mlscale.tokenize.corpus.read import corpus_of
 from mlscale.tokenize.encoding.flota import all_with_flota
 from mlscale.tokenize.gold.registry import load_golds
 from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.measures.bootstrap import note_small_samples
 from mlscale.tokenize.measures.labelled import compare_labelled, read_labelled
 from mlscale.tokenize.measures.outcome import STREAMS, Row, measure, rate_words, row_of
 from mlscale.tokenize.measures.parallel import count_languages, read_parallel
 from mlscale.tokenize.measures.token_counts import TextCounts
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from mlscale.core.runs import Run
@@ -35,7 +36,7 @@ def run(config: EvalConfig, run: Run) -> Result:
         UserError: A tokeniser, the text or a gold set cannot be read.
     """
     # Load everything first, so that what cannot be read is refused before the work begins.
-    tokenizers = load_all(config.tokenizers)
+    tokenizers = load_all(config.tokenizers, run.note)
     tokenizers += all_with_flota(tokenizers, config.flota, run.note)
     parallel = read_parallel(config.parallel) if config.parallel else None
     labelled = [read_labelled(file) for file in config.labelled]
@@ -43,6 +44,10 @@ def run(config: EvalConfig, run: Run) -> Result:
     for note in (*assumed, *(parallel.notes if parallel else ())):
         run.note(note)
     golds = load_golds(config.gold, run.note)
+    sizes = [(f"words in {gold.name}", len(gold.words)) for gold in golds]
+    sizes += [("labeled texts", len(texts.texts)) for texts in labelled]
+    sizes += [("parallel lines", len(parallel.lines[0]))] if parallel else []
+    note_small_samples(sizes, run.note)
     corpus, text = read_text(config, run)
 
     # The text: tokens, fertility, how evenly the vocabulary is used.
@@ -97,13 +102,13 @@ def run(config: EvalConfig, run: Run) -> Result:
     )
 
 
-def load_all(paths: Sequence[Path]) -> list[Tokenizer]:
+def load_all(paths: Sequence[Path], note: Callable[[str], None]) -> list[Tokenizer]:
     """Return the tokenisers; those of one name are called by their paths.
 
     Raises:
         UserError: One cannot be read, or is named twice.
     """
-    found = [load_tokenizer(path) for path in paths]
+    found = [load_tokenizer(path, note=note) for path in paths]
     times = Counter(one.name for one in found)
     for one, path in zip(found, paths, strict=True):
         if times[one.name] > 1:
