@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.cli.studies import load
 from mlscale.core.errors import Interrupted
+from mlscale.core.inputs import recording
 from mlscale.core.runs import Run
 from mlscale.core.torchrun import ToldElsewhereError
 
@@ -24,7 +25,8 @@ def follow(study: Study, config: Any) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)  # there is nothing to save: checkpoints are whole
     try:
-        load(study.run)(config, Run(study.name, config))
+        with recording():  # the fingerprints are compared with those of rank 0
+            load(study.run)(config, Run(study.name, config))
     except ToldElsewhereError as error:
         raise SystemExit(error.exit_code) from None
     except KeyboardInterrupt:  # after the step that rank 0 saves, and speaks of

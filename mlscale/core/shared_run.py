@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 from mlscale.core.checkpoints import checkpoint_steps
 from mlscale.core.distributed.launch import as_missing_rank, explain_missing_rank
 from mlscale.core.distributed.session import ReportedUserError
-from mlscale.core.errors import WorkFailed
+from mlscale.core.errors import Interrupted, WorkFailed
+from mlscale.core.inputs import current_fingerprints
+from mlscale.core.results import Result
 from mlscale.core.safe_text import command_line
 
 if TYPE_CHECKING:
@@ -30,11 +32,13 @@ def check_same_data(session: Session, source: Source) -> None:
 
     Args:
         session: The connection to the other ranks.
-        source: The loaded dataset. Its digest also covers data that comes from a package.
+        source: The loaded dataset. Its digest is compared even if inputs are not being recorded.
 
     Raises:
         UserError: A rank's inputs differ from those of rank 0.
     """
+    inputs = [(fingerprint.name, fingerprint.digest) for fingerprint in current_fingerprints()]
+    session.check_inputs(inputs)
     session.check_inputs([(f"{source.name} from {source.origin}", source.sha256)])
 
 
@@ -49,19 +53,24 @@ def explain_failures(run: Run, session: Session, folder_prefix: str) -> Iterator
 
     Raises:
         WorkFailed: On rank 0: another rank has exited, timed out or failed.
+        Interrupted: On rank 0: Ctrl-C or SIGTERM, and the finished epochs have no checkpoint.
     """
     try:
         yield
     except (WorkFailed, RuntimeError, KeyboardInterrupt) as error:
         if session.world.rank:
             raise
+        epoch = _find_last_checkpoint(run, session.world.size, folder_prefix)
         if missing := as_missing_rank(session.world, error):
             cause = explain_missing_rank(session, missing)
         elif isinstance(error, KeyboardInterrupt) and (reported := session.read_failure()):
             cause = reported  # torchrun sends SIGTERM when another rank has failed
+        elif isinstance(error, KeyboardInterrupt) and run.records and not epoch:
+            interrupted = Interrupted("interrupted; there is no checkpoint")
+            interrupted.partial = Result(study=run.study, status="interrupted")
+            raise interrupted from None
         else:
             raise
-        epoch = _find_last_checkpoint(run, session.world.size, folder_prefix)
         if epoch and run.path is not None:
             resume = command_line(["mlscale", "runs", "resume", run.path])
             raise WorkFailed(

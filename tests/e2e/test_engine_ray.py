@@ -5,12 +5,14 @@ connections to other machines. A blocked attempt fails the test.
 """
 
 import contextlib
+import dataclasses
 import functools
 import importlib.util
 import ipaddress
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -22,7 +24,9 @@ import mlscale
 from mlscale.core.engine.jobs import Failed, Finished, Job, Lost, Progressed, Recorded
 from mlscale.core.engine.make import make_engine
 from mlscale.core.engine.ray_isolation import isolate_ray
+from mlscale.core.engine.ray_worker import driver_context
 from mlscale.core.errors import UserError, WorkFailed
+from mlscale.core.inputs import recording, track_input
 
 pytestmark = [
     pytest.mark.slow,
@@ -51,6 +55,13 @@ def count(payload, finished):
             while not Path(payload["received"], str(i)).exists():
                 time.sleep(0.02)
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+def read_file(payload, finished):
+    from mlscale.core.inputs import track_input
+
+    track_input(Path(payload["file"]))
+    yield {"text": Path(payload["file"]).read_text()}
 
 
 def inspect_worker(payload, finished):
@@ -264,6 +275,51 @@ class TestOneCluster:
     def test_work_that_cannot_be_imported_fails(self):
         (event,) = run("nothing", {})
         assert event.error.message.startswith("AttributeError: module 'mlscale_test_ray_works'")
+
+    def test_worker_uses_driver_directory_and_import_path(self, tmp_path, monkeypatch):
+        (tmp_path / "lib").mkdir()
+        (tmp_path / "lib" / "driver_only_works.py").write_text(WORKS)
+        (tmp_path / "data.txt").write_text("from the driver")
+        monkeypatch.syspath_prepend(tmp_path / "lib")
+        monkeypatch.chdir(tmp_path)
+        jobs = [Job("job0", {"file": "data.txt", "folder": "out/job0"})]
+        recorded, _ = make_engine("ray").run("driver_only_works:read_file", jobs, {})
+        assert recorded.record == {"text": "from the driver"}
+        assert not list(tmp_path.glob(".shared-*"))
+
+    @pytest.mark.parametrize(
+        ("changes", "message"),
+        [
+            ({"installation": {"the mlscale version": "0.0"}}, "the mlscale version is"),
+            ({"token_file": "/missing/run/.shared-0"}, "does not share /missing/run"),
+            ({"cwd": "/missing"}, f"on {socket.gethostname()}, where the working directory"),
+        ],
+    )
+    def test_worker_that_differs_from_driver_fails(self, changes, message, monkeypatch):
+        @contextlib.contextmanager
+        def other_context(jobs):
+            with driver_context(jobs) as context:
+                yield dataclasses.replace(context, **changes)
+
+        monkeypatch.setattr("mlscale.core.engine.ray.driver_context", other_context)
+        (failed,) = run("read_file", {"file": "pyproject.toml"})  # in the cluster's directory
+        assert message in failed.error.message
+
+    def test_worker_with_a_different_input_fails(self, tmp_path):
+        file = tmp_path / "data.txt"
+        file.write_text("on the driver")
+        with recording():
+            track_input(file)
+            file.write_text("on the worker's machine")
+            (failed,) = run("read_file", {"file": str(file)})
+        assert isinstance(failed.error, UserError)
+        assert "data.txt" in failed.error.message
+        assert socket.gethostname() in failed.error.message
+
+    def test_engine_gives_up_on_jobs_that_never_start(self, monkeypatch):
+        monkeypatch.setattr("mlscale.core.engine.ray._MIN_START_TIMEOUT_S", 0.0)
+        with pytest.raises(WorkFailed, match="started no job within"):
+            list(run("count", {"num": 1}, threads_per_worker=99, silence_limit_s=0.2))
 
     def test_engine_retries_job_after_node_failure(self, cluster, tmp_path):
         ray.shutdown()  # the engine connects by address

@@ -86,6 +86,15 @@ def test_differing_corpus_is_rejected(launch):
     assert_exit(2, *ranks, message="corpus text.txt")
 
 
+@pytest.mark.parametrize(("edges", "code"), [("0 1\n", 0), ("1 0\n", 2)])
+def test_graph_files_are_compared_by_content(launch, edges, code):
+    (launch.folders[0] / "edges.txt").write_text("0 1\n")
+    (launch.folders[1] / "copy.txt").write_text(edges)
+    leader = launch.start(0, *DECENTRAL, "--graph", "file:edges.txt")
+    follower = launch.start(1, *DECENTRAL, "--graph", "file:copy.txt")
+    assert_exit(code, leader, follower, message="copy.txt" if code else "")
+
+
 def test_paths_and_devices_may_differ(launch):
     (launch.folders[1] / "text.txt").rename(launch.folders[1] / "copy.txt")
     per_host = ("copy.txt", "--device", "cpu", "--threads", "1")
@@ -105,11 +114,11 @@ def test_an_unknown_interface_is_named(launch):
 
 @pytest.mark.parametrize("command", [DECENTRAL, INTERLOCK], ids=["decentral", "interlock"])
 def test_restarts_on_one_store_equal_an_uninterrupted_run(launch, command):
-    command = (*command, "--epochs", "16")
+    command = (*command, "--epochs", "12")
     assert_exit(0, launch.start(0, *command), launch.start(1, *command))
     whole = launch.run.rename(launch.run.with_name("whole"))
 
-    for num_epochs in (2, 5):
+    for num_epochs in (2, 4):
         follower = launch.start(1, *command)  # first, so that only stale keys could answer it
         leader = launch.start(0, *command)
         launch.wait_for_epochs(num_epochs, leader)

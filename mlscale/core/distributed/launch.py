@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist  # noqa: TID253 - nothing imports this early
+from torch._C._distributed_c10d import PrefixStore, TCPStore  # noqa: TID253
 
 from mlscale.core.distributed.agreement import check_launches, describe_launch
 from mlscale.core.distributed.monitor import MissingRankError, RankMonitor, is_transport_error
@@ -126,7 +127,7 @@ def _connect(world: World, timeout_s: float) -> Store:
     def connect() -> Store:
         socket.getaddrinfo(host, port)  # torch would retry an unknown name until the timeout
         timeout = timedelta(seconds=timeout_s)
-        return dist.TCPStore(
+        return TCPStore(
             host, port, None, is_server, timeout, wait_for_workers=False, multi_tenant=True
         )
 
@@ -150,7 +151,7 @@ def _init_process_group(session: Session) -> None:
         if interface:
             os.environ[INTERFACE_VARIABLE] = interface
     # A separate connection, which gloo's blocking calls do not share with the session.
-    store = dist.PrefixStore(f"{session.prefix}/group", _connect(world, session.timeout_s))
+    store = PrefixStore(f"{session.prefix}/group", _connect(world, session.timeout_s))
     initialize = functools.partial(
         dist.init_process_group,
         backend_for(session.device),

@@ -89,7 +89,8 @@ def run(config: TrainConfig, run: Run) -> Result:
             error.message = re.sub(
                 r"\brank (\d+)", lambda rank: f"stage {int(rank[1]) + 1}", error.message
             )
-            if run.records and run.path is not None:
+            saved = last_common(folder / "checkpoints", config.stages, len(run.records))
+            if saved and run.path is not None:
                 resume = f"resume with: {resume_command(run.path, to_dict(config))}"
                 error.hint = error.hint or resume
             error.partial = result_of(pipeline, run, "failed")

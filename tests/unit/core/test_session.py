@@ -11,7 +11,7 @@ from mlscale.core.config import Seeded
 from mlscale.core.distributed import LostRankError, Session, launch, network, session
 from mlscale.core.distributed.agreement import check_launches, describe_launch
 from mlscale.core.distributed.store import BoundedStore, StoreUnreachableError
-from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
 from mlscale.core.runs import Run
 from mlscale.core.shared_run import explain_failures, shared_checkpoints
 from mlscale.core.torchrun import World
@@ -169,6 +169,9 @@ def test_explain_failures_agrees_with_the_disk(tmp_path, error, saved, expected)
 def test_explain_failures_keeps_an_interrupt_without_a_cause():
     run, leader = Run("study", Seeded()), make_session(dist.HashStore(), 0)
     with pytest.raises(KeyboardInterrupt), explain_failures(run, leader, "rank-"):
+        raise KeyboardInterrupt
+    run.records = [{"epoch": 1}]
+    with pytest.raises(Interrupted, match="no checkpoint"), explain_failures(run, leader, "rank-"):
         raise KeyboardInterrupt
 
 

@@ -1,0 +1,123 @@
+"""Run a job on a Ray worker with the driver's code, working directory and import path."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.engine.work import describe, perform
+from mlscale.core.errors import UserError
+from mlscale.core.installation import describe_installation, find_installation_mismatch
+from mlscale.core.shared_directory import is_token_visible, shared_directory_token
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from mlscale.core.engine.jobs import Job
+    from mlscale.core.engine.work import Message
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DriverContext:
+    """What a worker must share with the driver.
+
+    Attributes:
+        installation: The driver's `describe_installation`.
+        cwd: The driver's working directory.
+        import_paths: The entries of the driver's `sys.path` outside its Python installation.
+        token_file: A new file above the jobs' output folders, or None if they have none.
+    """
+
+    installation: Mapping[str, str]
+    cwd: str
+    import_paths: tuple[str, ...]
+    token_file: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Started:
+    """A worker's first message.
+
+    Attributes:
+        host: The worker's host name.
+        has_cwd: Whether the driver's working directory exists on that machine.
+    """
+
+    host: str
+    has_cwd: bool
+
+
+@contextlib.contextmanager
+def driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
+    """Yield this process's context, whose token file exists until the block ends."""
+    parents = [folder.absolute().parent for job in jobs for folder in _find_folders(job.payload)]
+    directory = Path(os.path.commonpath(parents)) if parents else None
+    while directory is not None and not directory.is_dir():
+        directory = directory.parent
+    paths = (str(Path(entry).absolute()) for entry in sys.path)
+    with shared_directory_token(directory) as token_file:
+        yield DriverContext(
+            installation=describe_installation(),
+            cwd=str(Path.cwd()),
+            import_paths=tuple(path for path in paths if not _is_installed(Path(path))),
+            token_file=token_file,
+        )
+
+
+def perform_in_context(context: DriverContext, *arguments: Any) -> Iterator[Message | Started]:
+    """Yield `Started`, then the messages of `perform(*arguments)` in the driver's context."""
+    has_cwd = os.access(context.cwd, os.X_OK)
+    yield Started(socket.gethostname(), has_cwd)
+    try:
+        _check_worker(context)
+    except UserError as error:
+        yield describe(error)
+        return
+    with contextlib.ExitStack() as stack:
+        # In an empty directory, a relative path cannot name an unrelated file of this machine.
+        cwd = context.cwd if has_cwd else stack.enter_context(tempfile.TemporaryDirectory())
+        stack.enter_context(contextlib.chdir(cwd))
+        worker_paths = sys.path[:]
+        sys.path[:0] = context.import_paths
+        try:
+            yield from perform(*arguments)
+        finally:
+            sys.path[:] = worker_paths  # Ray reuses its workers
+
+
+def _check_worker(context: DriverContext) -> None:
+    """Raise `UserError` unless this worker has the driver's code and sees its output folders."""
+    if mismatch := find_installation_mismatch(describe_installation(), context.installation):
+        raise UserError(
+            f"the worker differs from the driver: {mismatch}",
+            "install the same mlscale on every machine, then restart the cluster",
+        )
+    if context.token_file is not None and not is_token_visible(context.token_file):
+        raise UserError(
+            f"the worker does not share {Path(context.token_file).parent} with the driver",
+            "put --out on a file system that all machines mount at the same path",
+        )
+
+
+def _find_folders(value: object) -> Iterator[Path]:
+    """Yield the output folders in a payload: the values of the key "folder", at any depth."""
+    if isinstance(value, Mapping):
+        if isinstance(folder := value.get("folder"), str | Path):
+            yield Path(folder)
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from _find_folders(item)
+
+
+def _is_installed(path: Path) -> bool:
+    """Return whether an import path belongs to the interpreter, of which a worker has its own."""
+    is_stdlib = path.is_relative_to(Path(os.__file__).parent)
+    return is_stdlib or bool({"site-packages", "dist-packages"}.intersection(path.parts))
