@@ -1,6 +1,7 @@
 """A run is reused only if its inputs are unchanged, and --overwrite replaces only its own files."""
 
 import json
+import py_compile
 import sys
 from pathlib import Path
 
@@ -81,6 +82,14 @@ def test_rerun_accepts_same_content_in_moved_project(mlscale, tmp_path, monkeypa
         write(1)
     Path("calls.log").write_text("the function's own log is not an input")
     assert mlscale(SEARCH)[0] == 0
+
+
+def test_manifest_lists_only_files_of_the_user(mlscale):
+    for name in ("stale_fit.py", "stale_helper.py"):  # imports then read only the bytecode
+        py_compile.compile(name)
+    mlscale(SEARCH)
+    inputs = json.loads(Path("run/run_manifest.json").read_text())["inputs"]
+    assert {entry["name"] for entry in inputs} == {*WRITERS, "module stale_fit"}
 
 
 def test_rerun_rejects_shadowed_module(mlscale, monkeypatch):

@@ -32,6 +32,17 @@ NATIVE_SUFFIXES = (
 )  # fmt: skip
 """Formats that are commonly opened from C++ or Rust."""
 SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/usr/lib", "/usr/share", "/var/cache")
+INSTALL_FOLDERS = ("bin", "Scripts", "lib", "lib64", "Lib", "share", "etc", "ssl")
+CACHE_VARIABLES = (
+    "XDG_CACHE_HOME",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "TORCH_HOME",
+    "TORCHINDUCTOR_CACHE_DIR",
+    "TRITON_CACHE_DIR",
+    "NUMBA_CACHE_DIR",
+    "MPLCONFIGDIR",
+)
 
 _user_packages: set[str] = set()
 """Path prefixes of the packages that the user named. They count even if they are installed."""
@@ -90,9 +101,10 @@ def _library_prefixes() -> tuple[str, ...]:
         *SYSTEM_FOLDERS,
         *site.getsitepackages(),
         site.getusersitepackages(),
-        Path(os.__file__).parent,
+        *(Path(root, name) for root in (sys.prefix, sys.base_prefix) for name in INSTALL_FOLDERS),
+        *filter(None, map(os.environ.get, CACHE_VARIABLES)),
         Path(__file__).parents[2],
-        os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache",
+        Path.home() / ".cache",
         Path.home() / ".config",
     )
     return tuple(f"{folder}{os.sep}" for folder in folders)
@@ -120,18 +132,21 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
     # An exception here would surface in the caller's `open`.
     with _paused(), contextlib.suppress(OSError, ValueError):
         path = Path(os.fsdecode(file)).absolute()
+        is_write = flags & (os.O_WRONLY | os.O_RDWR)
+        if path.suffix == ".pyc" and not is_write:  # an import that does not open its source
+            path = Path(importlib.util.source_from_cache(str(path)))
         if not _is_user_file(path):
             return
-        if flags & (os.O_WRONLY | os.O_RDWR):
+        if is_write:
             recorder.observe_write(input_name(path))
-        elif path.suffix == ".pyc":
-            _observe_read(recorder, Path(importlib.util.source_from_cache(str(path))))
         else:
             _observe_read(recorder, path)
 
 
 def _is_user_file(path: Path) -> bool:
     name = str(path)
+    if "__pycache__" in path.parts or "torchinductor_" in name or ".triton" in path.parts:
+        return False  # compiler caches
     if name.startswith(tuple(_user_packages)):
         return True
     is_installed = "site-packages" in path.parts or path.parent.name.endswith("-info")
