@@ -110,8 +110,8 @@ class Accumulator:
         for param, grad in grads.items():
             total = self._sums.get(param)
             if total is None:
-                total = grad.to(torch.promote_types(grad.dtype, torch.float32), copy=True)
-                self._sums[param] = total.mul_(weight) if weight else total.zero_()
+                term = grad.to(torch.promote_types(grad.dtype, torch.float32))
+                self._sums[param] = term * weight if weight else torch.zeros_like(term)
             elif not weight:  # the mean over no samples can have a NaN gradient
                 continue
             elif total.is_sparse or grad.is_sparse:
@@ -163,10 +163,12 @@ class Accumulator:
             squared_sum = self._ranks.broadcast_scalar(squared_sum)
         norm = math.sqrt(squared_sum) / (samples or 1)
         clear_gradients(params)
+        if grads:
+            torch._foreach_div_(list(grads.values()), (samples or 1) / loss_scale)
         while grads:
             param, total = grads.popitem()
             dtype = getattr(param, "grad_dtype", None) or param.dtype
-            param.grad = total.div_((samples or 1) / loss_scale).to(dtype)
+            param.grad = total.to(dtype)
         # A small norm proves that no element overflowed in any dtype.
         is_finite = norm * loss_scale < FLOAT16_MAX or has_finite_gradients(params)
         measured = None

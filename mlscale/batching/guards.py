@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch  # noqa: TID253 - nothing imports this early
+from torch.nn.parameter import is_lazy  # noqa: TID253
 from torch.optim.optimizer import register_optimizer_step_pre_hook  # noqa: TID253
 from torch.utils.hooks import unserializable_hook  # noqa: TID253
 
@@ -71,6 +72,8 @@ class LoopGuard:
         has_pending: Whether micro-batches were accumulated since the last optimizer step.
     """
 
+    has_pending: bool
+
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
         self._model, self._optimizers = model, optimizers
         params = get_params(optimizers)
@@ -123,7 +126,7 @@ class LoopGuard:
         self._versions.clear()
         params: list[Any] = get_params(self._optimizers)
         for param in params:
-            if param.requires_grad and param not in self._watched:
+            if param not in self._watched and param.requires_grad and not is_lazy(param):
                 self._watched.add(param)
                 self._hooks.append(param.register_post_accumulate_grad_hook(self._record_version))
         # Nothing clears the gradient of a model parameter that no optimizer holds. It must not
@@ -135,7 +138,7 @@ class LoopGuard:
                 self._stale[param] = (param.grad, param.grad._version)
                 if param.requires_grad:
                     hook = unserializable_hook(partial(self._drop_stale, param))  # type: ignore[no-untyped-call]
-                    self._stale_hooks.append(param.register_hook(hook))
+                    self._stale_hooks.append(param.register_hook(hook))  # type: ignore[no-untyped-call]
 
     def check_micro_batch(self, params: Sequence[Tensor], samples: float) -> None:
         """Check that `.grad` holds the unmodified gradient of one micro-batch.

@@ -328,5 +328,5 @@ def accelerated(accelerator: Any, model: nn.Module, optimizer: Any, **settings: 
             "create it with gradient_accumulation_steps=1; Batching decides when a batch is full",
         )
     prepared = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
-    optimizers = [getattr(member, "optimizer", member) for member in prepared]
+    optimizers: list[Any] = [getattr(member, "optimizer", member) for member in prepared]
     return Batching(model, optimizers, scaler=accelerator.scaler, **settings)

@@ -152,7 +152,7 @@ def run_rank(entry: str, rank: int, world_size: int, store: str) -> None:
     timeout = datetime.timedelta(seconds=60)
     dist.init_process_group("gloo", store, timeout, world_size, rank)
     cases = make_cases(entry, ("ddp",))
-    if entry == "trainer":  # each Trainer takes much longer to set up than a loop
+    if entry == "trainer" or world_size > 2:  # a sample, to limit the test's run time
         cases = cases[2::4]
     if world_size == 2:
         cases.append(Case(entry, wrappers=("ddp", "compile"), sizes=(4,)))

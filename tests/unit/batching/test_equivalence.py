@@ -105,6 +105,15 @@ def test_batching_overflow_skips_all_optimizers_and_lowers_scale() -> None:
     assert scaler.get_scale() == 2.0**15
 
 
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch.optim.Muon")
+def test_batching_steps_muon_and_adamw() -> None:
+    def make_optimizers(model):
+        muon = torch.optim.Muon([model[0].weight, model[2].weight])
+        return [muon, torch.optim.AdamW([model[0].bias, model[2].bias])]
+
+    compare(make_model(), make_optimizers)
+
+
 def test_batching_trains_parameter_outside_model() -> None:
     def make_optimizers(model):
         model.temperature = [torch.tensor(2.0, dtype=torch.float64, requires_grad=True)]

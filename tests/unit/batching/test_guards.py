@@ -114,6 +114,13 @@ def test_second_batching_replaces_first(model, optimizer) -> None:
     assert model.bias.item() == pytest.approx(before - 0.2, abs=1e-6)
 
 
+def test_batching_accepts_lazy_module() -> None:
+    model = nn.LazyLinear(1)
+    batching = Batching(model, torch.optim.SGD(model.parameters()), controller="fixed")
+    backward(model)
+    assert batching.step()
+
+
 def test_state_dict_warns_within_batch(model, optimizer) -> None:
     batching = Batching(model, optimizer)
     backward(model)
