@@ -24,6 +24,7 @@ from batching_cases import Case, assert_same_on_all_ranks, check, make_cases
 from mlscale.batching.loop import Batching
 from mlscale.batching.noise import GradientNoise
 from mlscale.core.errors import UserError
+from mlscale.core.native_output import discard_native_stdout
 from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.overlap import OverlappedGossip
 
@@ -80,7 +81,8 @@ def check_sparse_gradients(rank: int, world_size: int) -> None:
 
 def check_subgroup_and_buffers(rank: int, world_size: int) -> None:
     members = [world_size - 2, world_size - 1]
-    group = dist.new_group(members)
+    with discard_native_stdout():
+        group = dist.new_group(members)
     if rank in members:
         model = DistributedDataParallel(nn.BatchNorm1d(1), process_group=group)
         batching = Batching(model, sgd(model.parameters()))
@@ -150,7 +152,8 @@ def run_rank(entry: str, rank: int, world_size: int, store: str) -> None:
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world_size))
     os.environ.update(LOCAL_WORLD_SIZE=str(world_size), MASTER_ADDR="127.0.0.1")
     timeout = datetime.timedelta(seconds=60)
-    dist.init_process_group("gloo", store, timeout, world_size, rank)
+    with discard_native_stdout():
+        dist.init_process_group("gloo", store, timeout, world_size, rank)
     cases = make_cases(entry, ("ddp",))
     if entry == "trainer" or world_size > 2:  # a sample, to limit the test's run time
         cases = cases[2::4]

@@ -16,6 +16,7 @@ from torch import nn  # noqa: TID253
 
 from mlscale.batching.controllers.noise_scale import NoiseScale
 from mlscale.batching.loop import Batching
+from mlscale.core.native_output import discard_native_stdout
 
 MICRO_BATCH, FIRST, MICRO_BATCHES = 4, 24, 120
 
@@ -67,7 +68,8 @@ def join(rank: int, num_ranks: int, folder: str) -> dict[str, Any]:
     """Train as one of the ranks."""
     if num_ranks > 1:
         meeting = Path(folder, "meeting").as_uri()
-        dist.init_process_group("gloo", init_method=meeting, rank=rank, world_size=num_ranks)
+        with discard_native_stdout():
+            dist.init_process_group("gloo", init_method=meeting, rank=rank, world_size=num_ranks)
     found = {"same": train(rank, num_ranks, FIRST), "growing": train(rank, num_ranks, 2 * FIRST)}
     if num_ranks > 1:
         dist.destroy_process_group()

@@ -16,6 +16,7 @@ import torch.distributed as dist  # noqa: TID253
 from torch import nn  # noqa: TID253
 
 from mlscale.core.errors import UserError
+from mlscale.core.native_output import discard_native_stdout
 from mlscale.decentral.exchange.group import NcclMixer
 from mlscale.decentral.exchange.processes import ProcessMixer
 from mlscale.decentral.gossip import Gossip
@@ -210,7 +211,8 @@ def main() -> None:
         for rank in range(NUM_RANKS):
             if os.fork() == 0:
                 meeting = f"file://{folder / 'meeting'}"
-                dist.init_process_group("gloo", meeting, rank=rank, world_size=NUM_RANKS)
+                with discard_native_stdout():
+                    dist.init_process_group("gloo", meeting, rank=rank, world_size=NUM_RANKS)
                 (folder / str(rank)).write_text(json.dumps(checks(rank)))
                 dist.destroy_process_group()
                 os._exit(0)

@@ -32,6 +32,7 @@ from mlscale.core.distributed.store import (
     call_with_timeout,
 )
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed, one_line
+from mlscale.core.native_output import discard_native_stdout
 from mlscale.core.torchrun import ToldElsewhereError
 
 if TYPE_CHECKING:
@@ -161,7 +162,8 @@ def _init_process_group(session: Session) -> None:
         timeout=timedelta(seconds=session.timeout_s),
     )
     try:
-        call_with_timeout(initialize, session.timeout_s, session.raise_if_failed)
+        with discard_native_stdout():
+            call_with_timeout(initialize, session.timeout_s, session.raise_if_failed)
     except StoreUnreachableError:
         raise
     except (RuntimeError, TimeoutError) as error:

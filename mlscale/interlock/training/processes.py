@@ -18,6 +18,7 @@ from mlscale.core.distributed import MissingRankError
 from mlscale.core.engine.jobs import Failed, Job, Progress, Progressed, Recorded
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import WorkFailed
+from mlscale.core.native_output import discard_native_stdout
 from mlscale.interlock.config import TrainConfig
 from mlscale.interlock.training.learner import Learner, make_pipeline, stage_folder
 from mlscale.interlock.training.worker import stage_epochs, write_trace
@@ -125,13 +126,14 @@ def train_stage(
     if first:
         learner.load(first)
     ahead_s = min(GIVES_UP_AHEAD_S, config.silence_limit_s / 2)
-    dist.init_process_group(
-        "gloo",
-        init_method=f"file://{payload['meeting']}",
-        rank=number,
-        world_size=config.stages,
-        timeout=timedelta(seconds=config.silence_limit_s - ahead_s),
-    )
+    with discard_native_stdout():
+        dist.init_process_group(
+            "gloo",
+            init_method=f"file://{payload['meeting']}",
+            rank=number,
+            world_size=config.stages,
+            timeout=timedelta(seconds=config.silence_limit_s - ahead_s),
+        )
     for epoch, batch, report in stage_epochs(pipeline, learner, first):
         if report is None:
             yield Progress({"epoch": epoch, "batch": batch})

@@ -24,6 +24,7 @@ from mlscale.core.distributed import MissingRankError, backend_for
 from mlscale.core.engine.jobs import Failed, Job, Progress, Progressed, Recorded
 from mlscale.core.engine.local import LocalEngine
 from mlscale.core.errors import WorkFailed
+from mlscale.core.native_output import discard_native_stdout
 from mlscale.core.safe_text import command_line
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.exchange.processes import ProcessMixer
@@ -224,13 +225,14 @@ def train_rank(
     ahead_s = 0.0
     if config.on_failure == "stop":
         ahead_s = min(GIVES_UP_AHEAD_S, config.silence_limit_s / 2)
-    dist.init_process_group(
-        backend_for(device.type),
-        init_method=f"file://{payload['meeting']}",
-        rank=rank,
-        world_size=num_ranks,
-        timeout=timedelta(seconds=config.silence_limit_s - ahead_s),
-    )
+    with discard_native_stdout():
+        dist.init_process_group(
+            backend_for(device.type),
+            init_method=f"file://{payload['meeting']}",
+            rank=rank,
+            world_size=num_ranks,
+            timeout=timedelta(seconds=config.silence_limit_s - ahead_s),
+        )
     if config.on_failure == "continue":
         mixer = ProcessMixer(rank, num_ranks, setup.round_at, config.seed, goes_on=True)
     else:
