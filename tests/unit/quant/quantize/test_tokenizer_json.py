@@ -23,7 +23,9 @@ def test_quantize_uses_and_exports_tokenizer_json(tmp_path):
     )
     run = open_run("quant.quantize", config, out=tmp_path / "run")
     run.finish(quantize.run(config, run))
-    assert sum("AutoTokenizer" in note for note in run.notes) == 1
+    # transformers 5.2 ignores a tokenizer class that does not belong to the model type.
+    differs = AutoTokenizer.from_pretrained(source)(TEXTS)["input_ids"] != expected
+    assert sum("AutoTokenizer" in note for note in run.notes) == differs
     exported = tmp_path / "run" / "model"
     assert (exported / "tokenizer.json").read_bytes() == (source / "tokenizer.json").read_bytes()
     assert AutoTokenizer.from_pretrained(exported)(TEXTS)["input_ids"] == expected
