@@ -27,6 +27,7 @@ from mlscale.core.data.source import Source
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, write_atomic, writing
 from mlscale.pretrain.boundaries import Words, check_tokenizer
+from mlscale.pretrain.reading.shared_text import load_on_all_ranks
 from mlscale.pretrain.reading.tokenizer import find_specials, find_tokenizer
 from mlscale.tokenize.corpus.read import corpus_of
 from mlscale.tokenize.encoding.choose import coder_for
@@ -49,6 +50,8 @@ HELD_OUT_EVERY = 50
 """Documents of which one may be held out."""
 AT_ONCE = 1_000
 IDS, CHARS, REST = "ids", "chars.npy", "text.json"
+AS_WRITTEN = "tokenizer_as_written"
+"""Key in `text.json` that is missing if an earlier version encoded it with `AutoTokenizer`."""
 
 
 def passages(blocks: Iterable[str], most_chars: int) -> Iterator[str]:
@@ -150,6 +153,11 @@ def is_written(folder: Path) -> bool:
     return (folder / REST).is_file()
 
 
+def is_legacy(folder: Path) -> bool:
+    """Return whether a directory holds a corpus that an earlier version encoded."""
+    return is_written(folder) and AS_WRITTEN not in json.loads((folder / REST).read_bytes())
+
+
 def load_text(
     config: RunConfig, tokenizer: Tokenizer, stream: Stream, run: Run, folder: Path
 ) -> Text:
@@ -182,7 +190,7 @@ def write_text(
     )
     if not chars:
         raise UserError(f"{', '.join(corpus.names)}: no words in it", "is the corpus empty?")
-    rest = {"source": corpus.source().to_json(), "held_out": held_out}
+    rest = {"source": corpus.source().to_json(), "held_out": held_out, AS_WRITTEN: True}
     write_atomic(folder / REST, to_json(rest, indent=None) + "\n")
 
 
@@ -259,18 +267,9 @@ def read_together(
     """
 
     def load(folder: Path) -> tuple[Tokenizer, Text]:
-        tokenizer = find_tokenizer(config, boundary, run, folder)
+        tokenizer = find_tokenizer(config, boundary, run, folder, legacy=is_legacy(folder))
         find_specials(tokenizer)  # refuses before the corpus is read, as the next one does
         check_tokenizer(boundary, tokenizer)
         return tokenizer, load_text(config, tokenizer, boundary.stream, run, folder)
 
-    found = load(folder) if team.rank == 0 else None
-    first = Path(team.broadcast(str(folder.absolute())))
-    tokenizer, text = found or load(first if is_written(first) else folder)
-    own = f"{text.source.sha256}, {len(text.ids.ids_T)} tokens"
-    if team.broadcast(own) != own:
-        raise UserError(
-            "corpus or tokeniser are not those that the first machine has",
-            "copy them from there, or put --out on a disk that all machines see",
-        )
-    return tokenizer, text
+    return load_on_all_ranks(load, config, run, team, folder)
