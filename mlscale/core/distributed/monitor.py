@@ -53,7 +53,7 @@ class MissingRankError(WorkFailed):
         rank: Which; None where only that one of all is missing.
 
     Attributes:
-        rank: As given.
+        rank: The missing rank, or None if it is unknown.
         said: What is the matter with that rank.
     """
 
@@ -157,8 +157,8 @@ class RankMonitor:
             if not is_late:
                 ranks = self._all if peer is None else [peer]
                 reports = self._collect(store, ranks, CLOSED_GRACE_S, 1).values()
-                lost = next((one["lost"] for one in reports if "lost" in one), peer)
-                is_late = any("begun" in one for one in reports)
+                lost = next((item["lost"] for item in reports if "lost" in item), peer)
+                is_late = any("begun" in report for report in reports)
             if not is_late:
                 self._report(store, {"lost": lost})
                 return LostRankError(lost)
@@ -174,7 +174,7 @@ class RankMonitor:
     def _collect(
         self, store: BoundedStore, ranks: Iterable[int], grace_s: float, enough: int
     ) -> dict[int, dict[str, Any]]:
-        """Return what ranks that gave up reported, once there is enough or the time is over."""
+        """Return the reports by rank, once there are enough or the grace period has ended."""
         reports: dict[int, dict[str, Any]] = {}
         until_s = time.monotonic() + grace_s
         while True:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriverContext:
-    """What a worker must share with the driver.
+    """The state that a worker must share with the driver.
 
     Attributes:
         installation: The driver's `describe_installation`.
