@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 from contextlib import contextmanager, nullcontext, suppress
@@ -17,11 +16,12 @@ from mlscale.core.errors import Interrupted, MlscaleError, UserError
 from mlscale.core.inputs import recording
 from mlscale.core.interrupts import deferred_interrupts
 from mlscale.core.results import Result
+from mlscale.core.run_manifest import read_manifest
 from mlscale.core.runs import Run, open_run
 from mlscale.core.safe_text import visible
 from mlscale.core.stored_runs import read_run
 from mlscale.core.tensorboard import TensorBoard, check_tensorboard
-from mlscale.core.torchrun import follows
+from mlscale.core.torchrun import follows, is_restart
 from mlscale.core.trust import resume_command
 
 if TYPE_CHECKING:
@@ -106,9 +106,12 @@ def _open(study: Study, config: Any, common: Common, name: str, reporter: Termin
 
 def _policy_to_replace(study: Study, common: Common) -> RunPolicy | None:
     """Return the policy of the run that --overwrite replaces, or None to resume."""
-    # torchrun repeats the command line after a failure; that attempt must keep the checkpoints.
-    is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-    if not common.overwrite or common.out is None or is_restart:
+    if not common.overwrite or common.out is None:
+        return None
+    manifest = None
+    with suppress(UserError):
+        manifest = read_manifest(common.out)
+    if is_restart(manifest.launch_id if manifest else ""):  # it must keep its checkpoints
         return None
     try:
         return get_run_policy(read_run(common.out).study)

@@ -25,11 +25,13 @@ class Manifest:
         outputs: Files that the run has written, relative to its directory.
         has_untracked_work: Whether the run began without a manifest, so that `inputs` may not
             describe its earlier work.
+        launch_id: The torchrun launch that last opened the run, if any.
     """
 
     inputs: tuple[Fingerprint, ...] = ()
     outputs: tuple[str, ...] = ()
     has_untracked_work: bool = False
+    launch_id: str = ""
 
 
 def read_manifest(run_path: Path) -> Manifest | None:
@@ -56,7 +58,8 @@ def read_manifest(run_path: Path) -> Manifest | None:
             f"{file} is corrupt: {one_line(error)}",
             "delete it to resume without checking the inputs, or start again with --overwrite",
         ) from None
-    return Manifest(inputs, outputs, bool(document.get("has_untracked_work")))
+    has_untracked_work = bool(document.get("has_untracked_work"))
+    return Manifest(inputs, outputs, has_untracked_work, str(document.get("launch_id", "")))
 
 
 def write_manifest(run_path: Path, manifest: Manifest) -> None:

@@ -36,6 +36,7 @@ from mlscale.core.run_manifest import (
     write_manifest,
 )
 from mlscale.core.stored_runs import RUNS_FOLDER, elapsed_of, read_run
+from mlscale.core.torchrun import launch_id
 from mlscale.core.trust import TRUST, resume_command
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ class Run:
 
     def keep_manifest(self, policy: RunPolicy, stored: Manifest) -> None:
         """Maintain `run_manifest.json` from now on, starting from the stored content."""
-        self._policy, self._manifest = policy, stored
+        self._policy, self._manifest = policy, dataclasses.replace(stored, launch_id=launch_id())
         if not policy.recomputes:
             self.inputs = InputRecorder(self.path, stored.inputs, self._save_manifest)
         self._save_manifest()

@@ -40,6 +40,21 @@ def torchrun_world() -> World | None:
     return World(*(int(os.environ[name]) for name in names))
 
 
+def launch_id() -> str:
+    """Return an ID that all attempts of one torchrun process share. Empty without torchrun."""
+    # The file is <unique directory>/attempt_N/<rank>/error.json.
+    return os.environ.get("TORCHELASTIC_ERROR_FILE", "").rpartition(f"{os.sep}attempt_")[0]
+
+
+def is_restart(earlier_launch_id: str) -> bool:
+    """Return whether torchrun is repeating the command of an earlier attempt.
+
+    The restart count is not enough: it stays 0 on a machine that restarts because another failed.
+    """
+    has_restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    return has_restarted or (earlier_launch_id != "" and earlier_launch_id == launch_id())
+
+
 def torchrun_size() -> int | None:
     """Return how many processes torchrun has started; None without it."""
     world = torchrun_world()

@@ -233,9 +233,14 @@ def test_overwrite_removes_checkpoints_behind_link(mlscale):
     assert Path("run/checkpoints").is_symlink()
 
 
-def test_overwrite_resumes_after_torchrun_restart(mlscale, monkeypatch):
+@pytest.mark.parametrize(
+    ("launch", "count", "resumes"), [("a", "0", True), ("b", "1", True), ("b", "0", False)]
+)
+def test_overwrite_resumes_after_torchrun_restart(mlscale, monkeypatch, launch, count, resumes):
+    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", "/logs/a/attempt_0/0/error.json")
     mlscale(SEARCH)
     Path("calls.log").unlink()
-    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
+    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", f"/logs/{launch}/attempt_{count}/0/error.json")
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", count)
     assert mlscale(f"{SEARCH} --overwrite")[0] == 0
-    assert not Path("calls.log").exists()
+    assert Path("calls.log").exists() != resumes
