@@ -330,7 +330,7 @@ def test_every_command_keeps_the_rules(command: Any) -> None:
     flags = {flag for item in options for flag in item.opts}
     common = {"--json", "--out", "--overwrite", "--seed", "--quiet", "--debug", "--config"}
     assert common <= flags
-    # New commands stay at 19 of their own. These have released flags that cannot move to the config file.
+    # New commands stay at 19. The exceptions have released flags that cannot be removed.
     assert len(options) - len(common) <= {"probe": 21, "quantize": 22}.get(command.name, 20)
     assert command.help
     for item in command.params:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 # Records are small and travel beside the object store, so a local cluster needs the least of it.
 _LOCAL_STORE_BYTES = 100_000_000
 
+_HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _CONNECT_TIMEOUT_S = 20.0
 _MIN_START_TIMEOUT_S = 60.0  # a worker takes a while to start, however short the silence limit
 
@@ -160,7 +161,7 @@ class RayEngine:
         with contextlib.ExitStack() as stack:
             stack.enter_context(override_environment(variables))
             if address and address != "local":  # Ray's own name for a new instance
-                _connect(ray, address, quiet)
+                _connect(ray, address, quiet, self.silence_limit_s)
             else:
                 stack.enter_context(isolate_ray(ray))
                 num_cpus = self.num_workers or default_workers(self.threads_per_worker)
@@ -221,17 +222,32 @@ def _name_host(event: Event, worker: Started | None) -> Event:
     return replace(event, error=error_type(f"{location}: {event.error.message}", event.error.hint))
 
 
-def _connect(ray: Any, address: str, options: Mapping[str, Any]) -> None:
+def _connect(ray: Any, address: str, options: Mapping[str, Any], timeout_s: float) -> None:
     host, _, port = address.rpartition("://")[2].rpartition(":")
     try:
-        if port.isdecimal():  # Ray itself goes on knocking at a closed door for many minutes
-            socket.create_connection((host, int(port)), timeout=_CONNECT_TIMEOUT_S).close()
+        if port.isdecimal():  # `ray.init` retries for many minutes
+            with socket.create_connection((host, int(port)), _CONNECT_TIMEOUT_S) as connection:
+                _wait_for_reply(connection, address, max(timeout_s, _CONNECT_TIMEOUT_S))
         ray.init(address=address, **options)
     except OSError as error:
         raise UserError(
             f"there is no Ray cluster at {address}",
             "start one with `ray start --head`, or leave the address out for a local one",
         ) from error
+
+
+def _wait_for_reply(connection: socket.socket, address: str, timeout_s: float) -> None:
+    """Check that the head's gRPC server responds: a frozen process still accepts connections."""
+    connection.settimeout(timeout_s)
+    try:
+        with contextlib.suppress(ConnectionError):  # a TLS server hangs up, which is a response
+            connection.sendall(_HTTP2_PREFACE)
+            connection.recv(1)
+    except TimeoutError:
+        raise WorkFailed(
+            f"the Ray cluster at {address} did not respond within {timeout_s:g} s",
+            "check the head node with `ray status`",
+        ) from None
 
 
 def _import_ray() -> Any:
