@@ -203,7 +203,7 @@ def test_a_training_goes_on_to_the_same_end(
 ) -> None:
     task = make("classes")
     monkeypatch.setattr(job, "task_of", lambda config: task)
-    monkeypatch.setattr(job, "load_trained", lambda path: trained("binary"))
+    monkeypatch.setattr(job, "load_trained", lambda path, **_kwargs: trained("binary"))
     config = dataclasses.replace(CONFIG, dropout=0.1, checkpoint_every_s=0)
     steps: list[int] = []
     advance = Tuner.advance
