@@ -65,7 +65,7 @@ POLICIES = {
         )
     ),
     "tokenize.encode": RunPolicy(
-        state=(*_ID_FILES, "unfinished/*.npz", "unfinished/tokenizer.json")
+        state=(*_ID_FILES, "unfinished/*.npz", "unfinished/backend.json")
     ),
     "pretrain.run": RunPolicy(state=_pretraining_state(""), copies_inputs=True),
     "pretrain.finetune": RunPolicy(
