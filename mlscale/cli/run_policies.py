@@ -64,9 +64,7 @@ POLICIES = {
             *_under("models/*", _MODEL_FILES),
         )
     ),
-    "tokenize.encode": RunPolicy(
-        state=(*_ID_FILES, "unfinished/*.npz", "unfinished/backend.json")
-    ),
+    "tokenize.encode": RunPolicy(state=(*_ID_FILES, "unfinished/*.npz", "unfinished/backend.json")),
     "pretrain.run": RunPolicy(state=_pretraining_state(""), copies_inputs=True),
     "pretrain.finetune": RunPolicy(
         state=(

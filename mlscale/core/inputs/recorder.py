@@ -209,8 +209,9 @@ def track_inputs(
         recursive: Whether subdirectories count.
     """
     if recorder := active_recorder():
-        for path in filter(None, paths):
-            recorder.track(Path(path), suffixes, recursive=recursive)
+        for path in paths:
+            if path:
+                recorder.track(Path(path), suffixes, recursive=recursive)
         recorder.flush()
 
 

@@ -259,6 +259,9 @@ def make_config(settings: Mapping[str, Any]) -> PreTrainedConfig:
         )
     try:
         safe = _decode_floats(without_unfollowed(dict(settings)))
+        names = safe.get("architectures")
+        if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+            safe.pop("architectures", None)  # some versions of transformers validate it
         config: PreTrainedConfig = transformers.CONFIG_MAPPING[model_type].from_dict(safe)
     except Exception as error:  # noqa: BLE001 - settings may be of any type
         raise NoClassError(

@@ -49,7 +49,7 @@ def read_events(files: Sequence[Path]) -> EventLog:
             f"{files[0]}: reading event files needs the extra 'tensorboard'",
             "pip install 'mlscale[tensorboard]'",
         )
-    from tensorboard.compat.proto import event_pb2  # type: ignore[import-untyped]
+    from tensorboard.compat.proto import event_pb2
 
     log = EventLog()
     for file in files:
@@ -71,7 +71,7 @@ def _get_scalar(value: Any) -> float | None:
     if value.HasField("simple_value"):
         return float(value.simple_value)
     from tensorboard.compat.proto import types_pb2
-    from tensorboard.util.tensor_util import make_ndarray  # type: ignore[import-untyped]
+    from tensorboard.util.tensor_util import make_ndarray
 
     is_float = value.tensor.dtype in (types_pb2.DT_FLOAT, types_pb2.DT_DOUBLE)
     if not is_float or value.tensor.tensor_shape.dim:
@@ -97,7 +97,7 @@ def _parse_events(file: Path, event_type: Any, notes: list[str]) -> Iterator[Any
     into the final one. It also checksums every record in pure Python, images and videos included.
     """
     from google.protobuf.message import DecodeError  # type: ignore[import-untyped, unused-ignore]
-    from tensorboard.compat.tensorflow_stub.pywrap_tensorflow import (  # type: ignore[import-untyped]
+    from tensorboard.compat.tensorflow_stub.pywrap_tensorflow import (
         masked_crc32c,
     )
 

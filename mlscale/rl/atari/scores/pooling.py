@@ -226,8 +226,8 @@ def _find_conflict(
     if words[0] != words[1]:
         different = sorted(set(words[0]) ^ set(words[1])) or ["the order of words"]
         return f"the paths differ in more than a seed ({', '.join(different)})", SEED_HINT
-    cause = _find_number_conflict(first, second)
-    return (cause, SEED_HINT) if cause else None
+    conflict = _find_number_conflict(first, second)
+    return (conflict, SEED_HINT) if conflict else None
 
 
 def _find_number_conflict(first: ScoredRun, second: ScoredRun) -> str | None:

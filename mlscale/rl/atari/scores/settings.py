@@ -126,8 +126,8 @@ def collect_columns(
         name = names[index]
         if len(triples) == len({triple[:2] for triple in triples}):
             for agent, game, cell in triples:
-                column = ColumnValues(name, counts=Counter([_parse_value(table, cell, None)]))
-                by_run.setdefault((agent, game, None), {})[fold(name)] = column
+                values = ColumnValues(name, counts=Counter([_parse_value(table, cell, None)]))
+                by_run.setdefault((agent, game, None), {})[fold(name)] = values
             del names[index]
         elif len(triples) > totals.ROWS_AT_ONCE and classify_column(name) == "unknown":
             del names[index]
