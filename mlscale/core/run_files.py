@@ -98,9 +98,11 @@ def _find_in_run(run_path: Path, state: Iterable[str]) -> Iterator[Path]:
 
 
 def _is_inside(file: Path, folder: Path) -> bool:
+    """Return whether a path leads into a directory without `..` or a linked subdirectory."""
     try:
-        is_plain = ".." not in file.relative_to(folder).parts
-        return is_plain and file.parent.resolve().is_relative_to(folder.resolve())
+        relative = file.relative_to(folder)
+        is_direct = file.parent.resolve() == folder.resolve() / relative.parent
+        return is_direct and ".." not in relative.parts
     except (OSError, ValueError):
         return False
 

@@ -283,7 +283,7 @@ def open_run(
 
 def _holds_run(path: Path) -> bool:
     """Return whether a directory was written by a run, even if some of its files are corrupt."""
-    if (path / MANIFEST).is_file():
+    if (path / MANIFEST).is_file() or (path / REPLACED_FOLDER).is_dir():
         return True
     with contextlib.suppress(UserError):
         read_run(path)
@@ -330,10 +330,11 @@ def _check_same_run(path: Path, study: str, config: DataclassInstance) -> None:
         raise UserError(f"{path} is a file", "choose a directory with --out DIR")
     if not any(path.iterdir()):
         return
+    or_overwrite = ", or use --overwrite" if _holds_run(path) else ""
     earlier = read_run(
         path,
-        none="choose an empty or new directory with --out DIR",
-        damaged="start again with --overwrite, or in another directory with --out DIR",
+        none=f"choose an empty or new directory with --out DIR{or_overwrite}",
+        damaged=f"start again in another directory with --out DIR{or_overwrite}",
     )
     if earlier.study != study:
         raise UserError(

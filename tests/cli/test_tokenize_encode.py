@@ -95,7 +95,7 @@ def test_another_text_is_refused(folder: Path, capsys: Capture) -> None:
     assert run("text.txt", "--out", "ids.bin") == 0
     (folder / "text.txt").write_text("another text", encoding="utf-8")
     assert run("text.txt", "--out", "ids.bin") == 2
-    assert "the corpus or the tokeniser has changed since this run began" in capsys.readouterr().err
+    assert "text.txt has changed" in capsys.readouterr().err
 
 
 def test_a_full_disk_costs_nothing_that_was_done(
