@@ -37,6 +37,7 @@ def test_tiny_trains_quantises_and_reports(tmp_path: Path) -> None:
     assert all(row["loss"]["mean"] < 5.55 for row in rows)  # below log(256): it learned
     assert document["tables"]["verdict"]["W8A8"].startswith("Too small to show degradation")
     assert {path.name for path in (tmp_path / "run").iterdir()} == {
+        "run_manifest.json",
         "config.json", "metrics.jsonl", "result.json", "report.html", "figures", "tables"
     }  # fmt: skip
 

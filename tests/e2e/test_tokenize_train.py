@@ -82,7 +82,7 @@ def test_a_killed_run_goes_on_with_what_is_missing(text: Path, tmp_path: Path) -
         err = run("runs", "resume", "killed", cwd=tmp_path, code=2)[1]
     finally:
         text.write_text(text_then)
-    assert "error: the corpus has changed since this run began\n" in err
+    assert "text.txt has changed" in err
 
 
 def test_ctrl_c_ends_a_training_at_once_and_says_how_to_go_on(text: Path, tmp_path: Path) -> None:
