@@ -19,7 +19,8 @@ def run(example: str, folder: Path) -> str:
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     done = run_python(*launcher, "train.py", cwd=folder)
     assert done.returncode == 0, done.stderr
-    return done.stdout
+    # torch 2.10 prints connection messages, which the ranks interleave, before the last line.
+    return done.stdout.splitlines(keepends=True)[-1] if "[Gloo]" in done.stdout else done.stdout
 
 
 def test_there_are_two_examples() -> None:

@@ -82,6 +82,9 @@ def test_quantize_export_reloads_and_matches_the_original(
 ) -> None:
     pytest.importorskip("compressed_tensors")
     model_type, folder, expected = checkpoint
+    if model_type in ("mamba", "modernbert") and scheme in ("w4-group", "gptq"):
+        # Older versions cannot load these models with packed weights.
+        pytest.importorskip("transformers", minversion="5.23")
     out = tmp_path / "run"
     arguments = ["--ckpt", folder, "--text", folder / "ids.npy", "--scheme", scheme, "--out", out]
     arguments += ["--sequences", 4, "--check-sequences", 1, "--length", 32]

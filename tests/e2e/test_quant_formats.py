@@ -90,7 +90,7 @@ def test_t5_by_gptq_answers_in_transformers_as_here(
     pretrained: Callable[[str], Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("compressed_tensors")
-    # 5.2 and 5.6 cannot load T5 with packed weights. 5.24 is the oldest version known to work.
+    # 5.24 is the oldest version known to load T5 with packed weights.
     pytest.importorskip("transformers", minversion="5.24")
     source, out = pretrained("google-t5/t5-small"), str(tmp_path / "small")
     arguments = ["--ckpt", str(source), "--scheme", "gptq", "--sequences", "2", "--length", "32"]

@@ -31,7 +31,7 @@ NATIVE_SUFFIXES = (
     ".arrow", ".xml", ".urdf", ".json", ".model", ".png", ".so",
 )  # fmt: skip
 """Formats that are commonly opened from C++ or Rust."""
-SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/usr/lib", "/usr/share", "/var/cache")
+SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/usr/lib", "/usr/share", "/usr/local/share")
 INSTALL_FOLDERS = ("bin", "Scripts", "lib", "lib64", "Lib", "share", "etc", "ssl")
 CACHE_VARIABLES = (
     "XDG_CACHE_HOME",
@@ -104,8 +104,7 @@ def _library_prefixes() -> tuple[str, ...]:
         *(Path(root, name) for root in (sys.prefix, sys.base_prefix) for name in INSTALL_FOLDERS),
         *filter(None, map(os.environ.get, CACHE_VARIABLES)),
         Path(__file__).parents[2],
-        Path.home() / ".cache",
-        Path.home() / ".config",
+        *(Path.home() / name for name in (".cache", ".config", ".fonts", ".local/share/fonts")),
     )
     return tuple(f"{folder}{os.sep}" for folder in folders)
 
