@@ -20,7 +20,7 @@ from safetensors.numpy import load_file
 import stale_helper
 
 def f(genes):
-    scale = float(Path("scale.json").read_text()) * load_file("gain.safetensors")["gain"][0]
+    scale = float(Path("scale.txt").read_text()) * load_file("gain.safetensors")["gain"][0]
     with open("calls.log", "a") as log:
         log.write("call")
     Path("calls.log").read_text()
@@ -29,7 +29,7 @@ def f(genes):
 WRITERS = {
     "stale_fit.py": lambda value: Path("stale_fit.py").write_text(FITNESS.format(factor=value)),
     "stale_helper.py": lambda value: Path("stale_helper.py").write_text(f"FACTOR = {value}"),
-    "scale.json": lambda value: Path("scale.json").write_text(str(value)),
+    "scale.txt": lambda value: Path("scale.txt").write_text(str(value)),
     "gain.safetensors": lambda value: save_file({"gain": np.array([value])}, "gain.safetensors"),
 }
 
