@@ -1,4 +1,4 @@
-"""What each command reuses from its run directory. Commands not listed use the default policy."""
+"""Run directory policies by command. Commands that are not listed use the default policy."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ REPLACED_FOLDER = ".replaced"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunPolicy:
-    """What a command keeps in its run directory and reuses when it is run again.
+    """The state that a command stores in its run directory and reuses on a rerun.
 
     Attributes:
         state: Glob patterns of the files that it writes for later reuse, other than records,

@@ -32,7 +32,7 @@ def make_mixer(
     *,
     seed: int = 0,
 ) -> DoublingMixer:
-    """Return what carries values between the ranks of the default group. All must call this.
+    """Return the transport for the default process group. All ranks must call this.
 
     Args:
         device: Where the values are.

@@ -142,7 +142,7 @@ class Trainer:
         device: Where the model is.
         step: Steps that are done.
         objective: As given.
-        team: As given.
+        team: The data-parallel processes.
     """
 
     def __init__(
