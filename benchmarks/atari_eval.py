@@ -4,9 +4,9 @@ Run: python benchmarks/atari_eval.py [--rounds 5] [--games pong,breakout]
 The peers need `pip install stable-baselines3 opencv-python-headless`.
 
 Every contender plays the same game with the same policy: sticky actions, all 18 actions, frame
-skip 4, 84x84 grey frames, four stacked, unclipped rewards, whole games. Contenders take turns
+skip 4, 84x84 gray frames, four stacked, unclipped rewards, whole games. Contenders take turns
 within each round and ratios are taken within a round. A figure is emulator frames per second of
-wall time. Unequal, and in whose favour:
+wall time. Unequal, and in whose favor:
 
 - peers' environments exist before their clock starts; mlscale's clock includes making its
   emulators and seeding its stretches of episodes (which no peer does);
@@ -46,11 +46,17 @@ def nature_cnn() -> Any:
 
     torch.manual_seed(0)
     network = nn.Sequential(
-        nn.Conv2d(4, 32, 8, stride=4), nn.ReLU(),
-        nn.Conv2d(32, 64, 4, stride=2), nn.ReLU(),
-        nn.Conv2d(64, 64, 3), nn.ReLU(),
-        nn.Flatten(), nn.Linear(3136, 512), nn.ReLU(), nn.Linear(512, NUM_ACTIONS),
-    )  # fmt: skip
+        nn.Conv2d(4, 32, 8, stride=4),
+        nn.ReLU(),
+        nn.Conv2d(32, 64, 4, stride=2),
+        nn.ReLU(),
+        nn.Conv2d(64, 64, 3),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(3136, 512),
+        nn.ReLU(),
+        nn.Linear(512, NUM_ACTIONS),
+    )
     return network.eval()
 
 
@@ -97,9 +103,14 @@ def atari_vector_env(game: str, policy: str, episodes: int) -> float:
     from ale_py.vector_env import AtariVectorEnv
 
     env = AtariVectorEnv(
-        game, NUM_ENVS, repeat_action_probability=STICKY_PROB, full_action_space=True,
-        reward_clipping=False, use_fire_reset=False, noop_max=0,
-    )  # fmt: skip
+        game,
+        NUM_ENVS,
+        repeat_action_probability=STICKY_PROB,
+        full_action_space=True,
+        reward_clipping=False,
+        use_fire_reset=False,
+        noop_max=0,
+    )
     generator = np.random.default_rng(0)
     env.reset(seed=0)
     steps = ended = 0
@@ -147,9 +158,11 @@ def _gymnasium_env(game: str) -> Callable[[], Any]:
 
         gymnasium.register_envs(ale_py)
         env = gymnasium.make(
-            _ale_id(game), frameskip=1, full_action_space=True,
+            _ale_id(game),
+            frameskip=1,
+            full_action_space=True,
             repeat_action_probability=STICKY_PROB,
-        )  # fmt: skip
+        )
         return FrameStackObservation(AtariPreprocessing(env, noop_max=0), 4)
 
     return make
@@ -177,12 +190,12 @@ def sb3_evaluate_policy(game: str, policy: str, episodes: int) -> float:
     def make() -> Any:
         gymnasium.register_envs(ale_py)
         env = gymnasium.make(
-            _ale_id(game), frameskip=1, full_action_space=True,
+            _ale_id(game),
+            frameskip=1,
+            full_action_space=True,
             repeat_action_probability=STICKY_PROB,
-        )  # fmt: skip
-        wrapped = AtariWrapper(
-            env, noop_max=0, terminal_on_life_loss=False, clip_reward=False
-        )  # fmt: skip
+        )
+        wrapped = AtariWrapper(env, noop_max=0, terminal_on_life_loss=False, clip_reward=False)
         return Monitor(wrapped)
 
     env = VecTransposeImage(VecFrameStack(SubprocVecEnv([make] * NUM_ENVS), 4))

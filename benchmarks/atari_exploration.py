@@ -8,7 +8,7 @@ saber protocol (18 actions, sticky 0.25), with 8 emulators side by side. `random
 uniformly and holds each for d agent steps; the others are `dqn_mbe` with a density and a hold.
 The Q-network's encoder, whose features the model and the density see, stays as it was drawn.
 
-Cells are Go-Explore's: frames shrunk to 11 x 8 by area and 8 grey levels, counted once each over
+Cells are Go-Explore's: frames shrunk to 11 x 8 by area and 8 gray levels, counted once each over
 all emulators. They are too coarse for games whose player is small, where points show more: the
 other figure is agent steps with a positive reward.
 
@@ -33,8 +33,14 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.training.parts import Experience
 
 GAMES = (
-    "freeway", "montezuma_revenge", "qbert", "breakout", "private_eye", "venture", "pitfall",
-)  # fmt: skip
+    "freeway",
+    "montezuma_revenge",
+    "qbert",
+    "breakout",
+    "private_eye",
+    "venture",
+    "pitfall",
+)
 CELL_ROWS, CELL_COLUMNS, CELL_LEVELS = 8, 11, 8
 
 
@@ -50,9 +56,11 @@ class Policy(NamedTuple):
 
 
 POLICIES = (
-    Policy("random", 1), Policy("random", 4), Policy("low_rank", 4),
+    Policy("random", 1),
+    Policy("random", 4),
+    Policy("low_rank", 4),
     Policy("neighbours", 4),
-)  # fmt: skip
+)
 
 
 class Reached(NamedTuple):

@@ -13,7 +13,7 @@ import statistics
 import time
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - a script of its own
+import torch
 
 from mlscale.batching.controllers.schedules import Fixed
 from mlscale.batching.loop import Batching
@@ -30,9 +30,13 @@ def make_step(task: Task, micro_batch: int, *, measures: bool, every: int = 1) -
     model = task.make_model(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     return Batching(
-        model, optimizer, controller=Fixed(measures=measures), micro_batch=micro_batch,
-        first_batch=PARTS * micro_batch, measure_every=every,
-    )  # fmt: skip
+        model,
+        optimizer,
+        controller=Fixed(measures=measures),
+        micro_batch=micro_batch,
+        first_batch=PARTS * micro_batch,
+        measure_every=every,
+    )
 
 
 def cpu_s(task: Task, batching: Batching, micro_batch: int, steps: int) -> float:

@@ -1,4 +1,4 @@
-"""Time of a step: decentralised training against DDP's all-reduce, over gloo on one machine.
+"""Time of a step: decentralized training against DDP's all-reduce, over gloo on one machine.
 
 Run: python benchmarks/decentral.py [--ranks 2,4,8] [--params 1M,25M] [--rounds 7] [--steps 5]
 
@@ -31,11 +31,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import torch  # noqa: TID253 - before the fork, so that processes start at once
-import torch._dynamo  # noqa: TID253 - what the first step of an optimizer imports
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
-from torch.nn.parallel import DistributedDataParallel  # noqa: TID253
+import torch
+import torch._dynamo
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 from mlscale.decentral.exchange.costs import all_reduce_bytes
 from mlscale.decentral.exchange.doubling import sends_per_rank

@@ -41,9 +41,9 @@ from pathlib import Path
 from typing import TypeAlias
 
 import numpy as np
-import torch  # noqa: TID253
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
+import torch
+import torch.distributed as dist
+from torch import nn
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.decentral.exchange.costs import all_reduce_bytes, break_even_latency_s, count_sends

@@ -88,11 +88,22 @@ def sb3_mountaincar() -> Train:
     from stable_baselines3 import DQN
 
     model = DQN(
-        "MlpPolicy", gymnasium.make("MountainCar-v0"), learning_rate=1e-3, buffer_size=200_000,
-        learning_starts=64, batch_size=64, train_freq=1, gradient_steps=1, max_grad_norm=10,
-        exploration_fraction=0.1, exploration_final_eps=0.05, target_update_interval=1_000,
-        policy_kwargs={"net_arch": [64, 64]}, device="cpu", seed=0,
-    )  # fmt: skip
+        "MlpPolicy",
+        gymnasium.make("MountainCar-v0"),
+        learning_rate=1e-3,
+        buffer_size=200_000,
+        learning_starts=64,
+        batch_size=64,
+        train_freq=1,
+        gradient_steps=1,
+        max_grad_norm=10,
+        exploration_fraction=0.1,
+        exploration_final_eps=0.05,
+        target_update_interval=1_000,
+        policy_kwargs={"net_arch": [64, 64]},
+        device="cpu",
+        seed=0,
+    )
     return lambda steps: model.learn(steps, reset_num_timesteps=False) and None
 
 

@@ -53,15 +53,19 @@ def mlscale_replay() -> Memory:
 
 
 def sb3_replay(*, optimize_memory_usage: bool) -> Memory:
-    """Return Stable-Baselines3's; what it calls optimised leaves out the states after steps."""
+    """Return Stable-Baselines3's; what it calls optimized leaves out the states after steps."""
     from gymnasium.spaces import Box, Discrete
     from stable_baselines3.common.buffers import ReplayBuffer
 
     replay = ReplayBuffer(
-        TRANSITIONS, Box(0, 255, (4, *FRAME_SHAPE), np.uint8), Discrete(6), "cpu", NUM_ENVS,
+        TRANSITIONS,
+        Box(0, 255, (4, *FRAME_SHAPE), np.uint8),
+        Discrete(6),
+        "cpu",
+        NUM_ENVS,
         optimize_memory_usage=optimize_memory_usage,
         handle_timeout_termination=not optimize_memory_usage,  # it cannot do both
-    )  # fmt: skip
+    )
     actions, rewards, never = (np.zeros(NUM_ENVS) for _ in range(3))
     no_infos: list[dict[str, Any]] = [{}] * NUM_ENVS
     return Memory(

@@ -166,18 +166,31 @@ def mlscale_pong(agent: str, *, number_format: str = "auto") -> Training:
 
     keep_freed_memory()  # as `mlscale atari train` does
     learn = LearnerConfig(
-        lr=LR, batch=BATCH, discount=DISCOUNT, max_grad_norm=MAX_GRAD_NORM, target="plain",
-        n_step=1, replay_steps=REPLAY_STEPS, start_steps=START_STEPS + 1,
-        train_every_steps=STEPS_PER_UPDATE, target_every_steps=TARGET_EVERY_STEPS,
-    )  # fmt: skip
+        lr=LR,
+        batch=BATCH,
+        discount=DISCOUNT,
+        max_grad_norm=MAX_GRAD_NORM,
+        target="plain",
+        n_step=1,
+        replay_steps=REPLAY_STEPS,
+        start_steps=START_STEPS + 1,
+        train_every_steps=STEPS_PER_UPDATE,
+        target_every_steps=TARGET_EVERY_STEPS,
+    )
     explore = ExploreConfig(
         only_steps=REPLAY_STEPS, schedule="linear", linear_steps=1, epsilon_final=EPSILON
     )
     config = AtariTrainConfig(
-        agent=agent, game="pong", protocol="nature", network="nature", number_format=number_format,
-        lanes=NUM_ENVS, learn=learn, explore=explore,
+        agent=agent,
+        game="pong",
+        protocol="nature",
+        network="nature",
+        number_format=number_format,
+        lanes=NUM_ENVS,
+        learn=learn,
+        explore=explore,
         mbe=LatentMbeConfig(fit_from_steps=START_STEPS),  # or it takes minutes to fill the replay
-    )  # fmt: skip
+    )
     parts = atari_parts(config, "cpu", lambda _done, _total: None)
     trainer = Trainer(config, agent, parts)
 
@@ -218,18 +231,30 @@ def sb3_pong(*, subprocesses: bool = False) -> Training:
     from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecFrameStack
 
     envs = make_atari_env(  # its wrapper skips frames, clips rewards and begins with no-ops
-        "ale_py:ALE/Pong-v5", NUM_ENVS, seed=0,
+        "ale_py:ALE/Pong-v5",
+        NUM_ENVS,
+        seed=0,
         vec_env_cls=SubprocVecEnv if subprocesses else DummyVecEnv,
         env_kwargs={"frameskip": 1, "repeat_action_probability": 0.0},
         wrapper_kwargs={"terminal_on_life_loss": False},
-    )  # fmt: skip
+    )
     model = DQN(
-        "CnnPolicy", VecFrameStack(envs, 4), learning_rate=LR, batch_size=BATCH, gamma=DISCOUNT,
-        max_grad_norm=MAX_GRAD_NORM, buffer_size=REPLAY_STEPS, learning_starts=START_STEPS,
-        train_freq=1, gradient_steps=NUM_ENVS // STEPS_PER_UPDATE,
-        target_update_interval=TARGET_EVERY_STEPS, exploration_initial_eps=EPSILON,
-        exploration_final_eps=EPSILON, device="cpu", seed=0,
-    )  # fmt: skip
+        "CnnPolicy",
+        VecFrameStack(envs, 4),
+        learning_rate=LR,
+        batch_size=BATCH,
+        gamma=DISCOUNT,
+        max_grad_norm=MAX_GRAD_NORM,
+        buffer_size=REPLAY_STEPS,
+        learning_starts=START_STEPS,
+        train_freq=1,
+        gradient_steps=NUM_ENVS // STEPS_PER_UPDATE,
+        target_update_interval=TARGET_EVERY_STEPS,
+        exploration_initial_eps=EPSILON,
+        exploration_final_eps=EPSILON,
+        device="cpu",
+        seed=0,
+    )
     return Training(
         lambda steps: model.learn(steps, reset_num_timesteps=False), lambda: model._n_updates
     )

@@ -25,10 +25,10 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - a script of its own
-import torch._dynamo  # noqa: TID253 - what optimizers import at their first step, before the fork
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
+import torch
+import torch._dynamo
+import torch.distributed as dist
+from torch import nn
 
 from mlscale.core.tasks.registry import make_task
 from mlscale.core.tasks.text_models import ByteGPT
@@ -124,9 +124,12 @@ def run_stage(number: int, config: TrainConfig, unit_s: float, meeting: str, sen
     pipeline = pipeline_of(config, computes=not unit_s)
     learner = Learner(pipeline, number, None)
     dist.init_process_group(
-        "gloo", init_method=f"file://{meeting}", rank=number, world_size=config.stages,
+        "gloo",
+        init_method=f"file://{meeting}",
+        rank=number,
+        world_size=config.stages,
         timeout=timedelta(minutes=5),
-    )  # fmt: skip
+    )
     if unit_s and config.strategy in PIPELINES:
         learner.stage.body = Padded(learner.stage.body, unit_s)
     elif unit_s:

@@ -3,7 +3,7 @@
 Run: python benchmarks/pretrain.py TEXT --tokenizer DIR [--scales very-low,medium] [--rounds 3]
 
 Equal: the model (transformers' RoBERTa, same weights, no dropout), the documents (paragraphs of
-TEXT, at most 1,000 characters of each), the tokeniser, the share of masked tokens, AdamW, the
+TEXT, at most 1,000 characters of each), the tokenizer, the share of masked tokens, AdamW, the
 number format, one thread, and about as many tokens in an optimizer step. The Trainer does what the
 example `run_mlm.py` does, eight sequences at a time as there, gradients summed: line by line, each
 batch padded to its longest document, or packed, all documents in one stream that is cut every 512
@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch  # noqa: TID253
-from transformers import (  # noqa: TID253
+import torch
+from transformers import (
     DataCollatorForLanguageModeling,
     PreTrainedTokenizerFast,
     RobertaForMaskedLM,
@@ -41,19 +41,19 @@ from mlscale.core.data.source import Source
 from mlscale.core.devices import resolve_number_format
 from mlscale.core.runs import Run
 from mlscale.pretrain.boundaries import make_boundary
+from mlscale.pretrain.data.steps import Steps
+from mlscale.pretrain.data.text import Text, load_text, write_documents
+from mlscale.pretrain.data.tokenizer import find_specials, text_ids
 from mlscale.pretrain.model.build import make_model
 from mlscale.pretrain.model.objective import Objective
-from mlscale.pretrain.reading.steps import Steps
-from mlscale.pretrain.reading.text import Text, load_text, write_documents
-from mlscale.pretrain.reading.tokenizer import find_specials, text_ids
 from mlscale.pretrain.training import trainer as ours
 from mlscale.pretrain.training.config import RunConfig
-from mlscale.pretrain.training.team import Team
+from mlscale.pretrain.training.distributed import Team
 from mlscale.tokenize.encoding.reader import open_ids
-from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 if TYPE_CHECKING:
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 LENGTH, WARM, AT_ONCE, MASKED = 512, 2, 8, 0.15
 MIN_CHARS, MOST_CHARS = 20, 1_000
@@ -77,7 +77,7 @@ class Laptimer(TrainerCallback):
         self._counted, self._num_batches, self._since_s = counted, num_batches, 0.0
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
-        """Take the time; the step's batch is made already, which favours the Trainer a little."""
+        """Take the time; the step's batch is made already, which favors the Trainer a little."""
         self._since_s = time.process_time()
 
     def on_step_end(self, *_: Any, **__: Any) -> None:

@@ -18,7 +18,7 @@ import statistics
 import time
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - what is measured
+import torch
 
 from mlscale.rl.qd.config import RunConfig, quadruped
 from mlscale.rl.qd.run import make_evolution
@@ -52,14 +52,24 @@ def theirs(batch: int, evaluations: int, seed: int) -> tuple[float, float]:
 
     task = Arm()
     archive = GridArchive(
-        solution_dim=task.num_genes, dims=(SIDE, SIDE), ranges=[(0, 1)] * 2, qd_score_offset=-1.0,
-        dtype="float32", seed=seed,
-    )  # fmt: skip
+        solution_dim=task.num_genes,
+        dims=(SIDE, SIDE),
+        ranges=[(0, 1)] * 2,
+        qd_score_offset=-1.0,
+        dtype="float32",
+        seed=seed,
+    )
     first = task.sample(batch, torch.Generator().manual_seed(seed)).numpy()
     emitter = IsoLineEmitter(
-        archive, iso_sigma=ISO, line_sigma=LINE, initial_solutions=first, batch_size=batch,
-        lower_bounds=[0.0] * task.num_genes, upper_bounds=[1.0] * task.num_genes, seed=seed,
-    )  # fmt: skip
+        archive,
+        iso_sigma=ISO,
+        line_sigma=LINE,
+        initial_solutions=first,
+        batch_size=batch,
+        lower_bounds=[0.0] * task.num_genes,
+        upper_bounds=[1.0] * task.num_genes,
+        seed=seed,
+    )
     scheduler = Scheduler(archive, [emitter])
     num, began = 0, 0.0
     while num < evaluations:

@@ -27,16 +27,16 @@ GROUP = 64
 
 
 def ours(folder: str, ids: list[list[int]]) -> Any:
-    """Quantise with mlscale, and return the model."""
+    """Quantize with mlscale, and return the model."""
     import torch
 
     from mlscale.core.config import Seeded
     from mlscale.core.data.source import Source
     from mlscale.core.runs import Run
-    from mlscale.quant.examples.examples import Examples
-    from mlscale.quant.examples.sequences import of_ids
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.calibration.examples import Examples
+    from mlscale.quant.calibration.sequences import of_ids
     from mlscale.quant.loading.load import load_checkpoint
-    from mlscale.quant.probing.prober import Prober
     from mlscale.quant.quantize.matrices import quantise
 
     model: Any = load_checkpoint(Path(folder)).model
@@ -46,14 +46,19 @@ def ours(folder: str, ids: list[list[int]]) -> Any:
     prober = Prober(model, Examples(inputs=inputs, source=source, kind="ids"))
     chosen = prober.coverage.linears
     quantise(
-        prober, chosen, {one.name: "gptq" for one in chosen}, list(prober.examples.batches(1024)),
-        alpha=0.5, run=Run("quant.quantize", Seeded()), tell=lambda name: None,
-    )  # fmt: skip
+        prober,
+        chosen,
+        {one.name: "gptq" for one in chosen},
+        list(prober.examples.batches(1024)),
+        alpha=0.5,
+        run=Run("quant.quantize", Seeded()),
+        tell=lambda name: None,
+    )
     yield model
 
 
 def theirs(folder: str, ids: list[list[int]]) -> Any:
-    """Quantise with llm-compressor, and return the model."""
+    """Quantize with llm-compressor, and return the model."""
     from compressed_tensors.quantization import QuantizationArgs, QuantizationScheme
     from datasets import Dataset
     from llmcompressor import oneshot
@@ -67,9 +72,12 @@ def theirs(folder: str, ids: list[list[int]]) -> Any:
     data = Dataset.from_dict({"input_ids": ids, "attention_mask": [[1] * len(one) for one in ids]})
     yield
     oneshot(
-        model=model, dataset=data, recipe=recipe, max_seq_length=LENGTH,
+        model=model,
+        dataset=data,
+        recipe=recipe,
+        max_seq_length=LENGTH,
         num_calibration_samples=len(ids),
-    )  # fmt: skip
+    )
     yield model
 
 
@@ -118,7 +126,7 @@ def main() -> None:
     from transformers import AutoTokenizer
 
     from mlscale.core.data.hub_models import local_model
-    from mlscale.quant.examples.text import first_ids, prose
+    from mlscale.quant.calibration.text import first_ids, prose
 
     folder = local_model(given.model)
     tokenizer = AutoTokenizer.from_pretrained(folder)

@@ -30,15 +30,15 @@ from collections.abc import Callable
 from importlib.util import find_spec
 from typing import Any, TypeAlias
 
-import torch  # noqa: TID253 - a script
-from torch import Tensor, nn  # noqa: TID253 - a script
+import torch
+from torch import Tensor, nn
 
 from mlscale.core.data.hub_models import local_model
-from mlscale.quant.int8.convert import can_be_replaced, int8_linear, quantise_model
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.load import load_checkpoint
-from mlscale.quant.measures.outputs import sqnr_db
-from mlscale.quant.schemes.quantisers import quantise_rows
+from mlscale.quant.metrics.outputs import sqnr_db
+from mlscale.quant.runtime.convert import can_be_replaced, int8_linear, quantise_model
+from mlscale.quant.schemes.quantizers import quantise_rows
 
 Layer: TypeAlias = Callable[[], Tensor]
 """Multiplies the same tokens, each time it is called."""

@@ -22,17 +22,17 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - a script
+import torch
 
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.data.hub_models import local_model
 from mlscale.core.runs import Run
-from mlscale.quant.examples.examples import shortened
-from mlscale.quant.examples.sequences import sequences_of
+from mlscale.quant.analysis.forward import make_forward
+from mlscale.quant.calibration.examples import shortened
+from mlscale.quant.calibration.sequences import sequences_of
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.run import probe_model
-from mlscale.quant.probing.forward import make_forward
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

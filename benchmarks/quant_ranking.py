@@ -4,7 +4,7 @@ Run: python benchmarks/quant_ranking.py CHECKPOINT[=TEXT] ... [--seen 8] [--unse
      [--length 256] [--keep FOLDER] [--most-s SECONDS]
 
 Scores are computed on the first sequences of a text. On the sequences after them each matrix is
-quantised alone (w8a8), and the damage to the output is measured: the divergence in nats a position,
+quantized alone (w8a8), and the damage to the output is measured: the divergence in nats a position,
 or the squared error of hidden states over their squares. Printed is Spearman's rank correlation of
 each score with that, over all matrices that do any damage, and by how much it is better than that
 of output SQNR. The 95 % intervals are of a bootstrap that draws both matrices and unseen sequences
@@ -34,19 +34,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
-from torch.nn import functional as F  # noqa: TID253 - nothing imports this early
+import torch
+from torch.nn import functional as F
 
 from mlscale.core.comparison import spearman
 from mlscale.core.data.hub_models import local_model
-from mlscale.quant.examples.sequences import sequences_of
+from mlscale.quant.analysis.damage import fisher_draw, judge
+from mlscale.quant.analysis.intercept import intercepted
+from mlscale.quant.analysis.prober import JUDGED, Prober
+from mlscale.quant.analysis.sweep import Sweep
+from mlscale.quant.calibration.sequences import sequences_of
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.probing.damage import fisher_draw, judge
-from mlscale.quant.probing.intercept import intercepted
-from mlscale.quant.probing.prober import JUDGED, Prober
-from mlscale.quant.probing.sweep import Sweep
-from mlscale.quant.schemes.quantisers import round_trip_rows
+from mlscale.quant.schemes.quantizers import round_trip_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -54,10 +54,10 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.stats import FloatArray
-    from mlscale.quant.examples.examples import Examples
+    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.prober import Calibration
+    from mlscale.quant.calibration.examples import Examples
     from mlscale.quant.linears import Linear
-    from mlscale.quant.probing.intercept import Product
-    from mlscale.quant.probing.prober import Calibration
 
 RESAMPLES = 2_000
 HIDDEN = "hidden states"

@@ -65,7 +65,7 @@ def mlscale(text: str, tokenizer: str) -> tuple[float, str]:
 
     from mlscale.tokenize.encoding.choose import coder_for
     from mlscale.tokenize.encoding.work import documents_in
-    from mlscale.tokenize.loaded.loading import load_tokenizer
+    from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
     blocks = re.findall(r"[^\0]{1,1000000}(?:\n|\Z)", text)
     loaded = load_tokenizer(tokenizer)
@@ -117,7 +117,7 @@ def hugging_face(documents: list[str], tokenizer: str) -> tuple[float, str]:
 
 
 def sentencepiece(documents: list[str], tokenizer: str) -> tuple[float, str]:
-    """Encode documents together; the model was exported beside the tokeniser."""
+    """Encode documents together; the model was exported beside the tokenizer."""
     from sentencepiece import SentencePieceProcessor
 
     loaded = SentencePieceProcessor(model_file=f"{tokenizer}.model")
@@ -150,7 +150,7 @@ def tiktoken(documents: list[str], tokenizer: str) -> tuple[float, str]:
 
 
 class Contender(NamedTuple):
-    """What encodes, with which tokeniser, and how many documents it is given: every n-th."""
+    """What encodes, with which tokenizer, and how many documents it is given: every n-th."""
 
     encode: Callable[..., tuple[float, str]]
     tokenizer: str

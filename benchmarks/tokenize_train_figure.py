@@ -9,8 +9,8 @@ import argparse
 import re
 from pathlib import Path
 
-from matplotlib.figure import Figure  # noqa: TID253 - a script
-from matplotlib.ticker import NullFormatter, StrMethodFormatter  # noqa: TID253 - a script
+from matplotlib.figure import Figure
+from matplotlib.ticker import NullFormatter, StrMethodFormatter
 
 from mlscale.core.figures import look, styled
 

@@ -2,7 +2,7 @@
 
 Needs `pip install rsl-rl-lib==6.1.0`. Both parts run in one process, contenders in turns, and
 count CPU time, which other work on the machine changes less than wall time. Held equal: robots,
-steps, networks, epochs, mini-batches, optimiser and the environment itself; rsl-rl-lib trains with
+steps, networks, epochs, mini-batches, optimizer and the environment itself; rsl-rl-lib trains with
 its own runner, which logs nothing to disk.
 
     python benchmarks/walk.py --rounds 5
@@ -17,7 +17,7 @@ import statistics
 import time
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - a script of its own
+import torch
 
 from mlscale.rl.robots.robot import own_robot
 from mlscale.rl.walk.config import TrainConfig

@@ -11,7 +11,7 @@ import math
 import warnings
 from typing import TYPE_CHECKING, NamedTuple
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.batching.noise import Measured, Norms, estimate, squared_norm
 from mlscale.core.errors import UserError, WorkFailed

@@ -148,9 +148,14 @@ def tiny_probe() -> ProbeConfig:
 def tiny_study() -> StudyConfig:
     """Return a quick look."""
     return StudyConfig(
-        task="digits", epochs=2, max_train=400, fixed=(16, 64), lrs=(0.05,), seeds=2,
+        task="digits",
+        epochs=2,
+        max_train=400,
+        fixed=(16, 64),
+        lrs=(0.05,),
+        seeds=2,
         controllers=("noise-scale", "seesaw"),
-    )  # fmt: skip
+    )
 
 
 TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": tiny}

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch.nn.parameter import is_lazy  # noqa: TID253
-from torch.optim.optimizer import register_optimizer_step_pre_hook  # noqa: TID253
-from torch.utils.hooks import unserializable_hook  # noqa: TID253
+import torch
+from torch.nn.parameter import is_lazy
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import unserializable_hook
 
 from mlscale.batching.accumulation import clear_gradients
 from mlscale.core.errors import UserError

@@ -21,9 +21,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from transformers import Trainer, TrainerCallback  # noqa: TID253
-from transformers.trainer_utils import has_length  # noqa: TID253
+import torch
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import has_length
 
 from mlscale.batching.accumulation import (
     FLOAT16_MAX,

@@ -16,8 +16,8 @@ import weakref
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.batching.accumulation import Accumulator, SkippedSteps, clear_gradients
 from mlscale.batching.controllers.registry import make_controller

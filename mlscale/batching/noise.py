@@ -13,8 +13,8 @@ from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
+import torch
+import torch.distributed as dist
 
 from mlscale.batching.ranks import find_ddp_modules
 from mlscale.core.errors import UserError

@@ -13,9 +13,9 @@ import weakref
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
-from torch.nn.parallel import DistributedDataParallel  # noqa: TID253
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 from mlscale.core.errors import UserError
 

@@ -23,13 +23,13 @@ from mlscale.rl.atari.config import (
 )
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
-from mlscale.rl.dqn.atari.grid.config import (
+from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
+from mlscale.rl.dqn.atari.study.config import (
     STUDY_PRESETS,
     AtariStudyConfig,
     usual_study_preset,
 )
-from mlscale.rl.dqn.atari.grid.stored import runs_by_game
-from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
+from mlscale.rl.dqn.atari.study.stored import runs_by_game
 
 if TYPE_CHECKING:
     from pathlib import Path

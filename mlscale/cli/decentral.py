@@ -18,7 +18,7 @@ app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 @app.command("train")
 @takes(TrainConfig, TRAIN_PRESETS)
 def train(config: TrainConfig, common: Common) -> None:
-    """Train replicas that average with their neighbours."""
+    """Train replicas that average with their neighbors."""
     execute("decentral.train", config, common, name=f"{config.algorithm}-{config.graph}")
 
 

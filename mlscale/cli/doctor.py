@@ -48,7 +48,7 @@ def run(config: DoctorConfig, run: Run) -> Result:
 
 
 def _int8_kernel() -> str:
-    from mlscale.quant.int8.packing import kernel_in_words
+    from mlscale.quant.runtime.packing import kernel_in_words
 
     return f"multiplied {kernel_in_words()}"
 

@@ -9,12 +9,12 @@ import typer
 
 from mlscale.cli.execute import execute
 from mlscale.cli.options import Common, takes
+from mlscale.pretrain.finetune.config import PRESETS as FINETUNE_PRESETS
+from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.predict.config import FillConfig, PredictConfig, written_to
 from mlscale.pretrain.study.config import PRESETS as STUDY_PRESETS
 from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.training.config import PRESETS, RunConfig
-from mlscale.pretrain.tuning.config import PRESETS as FINETUNE_PRESETS
-from mlscale.pretrain.tuning.config import FinetuneConfig
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 

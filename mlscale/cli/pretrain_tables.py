@@ -10,9 +10,9 @@ from rich.table import Table
 from mlscale.cli.tables import PLAIN, metrics_table, named_table, short_table
 from mlscale.core.report.numbers import compact, counted, headline
 from mlscale.core.safe_text import visible
+from mlscale.pretrain.finetune.report import classes_table, floors_table, scores_table
 from mlscale.pretrain.predict.config import MASKS
 from mlscale.pretrain.study.report import cells_table
-from mlscale.pretrain.tuning.report import classes_table, floors_table, scores_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -66,11 +66,13 @@ def draw_quantize(document: Document, console: Console) -> None:
     titles = ["worst matrices", "inputs", "outputs", "weight, dB"]
     rows = [
         [
-            row["name"], f"{row['features_in']:,}", f"{row['features_out']:,}",
+            row["name"],
+            f"{row['features_in']:,}",
+            f"{row['features_out']:,}",
             "exact" if row["weight_sqnr_db"] is None else f"{row['weight_sqnr_db']:.1f}",
         ]
         for row in tables["layers"][:WORST]
-    ]  # fmt: skip
+    ]
     console.print(named_table(console, titles, rows))
     console.print("dB: signal to noise of the weight itself")
     if document["artifacts"]:
@@ -82,7 +84,7 @@ def draw_quantize(document: Document, console: Console) -> None:
 
 LOAD_INSTRUCTIONS = {
     "mlscale": "saved in model/ of the run; load it with load_quantized() from "
-    "mlscale.quant.int8.restore, or with from_pretrained(..., trust_remote_code=True)",
+    "mlscale.quant.runtime.restore, or with from_pretrained(..., trust_remote_code=True)",
     "compressed-tensors": "saved in model/ of the run; load it with from_pretrained() (needs "
     "compressed-tensors) or with load_quantized()",
     "gguf": "saved as model/model.gguf of the run, for llama.cpp and compatible runtimes",

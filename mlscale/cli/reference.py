@@ -27,9 +27,13 @@ def reference() -> str:
 def _walk(command: Any, path: str, parent: Any) -> list[tuple[str, str]]:
     """Return the path and help text of a command and of all below it."""
     context = command.make_context(
-        path.rpartition(" ")[2], [], parent=parent, resilient_parsing=True,
-        terminal_width=WIDTH, max_content_width=WIDTH,
-    )  # fmt: skip
+        path.rpartition(" ")[2],
+        [],
+        parent=parent,
+        resilient_parsing=True,
+        terminal_width=WIDTH,
+        max_content_width=WIDTH,
+    )
     lines = command.get_help(context).splitlines()
     found = [(path, "\n".join(line.rstrip() for line in lines).strip())]
     for name, child in getattr(command, "commands", {}).items():

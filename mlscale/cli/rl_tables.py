@@ -32,7 +32,7 @@ def draw_atari_train(document: Document, console: Console) -> None:
 
 def draw_atari_study(document: Document, console: Console) -> None:
     """Draw the returns on each game, then the differences between agents."""
-    from mlscale.rl.dqn.atari.grid.report import differences_table, games_table
+    from mlscale.rl.dqn.atari.study.report import differences_table, games_table
 
     tables, protocol = document["tables"], document["protocol"]
     if not tables.get("games"):

@@ -121,8 +121,8 @@ STUDIES = (
     ),
     Study(
         name="atari.study",
-        config="mlscale.rl.dqn.atari.grid.config:AtariStudyConfig",
-        run="mlscale.rl.dqn.atari.grid.run:run",
+        config="mlscale.rl.dqn.atari.study.config:AtariStudyConfig",
+        run="mlscale.rl.dqn.atari.study.run:run",
         render="mlscale.cli.rl_tables:draw_atari_study",
     ),
     Study(
@@ -320,15 +320,15 @@ STUDIES = (
     ),
     Study(
         name="tokenize.export",
-        config="mlscale.tokenize.loaded.export_config:ExportConfig",
-        run="mlscale.tokenize.loaded.export:run",
+        config="mlscale.tokenize.tokenizer.export_config:ExportConfig",
+        run="mlscale.tokenize.tokenizer.export:run",
         render="mlscale.cli.tokenize_tables:draw_export",
         keeps_run=False,
     ),
     Study(
         name="tokenize.eval",
-        config="mlscale.tokenize.measures.config:EvalConfig",
-        run="mlscale.tokenize.measures.run:run",
+        config="mlscale.tokenize.evaluation.config:EvalConfig",
+        run="mlscale.tokenize.evaluation.run:run",
         render="mlscale.cli.tokenize_tables:draw_eval",
         keeps_run=False,
     ),
@@ -369,8 +369,8 @@ STUDIES = (
     ),
     Study(
         name="pretrain.finetune",
-        config="mlscale.pretrain.tuning.config:FinetuneConfig",
-        run="mlscale.pretrain.tuning.run:run",
+        config="mlscale.pretrain.finetune.config:FinetuneConfig",
+        run="mlscale.pretrain.finetune.run:run",
         render="mlscale.cli.pretrain_tables:draw_finetune",
     ),
     Study(

@@ -11,8 +11,8 @@ from mlscale.cli.options import Common, takes
 from mlscale.tokenize.compare.config import PRESETS as COMPARE_PRESETS
 from mlscale.tokenize.compare.config import CompareConfig
 from mlscale.tokenize.encoding.config import EncodeConfig, written_to
-from mlscale.tokenize.loaded.export_config import ExportConfig
-from mlscale.tokenize.measures.config import EvalConfig
+from mlscale.tokenize.evaluation.config import EvalConfig
+from mlscale.tokenize.tokenizer.export_config import ExportConfig
 from mlscale.tokenize.train.config import PRESETS as TRAIN_PRESETS
 from mlscale.tokenize.train.config import TrainConfig
 
@@ -30,7 +30,7 @@ def train(config: TrainConfig, common: Common) -> None:
 @app.command("eval")
 @takes(EvalConfig)
 def evaluate(config: EvalConfig, common: Common) -> None:
-    """Measure tokenisers side by side, on words and on a text."""
+    """Measure tokenizers side by side, on words and on a text."""
     execute("tokenize.eval", config, common, name=config.tokenizers[0].name)
 
 

@@ -8,7 +8,7 @@ from rich.table import Table
 
 from mlscale.cli.tables import metrics_table, named_table, short_table
 from mlscale.core.safe_text import visible
-from mlscale.tokenize.measures.report import STREAMS, rates_table, text_table
+from mlscale.tokenize.evaluation.report import STREAMS, rates_table, text_table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -68,7 +68,7 @@ def draw_export(document: Document, console: Console) -> None:
 
 
 def draw_eval(document: Document, console: Console) -> None:
-    """Draw how tokenisers cut words, what a text takes, and what languages cost."""
+    """Draw how tokenizers cut words, what a text takes, and what languages cost."""
     tables, protocol = document["tables"], document["protocol"]
     rows = tables.get("tokenizers", [])
     if not rows:
@@ -110,7 +110,7 @@ def _draw_text(rows: Sequence[Row], protocol: Document, compared: str, console: 
     """Draw what a text takes with the tokens of spaces, and without them.
 
     Args:
-        rows: Of tokenisers.
+        rows: Of tokenizers.
         protocol: Of the result.
         compared: What numbers of tokens are compared with.
         console: Where to draw.

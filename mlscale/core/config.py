@@ -43,6 +43,8 @@ def opt(
     le: float | None = None,
     argument: bool = False,
     metavar: str | None = None,
+    cli_name: str | None = None,
+    section: str | None = None,
     may_change: bool = False,
     flag: bool = True,
     found: Callable[[], Any] | None = None,
@@ -57,6 +59,8 @@ def opt(
         le: Largest legal value.
         argument: Whether the command line takes it by position instead of by flag.
         metavar: What `--help` shows in place of the value.
+        cli_name: Flag name shown in help, e.g. "batch-size". The field name remains an alias.
+        section: Heading under which `--help` lists the flag.
         may_change: Whether a resumed run may have another value: budgets, devices, workers.
         flag: Whether the command line offers it; what it does not is set by presets and --config.
         found: Returns the value where the surroundings have one, or None; presets give way to it,
@@ -69,6 +73,8 @@ def opt(
         "le": le,
         "argument": argument,
         "metavar": metavar,
+        "cli_name": cli_name,
+        "section": section,
         "may_change": may_change,
         "flag": flag,
         "found": found,

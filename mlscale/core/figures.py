@@ -40,7 +40,7 @@ PALETTE = (
     "#555555",
     "#7a3e9d",
 )
-"""Okabe and Ito's colours, told apart by colour-blind readers too; the yellows are darkened so
+"""Okabe and Ito's colors, told apart by color-blind readers too; the yellows are darkened so
 that they show on white."""
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "h")
 DASHES = ("-", "--", "-.", ":")
@@ -85,7 +85,7 @@ STYLE: Any = {
 
 
 class Look(NamedTuple):
-    """How one series is drawn: told apart by colour, and by shape or dashes without colour."""
+    """How one series is drawn: told apart by color, and by shape or dashes without color."""
 
     color: str
     marker: str

@@ -1,6 +1,6 @@
 """A grid of jobs: finished ones are skipped, the others run, and failures keep the rest's result.
 
-A study makes its jobs, runs them with `run_grid`, summarises the run's records and returns
+A study makes its jobs, runs them with `run_grid`, summarizes the run's records and returns
 `ended.checked(result)`.
 """
 

@@ -18,8 +18,8 @@ class Metric:
 
     Args:
         value: The number, or None where it could not be had.
-        unit: What it counts, as in "record-normalised".
-        n: How many independent values it summarises.
+        unit: What it counts, as in "record-normalized".
+        n: How many independent values it summarizes.
         ci95: Ends of the 95 % interval, or None where there is none.
     """
 

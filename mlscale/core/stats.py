@@ -146,7 +146,7 @@ def iqm_rows(x_BN: FloatArray) -> FloatArray:
     """Return the interquartile mean (B,) of each row of `x_BN`."""
     num_scores = x_BN.shape[-1]
     num_cut = int(0.25 * num_scores)  # from each end
-    # numpy's vectorised sort of short rows is faster than its two-point partition.
+    # numpy's vectorized sort of short rows is faster than its two-point partition.
     sorted_BN = np.sort(x_BN, axis=-1)
     return np.asarray(sorted_BN[:, num_cut : num_scores - num_cut].mean(axis=-1))
 

@@ -12,7 +12,7 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tokenizers import Tokenizer  # noqa: TID253 - nothing imports this early
+from tokenizers import Tokenizer
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.files import to_json, write_atomic

@@ -1,6 +1,6 @@
 """Films: one picture after another into an mp4 (H.264, by the extra `video`) or a GIF.
 
-Letters: H height, W width, C colours (red, green, blue).
+Letters: H height, W width, C colors (red, green, blue).
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def _write_mp4(path: Path, pictures: Iterator[NDArray[np.uint8]], pictures_per_s
 def to_even(picture_HWC: NDArray[np.uint8]) -> NDArray[np.uint8]:
     """Return the picture with a black row or column more where H or W is odd.
 
-    H.264 with the colours that every player shows stores one colour for 2x2 pixels.
+    H.264 with the colors that every player shows stores one color for 2x2 pixels.
     """
     height, width, _ = picture_HWC.shape
     if height % 2 == width % 2 == 0:

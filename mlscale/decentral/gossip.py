@@ -15,9 +15,9 @@ import warnings
 import weakref
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
+import torch
+import torch.distributed as dist
+from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
@@ -62,7 +62,7 @@ LATE_HINT = (
 
 
 class Gossip(Uneven):
-    """Takes an optimizer's steps and averages the model with those of neighbouring ranks.
+    """Takes an optimizer's steps and averages the model with those of neighboring ranks.
 
     All ranks make it together, with the same arguments, and step together. It starts from rank
     0's parameters and buffers, which the other ranks are sent. Parameters become views of one
@@ -167,7 +167,7 @@ class Gossip(Uneven):
         scaler: torch.amp.GradScaler | None = None,
         max_grad_norm: float | None = None,
     ) -> None:
-        """Step the optimizer with the gradients there are, and average with the neighbours.
+        """Step the optimizer with the gradients there are, and average with the neighbors.
 
         Args:
             closure: Refused; it is here for those who are used to it.

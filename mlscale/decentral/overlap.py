@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.exchange.user_loop import Arrivals
@@ -35,7 +35,7 @@ AT_ONCE = "atc"
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """Neighbouring parameter tensors that are stepped and sent together.
+    """Neighboring parameter tensors that are stepped and sent together.
 
     Args:
         tensors: Their numbers in the layout.

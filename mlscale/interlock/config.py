@@ -199,11 +199,21 @@ class BenchConfig(JobSettings, Seeded):
         """Return the settings of one training run; the quality does not depend on the engine."""
         first, _, finish = strategy.partition("+")
         return TrainConfig(
-            strategy=first, finish=finish or None, stages=self.stages, task=self.task,
-            data_dir=self.data_dir, max_train=self.max_train, epochs=self.epochs, batch=self.batch,
-            optimizer=self.optimizer, head_layers=self.head_layers, lr=lr, seed=seed,
-            micro_batches=micro_batches, engine="one",
-        )  # fmt: skip
+            strategy=first,
+            finish=finish or None,
+            stages=self.stages,
+            task=self.task,
+            data_dir=self.data_dir,
+            max_train=self.max_train,
+            epochs=self.epochs,
+            batch=self.batch,
+            optimizer=self.optimizer,
+            head_layers=self.head_layers,
+            lr=lr,
+            seed=seed,
+            micro_batches=micro_batches,
+            engine="one",
+        )
 
 
 def tiny_bench() -> BenchConfig:

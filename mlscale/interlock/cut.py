@@ -10,8 +10,8 @@ import itertools
 import time
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.image_models import PlainBlock

@@ -88,7 +88,7 @@ def first_task(batch: int, part: int) -> Task:
 
 
 def arriving(batch: int, part: int, loss: int, route: Route) -> Task:
-    """Return what a stage can do once a neighbour has sent something.
+    """Return what a stage can do once a neighbor has sent something.
 
     Args:
         batch: Which.

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Ways of telling a model where words begin, and which tokenisers each takes.
+"""Ways of telling a model where words begin, and which tokenizers each takes.
 
 Shape letters: N tokens of documents, one after another, without special tokens.
 """
@@ -13,13 +13,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError, unknown_name
-from mlscale.tokenize.loaded.tokenizer import Stream
+from mlscale.tokenize.tokenizer.tokenizer import Stream
 
 if TYPE_CHECKING:
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 Needs = Literal["marks", "spaces", "neither"]
-"""What a tokeniser must have: marks in its pieces, tokens for spaces, or no marks."""
+"""What a tokenizer must have: marks in its pieces, tokens for spaces, or no marks."""
 MOST_WORDS = 511
 """Words from this number on share a vector."""
 MOST_PLACES = 15
@@ -73,7 +73,7 @@ class Boundary:
 
     Args:
         name: As `--boundary` takes it.
-        needs: Of the tokeniser.
+        needs: Of the tokenizer.
         stream: With the tokens of spaces or without.
         table: What is added to the input of pre-training.
         tuned_table: What is added from fine-tuning on, at first nothing but zeros.
@@ -160,7 +160,7 @@ def make_boundary(name: str) -> Boundary:
 
 
 def check_tokenizer(boundary: Boundary, tokenizer: Tokenizer) -> None:
-    """Make sure that a tokeniser gives what a way needs, and no more.
+    """Make sure that a tokenizer gives what a way needs, and no more.
 
     Raises:
         UserError: It does not.

@@ -1,4 +1,4 @@
-"""The trained model as transformers reads it: weights, configuration and tokeniser."""
+"""The trained model as transformers reads it: weights, configuration and tokenizer."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ import shutil
 from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError
-from tokenizers import Tokenizer as Backend  # noqa: TID253 - nothing imports this early
-from tokenizers import processors  # noqa: TID253
+from tokenizers import Tokenizer as Backend
+from tokenizers import processors
 
 from mlscale.core.files import to_json, writing
 from mlscale.core.tokenizer_files import AS_WRITTEN_KEY, align_auto_tokenizer
 from mlscale.core.transformers_models import most_positions, quiet_transformers
-from mlscale.pretrain.reading.tokenizer import find_specials
-from mlscale.tokenize.loaded.loading import variant_of, vocabulary_of
-from mlscale.tokenize.loaded.saving import JSON_NAME, ROLES, files_of
+from mlscale.pretrain.data.tokenizer import find_specials
+from mlscale.tokenize.tokenizer.loading import variant_of, vocabulary_of
+from mlscale.tokenize.tokenizer.saving import JSON_NAME, ROLES, files_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.pretrain.model.build import Head
-    from mlscale.tokenize.loaded.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 FOLDER = "model"
 SETTINGS = "tokenizer_config.json"
@@ -39,7 +39,7 @@ SETTINGS = "tokenizer_config.json"
 def export(
     model: PreTrainedModel, tokenizer: Tokenizer, stream: Stream, boundary: str, run: Run
 ) -> None:
-    """Write the model and its tokeniser to the run's folder.
+    """Write the model and its tokenizer to the run's folder.
 
     Args:
         model: With a head for masked words.
@@ -134,13 +134,13 @@ def write_model(
 
 
 def write_tokenizer(tokenizer: Tokenizer, stream: Stream, folder: Path, most: int) -> None:
-    """Write a tokeniser that gives what a model was trained on.
+    """Write a tokenizer that gives what a model was trained on.
 
     Args:
         tokenizer: Any.
         stream: With the tokens of spaces or without.
         folder: To write to.
-        most: Tokens that the model reads; others' tokenisers may ask for fewer.
+        most: Tokens that the model reads; others' tokenizers may ask for fewer.
     """
     files = tokenizer_files(tokenizer, stream)
     settings = json.loads(files[SETTINGS])
@@ -158,7 +158,7 @@ def most_tokens(model: PreTrainedModel) -> int:
 
 
 def tokenizer_files(tokenizer: Tokenizer, stream: Stream) -> dict[str, str]:
-    """Return the files of a tokeniser that gives what a model was trained on."""
+    """Return the files of a tokenizer that gives what a model was trained on."""
     if not tokenizer.facts:
         return _of_others(tokenizer)
     variant = variant_of(tokenizer.facts)
@@ -171,7 +171,7 @@ def tokenizer_files(tokenizer: Tokenizer, stream: Stream) -> dict[str, str]:
 
 
 def _of_others(tokenizer: Tokenizer) -> dict[str, str]:
-    """Return another library's tokeniser as it is, with the special tokens that it leaves unsaid.
+    """Return another library's tokenizer as it is, with the special tokens that it leaves unsaid.
 
     They follow from a model's class or from files beside it, neither of which go with it.
     """

@@ -11,29 +11,29 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253
-from transformers import AutoConfig, AutoModel, PreTrainedModel  # noqa: TID253
+import torch
+from torch import Tensor
+from transformers import AutoConfig, AutoModel, PreTrainedModel
 
 from mlscale.core.data.hub_models import hub_name, local_model
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.pretrain.boundaries import Boundary, make_boundary
+from mlscale.pretrain.data.framing import Framed, LibraryTokenizer, fill_up, frame
+from mlscale.pretrain.data.tokenizer import find_specials
 from mlscale.pretrain.export import FOLDER, most_tokens
 from mlscale.pretrain.model.batches import Specials
 from mlscale.pretrain.model.build import Head, library_class, model_class, saved_head, with_table
-from mlscale.pretrain.reading.framing import Framed, LibraryTokenizer, fill_up, frame
-from mlscale.pretrain.reading.tokenizer import find_specials
-from mlscale.tokenize.loaded.loading import load_tokenizer
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
     from pathlib import Path
 
 FOREIGN = Boundary(name="its own", stream="kept")
-"""Of others' models: whatever their tokenisers do."""
+"""Of others' models: whatever their tokenizers do."""
 HINT = "a run of `mlscale pretrain run` has one when it is complete"
 TUNED_HINT = "a run of `mlscale pretrain finetune` has one when it is complete"
 
@@ -81,7 +81,7 @@ class Trained:
 
         Args:
             texts: One or two each. For models of ours whitespace is made one space, as in
-                pre-training; others' tokenisers take them as they are.
+                pre-training; others' tokenizers take them as they are.
             length: Most tokens, special ones included; what is longer is cut off, as is what the
                 model cannot read.
         """
@@ -186,7 +186,7 @@ def load_model(path: Path | str, head: Head | None, hint: str, *, legacy: bool =
         missing = tuple(sorted(found["missing_keys"]))
         if any(one.startswith(f"{model.base_model_prefix}.") for one in missing):
             raise UserError(f"{name or folder} lacks weights of its encoder, as {missing[0]}", hint)
-        # A model of others keeps its own tokeniser.
+        # A model of others keeps its own tokenizer.
         if not is_ours:
             library = LibraryTokenizer(folder, model, legacy=legacy)
             return Trained(
@@ -234,7 +234,7 @@ def _readable(name: str, hint: str) -> Iterator[None]:
         yield
     except UserError:
         raise
-    except Exception as error:  # readers of weights and tokenisers have no common type of error
+    except Exception as error:  # readers of weights and tokenizers have no common type of error
         raise UserError(f"{name} cannot be read: {one_line(error)}", hint) from error
 
 

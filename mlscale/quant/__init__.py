@@ -1,4 +1,4 @@
-"""Outliers and int8 damage: probe a checkpoint, quantise it, study the training recipe behind it.
+"""Outliers and int8 damage: probe a checkpoint, quantize it, study the training recipe behind it.
 
 Source work: Ahmadian et al. 2023, "Intriguing properties of quantization at scale" (arXiv
 2305.19268): whether a model breaks under int8 is decided by how it was trained. Beside it:

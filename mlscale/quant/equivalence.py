@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Every matrix of a model that could be quantised, and how much of the model they are.
+"""Every matrix of a model that could be quantized, and how much of the model they are.
 
 A matrix is what tokens are multiplied by: `nn.Linear`; `Conv1D` of GPT-2, which keeps it
 transposed; the projections inside `nn.MultiheadAttention`, which has no module for most of them;
@@ -18,7 +18,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
+from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 

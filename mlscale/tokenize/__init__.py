@@ -1,6 +1,6 @@
 """Subword vocabularies with and without word boundary markers: trained, measured, compared.
 
-Source works: Gow-Smith et al. 2022, "Improving tokenisation by alternative treatment of spaces"
+Source works: Gow-Smith et al. 2022, "Improving tokenization by alternative treatment of spaces"
 (arXiv 2204.04058), and Gow-Smith et al. 2024, "Word boundary information isn't useful for encoder
 language models" (arXiv 2401.07923).
 
@@ -10,7 +10,7 @@ inside pieces ("\u2581" in front of a word, "##" where one continues); in
 vocabulary with spaces deleted.
 
 Deviations: vocabularies are trained by Hugging Face's `tokenizers`, not by SentencePiece, on other
-texts; the marks are put in by a normaliser that can be undone, so that text round-trips; words and
+texts; the marks are put in by a normalizer that can be undone, so that text round-trips; words and
 punctuation are never joined in one piece, in any of the nine; scores of Unigram are rounded to six
 decimals and its pieces put in a fixed order, as are WordPiece's first pieces, since the trainers'
 own order differs from run to run.

@@ -156,8 +156,9 @@ def test_a_run_directory_that_is_a_file(capsys: Capture, folder: Path) -> None:
     (folder / "s.csv").write_text(LONG)
     for arguments in (["score", "s.csv"], ["compare", "agent57"], ["eval", "--agent", "noop"]):
         assert refused(capsys, folder, *arguments, "--out", "s.csv") == (
-            "s.csv is a file", "choose a directory with --out DIR",
-        )  # fmt: skip
+            "s.csv is a file",
+            "choose a directory with --out DIR",
+        )
         found, _ = refused(capsys, folder, *arguments, "--out", "s.csv/run")
         assert "s.csv/run" in found
 
@@ -227,8 +228,12 @@ def test_games_and_agents_are_listed_whole(run: Callable[..., dict[str, Any]]) -
     assert games == sorted(games, key=lambda row: row["game"])
     five = run("games", "--games", "atari5")["tables"]["games"]
     assert [row["game"] for row in five] == [
-        "battle_zone", "double_dunk", "name_this_game", "phoenix", "qbert",
-    ]  # fmt: skip
+        "battle_zone",
+        "double_dunk",
+        "name_this_game",
+        "phoenix",
+        "qbert",
+    ]
     agents = run("agents")["tables"]
     assert [row["agent"] for row in agents["runnable"]][:2] == ["random", "noop"]
     assert len(agents["published"]) == 16
@@ -329,8 +334,11 @@ def test_the_tiny_preset_plays_two_games(run: Callable[..., dict[str, Any]], fol
     assert "episodes are cut off at 2000 frames, not by the protocol" in document["notes"]
     records = read_records(folder / "run" / "metrics.jsonl")
     assert sorted((r["game"], r["episode"]) for r in records) == [
-        ("breakout", 0), ("breakout", 1), ("pong", 0), ("pong", 1),
-    ]  # fmt: skip
+        ("breakout", 0),
+        ("breakout", 1),
+        ("pong", 0),
+        ("pong", 1),
+    ]
 
 
 def test_a_bad_agent_file_leaves_no_run(capsys: Capture, folder: Path) -> None:

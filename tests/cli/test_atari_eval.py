@@ -27,8 +27,12 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def evaluation_of(folder: Path, metrics: str) -> Path:
     """Write an interrupted evaluation with this metrics.jsonl, as a killed command leaves it."""
     path = folder / "run"
-    assert main.run_command(["atari", "eval", "--agent", "agent57", "--no-report", "-q",
-                             "--out", str(path)]) == 0  # fmt: skip
+    assert (
+        main.run_command(
+            ["atari", "eval", "--agent", "agent57", "--no-report", "-q", "--out", str(path)]
+        )
+        == 0
+    )
     config = json.loads((path / "config.json").read_text())
     config |= {"agent": "noop", "games": "pong", "episodes": 2}
     (path / "config.json").write_text(json.dumps(config, indent=2) + "\n")
@@ -81,8 +85,11 @@ def test_the_example_of_the_documentation_runs(folder: Path) -> None:
     )
     done = subprocess.run(
         [Path(sys.executable).with_name("mlscale"), *arguments.split()],
-        capture_output=True, text=True, check=False, cwd=folder,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+        cwd=folder,
+    )
     assert done.returncode == 0, done.stderr
     document = json.loads(done.stdout)
     jsonschema.validate(document, SCHEMA)

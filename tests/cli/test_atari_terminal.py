@@ -94,8 +94,11 @@ def test_a_pipe_has_no_control_codes_and_no_folded_lines(folder: Path) -> None:
         env = {**os.environ, "COLUMNS": "40", "TERM": "xterm-256color"}
         done = subprocess.run(
             [*MLSCALE, "atari", *arguments.split()],
-            capture_output=True, text=True, env=env, check=True,
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            env=env,
+            check=True,
+        )
         assert "\x1b" not in done.stdout + done.stderr
         assert "\r" not in done.stdout + done.stderr
         first = done.stdout.splitlines()[0]

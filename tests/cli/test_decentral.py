@@ -157,14 +157,16 @@ def test_what_is_wrong_is_said_in_a_line(
 
 
 def on_a_terminal(columns: int, *arguments: str) -> str:
-    """Return what a command draws on a terminal of so many columns, without its colours."""
+    """Return what a command draws on a terminal of so many columns, without its colors."""
     leader, follower = pty.openpty()
     fcntl.ioctl(follower, termios.TIOCSWINSZ, struct.pack("HHHH", 60, columns, 0, 0))
     environment = {key: value for key, value in os.environ.items() if key != "COLUMNS"}
     done = subprocess.Popen(
         [sys.executable, "-m", "mlscale", "decentral", *arguments],
-        stdout=follower, stderr=subprocess.DEVNULL, env=environment,
-    )  # fmt: skip
+        stdout=follower,
+        stderr=subprocess.DEVNULL,
+        env=environment,
+    )
     os.close(follower)
     parts = []
     while True:

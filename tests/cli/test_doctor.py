@@ -18,17 +18,29 @@ BROKEN = Check("numpy", "broken", "not installed", "pip install numpy")
         (
             [GOOD, LACKING],
             0,
-            ["check found", "ok torch 2.13.0 [cpu]", "-- extra ray many machines", "",
-             "to add what is missing:", "extra ray: pip install 'mlscale[ray]'"],
+            [
+                "check found",
+                "ok torch 2.13.0 [cpu]",
+                "-- extra ray many machines",
+                "",
+                "to add what is missing:",
+                "extra ray: pip install 'mlscale[ray]'",
+            ],
         ),
         (
             [BROKEN, GOOD],
             1,
-            ["check found", "!! numpy not installed", "ok torch 2.13.0 [cpu]", "",
-             "to add what is missing:", "numpy: pip install numpy"],
+            [
+                "check found",
+                "!! numpy not installed",
+                "ok torch 2.13.0 [cpu]",
+                "",
+                "to add what is missing:",
+                "numpy: pip install numpy",
+            ],
         ),
     ],
-)  # fmt: skip
+)
 def test_what_is_shown_and_the_exit_code(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

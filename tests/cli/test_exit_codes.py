@@ -229,8 +229,10 @@ def test_a_stopped_run_can_be_resumed(
     resume = [sys.executable, "slow.py", "runs", "resume", "run"]
     done = subprocess.run(resume, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (
-        0, "[0, 1, 2, 3, 4]\n", "run directory: run\n",
-    )  # fmt: skip
+        0,
+        "[0, 1, 2, 3, 4]\n",
+        "run directory: run\n",
+    )
     assert read_run(tmp_path / "run").status == "complete"
 
 

@@ -281,11 +281,21 @@ def test_help_shows_flags_defaults_and_choices(call: Call) -> None:
     words = " ".join(text.split())
     assert code == 0
     for shown in (
-        "[OPTIONS] [FILE]", "A table. [required]", "Who. [required]", "Steps. [default: 10]",
-        "A cap. ", "--fast / --no-fast Hurry. [default: no]", "--kind saber|nature",
-        "--power 1|2", "Widths. [default: 8,16]", "--optim.lr", "Step size. [default: 0.2]",
-        "--optim.nesterov / --optim.no-nesterov", "--preset", "named set of settings: tiny.",
-    ):  # fmt: skip
+        "[OPTIONS] [FILE]",
+        "A table. [required]",
+        "Who. [required]",
+        "Steps. [default: 10]",
+        "A cap. ",
+        "--fast / --no-fast Hurry. [default: no]",
+        "--kind saber|nature",
+        "--power 1|2",
+        "Widths. [default: 8,16]",
+        "--optim.lr",
+        "Step size. [default: 0.2]",
+        "--optim.nesterov / --optim.no-nesterov",
+        "--preset",
+        "named set of settings: tiny.",
+    ):
         assert shown in words, shown
     assert "A cap. [default" not in words
 

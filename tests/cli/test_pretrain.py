@@ -19,9 +19,12 @@ def test_fillings_are_grouped_by_mask(capsys: pytest.CaptureFixture[str]) -> Non
     draw_fill({"tables": {"fillings": rows}}, make_console())
     lines = capsys.readouterr().out.splitlines()
     assert [line.rstrip() for line in lines] == [
-        f"{text} (mask 1)", "25.6 %  is  filled", "25.6 %  is  filled",
-        f"{text} (mask 2)", "25.6 %  is  filled",
-    ]  # fmt: skip
+        f"{text} (mask 1)",
+        "25.6 %  is  filled",
+        "25.6 %  is  filled",
+        f"{text} (mask 2)",
+        "25.6 %  is  filled",
+    ]
 
 
 def test_scores_stand_beside_floors(capsys: pytest.CaptureFixture[str]) -> None:

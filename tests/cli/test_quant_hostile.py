@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from tokenizers import Tokenizer, models, pre_tokenizers  # noqa: TID253 - the same
-from transformers import (  # noqa: TID253 - the same
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
     PreTrainedTokenizerFast,
@@ -42,9 +42,12 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> State:
     Path("quick.json").write_text('{"report": false}')
     torch.manual_seed(0)
     config = LlamaConfig(
-        vocab_size=40, hidden_size=32, intermediate_size=48, num_hidden_layers=2,
+        vocab_size=40,
+        hidden_size=32,
+        intermediate_size=48,
+        num_hidden_layers=2,
         num_attention_heads=4,
-    )  # fmt: skip
+    )
     model = LlamaForCausalLM(config)
     model.save_pretrained("model")
     words = {"[UNK]": 0} | {f"w{n}": n + 1 for n in range(39)}

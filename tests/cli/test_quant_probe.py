@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import jsonschema
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from rich.console import Console
-from transformers import LlamaConfig, LlamaForCausalLM  # noqa: TID253 - the same
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.cli import main
 from mlscale.cli.quant_probe_tables import draw_probe
@@ -36,9 +36,13 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "quick.json").write_text('{"report": false}')
     torch.manual_seed(0)
     config = LlamaConfig(
-        vocab_size=40, hidden_size=32, intermediate_size=48, num_hidden_layers=2,
-        num_attention_heads=4, num_key_value_heads=2,
-    )  # fmt: skip
+        vocab_size=40,
+        hidden_size=32,
+        intermediate_size=48,
+        num_hidden_layers=2,
+        num_attention_heads=4,
+        num_key_value_heads=2,
+    )
     torch.save(LlamaForCausalLM(config).state_dict(), "model.pt")
     return tmp_path
 

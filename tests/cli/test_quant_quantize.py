@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import jsonschema
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from transformers import LlamaConfig, LlamaForCausalLM  # noqa: TID253 - the same
+import torch
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.cli import main
 
@@ -24,9 +24,13 @@ Capture = pytest.CaptureFixture[str]
 
 def make() -> Any:
     config = LlamaConfig(
-        vocab_size=40, hidden_size=32, intermediate_size=48, num_hidden_layers=2,
-        num_attention_heads=4, num_key_value_heads=2,
-    )  # fmt: skip
+        vocab_size=40,
+        hidden_size=32,
+        intermediate_size=48,
+        num_hidden_layers=2,
+        num_attention_heads=4,
+        num_key_value_heads=2,
+    )
     return LlamaForCausalLM(config)
 
 
@@ -163,7 +167,7 @@ def test_quantize_exits_1_and_leaves_no_model_if_verification_fails(
     capsys: Capture, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert run(*QUANTIZE, "--out", "made") == 0  # an earlier export must not survive either
-    monkeypatch.setattr("mlscale.quant.int8.stored._narrowed", lambda tensor: tensor.flip(0))
+    monkeypatch.setattr("mlscale.quant.runtime.stored._narrowed", lambda tensor: tensor.flip(0))
     capsys.readouterr()
     assert run(*QUANTIZE, "--out", "made", "--json") == 1
     out, err = capsys.readouterr()

@@ -30,11 +30,13 @@ def test_the_plan_says_what_the_large_preset_takes(
     assert err == ""
     lines = {" ".join(line.split()) for line in out.splitlines()}
     assert {
-        "parameters 407M", "tokens per training run 8.18B", "training runs 39",
+        "parameters 407M",
+        "tokens per training run 8.18B",
+        "training runs 39",
         "FLOPs of all 8.7e+20",
         "decay 0.1, clip 1, dropout 0, bfloat16 dropout, number format",
         "decay 0.001, no clipping, dropout 0, bfloat16 weight decay, clipping",
-    } <= lines  # fmt: skip
+    } <= lines
     assert max(map(len, out.splitlines())) <= 80
     assert list(folder.iterdir()) == []
 

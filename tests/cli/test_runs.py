@@ -133,8 +133,9 @@ def test_resume_goes_nowhere_else(capsys: Capture) -> None:
     capsys.readouterr()
     assert main.run_command(["runs", "resume", "r", "--out", "other"]) == 2
     assert capsys.readouterr() == (
-        "", "error: a run resumes in its own directory\nhint: leave --out away\n",
-    )  # fmt: skip
+        "",
+        "error: a run resumes in its own directory\nhint: leave --out away\n",
+    )
     assert not Path("other").exists()
 
 

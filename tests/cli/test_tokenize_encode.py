@@ -12,8 +12,8 @@ import pytest
 
 from mlscale.cli import main
 from mlscale.tokenize.encoding.reader import open_ids
-from mlscale.tokenize.loaded.saving import files_of
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.saving import files_of
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 
@@ -27,7 +27,7 @@ TEXT = "the cat sat on the unkind cat\nkindness is unkind\n\na cat sits, kindly\
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Run in a folder with a text and a tokeniser trained on it."""
+    """Run in a folder with a text and a tokenizer trained on it."""
     monkeypatch.chdir(tmp_path)
     words = Words()
     words.add(TEXT)

@@ -11,8 +11,8 @@ import jsonschema
 import pytest
 
 from mlscale.cli import main
-from mlscale.tokenize.loaded.saving import files_of
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.saving import files_of
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 
@@ -27,7 +27,7 @@ GOLD = "word\tparts\nunkind\tun|kind\nkindness\tkind|ness\nkindly\tkind|ly\ncat\
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Run in a folder with a text, two tokenisers trained on it, and words in parts."""
+    """Run in a folder with a text, two tokenizers trained on it, and words in parts."""
     monkeypatch.chdir(tmp_path)
     words = Words()
     words.add(TEXT)
@@ -45,9 +45,19 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 ALL = (
-    "bpe-default", "bpe-prime", "--corpus", "text.txt", "--gold", "gold.tsv",
-    "--parallel", "en=text.txt,de=de.txt", "--labelled", "labels.csv", "--resamples", "100",
-)  # fmt: skip
+    "bpe-default",
+    "bpe-prime",
+    "--corpus",
+    "text.txt",
+    "--gold",
+    "gold.tsv",
+    "--parallel",
+    "en=text.txt,de=de.txt",
+    "--labelled",
+    "labels.csv",
+    "--resamples",
+    "100",
+)
 
 
 def run(*arguments: str) -> int:
@@ -86,7 +96,7 @@ def test_the_document_has_both_streams(capsys: Capture) -> None:
     assert found["protocol"]["golds"]["unimorph"]["origin"] == "gold.tsv"
 
 
-def test_flota_stands_beside_each_tokeniser(capsys: Capture) -> None:
+def test_flota_stands_beside_each_tokenizer(capsys: Capture) -> None:
     assert (
         run("bpe-default", "bpe-prime", "--corpus", "text.txt", *ALL[4:6], "--flota", "1", "--json")
         == 0
@@ -97,14 +107,14 @@ def test_flota_stands_beside_each_tokeniser(capsys: Capture) -> None:
     assert rows[3]["streams"]["removed"]["num_tokens"] == len(re.findall(r"\w+|[^\w\s]+", TEXT))
 
 
-def test_a_tokeniser_alone_without_gold(capsys: Capture) -> None:
+def test_a_tokenizer_alone_without_gold(capsys: Capture) -> None:
     assert run("bpe-prime", "--corpus", "text.txt", "--gold", "none") == 0
     out, err = capsys.readouterr()
     assert out.startswith("56 words")
     assert err == ""
 
 
-def test_text_that_a_tokeniser_does_not_know_is_named(capsys: Capture, folder: Path) -> None:
+def test_text_that_a_tokenizer_does_not_know_is_named(capsys: Capture, folder: Path) -> None:
     (folder / "greek.txt").write_text("\u03b1\u03b2\u03b3 the cat\n", encoding="utf-8")
     assert run("bpe-prime", "--corpus", "greek.txt", "--gold", "none") == 0
     err = capsys.readouterr().err

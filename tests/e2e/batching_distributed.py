@@ -12,11 +12,11 @@ import warnings
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253
-import torch._dynamo  # noqa: TID253 - imported once, before the fork
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
-from torch.nn.parallel import DistributedDataParallel  # noqa: TID253
+import torch
+import torch._dynamo
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 from batching_cases import Case, assert_same_on_all_ranks, check, make_cases

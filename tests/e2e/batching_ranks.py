@@ -9,10 +9,10 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-import torch  # noqa: TID253
-import torch._dynamo  # noqa: TID253 - what optimizers import at their first step, before the fork
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
+import torch
+import torch._dynamo
+import torch.distributed as dist
+from torch import nn
 
 from mlscale.batching.controllers.noise_scale import NoiseScale
 from mlscale.batching.loop import Batching
@@ -29,9 +29,15 @@ def train(rank: int, num_ranks: int, max_batch: int) -> dict[str, Any]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     records: list[dict[str, Any]] = []
     batching = Batching(
-        model, optimizer, controller=NoiseScale(2.0), micro_batch=MICRO_BATCH,
-        first_batch=FIRST, min_batch=FIRST, max_batch=max_batch, log=records.append,
-    )  # fmt: skip
+        model,
+        optimizer,
+        controller=NoiseScale(2.0),
+        micro_batch=MICRO_BATCH,
+        first_batch=FIRST,
+        min_batch=FIRST,
+        max_batch=max_batch,
+        log=records.append,
+    )
     rng = torch.Generator().manual_seed(1)
     x, y = torch.randn(4096, 5, generator=rng), torch.randint(3, (4096,), generator=rng)
     begin = 0

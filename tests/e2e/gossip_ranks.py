@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch  # noqa: TID253
-import torch._dynamo  # noqa: TID253 - what optimizers import at their first step, before the fork
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
+import torch
+import torch._dynamo
+import torch.distributed as dist
+from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.native_output import discard_native_stdout

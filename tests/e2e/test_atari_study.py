@@ -14,9 +14,21 @@ from mlscale.core.metrics_log import read_records
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
 STUDY = [
-    "atari", "study", "--preset", "tiny", "--games", "breakout", "--agents", "dqn",
-    "--learner", "parallel", "--network", "compact", "--workers", "1",
-]  # fmt: skip
+    "atari",
+    "study",
+    "--preset",
+    "tiny",
+    "--games",
+    "breakout",
+    "--agents",
+    "dqn",
+    "--learner",
+    "parallel",
+    "--network",
+    "compact",
+    "--workers",
+    "1",
+]
 
 
 def result(path: Path) -> dict[str, Any]:

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 pytest.importorskip("accelerate")
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253
+import torch
+import transformers
 from batching_cases import Case, check, make_cases
 from runner import run_python
-from torch.nn.functional import cross_entropy, mse_loss  # noqa: TID253
+from torch.nn.functional import cross_entropy, mse_loss
 
 from mlscale.batching.hf_trainer import BatchingTrainer
 from mlscale.core.errors import UserError

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 pytest.importorskip("accelerate")
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.batching.controllers.base import Controller, Seen
 from mlscale.batching.loop import accelerated
@@ -56,17 +56,30 @@ def trainer(folder: Path, **settings):
     from mlscale.batching.hf_trainer import BatchingTrainer
 
     chosen = {
-        "learning_rate": 0.05, "num_train_epochs": 2, "save_strategy": "steps", "save_steps": 15,
-        "logging_steps": 7, **settings,
-    }  # fmt: skip
+        "learning_rate": 0.05,
+        "num_train_epochs": 2,
+        "save_strategy": "steps",
+        "save_steps": 15,
+        "logging_steps": 7,
+        **settings,
+    }
     args = TrainingArguments(
-        str(folder), per_device_train_batch_size=MICRO, report_to=[], use_cpu=True,
-        disable_tqdm=True, **chosen,
-    )  # fmt: skip
+        str(folder),
+        per_device_train_batch_size=MICRO,
+        report_to=[],
+        use_cpu=True,
+        disable_tqdm=True,
+        **chosen,
+    )
     return BatchingTrainer(
-        Network(), args, train_dataset=Numbers(), controller=Cycle(), first_batch=2 * MICRO,
-        min_batch=2 * MICRO, max_batch=7 * MICRO,
-    )  # fmt: skip
+        Network(),
+        args,
+        train_dataset=Numbers(),
+        controller=Cycle(),
+        first_batch=2 * MICRO,
+        min_batch=2 * MICRO,
+        max_batch=7 * MICRO,
+    )
 
 
 @pytest.mark.parametrize("max_grad_norm", [1.0, 0.0])
@@ -118,9 +131,14 @@ def test_accelerate_takes_planned_batches() -> None:
     model, optimizer, loader, schedule = accelerator.prepare(model, optimizer, loader, schedule)
     records = []
     batching = accelerated(
-        accelerator, model, optimizer, controller=Cycle(), micro_batch=MICRO,
-        max_batch=7 * MICRO, log=records.append,
-    )  # fmt: skip
+        accelerator,
+        model,
+        optimizer,
+        controller=Cycle(),
+        micro_batch=MICRO,
+        max_batch=7 * MICRO,
+        log=records.append,
+    )
     for _ in range(2):
         for batch in loader:
             accelerator.backward(model(**batch)["loss"])

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import jsonschema
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from runner import TIMEOUT_S, child_pids, run_mlscale, start_mlscale, wait_until
 from safetensors.torch import load_file
 
@@ -86,8 +86,12 @@ def test_processes_and_a_simulation_come_to_the_same_parameters(
     algorithm: str, tmp_path: Path
 ) -> None:
     settings: dict[str, Any] = {
-        "gpus": 4, "epochs": 1, "batch": 32, "algorithm": algorithm, "codec": "quantise"
-    }  # fmt: skip
+        "gpus": 4,
+        "epochs": 1,
+        "batch": 32,
+        "algorithm": algorithm,
+        "codec": "quantise",
+    }
     apart = trained(TrainConfig(engine="processes", **settings), tmp_path / "apart")
     together = trained(TrainConfig(engine="simulate", **settings), tmp_path / "together")
     errors = (apart - together).abs()
@@ -209,9 +213,18 @@ def test_a_lost_rank_stops_the_others_with_one_line(
 
 def test_the_others_go_on_without_a_killed_rank_and_agree(tmp_path: Path) -> None:
     process = begin(
-        "--gpus", "4", "--epochs", "40", "--batch", "32", "--on-failure", "continue",
-        "--out", "run", cwd=tmp_path,
-    )  # fmt: skip
+        "--gpus",
+        "4",
+        "--epochs",
+        "40",
+        "--batch",
+        "32",
+        "--on-failure",
+        "continue",
+        "--out",
+        "run",
+        cwd=tmp_path,
+    )
     wait_for_records(2, process, tmp_path / "run")
     os.kill(rank_pids(process)[2], signal.SIGKILL)
     stderr = said(process, 0)

@@ -45,8 +45,13 @@ def test_tiny_runs_and_is_reported_again(tmp_path: Path, run: Run) -> None:
     assert found["complete"] == pytest.approx(found["all-reduce"], abs=0.01)
     assert {path.name for path in (tmp_path / "run").iterdir()} == {
         "run_manifest.json",
-        "config.json", "metrics.jsonl", "result.json", "report.html", "figures", "tables"
-    }  # fmt: skip
+        "config.json",
+        "metrics.jsonl",
+        "result.json",
+        "report.html",
+        "figures",
+        "tables",
+    }
     again = run("decentral", "report", "run", "--out", "again")
     assert again["tables"]["cells"] == document["tables"]["cells"]
     assert (tmp_path / "again" / "report.html").exists()

@@ -41,7 +41,7 @@ def test_the_mean_and_the_distance_to_it(ranks: list[dict[str, Any]]) -> None:
     assert worst(ranks, "disagreement") < 1e-5
 
 
-def test_every_neighbour_is_sent_the_model_once_a_step(ranks: list[dict[str, Any]]) -> None:
+def test_every_neighbor_is_sent_the_model_once_a_step(ranks: list[dict[str, Any]]) -> None:
     assert {found["sent_bytes"] for found in ranks} == {2.0}  # exp at 4 ranks: 1 and 2 before
 
 

@@ -4,9 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253
+import torch
 from runner import run_python
-from transformers import GPT2LMHeadModel  # noqa: TID253
+from transformers import GPT2LMHeadModel
 
 pytestmark = pytest.mark.slow
 

@@ -137,8 +137,11 @@ def test_plan_through_the_command(tmp_path: Path) -> None:
     done = command("plan", "--stages", "4", "--micro-batches", "1", "--json", cwd=tmp_path)
     rows = json.loads(done.stdout)["tables"]["strategies"]
     assert {row["strategy"]: round(row["period"], 2) for row in rows} == {
-        "local": 3.3, "pairwise": 6.0, "3-wise": 9.0, "end-to-end": 12.0
-    }  # fmt: skip
+        "local": 3.3,
+        "pairwise": 6.0,
+        "3-wise": 9.0,
+        "end-to-end": 12.0,
+    }
 
 
 def test_a_benchmark_answers_on_a_page(tmp_path: Path) -> None:

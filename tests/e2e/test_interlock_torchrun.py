@@ -37,9 +37,19 @@ def test_two_machines_train_what_one_process_does(tmp_path: Path) -> None:
         listener.bind(("127.0.0.1", 0))
         port = listener.getsockname()[1]
     launch = (
-        "--nnodes", "2", "--nproc-per-node", "2", "--rdzv-backend", "c10d", "--rdzv-id", "test",
-        "--rdzv-endpoint", f"127.0.0.1:{port}", "--local-addr", "127.0.0.1",
-    )  # fmt: skip
+        "--nnodes",
+        "2",
+        "--nproc-per-node",
+        "2",
+        "--rdzv-backend",
+        "c10d",
+        "--rdzv-id",
+        "test",
+        "--rdzv-endpoint",
+        f"127.0.0.1:{port}",
+        "--local-addr",
+        "127.0.0.1",
+    )
     settings = ("--strategy", "3-wise", "--finish", "end-to-end")
     nodes = [
         start(tmp_path, *launch, training=(*TRAIN, *settings, "--out", "two")) for _ in range(2)
@@ -55,9 +65,12 @@ def test_two_machines_train_what_one_process_does(tmp_path: Path) -> None:
 def test_a_killed_stage_ends_the_run_which_resumes_without_torchrun(tmp_path: Path) -> None:
     folder, settings = tmp_path / "cut", (*TRAIN, "--epochs", "12")
     launch = start(
-        tmp_path, "--standalone", "--nproc-per-node", "3",
+        tmp_path,
+        "--standalone",
+        "--nproc-per-node",
+        "3",
         training=(*settings, "--out", str(folder)),
-    )  # fmt: skip
+    )
     log = folder / "metrics.jsonl"
     wait_until(lambda: log.is_file() and log.read_text("utf-8"), launch)
     os.kill(child_pids(launch.pid)[2], signal.SIGKILL)  # torchrun starts the ranks in order

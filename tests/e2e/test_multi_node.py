@@ -10,7 +10,7 @@ import signal
 from pathlib import Path
 
 import pytest
-import torch.distributed as dist  # noqa: TID253
+import torch.distributed as dist
 from runner import TIMEOUT_S, start_mlscale, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]

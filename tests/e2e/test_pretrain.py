@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - it reads what was trained
+import torch
 from runner import TIMEOUT_S, run_python, start_python, wait_until
 from safetensors.torch import load_file
 
@@ -20,9 +20,17 @@ pytestmark = pytest.mark.slow
 
 TIMES = ("tokens_per_s", "flops_utilisation")
 RUN = [
-    "-m", "mlscale", "pretrain", "run", "--preset", "tiny", "--threads", "1",
-    "--number-format", "float32",
-]  # fmt: skip
+    "-m",
+    "mlscale",
+    "pretrain",
+    "run",
+    "--preset",
+    "tiny",
+    "--threads",
+    "1",
+    "--number-format",
+    "float32",
+]
 
 
 def records(folder: Path) -> list[dict[str, Any]]:

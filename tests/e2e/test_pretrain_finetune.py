@@ -29,9 +29,21 @@ def test_a_trained_encoder_learns_a_task(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     table.write_text("text,label\n" + "to read,1\nto write,0\n" * 40)
     done = run_mlscale(
-        "pretrain", "finetune", model, "--task", table, "--epochs", 1, "--seeds", 2,
-        "--floors", "bag-of-words", "--out", out, "--json",
-    )  # fmt: skip
+        "pretrain",
+        "finetune",
+        model,
+        "--task",
+        table,
+        "--epochs",
+        1,
+        "--seeds",
+        2,
+        "--floors",
+        "bag-of-words",
+        "--out",
+        out,
+        "--json",
+    )
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert result["status"] == "complete"

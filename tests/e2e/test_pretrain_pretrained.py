@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from transformers import AutoConfig, AutoModel, AutoTokenizer, pipeline  # noqa: TID253
+import torch
+from transformers import AutoConfig, AutoModel, AutoTokenizer, pipeline
 
-from mlscale.pretrain.reading.framing import LibraryTokenizer
+from mlscale.pretrain.data.framing import LibraryTokenizer
 
 pytestmark = pytest.mark.slow
 
@@ -53,13 +53,29 @@ def test_a_model_of_others_learns_and_is_kept(
     pretrained: Callable[[str], Path], here: Callable[..., Any], tmp_path: Path
 ) -> None:
     folder, table = pretrained("sentence-transformers/all-MiniLM-L6-v2"), tmp_path / "films.csv"
-    rows = [f"a {word} film no. {n},{label}" for n in range(30) for word, label in
-            (("charming", "good"), ("dreadful", "bad"))]  # fmt: skip
+    rows = [
+        f"a {word} film no. {n},{label}"
+        for n in range(30)
+        for word, label in (("charming", "good"), ("dreadful", "bad"))
+    ]
     table.write_text("\n".join(["text,label", *rows]))
     done = here(
-        "pretrain", "finetune", str(folder), "--task", str(table), "--epochs", "2", "--seeds", "1",
-        "--lr", "2e-4", "--device", "cpu", "--out", "tuned",
-    )  # fmt: skip
+        "pretrain",
+        "finetune",
+        str(folder),
+        "--task",
+        str(table),
+        "--epochs",
+        "2",
+        "--seeds",
+        "1",
+        "--lr",
+        "2e-4",
+        "--device",
+        "cpu",
+        "--out",
+        "tuned",
+    )
     assert done.returncode == 0, done.stderr
     ask: Any = pipeline("text-classification", "tuned/model")
     done = here("pretrain", "predict", "tuned", "films.csv", "--json")

@@ -23,9 +23,22 @@ def test_a_grid_answers_with_a_report(tmp_path: Path) -> None:
     table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
     settings.write_text('{"vocab_size": 150, "batch_chars": 16000, "num_validations": 2}')
     grid = (
-        "--config", settings, "--corpus", words, "--tasks", table, "--tokenizers", "bpe",
-        "--seeds", 1, "--tune-epochs", 1, "--out", tmp_path / "grid", "--json",
-    )  # fmt: skip
+        "--config",
+        settings,
+        "--corpus",
+        words,
+        "--tasks",
+        table,
+        "--tokenizers",
+        "bpe",
+        "--seeds",
+        1,
+        "--tune-epochs",
+        1,
+        "--out",
+        tmp_path / "grid",
+        "--json",
+    )
     first = study(*grid, "--boundaries", "none")
     more = study(*grid, "--boundaries", "none,marker")
     assert first["status"] == more["status"] == "complete"

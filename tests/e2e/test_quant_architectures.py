@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers as hf  # noqa: TID253 - every test here needs it
+import torch
+import transformers as hf
 
 from mlscale.cli.main import run_command
-from mlscale.quant.int8.restore import load_quantized
+from mlscale.quant.runtime.restore import load_quantized
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,19 +22,30 @@ BASE: dict[str, Any] = {"vocab_size": 96, "hidden_size": 64, "num_hidden_layers"
 ENCODER = BASE | {"intermediate_size": 128, "num_attention_heads": 4, "pad_token_id": 0}
 DECODER = ENCODER | {"num_key_value_heads": 2, "head_dim": 16}
 HYBRID = DECODER | {
-    "layer_types": ["linear_attention", "full_attention"], "linear_key_head_dim": 16,
-    "linear_value_head_dim": 16, "linear_num_key_heads": 2, "linear_num_value_heads": 4,
-    "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32,
+    "layer_types": ["linear_attention", "full_attention"],
+    "linear_key_head_dim": 16,
+    "linear_value_head_dim": 16,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4,
+    "num_experts": 4,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 32,
     "shared_expert_intermediate_size": 64,
-}  # fmt: skip
+}
 T5: dict[str, Any] = {
-    "vocab_size": 96, "d_model": 64, "d_kv": 16, "d_ff": 96, "num_layers": 1, "num_heads": 4,
+    "vocab_size": 96,
+    "d_model": 64,
+    "d_kv": 16,
+    "d_ff": 96,
+    "num_layers": 1,
+    "num_heads": 4,
     "decoder_start_token_id": 0,
-}  # fmt: skip
+}
 CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
     "llama": ("AutoModelForCausalLM", DECODER | {"intermediate_size": 101}),
     "llama4_text": (
-        "AutoModelForCausalLM", DECODER | {"num_local_experts": 2, "intermediate_size_mlp": 128}
+        "AutoModelForCausalLM",
+        DECODER | {"num_local_experts": 2, "intermediate_size_mlp": 128},
     ),
     "gemma3_text": ("AutoModelForCausalLM", DECODER),
     "qwen3": ("AutoModelForCausalLM", DECODER | {"tie_word_embeddings": True}),
@@ -42,7 +53,7 @@ CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
     "mamba": ("AutoModelForCausalLM", BASE | {"state_size": 4}),
     "modernbert": ("AutoModelForMaskedLM", ENCODER),
     "t5": ("AutoModelForSeq2SeqLM", T5),
-}  # fmt: skip
+}
 IRREPLACEABLE = {
     "llama4_text": {"router", "experts"},
     "qwen3_next": {"experts"},

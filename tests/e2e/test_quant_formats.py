@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - the same
-from tokenizers import ByteLevelBPETokenizer  # noqa: TID253 - the same
+import torch
+import transformers
+from tokenizers import ByteLevelBPETokenizer
 
 from mlscale.cli import main
-from mlscale.quant.int8.restore import load_quantized
 from mlscale.quant.loading.load import load_checkpoint
+from mlscale.quant.runtime.restore import load_quantized
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,9 +21,14 @@ pytestmark = pytest.mark.slow
 
 TEXT = "the cat sat on the mat while the dog slept by the door and the rain fell " * 40
 SIZES: dict[str, Any] = {
-    "vocab_size": 300, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2,
-    "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 128,
-}  # fmt: skip
+    "vocab_size": 300,
+    "hidden_size": 64,
+    "intermediate_size": 96,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 128,
+}
 
 
 def make(name: str) -> Any:

@@ -9,10 +9,10 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
+import torch
+import transformers
 from gguf_sources import CORPUS, TEXTS, make_backend, make_model, save_tokenizer
-from tokenizers import normalizers  # noqa: TID253 - transformers has imported it
+from tokenizers import normalizers
 
 from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError
@@ -122,7 +122,7 @@ def test_plain_numbers_are_read_as_they_were(
     assert "the GGUF file has no tokenizer" in found.notes
 
 
-def test_quantised_numbers_are_dequantised_and_it_is_said(tmp_path: Path) -> None:
+def test_quantized_numbers_are_dequantized_and_it_is_said(tmp_path: Path) -> None:
     model = random_llama()
     found = load_checkpoint(write(tmp_path / "model.gguf", model, quantized=True))
     weights = dict(found.model.named_parameters())

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import huggingface_hub
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
+import torch
+import transformers
 
 from mlscale.cli.main import run_command
 from mlscale.core.errors import UserError

@@ -9,8 +9,8 @@ from pathlib import Path
 os.environ["HF_HUB_OFFLINE"] = "1"
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
+import torch
+import transformers
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.checkpoint import vocabulary_size

@@ -22,15 +22,15 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 import jsonschema
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from runner import run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.metrics_log import read_records
-from mlscale.quant.examples.sequences import load_sequences
+from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.loading.checkpoint import vocabulary_size
 from mlscale.quant.loading.load import load_checkpoint
-from mlscale.quant.probe.outcome import ranked
-from mlscale.quant.probing.prober import Prober
+from mlscale.quant.probe.results import ranked
 
 pytestmark = pytest.mark.slow
 
@@ -106,9 +106,13 @@ def test_the_first_lines_of_the_readme(tmp_path: Path) -> None:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-c", " && ".join(line.split(" #")[0] for line in lines)],
-        cwd=tmp_path, env=os.environ | {"PATH": path}, capture_output=True, text=True,
-        timeout=TIMEOUT_S, check=False,
-    )  # fmt: skip
+        cwd=tmp_path,
+        env=os.environ | {"PATH": path},
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith("GPT2LMHeadModel: 24 matrices, 100 % of 42.5M")
     assert "base model: distilbert/distilgpt2" in done.stdout
@@ -136,9 +140,11 @@ def test_minilm(tmp_path: Path) -> None:
     assert len(layers(found)) == 36
     assert found["tables"]["coverage"]["share"] == 1.0
     for scheme, expected in {
-        "w8a8": (37.4, 29.8), "llm-int8": (38.6, 30.6), "smoothquant": (39.7, 31.1),
+        "w8a8": (37.4, 29.8),
+        "llm-int8": (38.6, 30.6),
+        "smoothquant": (39.7, 31.1),
         "w4-column": (18.3, 12.6),
-    }.items():  # fmt: skip
+    }.items():
         assert mean(found, scheme) == pytest.approx(expected[0], abs=1)
         assert worst(found, scheme) == pytest.approx(expected[1], abs=3)
     assert outliers(found) == [223]
@@ -152,8 +158,10 @@ def test_rxnfp(tmp_path: Path) -> None:
     found = run("--ckpt", str(ckpt), "--text", text, "--sequences", "15", cwd=tmp_path)
     assert len(layers(found)) == 72
     for scheme, expected in {
-        "w8a8": (40.1, 32.2), "llm-int8": (42.0, 32.2), "smoothquant": (42.6, 34.4),
-    }.items():  # fmt: skip
+        "w8a8": (40.1, 32.2),
+        "llm-int8": (42.0, 32.2),
+        "smoothquant": (42.6, 34.4),
+    }.items():
         assert mean(found, scheme) == pytest.approx(expected[0], abs=2)
         assert worst(found, scheme) == pytest.approx(expected[1], abs=4)
     assert outliers(found) == [213]
@@ -175,15 +183,21 @@ def test_smollm2(smollm2: Path, tmp_path: Path) -> None:
     assert found["tables"]["coverage"]["share"] == 1.0
     assert any("Q4_1" in note for note in found["notes"])
     for scheme, expected in {
-        "w8a8": (31.6, 18.7), "llm-int8": (34.7, 22.8), "w4-column": (17.2, 11.2),
-    }.items():  # fmt: skip
+        "w8a8": (31.6, 18.7),
+        "llm-int8": (34.7, 22.8),
+        "w4-column": (17.2, 11.2),
+    }.items():
         assert mean(found, scheme) == pytest.approx(expected[0], abs=1)
         assert worst(found, scheme) == pytest.approx(expected[1], abs=2)
     whole = {row["scheme"]: row for row in found["tables"]["model"]}
     for scheme, kl, top1 in (
-        ("w8", 0.0031, 0.959), ("w8a8", 0.031, 0.898), ("llm-int8", 0.0165, 0.927),
-        ("per-tensor", 0.74, 0.573), ("w4-column", 0.725, 0.577), ("w4-group", 0.46, 0.638),
-    ):  # fmt: skip
+        ("w8", 0.0031, 0.959),
+        ("w8a8", 0.031, 0.898),
+        ("llm-int8", 0.0165, 0.927),
+        ("per-tensor", 0.74, 0.573),
+        ("w4-column", 0.725, 0.577),
+        ("w4-group", 0.46, 0.638),
+    ):
         assert kl / 2 < whole[scheme]["kl"] < kl * 2
         assert whole[scheme]["top1"] == pytest.approx(top1, abs=0.08)
     massive = found["tables"]["massive"]
@@ -213,9 +227,12 @@ def test_outliers_put_into_smollm2_are_named_and_what_they_break_is_mended(smoll
     checkpoint = load_checkpoint(smollm2)
     model: Any = checkpoint.model
     sequences = load_sequences(
-        "", tokenizer=checkpoint.tokenizer, vocabulary=vocabulary_size(checkpoint), length=128,
+        "",
+        tokenizer=checkpoint.tokenizer,
+        vocabulary=vocabulary_size(checkpoint),
+        length=128,
         num_sequences=2,
-    )  # fmt: skip
+    )
     ids_BN = torch.stack(sequences.ids)
     with torch.no_grad():
         exact = model(ids_BN, use_cache=False).logits

@@ -7,11 +7,11 @@ import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from transformers import AutoModel, AutoTokenizer  # noqa: TID253 - the same
+import torch
+from transformers import AutoModel, AutoTokenizer
 
 from mlscale.cli import main
-from mlscale.quant.int8.restore import load_quantized
+from mlscale.quant.runtime.restore import load_quantized
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -65,5 +65,8 @@ def test_it_means_the_same_in_integers(
     assert main.run_command(["quant", "diff", str(minilm), out, "--json"]) == 0
     counts = json.loads(capsys.readouterr().out)["metrics"]
     assert {name: counts[name]["value"] for name in ("same", "changed", "removed", "added")} == {
-        "same": 63, "changed": 40, "removed": 0, "added": 0,
-    }  # fmt: skip
+        "same": 63,
+        "changed": 40,
+        "removed": 0,
+        "added": 0,
+    }

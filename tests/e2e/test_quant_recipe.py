@@ -27,7 +27,7 @@ def run(*arguments: str, cwd: Path) -> dict[str, Any]:
     return document
 
 
-def test_tiny_trains_quantises_and_reports(tmp_path: Path) -> None:
+def test_tiny_trains_quantizes_and_reports(tmp_path: Path) -> None:
     document = run(*RECIPE, "--out", "run", cwd=tmp_path)
     assert document["status"] == "complete"
     rows = document["tables"]["conditions"]
@@ -38,16 +38,32 @@ def test_tiny_trains_quantises_and_reports(tmp_path: Path) -> None:
     assert document["tables"]["verdict"]["W8A8"].startswith("Too small to show degradation")
     assert {path.name for path in (tmp_path / "run").iterdir()} == {
         "run_manifest.json",
-        "config.json", "metrics.jsonl", "result.json", "report.html", "figures", "tables"
-    }  # fmt: skip
+        "config.json",
+        "metrics.jsonl",
+        "result.json",
+        "report.html",
+        "figures",
+        "tables",
+    }
 
 
 @pytest.mark.usefixtures("blank_figures")
 def test_a_killed_grid_resumes_to_the_result_of_an_unbroken_one(tmp_path: Path) -> None:
     arguments = [
-        *RECIPE, "--dropouts", "0,0.1", "--formats", "bfloat16", "--weight-decays", "0.1",
-        "--seeds", "1", "--steps", "200", "--workers", "1",
-    ]  # fmt: skip
+        *RECIPE,
+        "--dropouts",
+        "0,0.1",
+        "--formats",
+        "bfloat16",
+        "--weight-decays",
+        "0.1",
+        "--seeds",
+        "1",
+        "--steps",
+        "200",
+        "--workers",
+        "1",
+    ]
     process = start_mlscale(*arguments, "--out", "killed", cwd=tmp_path)
     folder, metrics = tmp_path / "killed", tmp_path / "killed" / "metrics.jsonl"
     wait_until(lambda: len(read_records(metrics)) >= 60, process)  # during the second training run
@@ -68,9 +84,19 @@ def test_a_killed_grid_resumes_to_the_result_of_an_unbroken_one(tmp_path: Path) 
 @pytest.mark.usefixtures("blank_figures")
 def test_kept_models_are_folders_that_transformers_reads(tmp_path: Path) -> None:
     arguments = [
-        *RECIPE, "--dropouts", "0", "--formats", "float32", "--weight-decays", "0.1",
-        "--clips", "1", "--seeds", "1", "--keep-models",
-    ]  # fmt: skip
+        *RECIPE,
+        "--dropouts",
+        "0",
+        "--formats",
+        "float32",
+        "--weight-decays",
+        "0.1",
+        "--clips",
+        "1",
+        "--seeds",
+        "1",
+        "--keep-models",
+    ]
     run(*arguments, "--out", "run", cwd=tmp_path)
     names = {path.name for path in (tmp_path / "run" / "models").iterdir()}
     (model,) = names - {"validation.npy"}

@@ -47,14 +47,23 @@ def test_a_second_start_trains_nothing_again(tmp_path: Path) -> None:
     gold, out = tmp_path / "gold.csv", tmp_path / "run"
     gold.write_text(GOLD, encoding="utf-8")
     flags = (
-        "--models", "bpe,wordpiece", "--vocab-size", "1500,3000", "--gold", f"morphscore:{gold}",
-        "--words", "reloaded,unused",
-    )  # fmt: skip
+        "--models",
+        "bpe,wordpiece",
+        "--vocab-size",
+        "1500,3000",
+        "--gold",
+        f"morphscore:{gold}",
+        "--words",
+        "reloaded,unused",
+    )
     document = compare(out, *flags)
     rows = document["tables"]["tokenizers"]
     assert [(row["name"], row["size"]) for row in rows[:4]] == [
-        ("bpe-default", 3000), ("bpe-prime", 3000), ("bpe-default", 1500), ("bpe-prime", 1500),
-    ]  # fmt: skip
+        ("bpe-default", 3000),
+        ("bpe-prime", 3000),
+        ("bpe-default", 1500),
+        ("bpe-prime", 1500),
+    ]
     assert {row["golds"]["morphscore"]["f1"]["n"] for row in rows} == {32}
     for word in document["tables"]["words"]:
         assert {cut.replace("|", "") for cut in word["cuts"].values()} == {word["word"]}
@@ -69,9 +78,18 @@ def test_what_was_trained_can_be_compared_with(tmp_path: Path) -> None:
     compare(tmp_path / "first", "--gold", "none", "--models", "bpe", "--vocab-size", "1000")
     own = tmp_path / "first" / "tokenizers" / "bpe-prime-1000"
     document = compare(
-        tmp_path / "second", "--gold", "none", "--models", "wordpiece", "--vocab-size", "1000",
-        "--tokenizers", str(own), "--flota", "2",
-    )  # fmt: skip
+        tmp_path / "second",
+        "--gold",
+        "none",
+        "--models",
+        "wordpiece",
+        "--vocab-size",
+        "1000",
+        "--tokenizers",
+        str(own),
+        "--flota",
+        "2",
+    )
     *_, row, first, _, _ = document["tables"]["tokenizers"]
     assert (first["name"], first["kind"]) == ("wordpiece-default+flota2", "flota")
     assert (row["name"], row["size"], row["vocabulary_size"]) == ("bpe-prime-1000", None, 1000)

@@ -13,9 +13,9 @@ from mlscale.core.metrics_log import read_records
 from mlscale.tokenize.encoding.choose import coder_for
 from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.reader import open_ids
-from mlscale.tokenize.loaded.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.loaded.saving import files_of
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
+from mlscale.tokenize.tokenizer.saving import files_of
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 
@@ -43,7 +43,7 @@ main()
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with real text, a tokeniser trained on it, and settings for short shards."""
+    """A folder with real text, a tokenizer trained on it, and settings for short shards."""
     folder = tmp_path_factory.mktemp("encode")
     sources = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))
     text = "\n\n".join(one.read_text(encoding="utf-8") for one in sources)[:1_500_000]
@@ -98,7 +98,7 @@ def test_ids_are_those_of_each_document(folder: Path) -> None:
 
 @pytest.mark.parametrize("byte_level", [False, True])
 @pytest.mark.parametrize("model", ["bpe", "wordpiece", "unigram"])
-def test_real_lines_have_the_ids_of_the_tokenisers(
+def test_real_lines_have_the_ids_of_the_tokenizers(
     folder: Path, model: str, byte_level: bool
 ) -> None:
     """All nine variants, on characters and on bytes, with spaces and without."""

@@ -9,7 +9,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from tokenizers import (  # noqa: TID253 - to train what others use
+from tokenizers import (
     BertWordPieceTokenizer,
     ByteLevelBPETokenizer,
     Regex,
@@ -21,16 +21,16 @@ from tokenizers import (  # noqa: TID253 - to train what others use
 
 from mlscale.tokenize.corpus.read import open_corpus
 from mlscale.tokenize.explorer.pack import pack, shipped
-from mlscale.tokenize.loaded.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.loaded.splitting import MARKER, WHITESPACE
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
+from mlscale.tokenize.tokenizer.splitting import MARKER, WHITESPACE
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.training import train_all, trainings_of
 from mlscale.tokenize.train.words import Words
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 NODE = shutil.which("node")
 pytestmark = [
@@ -78,7 +78,7 @@ def run_page(tokenizers: list[Tokenizer], texts: list[str]) -> Any:
 
 
 @pytest.mark.parametrize("byte_level", [False, True])
-def test_the_page_cuts_text_as_the_tokenisers_do(byte_level: bool) -> None:
+def test_the_page_cuts_text_as_the_tokenizers_do(byte_level: bool) -> None:
     variants = [
         Variant(model=model, spaces=spaces, byte_level=byte_level)
         for model in ("bpe", "wordpiece", "unigram")

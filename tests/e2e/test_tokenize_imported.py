@@ -1,4 +1,4 @@
-"""Pretrained tokenisers give the ids of transformers, from new folders and from old ones."""
+"""Pretrained tokenizers give the ids of transformers, from new folders and from old ones."""
 
 import shutil
 import subprocess
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +65,7 @@ def test_a_sentencepiece_model_leaves_transformers_able_to_read_others(
     shutil.copyfile(file, tmp_path / "spiece.model")
     (tmp_path / "config.json").write_text('{"model_type": "t5"}')
     code = (  # in a process of its own, which has not taken the types in before
-        "from mlscale.tokenize.loaded.loading import load_tokenizer\n"
+        "from mlscale.tokenize.tokenizer.loading import load_tokenizer\n"
         "from transformers import AutoTokenizer\n"
         f"ours = load_tokenizer({str(file)!r}).encode('a theatre').ids_T.tolist()\n"
         f"theirs = AutoTokenizer.from_pretrained({str(tmp_path)!r})\n"

@@ -11,11 +11,11 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.tokenize.loaded.export import run as export
-from mlscale.tokenize.loaded.export_config import ExportConfig
-from mlscale.tokenize.loaded.loading import load_tokenizer
-from mlscale.tokenize.loaded.saving import files_of
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.export import run as export
+from mlscale.tokenize.tokenizer.export_config import ExportConfig
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.saving import files_of
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 
@@ -38,10 +38,12 @@ KEPT = {"add_dummy_prefix": False, "normalization_rule_name": "identity"}
 def lines(seed: int, count: int) -> list[str]:
     rng = random.Random(seed)
     return [
-        " ".join(rng.choice(["", "un", "the "]) + rng.choice(NOUNS) + rng.choice(["", "s", ", "])
-                 for _ in range(rng.randint(1, 9)))
+        " ".join(
+            rng.choice(["", "un", "the "]) + rng.choice(NOUNS) + rng.choice(["", "s", ", "])
+            for _ in range(rng.randint(1, 9))
+        )
         for _ in range(count)
-    ]  # fmt: skip
+    ]
 
 
 @pytest.mark.parametrize("kind", ["unigram", "bpe"])
@@ -134,7 +136,7 @@ def test_what_is_no_model_is_refused(tmp_path: Path) -> None:
 def test_another_library_may_have_brought_the_types_of_messages() -> None:
     script = (
         "import sentencepiece.sentencepiece_model_pb2\n"
-        "from mlscale.tokenize.loaded.sentencepiece_reading import new_model\n"
+        "from mlscale.tokenize.tokenizer.sentencepiece_reading import new_model\n"
         "print(len(new_model().SerializeToString()))"
     )
     command = [sys.executable, "-c", script]

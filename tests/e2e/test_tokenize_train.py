@@ -12,7 +12,7 @@ import pytest
 from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.metrics_log import read_records
-from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 pytestmark = pytest.mark.slow
 

@@ -65,9 +65,17 @@ def free_port() -> int:
 
 def test_two_machines_share_one_run(tmp_path: Path) -> None:
     meeting = [
-        "--nnodes", "2", "--rdzv-backend", "c10d", "--rdzv-id", "test",
-        "--rdzv-endpoint", f"127.0.0.1:{free_port()}", "--local-addr", "127.0.0.1",
-    ]  # fmt: skip
+        "--nnodes",
+        "2",
+        "--rdzv-backend",
+        "c10d",
+        "--rdzv-id",
+        "test",
+        "--rdzv-endpoint",
+        f"127.0.0.1:{free_port()}",
+        "--local-addr",
+        "127.0.0.1",
+    ]
     command = torchrun(*meeting, *LAUNCHED, "--epochs", "2", "--out", "shared", processes=1)
     agents = [start_python(*command, cwd=tmp_path) for _ in range(2)]
     said = [agent.communicate(timeout=TIMEOUT_S) for agent in agents]

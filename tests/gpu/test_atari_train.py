@@ -4,7 +4,7 @@ import dataclasses
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.checkpoints import load_checkpoint
 from mlscale.core.runs import open_run

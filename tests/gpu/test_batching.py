@@ -1,8 +1,8 @@
 """Adaptive batches on a CUDA device: bfloat16 and scaled losses measure what float32 does."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.batching.controllers.schedules import Fixed
 from mlscale.batching.loop import Batching
@@ -17,9 +17,14 @@ def cosines(dtype: torch.dtype | None) -> list[float]:
     scaler = torch.amp.GradScaler("cuda") if dtype == torch.float16 else None
     records = []
     batching = Batching(
-        model, torch.optim.SGD(model.parameters(), lr=0.0), controller=Fixed(measures=True),
-        micro_batch=32, first_batch=128, scaler=scaler, log=records.append,
-    )  # fmt: skip
+        model,
+        torch.optim.SGD(model.parameters(), lr=0.0),
+        controller=Fixed(measures=True),
+        micro_batch=32,
+        first_batch=128,
+        scaler=scaler,
+        log=records.append,
+    )
     rng = torch.Generator().manual_seed(1)
     for _ in range(80):
         x = torch.randn(32, 64, generator=rng).cuda()

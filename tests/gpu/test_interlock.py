@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 pytestmark = pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two CUDA devices")
 TRAIN = ("-m", "mlscale", "interlock", "train", "--preset", "tiny", "--json", "--epochs", "1")

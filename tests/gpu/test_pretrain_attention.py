@@ -1,7 +1,7 @@
 """The kernel for documents of any length gives what the loop over them gives."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.pretrain.model.attention import documents_attention, has_kernel
 

@@ -1,7 +1,7 @@
 """Archives on a CUDA device: the same solutions give the same archive as on the CPU."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import make_cells
@@ -16,10 +16,12 @@ def test_archives_are_those_of_the_cpu(cells: str) -> None:
     archives = [
         Archive(
             make_cells(cells, torch.zeros(2, device=device), torch.ones(2, device=device), seed=0),
-            3, 2, device,
+            3,
+            2,
+            device,
         )
         for device in ("cpu", "cuda")
-    ]  # fmt: skip
+    ]
     for _ in range(5):
         # So few values that many solutions of a cell are equally good
         batch = (torch.rand(20_000, 3), torch.randint(9, (20_000,)).float(), torch.rand(20_000, 2))

@@ -4,7 +4,7 @@ import dataclasses
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.runs import open_run
 from mlscale.rl.robots.physics import CpuPhysics

@@ -184,14 +184,31 @@ COMMANDS = {"9b14b53": COMMANDS_9B14B53, "9c5f501": COMMANDS_9B14B53 + ADDED_IN_
 
 INTERRUPTED = {
     "9b14b53": (
-        "played", "agent", "agents-study", "replicas", "bench", "recipe", "vocabularies-compared",
-        "encoder", "tuned", "encoders-study",
+        "played",
+        "agent",
+        "agents-study",
+        "replicas",
+        "bench",
+        "recipe",
+        "vocabularies-compared",
+        "encoder",
+        "tuned",
+        "encoders-study",
     ),
     "9c5f501": (
-        "atari-parallel", "atari-replay", "qd-map-elites", "qd-cma-me", "qd-study", "walk-train",
-        "walk-study", "batch-train", "batch-study", "interlock-train", "interlock-bench",
+        "atari-parallel",
+        "atari-replay",
+        "qd-map-elites",
+        "qd-cma-me",
+        "qd-study",
+        "walk-train",
+        "walk-study",
+        "batch-train",
+        "batch-study",
+        "interlock-train",
+        "interlock-bench",
     ),
-}  # fmt: skip
+}
 """Runs that are stored a second time, under stopped/, as Ctrl-C left them halfway."""
 
 ONLY_RESUMED = ("atari-replay", "walk-study")
@@ -212,8 +229,12 @@ def write_inputs(folder: Path) -> None:
     (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
     parts = [(verb, f"{verb}er", "N", f"{verb}|er") for verb in VERBS if not verb.endswith("e")]
     (folder / "parts.tsv").write_text("".join("\t".join(one) + "\n" for one in parts))
-    rows = [f"{agent},{game},{seed},{seed * 9 + 3}" for agent in "ab" for game in ("pong", "alien")
-            for seed in range(3)]  # fmt: skip
+    rows = [
+        f"{agent},{game},{seed},{seed * 9 + 3}"
+        for agent in "ab"
+        for game in ("pong", "alien")
+        for seed in range(3)
+    ]
     (folder / "scores.csv").write_text("agent,game,seed,score\n" + "\n".join(rows) + "\n")
     settings = {"vocab_size": 200, "batch_chars": 16_000, "num_validations": 2}
     (folder / "encoder.json").write_text(json.dumps(settings))

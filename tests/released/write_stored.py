@@ -34,10 +34,12 @@ LEFT_OUT = ("report.html", "figures", "advice", "*.gif", "*.svg", "*.png")
 UNUSED = {
     "9b14b53": ("encoder/checkpoints", "encoders-study/models", "player/checkpoints/300"),
     "9c5f501": (
-        "encoder/checkpoints", "encoders-study/models", "player/checkpoints",
+        "encoder/checkpoints",
+        "encoders-study/models",
+        "player/checkpoints",
         "atari-study/breakout-s0/checkpoints",
     ),
-}  # fmt: skip
+}
 """Large directories that no test reads."""
 LARGE_BYTES = 100_000
 ELSEWHERE = "/data/study"

@@ -11,11 +11,11 @@ import tempfile
 import warnings
 from typing import Any
 
-import torch  # noqa: TID253
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
-from torch.nn.parallel import DistributedDataParallel  # noqa: TID253
-from torch.utils.checkpoint import checkpoint  # noqa: TID253
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 
 from mlscale.batching.loop import Batching
 

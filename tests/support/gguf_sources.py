@@ -6,9 +6,9 @@ import functools
 import json
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - every user needs it
-import transformers  # noqa: TID253 - every user needs it
-from tokenizers import (  # noqa: TID253 - every user needs it
+import torch
+import transformers
+from tokenizers import (
     AddedToken,
     Regex,
     Tokenizer,
@@ -69,9 +69,13 @@ def make_model(family: str, **settings: Any) -> Any:
         sizes = {"n_embd": 64, "n_layer": 2, "n_head": 4, "n_positions": 512}
     else:
         sizes = {
-            "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2,
-            "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 512,
-        }  # fmt: skip
+            "hidden_size": 64,
+            "intermediate_size": 96,
+            "num_hidden_layers": 2,
+            "num_attention_heads": 4,
+            "num_key_value_heads": 2,
+            "max_position_embeddings": 512,
+        }
     ids = {"vocab_size": VOCAB_SIZE, "bos_token_id": None, "eos_token_id": None}
     config = transformers.AutoConfig.for_model(family, **(sizes | ids | settings))
     model = transformers.AutoModelForCausalLM.from_config(config).eval()

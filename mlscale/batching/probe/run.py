@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import TrainConfig
 from mlscale.batching.controllers.schedules import Fixed
-from mlscale.batching.probe.outcome import result_of
+from mlscale.batching.probe.results import result_of
 from mlscale.batching.training.trainer import Trainer
 from mlscale.core.config import to_dict
 from mlscale.core.devices import choice_in_words, resolve_device, use_threads

@@ -54,9 +54,12 @@ def paint(figure: Figure, rows: Rows) -> None:
         for k, row in enumerate(rows):
             curve, style = row["curve"], look(k)
             (line,) = axes.plot(
-                curve[x], curve[y], color=style.color, linestyle=style.dashes,
+                curve[x],
+                curve[y],
+                color=style.color,
+                linestyle=style.dashes,
                 label=short(row["contender"]),
-            )  # fmt: skip
+            )
             handles += [line] if y == "test_loss" and x == "step" else []
         axes.set(xlabel=WORDS[x], ylabel=WORDS[y])
         if y == "batch":
@@ -91,11 +94,19 @@ def contenders_table(rows: Rows) -> SortableTable:
         ),
         rows=tuple(
             (
-                row["contender"], row["lr"], len(row["seeds"]), row["test_loss"]["mean"],
-                interval_of(row["test_loss"], 3), row["accuracy"]["mean"], row["mean_batch"],
-                row["steps"], row["steps_to_quality"], row["samples_to_quality"], row["verdict"],
+                row["contender"],
+                row["lr"],
+                len(row["seeds"]),
+                row["test_loss"]["mean"],
+                interval_of(row["test_loss"], 3),
+                row["accuracy"]["mean"],
+                row["mean_batch"],
+                row["steps"],
+                row["steps_to_quality"],
+                row["samples_to_quality"],
+                row["verdict"],
                 *row["projected_s"].values(),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import TrainConfig
-from mlscale.batching.study.outcome import compare
+from mlscale.batching.study.results import compare
 from mlscale.batching.training.trainer import WORKERS, Trainer, chosen_controller, last_sample
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import devices_for_jobs, resolve_device, use_threads
@@ -74,7 +74,11 @@ def training_runs(config: StudyConfig) -> list[tuple[str, dict[str, Any]]]:
             name,
             to_dict(
                 TrainConfig(
-                    **shared, controller=controller, batch=batch, lr=lr, seed=seed,
+                    **shared,
+                    controller=controller,
+                    batch=batch,
+                    lr=lr,
+                    seed=seed,
                     max_batch=max(config.max_batch, batch),
                 )
             ),
@@ -82,7 +86,7 @@ def training_runs(config: StudyConfig) -> list[tuple[str, dict[str, Any]]]:
         for seed in range(config.seed, config.seed + config.seeds)
         for lr in config.lrs
         for name, controller, batch in contenders
-    ]  # fmt: skip
+    ]
 
 
 def _shared(config: StudyConfig) -> dict[str, Any]:

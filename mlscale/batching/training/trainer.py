@@ -147,9 +147,11 @@ class Trainer:
         self.model.eval()
         with torch.no_grad():
             losses, accuracies = evaluate(
-                self._task, self._task.test, lambda x_B: iter([self.model(x_B)]),
+                self._task,
+                self._task.test,
+                lambda x_B: iter([self.model(x_B)]),
                 device=self._device,
-            )  # fmt: skip
+            )
         return {"test_loss": losses[0], "accuracy": accuracies[0]}
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:

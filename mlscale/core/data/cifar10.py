@@ -1,4 +1,4 @@
-"""CIFAR-10: 60,000 colour images of 32 x 32 pixels in 10 classes.
+"""CIFAR-10: 60,000 color images of 32 x 32 pixels in 10 classes.
 
 Source: Krizhevsky 2009, "Learning multiple layers of features from tiny images".
 """

@@ -26,7 +26,7 @@ EVERY = 5
 
 
 def load_digits() -> ImageSet:
-    """Return 1,797 grey images of 8 x 8 pixels, valued 0 to 16, in 10 classes.
+    """Return 1,797 gray images of 8 x 8 pixels, valued 0 to 16, in 10 classes.
 
     The set has no official test part: the fifth, tenth, ... image of each class makes one.
     """

@@ -1,4 +1,4 @@
-"""Fashion-MNIST: 70,000 grey images of clothes, 28 x 28 pixels, 10 classes.
+"""Fashion-MNIST: 70,000 gray images of clothes, 28 x 28 pixels, 10 classes.
 
 Source: Xiao, Rasul and Vollgraf 2017 (arXiv 1708.07747).
 """

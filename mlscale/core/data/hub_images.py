@@ -1,4 +1,4 @@
-"""Labelled images of a set on the hub that is too large for memory, decoded one by one.
+"""Labeled images of a set on the hub that is too large for memory, decoded one by one.
 
 Shape letters: N images.
 """

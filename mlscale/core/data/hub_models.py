@@ -1,4 +1,4 @@
-"""Models and tokenisers named on the command line: folders, files, or names of the hub."""
+"""Models and tokenizers named on the command line: folders, files, or names of the hub."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ def hub_name(name: Path | str) -> str | None:
 
 
 def local_model(name: Path | str, *, weights: bool = True) -> Path:
-    """Return where a model or tokeniser lies, downloaded into the hub's cache if need be.
+    """Return where a model or tokenizer lies, downloaded into the hub's cache if need be.
 
     Weights are taken as safetensors where the repository has them. No code is fetched.
 
     Args:
         name: A path, which is returned as it is, or `OWNER/NAME` or `hf:OWNER/NAME`.
-        weights: False where the tokeniser or the settings are all that is wanted.
+        weights: False where the tokenizer or the settings are all that is wanted.
 
     Raises:
         UserError: The hub has no such model, or cannot be reached.

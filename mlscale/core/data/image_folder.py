@@ -75,7 +75,7 @@ def read_square(
 
     Args:
         image: A file by its path or opened, or a pillow image, of any mode; what is transparent or
-            grey becomes colour. How a camera was turned is not looked at.
+            gray becomes color. How a camera was turned is not looked at.
         size: Its height and width afterwards, in pixels.
         share: How much of the shorter side the square is wide, in (0, 1].
         name: What an error calls the image; its path when empty.

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Images:
-    """Labelled images.
+    """Labeled images.
 
     Args:
         pixels_NCHW: (N, C, H, W) uint8.

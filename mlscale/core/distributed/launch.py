@@ -10,8 +10,8 @@ import threading
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-import torch.distributed as dist  # noqa: TID253 - nothing imports this early
-from torch._C._distributed_c10d import PrefixStore, TCPStore  # noqa: TID253
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, TCPStore
 
 from mlscale.core.distributed.agreement import check_launches, describe_launch
 from mlscale.core.distributed.monitor import MissingRankError, RankMonitor, is_transport_error

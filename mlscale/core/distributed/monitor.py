@@ -14,8 +14,8 @@ import secrets
 import time
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
+import torch
+import torch.distributed as dist
 
 from mlscale.core.distributed.store import FAILURE_TIMEOUT_S, POLL_INTERVAL_S, BoundedStore
 from mlscale.core.errors import WorkFailed

@@ -1,10 +1,10 @@
-"""A heat map as a table of coloured cells: each shows its number, and more on hovering."""
+"""A heat map as a table of colored cells: each shows its number, and more on hovering."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mlscale.core import colours
+from mlscale.core import colors
 
 GRADIENT_STOPS = 21
 
@@ -15,7 +15,7 @@ class HeatCell:
 
     Args:
         text: Its number, short.
-        level: How dark it is, 0 to 1; None where there is no number to colour it by.
+        level: How dark it is, 0 to 1; None where there is no number to color it by.
         details: What is shown on hovering or touching it, in lines.
     """
 
@@ -25,11 +25,11 @@ class HeatCell:
 
     @property
     def style(self) -> str:
-        """CSS of its colours."""
+        """CSS of its colors."""
         if self.level is None:
             return ""
-        background = colours.colour(self.level)
-        return f"background:{background};color:{colours.ink(background)}"
+        background = colors.colour(self.level)
+        return f"background:{background};color:{colors.ink(background)}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +42,7 @@ class HeatMap:
         columns: Names of columns.
         rows: Of each row its name, and a cell for each column; None where there is none.
         scale: What the legend shows: levels, pale to dark, and their texts.
-        scale_title: What colours stand for, with the unit.
+        scale_title: What colors stand for, with the unit.
     """
 
     caption: str
@@ -67,5 +67,5 @@ class HeatMap:
     def gradient(self) -> str:
         """CSS of the legend's bar."""
         last = GRADIENT_STOPS - 1
-        stops = ",".join(colours.colour(k / last) for k in range(GRADIENT_STOPS))
+        stops = ",".join(colors.colour(k / last) for k in range(GRADIENT_STOPS))
         return f"background:linear-gradient(to right,{stops})"

@@ -71,7 +71,7 @@ def standardised(pixels_NCHW: NDArray[np.uint8]) -> Scale:
 
 
 class InMemory:
-    """Labelled images as examples.
+    """Labeled images as examples.
 
     Attributes:
         x_N: (N, C, H, W) uint8.

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from torch import nn  # noqa: TID253 - classes below are networks; nothing imports this early
-from torch.nn import functional as F  # noqa: TID253 - the same
+from torch import nn
+from torch.nn import functional as F
 
 if TYPE_CHECKING:
     from torch import Tensor

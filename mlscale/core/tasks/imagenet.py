@@ -39,7 +39,7 @@ SIZE = 224
 
 MEAN = (0.485, 0.456, 0.406)
 DEVIATION = (0.229, 0.224, 0.225)
-"""Of ImageNet's colours on a scale of 0 to 1, as most libraries have them."""
+"""Of ImageNet's colors on a scale of 0 to 1, as most libraries have them."""
 
 HUB = "ILSVRC/imagenet-1k"
 

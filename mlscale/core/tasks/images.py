@@ -74,7 +74,7 @@ def make_fashion_mnist(
 def make_cifar10(name: str, *, data_dir: Path | None, max_train: int | None, seed: int) -> Task:
     """Return the task of telling animals and vehicles (3, 32, 32) apart.
 
-    Training images are shifted by up to four pixels, what comes in being the mean colour, and
+    Training images are shifted by up to four pixels, what comes in being the mean color, and
     half of them mirrored.
 
     Raises:

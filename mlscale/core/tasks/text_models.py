@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - classes below are networks; nothing imports this early
-from torch import nn  # noqa: TID253 - the same
-from torch.nn import functional as F  # noqa: TID253 - the same
+import torch
+from torch import nn
+from torch.nn import functional as F
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from typing import TypeVar
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 Kind = TypeVar("Kind", bound=type[torch.optim.Optimizer])
 

@@ -44,7 +44,7 @@ class Algorithm:
     takes_means: ClassVar[bool] = False
     """Whether it takes the mean of all in every so many steps, which users may choose."""
     vectors_per_step: ClassVar[float] = 1.0
-    """How many times the parameters every neighbour is sent in a step."""
+    """How many times the parameters every neighbor is sent in a step."""
 
     def __init__(self, x: Tensor, mixer: Mixer) -> None:
         self.x, self.mixer = x, mixer

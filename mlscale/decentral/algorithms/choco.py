@@ -18,14 +18,14 @@ class Choco(Algorithm):
 
     h = x - lr g; q = Q(h - x^), x^ += q everywhere; x+ = h + c (sum_j w_ij x^_j - x^_i). What is
     lost in q is still in the next difference. The sum is kept up by what comes, so no replica
-    stores its neighbours' copies, and the weights must stay the same from step to step.
+    stores its neighbors' copies, and the weights must stay the same from step to step.
 
     Args:
         x: (..., P) the parameters.
         mixer: Carries values between replicas.
         codec: The form, with the consensus step c.
 
-    Source: Koloskova, Stich and Jaggi 2019, in the form that needs no copy of each neighbour.
+    Source: Koloskova, Stich and Jaggi 2019, in the form that needs no copy of each neighbor.
     """
 
     summary: ClassVar[str] = "compressed differences with error feedback (CHOCO-SGD)"

@@ -1,4 +1,4 @@
-"""Decentralised SGD in both orders of stepping and averaging, and all-reduce, the baseline."""
+"""Decentralized SGD in both orders of stepping and averaging, and all-reduce, the baseline."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class AdaptThenCombine(Algorithm):
-    """Steps, then averages with the neighbours.
+    """Steps, then averages with the neighbors.
 
     Source: Cattivelli and Sayed 2010, the ATC form of diffusion; x <- W (x - lr g).
     """
@@ -21,7 +21,7 @@ class AdaptThenCombine(Algorithm):
     summary: ClassVar[str] = "step, then average with the neighbours"
 
     def after(self, lr: float) -> None:
-        """Take the neighbours' average."""
+        """Take the neighbors' average."""
         self.mixer.average(self.x, self.step, into=self.x)
         self.step += 1
 
@@ -42,7 +42,7 @@ class CombineWhileAdapt(Algorithm):
         self._wait: Wait = self.mixer.start(self.x, self.step)
 
     def settle(self) -> None:
-        """Take the neighbours' average."""
+        """Take the neighbors' average."""
         self._wait(into=self.x)
 
     def after(self, lr: float) -> None:

@@ -53,7 +53,7 @@ class GossipPGA(LocalSGD):
     vectors_per_step: ClassVar[float] = 1.0
 
     def after(self, lr: float) -> None:
-        """Take the neighbours' average, or everybody's."""
+        """Take the neighbors' average, or everybody's."""
         if (self.step + 1) % self._inner_steps:
             self.mixer.average(self.x, self.step, into=self.x)
         super().after(lr)

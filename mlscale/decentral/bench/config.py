@@ -124,9 +124,14 @@ class BenchConfig(Recipe, JobSettings):
 def tiny_bench() -> BenchConfig:
     """Return a benchmark that ends in seconds."""
     return BenchConfig(
-        graphs=("complete", "ring", "ada"), n=(4,), seeds=3, epochs=4, batch=8, lr=0.2,
+        graphs=("complete", "ring", "ada"),
+        n=(4,),
+        seeds=3,
+        epochs=4,
+        batch=8,
+        lr=0.2,
         max_train=256,
-    )  # fmt: skip
+    )
 
 
 BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {"tiny": tiny_bench}

@@ -65,9 +65,12 @@ def paint_against(figure: Figure, rows: Sequence[Row], measure: str, title: str)
         baseline = baseline_of(variant, n, rows)
         if baseline is not None:
             line = axes.axhline(
-                baseline["accuracy"]["mean"], color=INK, linewidth=1.0, linestyle=":",
+                baseline["accuracy"]["mean"],
+                color=INK,
+                linewidth=1.0,
+                linestyle=":",
                 label="all-reduce",
-            )  # fmt: skip
+            )
             if baseline["accuracy"]["ci95"]:
                 axes.axhspan(*baseline["accuracy"]["ci95"], color=INK, alpha=0.07, linewidth=0)
             handles["all-reduce"] = line

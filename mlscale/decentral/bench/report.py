@@ -51,9 +51,12 @@ def write_report(run: Run, result: Result, drawn: Sequence[TrainConfig], *, titl
     if tables["scales"]:
         sections.append(Section("Scales", (scales(tables["scales"]),)))
     report = report_on(
-        run, result, title=title, cards=_cards(rows, tables["correlations"]),
+        run,
+        result,
+        title=title,
+        cards=_cards(rows, tables["correlations"]),
         sections=tuple(sections),
-    )  # fmt: skip
+    )
     write_page(run, report)
 
 
@@ -75,18 +78,38 @@ def _figures(run: Run, rows: Sequence[Row]) -> list[Section]:
         return []
     means = "Large: means over seeds with 95 % intervals; small: seeds. Dotted: all-reduce."
     figures = (
-        ("accuracy_gini", paint_against, "gini", "gini of tensor norms over replicas",
-         f"Accuracy against dispersion. {means}"),
-        ("accuracy_connections", paint_against, "neighbours", "connections",
-         "Accuracy against connections: the most replicas that one receives from in a step. "
-         f"{means}"),
-        ("disagreement", paint_curves, "disagreement", "disagreement",
-         "Mean squared distance of replicas from their mean after each epoch, mean over seeds. "
-         "A graph whose replicas are exactly alike has no line."),
-        ("gini", paint_curves, "gini", "gini",
-         "Gini coefficient of tensor norms over replicas before mixing, mean over tensors and "
-         "seeds."),
-    )  # fmt: skip
+        (
+            "accuracy_gini",
+            paint_against,
+            "gini",
+            "gini of tensor norms over replicas",
+            f"Accuracy against dispersion. {means}",
+        ),
+        (
+            "accuracy_connections",
+            paint_against,
+            "neighbours",
+            "connections",
+            "Accuracy against connections: the most replicas that one receives from in a step. "
+            f"{means}",
+        ),
+        (
+            "disagreement",
+            paint_curves,
+            "disagreement",
+            "disagreement",
+            "Mean squared distance of replicas from their mean after each epoch, mean over seeds. "
+            "A graph whose replicas are exactly alike has no line.",
+        ),
+        (
+            "gini",
+            paint_curves,
+            "gini",
+            "gini",
+            "Gini coefficient of tensor norms over replicas before mixing, mean over tensors and "
+            "seeds.",
+        ),
+    )
     blocks = []
     for name, paint, measure, title, caption in figures:
         if measure != "neighbours" or any(row["neighbours"] for row in rows):

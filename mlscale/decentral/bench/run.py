@@ -19,8 +19,8 @@ from mlscale.core.engine.make import make_engine
 from mlscale.core.environment import usable_cpus
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.seeding import derive_seed
-from mlscale.decentral.bench.outcome import outcome
 from mlscale.decentral.bench.report import write_report
+from mlscale.decentral.bench.results import outcome
 from mlscale.decentral.bench.training_runs import make_cells, scale_at, training_runs_of
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from mlscale.core.safe_text import command_line
 from mlscale.core.stored_runs import read_run
 from mlscale.decentral.algorithms.fits import GRAPHLESS
 from mlscale.decentral.bench.config import BenchConfig
-from mlscale.decentral.bench.outcome import side_by_side
 from mlscale.decentral.bench.report import write_report
+from mlscale.decentral.bench.results import side_by_side
 from mlscale.decentral.bench.training_runs import Cell, TrainingRun, training_runs_of
 from mlscale.decentral.training.config import Recipe, TrainConfig
 

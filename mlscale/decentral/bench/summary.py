@@ -49,7 +49,7 @@ def cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
         for name in MEASURES:
             row[name] = over_seeds([one[name] for one in measured])
         if cell.graph is None:
-            row["neighbours"] = None  # a mean over all is no neighbour
+            row["neighbours"] = None  # a mean over all is no neighbor
         row["curves"] = _curves(done)
         rows.append(row)
     for row in rows:

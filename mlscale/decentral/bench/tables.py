@@ -30,7 +30,8 @@ def accuracies(rows: Sequence[Row]) -> SortableTable:
             *NAMES,
             Column("connections", "number", 1, "most replicas that one receives from", "links"),
             Column("accuracy, %", "percent", 2, "of the mean model", "accuracy"),
-            Column("95 %", short="95 %"), Column("less all-reduce", "percent", 2, short="gain"),
+            Column("95 %", short="95 %"),
+            Column("less all-reduce", "percent", 2, short="gain"),
             Column("its 95 %", short="95 %"),
             Column("replicas, %", "percent", 2, "mean accuracy of replicas by themselves"),
             Column("seeds", "number", 0),
@@ -38,15 +39,19 @@ def accuracies(rows: Sequence[Row]) -> SortableTable:
         ),
         rows=tuple(
             (
-                *_names(row), mean_of(row["neighbours"]),
-                mean_of(row["accuracy"]), interval_of(row["accuracy"], factor=100),
-                mean_of(row["difference"]), interval_of(row["difference"], factor=100),
-                mean_of(row["local_accuracy"]), len(row["seeds"]),
+                *_names(row),
+                mean_of(row["neighbours"]),
+                mean_of(row["accuracy"]),
+                interval_of(row["accuracy"], factor=100),
+                mean_of(row["difference"]),
+                interval_of(row["difference"], factor=100),
+                mean_of(row["local_accuracy"]),
+                len(row["seeds"]),
                 *(len(row[name]) for name in missing),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )
 
 
 def costs(rows: Sequence[Row]) -> SortableTable:
@@ -65,7 +70,8 @@ def costs(rows: Sequence[Row]) -> SortableTable:
         caption="How far apart replicas are, what each sends, and the time of these runs on this "
         "machine: a simulation's is that of all replicas in turn, and no forecast.",
         columns=(
-            *NAMES, Column("disagreement", "magnitude", 3, short="apart"),
+            *NAMES,
+            Column("disagreement", "magnitude", 3, short="apart"),
             *(
                 Column(f"{name}, 1e-3", "number", 3, short="gini, 1e-3" if name == "gini" else "")
                 for name in DISPERSION
@@ -76,13 +82,16 @@ def costs(rows: Sequence[Row]) -> SortableTable:
         ),
         rows=tuple(
             (
-                *_names(row), mean_of(row["disagreement"]),
+                *_names(row),
+                mean_of(row["disagreement"]),
                 *(mean_of(row[name], 1e3) for name in DISPERSION),
-                mean_of(row["sent_bytes_per_step"], 1e-6), times(row), mean_of(row["seconds"]),
+                mean_of(row["sent_bytes_per_step"], 1e-6),
+                times(row),
+                mean_of(row["seconds"]),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )
 
 
 def correlations(rows: Sequence[Row]) -> SortableTable:
@@ -90,19 +99,27 @@ def correlations(rows: Sequence[Row]) -> SortableTable:
     return SortableTable(
         caption="Spearman's rank correlation with accuracy over graphs, mean over seeds.",
         columns=(
-            Column("measure"), Column("n", "number", 0), Column("algorithm"),
-            Column("correlation", "number", 2), Column("95 %"), Column("graphs", "number", 0),
+            Column("measure"),
+            Column("n", "number", 0),
+            Column("algorithm"),
+            Column("correlation", "number", 2),
+            Column("95 %"),
+            Column("graphs", "number", 0),
             Column("seeds", "number", 0),
         ),
         rows=tuple(
             (
                 in_words(row["measure"]) + (f", {row['variant']}" if row["variant"] else ""),
-                row["n"], row["algorithm"], row["mean"], interval_of(row), row["graphs"],
+                row["n"],
+                row["algorithm"],
+                row["mean"],
+                interval_of(row),
+                row["graphs"],
                 len(row["seeds"]),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )
 
 
 def tensors(rows: Sequence[Row]) -> SortableTable:
@@ -111,24 +128,30 @@ def tensors(rows: Sequence[Row]) -> SortableTable:
         caption="Of each parameter tensor's norm over replicas before mixing: means over epochs "
         "and seeds.",
         columns=(
-            *NAMES, Column("tensor"),
+            *NAMES,
+            Column("tensor"),
             *(Column(f"{name}, 1e-3", "number", 3) for name in DISPERSION),
         ),
         rows=tuple(
             (
-                *_names(row), row["tensor"], *(1e3 * row[name] for name in DISPERSION),
+                *_names(row),
+                row["tensor"],
+                *(1e3 * row[name] for name in DISPERSION),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )
 
 
 def scales(rows: Sequence[Row]) -> SortableTable:
     """Return how long training runs are."""
     names = {
-        "n": "n", "batch": "batch of a replica", "steps_per_epoch": "steps an epoch",
-        "epochs": "epochs", "examples": "examples seen",
-    }  # fmt: skip
+        "n": "n",
+        "batch": "batch of a replica",
+        "steps_per_epoch": "steps an epoch",
+        "epochs": "epochs",
+        "examples": "examples seen",
+    }
     return SortableTable(
         caption="How long training runs are at each number of replicas.",
         columns=tuple(Column(name, "number", 0) for name in names.values()),

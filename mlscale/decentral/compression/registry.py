@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from mlscale.decentral.compression.quantise import Quantise
+from mlscale.decentral.compression.quantize import Quantise
 from mlscale.decentral.compression.sign import Sign
 from mlscale.decentral.compression.top_k import TopK
 
@@ -20,7 +20,7 @@ class Codec(Protocol):
 
     @property
     def consensus_step(self) -> float:
-        """How far CHOCO-SGD moves towards the neighbours' average; smaller for coarser forms."""
+        """How far CHOCO-SGD moves towards the neighbors' average; smaller for coarser forms."""
 
     def num_bytes(self, num_parameters: int) -> int:
         """Return S, which P alone decides."""

@@ -5,7 +5,7 @@ Letters: N ranks; E entries of a mixing matrix that are not zero.
 S is the model's size in bytes, alpha the latency of a message in seconds, B a rank's bandwidth in
 bytes per second, each way at once. All-reduce is by the ring algorithm: every rank sends 2(n-1)
 pieces of S/n one after another (Patarasuk and Yuan 2009, doi 10.1016/j.jpdc.2008.09.002). In a
-round of gossip every rank sends its whole model to its neighbours at once, so latency counts once;
+round of gossip every rank sends its whole model to its neighbors at once, so latency counts once;
 by doubling (`mlscale.decentral.exchange.doubling`) it counts in each round of that.
 """
 
@@ -99,7 +99,7 @@ def gossip_s(
         num_sends: d, the models that the busiest rank sends or receives.
         latency_s: Alpha, of one message.
         bandwidth: B of a network card in bytes per second.
-        ranks_per_nic: m, ranks that share a card. All neighbours count as on other machines,
+        ranks_per_nic: m, ranks that share a card. All neighbors count as on other machines,
             which is the worst case.
         num_waits: How often latency counts: once, or in every round of a sum made by doubling.
     """

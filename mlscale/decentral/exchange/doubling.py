@@ -1,4 +1,4 @@
-"""Averages over a window of neighbouring ranks by doubling: fewer messages, in rounds.
+"""Averages over a window of neighboring ranks by doubling: fewer messages, in rounds.
 
 In round j every rank knows the sum over a window of 2^j ranks. It makes that twice as wide with
 the sum of one other rank, and where the binary digits of the whole window ask for it, takes a

@@ -9,7 +9,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.errors import UserError
 

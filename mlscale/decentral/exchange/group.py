@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
-from torch import Tensor  # noqa: TID253
+import torch
+import torch.distributed as dist
+from torch import Tensor
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.exchange.flat import wide

@@ -52,7 +52,7 @@ class Mixer(Protocol):
     traffic: Traffic
 
     def start(self, x: Tensor, step: int) -> Wait:
-        """Begin to exchange values with the neighbours of a step's round.
+        """Begin to exchange values with the neighbors of a step's round.
 
         Args:
             x: (..., P) what every replica sends; unchanged until the exchange is waited for.

@@ -1,6 +1,6 @@
-"""Exchanges between processes: torch.distributed carries each replica's values to its neighbours.
+"""Exchanges between processes: torch.distributed carries each replica's values to its neighbors.
 
-Each neighbour's message is waited for by itself, so that one who is gone costs only what it would
+Each neighbor's message is waited for by itself, so that one who is gone costs only what it would
 have sent: in every round from then on its weight goes to the own value.
 
 Shape letters: P parameters; S bytes.
@@ -13,9 +13,9 @@ import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
-from torch import Tensor  # noqa: TID253
+import torch
+import torch.distributed as dist
+from torch import Tensor
 
 from mlscale.core.distributed import LostRankError, RankMonitor
 from mlscale.decentral.exchange.costs import all_reduce_bytes
@@ -44,7 +44,7 @@ class _Message:
 
 @dataclass(slots=True)
 class _Bucket:
-    """Neighbouring values with their messages, posted together.
+    """Neighboring values with their messages, posted together.
 
     Attributes:
         part: Where they lie in the flat tensor.
@@ -65,7 +65,7 @@ class _Bucket:
 
 
 class ProcessMixer:
-    """Sends to and receives from the neighbours of a round.
+    """Sends to and receives from the neighbors of a round.
 
     Args:
         rank: The own.
@@ -83,7 +83,7 @@ class ProcessMixer:
     bucket_bytes: ClassVar[int] = 1_000_000
     """Of a message: what is summed up is still in the processor's cache."""
     window_buckets: ClassVar[int] = 64
-    """Under way at once from a neighbour. Each needs a buffer; each window costs a latency."""
+    """Under way at once from a neighbor. Each needs a buffer; each window costs a latency."""
 
     def __init__(
         self,
@@ -122,7 +122,7 @@ class ProcessMixer:
                 self._finish(one)
                 own = weights.get(self._rank, 0.0) + self._left_behind(one, mixing)
                 part_P = total_P[one.part]
-                sum_P = wide(part_P)  # of half precision: rounded once, not at every neighbour
+                sum_P = wide(part_P)  # of half precision: rounded once, not at every neighbor
                 torch.mul(wide(x_P[one.part]), own, out=sum_P)
                 for message in one.arrived:
                     sum_P.add_(message.values, alpha=weights[message.peer])
@@ -149,7 +149,7 @@ class ProcessMixer:
         """Post the exchange of encoded values; see `Mixer.start_encoded`.
 
         Raises:
-            LostRankError: When waited for: a neighbour is gone, whose copy is needed.
+            LostRankError: When waited for: a neighbor is gone, whose copy is needed.
         """
         mixing, num_parameters = self._round_at(step), len(x_P)
         # Codecs compute on the CPU, wherever the values are.
@@ -284,7 +284,7 @@ class ProcessMixer:
 class DoublingMixer(ProcessMixer):
     """Makes the rounds of wide lattices and of the complete graph by doubling.
 
-    Sums are passed on, so a rank that is gone or late is missed by more than its neighbours, and
+    Sums are passed on, so a rank that is gone or late is missed by more than its neighbors, and
     the others cannot continue without it. Values are added in another order on each rank. Sums of
     half-precision values are passed on in float32, which never takes more bytes than to send to
     all.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.exchange.costs import all_reduce_bytes

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
-from torch.distributed.algorithms.join import Join, Joinable, JoinHook  # noqa: TID253
-from torch.utils.weak import TensorWeakRef  # noqa: TID253 - nothing imports this early
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.join import Join, Joinable, JoinHook
+from torch.utils.weak import TensorWeakRef
 
 from mlscale.core.errors import UserError
 from mlscale.core.training import eager

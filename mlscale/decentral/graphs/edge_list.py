@@ -9,7 +9,7 @@ What other programs write is read as what they mean: see `edge_text`. Lines that
 both ways, but where something shows that they cannot: a comment above them says "directed", both
 directions are named, weights of ranks' own only add up so, or networkx has written an edge that it
 writes of directed graphs alone. Row i of a matrix, as numpy, pandas and networkx write it, has the
-weights that rank i gives to what it receives, or 1 for each neighbour where links are both ways.
+weights that rank i gives to what it receives, or 1 for each neighbor where links are both ways.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rounds of few neighbours each that together are the exact mean, for any number of ranks.
+"""Rounds of few neighbors each that together are the exact mean, for any number of ranks.
 
 A round is built as groups of ranks: edges of a weight, the rest of a rank's weight its own.
 
@@ -29,7 +29,7 @@ def base_graph(num_ranks: int, most: int) -> list[Mixing]:
 
     Args:
         num_ranks: N.
-        most: k, neighbours a rank may have in a round.
+        most: k, neighbors a rank may have in a round.
     """
     together = _joined(num_ranks, most)
     simple = _simple(range(num_ranks), most)

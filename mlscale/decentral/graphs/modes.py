@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from mlscale.decentral.graphs.drawn import Matching
 from mlscale.decentral.graphs.mixing import TOLERANCE, Mixing
+from mlscale.decentral.graphs.random_graphs import Matching
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 ZERO = 1e-12
 """Norms below this are rounding."""
 DENSE_FROM = 16
-"""Neighbours from which a dense product is quicker than one neighbour by neighbour."""
+"""Neighbors from which a dense product is quicker than one neighbor by neighbor."""
 MOST_DOUBLINGS = 40
 """2^40 periods: a sum that has not settled by then grows for ever."""
 

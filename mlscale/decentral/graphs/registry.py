@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.drawn import Matching, equi_static
 from mlscale.decentral.graphs.edge_list import read_graph
 from mlscale.decentral.graphs.finite import base_graph
 from mlscale.decentral.graphs.links import (
@@ -22,6 +21,7 @@ from mlscale.decentral.graphs.links import (
 )
 from mlscale.decentral.graphs.mixing import Graph, Periodic
 from mlscale.decentral.graphs.names import GraphName, parse_name
+from mlscale.decentral.graphs.random_graphs import Matching, equi_static
 from mlscale.decentral.graphs.weights import damped, metropolis, uniform
 
 if TYPE_CHECKING:

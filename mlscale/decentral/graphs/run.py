@@ -1,4 +1,4 @@
-"""`mlscale decentral graphs`: neighbours, messages, how fast a graph mixes; and drawings of it."""
+"""`mlscale decentral graphs`: neighbors, messages, how fast a graph mixes; and drawings of it."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ class Properties:
     root of the factor by which the expected squared distance to the mean shrinks a round.
 
     Args:
-        degree: The most neighbours that a rank receives from in a round.
+        degree: The most neighbors that a rank receives from in a round.
         sends: Messages a rank sends a round, on average over ranks and rounds.
         rho: || W - J ||_2: what a period leaves of the distance to the mean, at most.
         rho_round: rho to the power of 1 / rounds of a period.
@@ -123,7 +123,7 @@ class Properties:
         lambda_min: The smallest eigenvalue of a static symmetric matrix, None for others.
         disagreement: Mean square distance to the mean, over ranks, when unit noise comes in before
             every round; None if it grows for ever.
-        effective: Effective neighbours by gamma; None where the mean is not kept.
+        effective: Effective neighbors by gamma; None where the mean is not kept.
         is_symmetric: Whether any two ranks give each other the same weight, in every round.
         keeps_mean: Whether the mean over ranks never changes.
         exact_after: Rounds from the first that leave exactly the mean, None if a period does not.
@@ -148,7 +148,7 @@ def measure(graph: Graph, *, gammas: Sequence[float] = GAMMAS) -> Properties:
 
     Args:
         graph: One with a period, or random matchings.
-        gammas: For the effective neighbours, each in [0, 1).
+        gammas: For the effective neighbors, each in [0, 1).
     """
     rounds = rounds_of(graph)
     decay = decay_of(graph)
@@ -210,7 +210,7 @@ def effective_neighbours(decay: Decay, num_ranks: int, gamma: float) -> float:
         num_ranks: N.
         gamma: By how much the variance shrinks in a round, in [0, 1).
 
-    Source: Vogels, Hendrikx and Jaggi 2022 (NeurIPS), the effective number of neighbours.
+    Source: Vogels, Hendrikx and Jaggi 2022 (NeurIPS), the effective number of neighbors.
     """
     alone = 1 / (1 - gamma)
     return alone / (alone / num_ranks + decay.disagreement(gamma))

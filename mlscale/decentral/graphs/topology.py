@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from mlscale.decentral.graphs.mixing import Graph, Mixing
 
 FEWEST = 2
-"""A ring: with fewer neighbours ranks fall apart."""
+"""A ring: with fewer neighbors ranks fall apart."""
 SMALL = 8
-"""Neighbours at first among few ranks: so few cost little."""
+"""Neighbors at first among few ranks: so few cost little."""
 ADA = "ada"
 
 
@@ -56,8 +56,8 @@ def neighbours_at(epoch: int, k0: int, gamma: Fraction | str) -> int:
 
     Args:
         epoch: From 0.
-        k0: Neighbours at first.
-        gamma: Neighbours lost in an epoch, as a fraction or as text ("0.29", "1/50"). A float is
+        k0: Neighbors at first.
+        gamma: Neighbors lost in an epoch, as a fraction or as text ("0.29", "1/50"). A float is
             refused: as one, floor(0.29 * 100) is 28.
 
     Raises:
@@ -86,11 +86,11 @@ def exact(gamma: Fraction | str) -> Fraction:
 
 
 def lattice_neighbours(k: int, num_ranks: int) -> int:
-    """Return how many neighbours a lattice of so many ranks has when k are asked for.
+    """Return how many neighbors a lattice of so many ranks has when k are asked for.
 
     Returns:
         num_ranks - 1, the complete graph, where k is at least that; else k rounded down to even,
-        since a lattice has as many neighbours on the left as on the right.
+        since a lattice has as many neighbors on the left as on the right.
     """
     return num_ranks - 1 if k >= num_ranks - 1 else k - k % 2
 
@@ -114,7 +114,7 @@ def stages(
 
 
 def default_k0(num_ranks: int) -> int:
-    """Return how many neighbours Ada begins with when nobody says: a quarter of the ranks.
+    """Return how many neighbors Ada begins with when nobody says: a quarter of the ranks.
 
     A lattice of a share f of many ranks has a spectral gap of 1 - sin(pi f) / (pi f), which is
     0.1 for a quarter, however many there are. Among few ranks it is 8, or all of them. Ours.
@@ -123,10 +123,10 @@ def default_k0(num_ranks: int) -> int:
 
 
 def default_gamma(k0: int, num_epochs: int) -> Fraction:
-    """Return the gamma that comes to two neighbours after three quarters of the epochs. Ours.
+    """Return the gamma that comes to two neighbors after three quarters of the epochs. Ours.
 
     Args:
-        k0: Neighbours at first.
+        k0: Neighbors at first.
         num_epochs: Epochs of the training, at least 1.
     """
     return Fraction(4 * max(k0 - FEWEST, 0), 3 * num_epochs)

@@ -27,7 +27,7 @@ def uniform(links: Links) -> Mixing:
 
 
 def metropolis(links: Links, name: str) -> Mixing:
-    """Return the round in which two neighbours give each other 1 / (1 + the larger degree).
+    """Return the round in which two neighbors give each other 1 / (1 + the larger degree).
 
     The rest is a rank's own weight, so the matrix is symmetric and keeps the mean.
 

@@ -17,9 +17,19 @@ if TYPE_CHECKING:
 LrRule = Literal["none", "sqrt", "linear"]
 EngineName = Literal["processes", "simulate"]
 AlgorithmName = Literal[
-    "atc", "awc", "sgp", "qg-dsgdm", "decentlam", "tracking", "d2", "choco", "pga", "local",
-    "diloco", "allreduce",
-]  # fmt: skip
+    "atc",
+    "awc",
+    "sgp",
+    "qg-dsgdm",
+    "decentlam",
+    "tracking",
+    "d2",
+    "choco",
+    "pga",
+    "local",
+    "diloco",
+    "allreduce",
+]
 REPLICA_MODULES = ("mlscale.decentral.training.engines.processes", "PIL.Image")
 """What a replica's process imports: its work and the reader of images."""
 CodecName = Literal["top-k", "sign", "quantise"]

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.core.checkpoints import checkpoint_steps, load_arrays
 from mlscale.core.seeding import generator

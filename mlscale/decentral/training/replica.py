@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.tasks.base import evaluate
 from mlscale.decentral.exchange.flat import FlatModel

@@ -1,4 +1,4 @@
-"""`mlscale decentral train`: replicas that average with their neighbours, and one mean model."""
+"""`mlscale decentral train`: replicas that average with their neighbors, and one mean model."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.errors import WorkFailed
 from mlscale.decentral.exchange.flat import limit_norm

@@ -11,10 +11,10 @@ import weakref
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import nn  # noqa: TID253
-from torch.autograd.graph import saved_tensors_hooks  # noqa: TID253
-from torch.utils.checkpoint import checkpoint  # noqa: TID253
+import torch
+from torch import nn
+from torch.autograd.graph import saved_tensors_hooks
+from torch.utils.checkpoint import checkpoint
 
 from mlscale.interlock.config import reach_of
 from mlscale.interlock.plan.simulation import pipeline_period, simulate

@@ -67,9 +67,12 @@ def paint(figure: Figure, rows: Rows) -> None:
         left.vlines(row["speedup"], 100 * low, 100 * high, color=style.color)
         left.plot(row["speedup"], 100 * found["mean"], color=style.color, marker=style.marker)
         handles += right.plot(
-            range(1, len(row["curve"]) + 1), row["curve"], color=style.color,
-            linestyle=style.dashes, label=short(row["strategy"]),
-        )  # fmt: skip
+            range(1, len(row["curve"]) + 1),
+            row["curve"],
+            color=style.color,
+            linestyle=style.dashes,
+            label=short(row["strategy"]),
+        )
     left.set(xlabel="times as fast as 1F1B, predicted", ylabel="accuracy, %")
     right.set(xlabel="epoch", ylabel="test loss, nats", yscale="log")
     losses = [loss for row in rows for loss in row["curve"]]
@@ -97,13 +100,18 @@ def strategies_table(rows: Rows) -> SortableTable:
         ),
         rows=tuple(
             (
-                row["strategy"], row["lr"], len(row["seeds"]), row["accuracy"]["mean"],
-                interval_of(row["accuracy"], 1, 100), row["test_loss"]["mean"],
-                row.get("noninferiority") or row.get("verdict"), row["speedup"],
+                row["strategy"],
+                row["lr"],
+                len(row["seeds"]),
+                row["accuracy"]["mean"],
+                interval_of(row["accuracy"], 1, 100),
+                row["test_loss"]["mean"],
+                row.get("noninferiority") or row.get("verdict"),
+                row["speedup"],
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )
 
 
 def costs_table(rows: Rows) -> SortableTable:
@@ -127,10 +135,14 @@ def costs_table(rows: Rows) -> SortableTable:
         ),
         rows=tuple(
             (
-                row["strategy"], row["speedup"], row.get("busy"),
-                max(row["activation_bytes"]) / 1e6, megabytes(row["activation_bytes"]),
-                max(row["hop_bytes"]) / 1e6, megabytes(row["hop_bytes"]),
+                row["strategy"],
+                row["speedup"],
+                row.get("busy"),
+                max(row["activation_bytes"]) / 1e6,
+                megabytes(row["activation_bytes"]),
+                max(row["hop_bytes"]) / 1e6,
+                megabytes(row["hop_bytes"]),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )

@@ -16,7 +16,7 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.tasks.base import evaluate
 from mlscale.interlock.bench.costs import costs_of
-from mlscale.interlock.bench.outcome import compare
+from mlscale.interlock.bench.results import compare
 from mlscale.interlock.config import TrainConfig
 from mlscale.interlock.stage import take_gradients
 from mlscale.interlock.training.learner import Learner, make_pipeline

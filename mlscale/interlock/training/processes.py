@@ -9,7 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch.distributed as dist  # noqa: TID253
+import torch.distributed as dist
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict, to_dict
@@ -90,7 +90,7 @@ def _follow(events: Iterator[Event], num_stages: int, observer: Observer, logged
                 observer.take(epoch, [report for _, report in sorted(reports.pop(epoch).items())])
                 (logged / str(epoch)).touch()
         elif isinstance(event, Failed):
-            # Who lost a neighbour fails too; the neighbour's own end says why.
+            # Who lost a neighbor fails too; the neighbor's own end says why.
             if not isinstance(event.error, MissingRankError):
                 raise _failure(event)
             missed = missed or event

@@ -82,9 +82,13 @@ def paint(figure: Figure, stages: Sequence[Sequence[Span]]) -> None:
         for kind, color in colors.items():
             spans = [(span[1] - begin, span[2] - span[1]) for span in stage if span[0] == kind]
             bars = axes.broken_barh(
-                [(1e3 * start, 1e3 * length) for start, length in spans], (row - 0.4, 0.8),
-                facecolors=color, edgecolors="white", linewidth=0.4, label=KINDS[kind],
-            )  # fmt: skip
+                [(1e3 * start, 1e3 * length) for start, length in spans],
+                (row - 0.4, 0.8),
+                facecolors=color,
+                edgecolors="white",
+                linewidth=0.4,
+                label=KINDS[kind],
+            )
             if spans:
                 handles.setdefault(kind, bars)
     axes.set_yticks(range(len(stages)), [f"stage {row + 1}" for row in range(len(stages))])

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 from safetensors.torch import save
 
 from mlscale.core.checkpoints import load_checkpoint
@@ -177,8 +177,10 @@ class Observer:
         for number, body in enumerate(self.bodies):
             tensors, _ = load_checkpoint(stage_folder(self.checkpoints, number), epochs)
             with torch.no_grad():
-                for kind, named in ((PARAMETER, body.named_parameters()),
-                                    (BUFFER, body.named_buffers())):  # fmt: skip
+                for kind, named in (
+                    (PARAMETER, body.named_parameters()),
+                    (BUFFER, body.named_buffers()),
+                ):
                     for name, one in named:
                         one.copy_(tensors[f"{kind}/body.{name}"])
 

@@ -11,8 +11,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
+import torch
+import torch.distributed as dist
 
 from mlscale.core.distributed import RankMonitor
 from mlscale.core.errors import WorkFailed
@@ -65,7 +65,7 @@ def groups_of(table: Sequence[Route], device: str, timeout_s: float = 600.0) -> 
 
 
 class Talking:
-    """Sends to the neighbours and receives from them, for an epoch.
+    """Sends to the neighbors and receives from them, for an epoch.
 
     A receive of NCCL that waits holds a part of the GPU. So a word goes ahead over gloo, and values
     are received when they are on their way.
@@ -127,7 +127,7 @@ class Talking:
         """Yield what has come; wait for something where nothing else can be done.
 
         Raises:
-            MissingRankError: A neighbour is gone or late.
+            MissingRankError: A neighbor is gone or late.
         """
         while True:
             try:
@@ -181,7 +181,7 @@ class StageEpoch:
         pipeline: What all stages have in common.
         learner: The own stage.
         epoch: Which.
-        talking: With the neighbours.
+        talking: With the neighbors.
     """
 
     def __init__(self, pipeline: Pipeline, learner: Learner, epoch: int, talking: Talking) -> None:

@@ -18,9 +18,9 @@ from functools import lru_cache
 from itertools import accumulate, chain, repeat
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch.nn import functional as F  # noqa: TID253
-from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS  # noqa: TID253
+import torch
+from torch.nn import functional as F
+from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

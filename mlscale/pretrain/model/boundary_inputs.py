@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
-from transformers import (  # noqa: TID253
+from torch import Tensor, nn
+from transformers import (
     ModernBertForMaskedLM,
     ModernBertForSequenceClassification,
     ModernBertForTokenClassification,

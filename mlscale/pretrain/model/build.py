@@ -6,9 +6,9 @@ import copy
 import math
 from typing import TYPE_CHECKING, Any, Literal
 
-import torch  # noqa: TID253 - nothing imports this early
-import transformers  # noqa: TID253
-from transformers import ModernBertConfig, RobertaConfig  # noqa: TID253
+import torch
+import transformers
+from transformers import ModernBertConfig, RobertaConfig
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed

@@ -1,4 +1,4 @@
-"""What is minimised: masked words, and where the boundary asks for it, where words begin.
+"""What is minimized: masked words, and where the boundary asks for it, where words begin.
 
 The loss over the vocabulary never holds all logits: its gradients are made with it, a few rows at a
 time, while their logits are at hand.
@@ -11,9 +11,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor, nn  # noqa: TID253
-from torch.nn import functional as F  # noqa: TID253
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 from numpy.typing import NDArray
 from scipy.special import expit, softmax
 
-from mlscale.pretrain.reading.framing import Framed
+from mlscale.pretrain.data.framing import Framed
+from mlscale.pretrain.finetune.tasks.tags import LETTERS, have_spans, spans_of
 from mlscale.pretrain.trained import plain_of
-from mlscale.pretrain.tuning.tasks.tags import LETTERS, have_spans, spans_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

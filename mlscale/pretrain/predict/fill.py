@@ -10,26 +10,26 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
+from mlscale.pretrain.data.framing import frame
 from mlscale.pretrain.predict.config import MASK, MASKS
-from mlscale.pretrain.reading.framing import frame
 from mlscale.pretrain.runs import newest_or
 from mlscale.pretrain.trained import load_trained, plain_of
-from mlscale.tokenize.loaded.splitting import CONTINUATION
-from mlscale.tokenize.loaded.tokenizer import Encoded
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION
+from mlscale.tokenize.tokenizer.tokenizer import Encoded
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
+    from mlscale.pretrain.data.framing import Framed
     from mlscale.pretrain.predict.config import FillConfig
-    from mlscale.pretrain.reading.framing import Framed
     from mlscale.pretrain.trained import Trained
-    from mlscale.tokenize.loaded.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 Ints = NDArray[np.int64]
 
@@ -152,7 +152,7 @@ def _joined(before: str, token: int, trained: Trained) -> str:
     Args:
         before: What stands in front of the mask.
         token: Id of the piece.
-        trained: Its tokeniser knows the marks; without any the text stays as it was typed.
+        trained: Its tokenizer knows the marks; without any the text stays as it was typed.
     """
     tokenizer = trained.tokenizer
     piece, surface = tokenizer.backend.id_to_token(token) or "", tokenizer.surface(token)

@@ -24,7 +24,7 @@ from mlscale.core.errors import UserError, nearest
 from mlscale.core.files import to_json, writing
 from mlscale.core.results import clean
 from mlscale.core.safe_text import csv_cell
-from mlscale.pretrain.tuning.tasks.columns import KNOWN, PAIRS, TEXTS
+from mlscale.pretrain.finetune.tasks.columns import KNOWN, PAIRS, TEXTS
 
 if TYPE_CHECKING:
     from typing import TextIO

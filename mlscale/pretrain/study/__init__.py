@@ -1,1 +1,1 @@
-"""The grid of tokenisers, ways of giving word boundaries, sizes and seeds."""
+"""The grid of tokenizers, ways of giving word boundaries, sizes and seeds."""

@@ -1,6 +1,6 @@
-"""The cells of a grid, and the tokenisers and tokens that their training runs share.
+"""The cells of a grid, and the tokenizers and tokens that their training runs share.
 
-Every way of giving boundaries comes with the tokenisers that it takes.
+Every way of giving boundaries comes with the tokenizers that it takes.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.pretrain.boundaries import check_tokenizer, make_boundary
-from mlscale.pretrain.reading.text import CHARS, IDS, REST, load_text
-from mlscale.pretrain.reading.tokenizer import train_tokenizer
+from mlscale.pretrain.data.text import CHARS, IDS, REST, load_text
+from mlscale.pretrain.data.tokenizer import train_tokenizer
 from mlscale.pretrain.study.config import ModelName
 from mlscale.pretrain.training.config import BoundaryName, ScaleName
-from mlscale.tokenize.loaded.loading import load_tokenizer
-from mlscale.tokenize.loaded.saving import OURS
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.saving import OURS
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.run import name_of
 
 if TYPE_CHECKING:
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import Record
     from mlscale.core.runs import Run
-    from mlscale.pretrain.reading.text import Text
+    from mlscale.pretrain.data.text import Text
     from mlscale.pretrain.study.config import StudyConfig
-    from mlscale.tokenize.loaded.splitting import Spaces
+    from mlscale.tokenize.tokenizer.splitting import Spaces
 
 CELL = ("scale", "tokenizer", "boundary")
 """What records say of a cell."""
 WRITTEN = ("tokenizer.json", "tokenizer_config.json", OURS, f"{IDS}.*", CHARS, REST)
-"""Files of tokenisers and of tokens."""
+"""Files of tokenizers and of tokens."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,7 +52,7 @@ class Cell:
 
     @property
     def spaces(self) -> Spaces:
-        """What the tokeniser makes of spaces: marks in pieces for `marker` alone."""
+        """What the tokenizer makes of spaces: marks in pieces for `marker` alone."""
         return "default" if make_boundary(self.boundary).needs == "marks" else "prime"
 
     @property
@@ -82,7 +82,7 @@ def cell_of(record: Mapping[str, object]) -> tuple[object, ...]:
 
 
 def tokenizer_folder(folder: Path, cell: Cell) -> Path:
-    """Return where the tokeniser of a cell is, in the folder of texts."""
+    """Return where the tokenizer of a cell is, in the folder of texts."""
     return folder / name_of(Variant(model=cell.tokenizer, spaces=cell.spaces))
 
 
@@ -119,7 +119,7 @@ def make_texts(
 
 
 def _remove_made(folder: Path) -> None:
-    """Remove the tokeniser or the tokens in a folder; other files stay, and so do links."""
+    """Remove the tokenizer or the tokens in a folder; other files stay, and so do links."""
     if folder.is_symlink() or not folder.is_dir():
         return
     for name in WRITTEN:

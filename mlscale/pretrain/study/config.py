@@ -9,8 +9,8 @@ from typing import Literal
 from mlscale.core.config import BadValue, check_fields, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
+from mlscale.pretrain.finetune.config import FinetuneConfig, KindName
 from mlscale.pretrain.training.config import BoundaryName, RunConfig, ScaleName
-from mlscale.pretrain.tuning.config import FinetuneConfig, KindName
 from mlscale.tokenize.corpus.config import CorpusConfig
 
 ModelName = Literal["bpe", "wordpiece", "unigram"]

@@ -20,14 +20,9 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.reporter import Silent
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
-from mlscale.pretrain.reading.text import FOLDER as TEXT
-from mlscale.pretrain.reading.text import Text
-from mlscale.pretrain.study.cells import CELL, Cell, tokenizer_folder
-from mlscale.pretrain.study.config import StudyConfig
-from mlscale.pretrain.training.config import RunConfig
-from mlscale.pretrain.training.run import run
-from mlscale.pretrain.training.trainer import DivergedError
-from mlscale.pretrain.tuning.job import (
+from mlscale.pretrain.data.text import FOLDER as TEXT
+from mlscale.pretrain.data.text import Text
+from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS,
     RANDOM_START,
     TRAINED,
@@ -35,12 +30,17 @@ from mlscale.pretrain.tuning.job import (
     tune_job,
     with_whole_paths,
 )
-from mlscale.pretrain.tuning.tasks.base import Task
+from mlscale.pretrain.finetune.tasks.base import Task
+from mlscale.pretrain.study.cells import CELL, Cell, tokenizer_folder
+from mlscale.pretrain.study.config import StudyConfig
+from mlscale.pretrain.training.config import RunConfig
+from mlscale.pretrain.training.run import run
+from mlscale.pretrain.training.trainer import DivergedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from mlscale.pretrain.tuning.config import FinetuneConfig
+    from mlscale.pretrain.finetune.config import FinetuneConfig
 
 PULSE_S = 1.0
 """Between two looks at how far a training run is."""

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.figures import INK, MUTED, add_legend, bare, draw, look, paint_over_seeds
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.numbers import interval_of, mean_of
+from mlscale.pretrain.finetune.report import DIGITS
 from mlscale.pretrain.training.config import NLL
-from mlscale.pretrain.tuning.report import DIGITS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,7 +47,7 @@ def paint_forest(figure: Figure, rows: Sequence[Row], xlabel: str) -> None:
 
     Args:
         figure: Empty.
-        rows: With `to_none`; those of a tokeniser have its colour.
+        rows: With `to_none`; those of a tokenizer have its color.
         xlabel: What differs.
     """
     axes = figure.subplots()
@@ -64,7 +64,7 @@ def paint_forest(figure: Figure, rows: Sequence[Row], xlabel: str) -> None:
 
 
 def paint_curves(figure: Figure, rows: Sequence[Row]) -> None:
-    """Paint how well masked words are predicted while encoders read, a panel for each tokeniser.
+    """Paint how well masked words are predicted while encoders read, a panel for each tokenizer.
 
     Args:
         figure: Empty.
@@ -130,41 +130,58 @@ def cells_table(rows: Sequence[Row], caption: str = "") -> SortableTable:
     return SortableTable(
         caption=f"{rows[0]['score'].replace('_', ' ')}, means over seeds. {caption}",
         columns=(
-            Column("tokeniser", short="tokeniser"), Column("boundary", short="boundary"),
+            Column("tokeniser", short="tokeniser"),
+            Column("boundary", short="boundary"),
             Column("seeds", "number", 0),
             *(Column(model, "number", DIGITS, short=short) for model, short in MODELS.items()),
-            Column("95 % of trained"), Column("to none", "number", DIGITS, short="to none"),
+            Column("95 % of trained"),
+            Column("to none", "number", DIGITS, short="to none"),
             Column("its 95 %", short="95 %"),
         ),
         rows=tuple(
             (
-                row["tokenizer"], row["boundary"], len(row["seeds"]),
-                *(mean_of(row[model]) for model in MODELS), interval_of(row["trained"], DIGITS),
-                mean_of(row["to_none"]), interval_of(row["to_none"], DIGITS),
+                row["tokenizer"],
+                row["boundary"],
+                len(row["seeds"]),
+                *(mean_of(row[model]) for model in MODELS),
+                interval_of(row["trained"], DIGITS),
+                mean_of(row["to_none"]),
+                interval_of(row["to_none"], DIGITS),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )
 
 
 def _pretraining(run: Run, scale: str, rows: Sequence[Row]) -> Section:
     table = SortableTable(
         caption=f"Nats a character of whole masked words: lower is better. {UNEQUAL}",
         columns=(
-            Column("tokeniser"), Column("boundary"), Column("seeds", "number", 0),
-            Column("diverged", "number", 0), Column("tokens", "magnitude", 3),
-            Column("nats", "number", DIGITS), Column("95 %"),
-            Column("to none", "number", DIGITS), Column("its 95 %"),
+            Column("tokeniser"),
+            Column("boundary"),
+            Column("seeds", "number", 0),
+            Column("diverged", "number", 0),
+            Column("tokens", "magnitude", 3),
+            Column("nats", "number", DIGITS),
+            Column("95 %"),
+            Column("to none", "number", DIGITS),
+            Column("its 95 %"),
         ),
         rows=tuple(
             (
-                row["tokenizer"], row["boundary"], len(row["seeds"]), len(row["diverged"]),
-                row["tokens"], mean_of(row[NLL]), interval_of(row[NLL], DIGITS),
-                mean_of(row["to_none"]), interval_of(row["to_none"], DIGITS),
+                row["tokenizer"],
+                row["boundary"],
+                len(row["seeds"]),
+                len(row["diverged"]),
+                row["tokens"],
+                mean_of(row[NLL]),
+                interval_of(row[NLL], DIGITS),
+                mean_of(row["to_none"]),
+                interval_of(row["to_none"], DIGITS),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )
     trained = [row for row in rows if row["curve"]["chars"]]
     curves = []
     if trained:

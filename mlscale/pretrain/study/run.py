@@ -1,6 +1,6 @@
 """`mlscale pretrain study`: do encoders need word boundaries?
 
-Every cell is a tokeniser with a way of giving boundaries that it can take. Encoders of all cells
+Every cell is a tokenizer with a way of giving boundaries that it can take. Encoders of all cells
 read the same documents in the same steps and are fine-tuned for the same tasks; those of one seed
 start from the same weights and are compared with one another.
 
@@ -20,22 +20,22 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import remove_written
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.training.loop import CHECKPOINTS
+from mlscale.pretrain.data.steps import Order
+from mlscale.pretrain.data.text import text_folder
 from mlscale.pretrain.export import FOLDER as MODEL
-from mlscale.pretrain.reading.steps import Order
-from mlscale.pretrain.reading.text import text_folder
+from mlscale.pretrain.finetune.job import check_texts, task_of
+from mlscale.pretrain.finetune.run import without_older_heads
 from mlscale.pretrain.runs import keep_number_format, number_format_of
 from mlscale.pretrain.study.cells import make_cells, make_texts
 from mlscale.pretrain.study.jobs import TUNING, Setup, is_done, key_of, size_of
-from mlscale.pretrain.study.outcome import outcome
-from mlscale.pretrain.tuning.job import check_texts, task_of
-from mlscale.pretrain.tuning.run import without_older_heads
+from mlscale.pretrain.study.results import outcome
 
 if TYPE_CHECKING:
     from mlscale.core.engine.jobs import Job
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.pretrain.finetune.tasks.base import Task
     from mlscale.pretrain.study.config import StudyConfig
-    from mlscale.pretrain.tuning.tasks.base import Task
 
 WORK = "mlscale.pretrain.study.jobs:cell_job"
 PRELOAD = ("torch._dynamo", "sklearn.metrics")
@@ -54,7 +54,7 @@ def run(config: StudyConfig, run: Run) -> Result:
     """
     if run.path is None:
         raise ValueError("a grid needs a run with a directory")
-    # Tasks, tokenisers and text: what cannot be read is refused before any training.
+    # Tasks, tokenizers and text: what cannot be read is refused before any training.
     run.device = resolve_device(config.device)
     tasks = load_tasks(config, run)
     cells = make_cells(config)

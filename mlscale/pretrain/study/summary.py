@@ -8,16 +8,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.comparison import by_seed, difference, over_seeds
+from mlscale.pretrain.finetune.job import BAG_OF_WORDS, RANDOM_START, TRAINED
+from mlscale.pretrain.finetune.results import model_rows
 from mlscale.pretrain.study.cells import cell_of
 from mlscale.pretrain.training.config import NLL
-from mlscale.pretrain.tuning.job import BAG_OF_WORDS, RANDOM_START, TRAINED
-from mlscale.pretrain.tuning.outcome import model_rows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from mlscale.pretrain.finetune.comparison import BySeed, Scored
     from mlscale.pretrain.study.cells import Cell
-    from mlscale.pretrain.tuning.comparison import BySeed, Scored
 
 Row = dict[str, Any]
 MODELS = (TRAINED, RANDOM_START, BAG_OF_WORDS)

@@ -13,9 +13,16 @@ from mlscale.tokenize.corpus.config import CorpusConfig
 
 ScaleName = Literal["very-low", "low", "medium", "high"]
 BoundaryName = Literal[
-    "none", "marker", "space-token", "binary", "word-index", "subword-index", "wb-head", "wwm",
+    "none",
+    "marker",
+    "space-token",
+    "binary",
+    "word-index",
+    "subword-index",
+    "wb-head",
+    "wwm",
     "finetune-only",
-]  # fmt: skip
+]
 ArchitectureName = Literal["roberta", "modernbert"]
 NLL = "validation_nll_per_char"
 """The measure that encoders are compared by before any task."""

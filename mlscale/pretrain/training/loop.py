@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.reading.steps import Steps
+    from mlscale.pretrain.data.steps import Steps
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.trainer import Taken, Trainer
     from mlscale.pretrain.training.validate import Validation

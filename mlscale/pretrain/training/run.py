@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.checkpoints import checkpoint_steps
@@ -15,16 +15,16 @@ from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.loop import CHECKPOINTS
 from mlscale.pretrain.boundaries import make_boundary
+from mlscale.pretrain.data.steps import Steps
+from mlscale.pretrain.data.text import read_together, text_folder
+from mlscale.pretrain.data.tokenizer import find_specials, text_ids
 from mlscale.pretrain.export import FOLDER as MODEL
 from mlscale.pretrain.export import export
 from mlscale.pretrain.model.build import MOST_TOKENS, compile_blocks, compute_twice, make_model
 from mlscale.pretrain.model.objective import Objective
-from mlscale.pretrain.reading.steps import Steps
-from mlscale.pretrain.reading.text import read_together, text_folder
-from mlscale.pretrain.reading.tokenizer import find_specials, text_ids
 from mlscale.pretrain.runs import keep_number_format, number_format_of
+from mlscale.pretrain.training.distributed import joined
 from mlscale.pretrain.training.loop import Loop
-from mlscale.pretrain.training.team import joined
 from mlscale.pretrain.training.trainer import Trainer, measure_peak
 from mlscale.pretrain.training.validate import Validation
 
@@ -50,7 +50,7 @@ def run(config: RunConfig, run: Run) -> Result:
     """Train an encoder and write it as transformers reads it.
 
     Raises:
-        UserError: Tokeniser, corpus and settings do not go together, or the run is finished and
+        UserError: Tokenizer, corpus and settings do not go together, or the run is finished and
             its checkpoints are gone.
         WorkFailed: The loss became NaN or infinite, or another process is gone; checkpoints are
             kept.

@@ -12,8 +12,8 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.core.errors import WorkFailed
 from mlscale.core.seeding import derive_seed
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from torch import Tensor
     from transformers import PreTrainedModel
 
+    from mlscale.pretrain.data.steps import Step, Steps
     from mlscale.pretrain.model.batches import Batch
     from mlscale.pretrain.model.objective import Objective
-    from mlscale.pretrain.reading.steps import Step, Steps
     from mlscale.pretrain.training.config import RunConfig
-    from mlscale.pretrain.training.team import Team
+    from mlscale.pretrain.training.distributed import Team
 
 FORWARD_PASSES = 3
 """Forward passes that a training step is worth: the backward pass is twice the forward one."""

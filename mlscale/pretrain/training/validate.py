@@ -1,6 +1,6 @@
-"""How well a model fills in whole words, in numbers that any two tokenisers can be compared by.
+"""How well a model fills in whole words, in numbers that any two tokenizers can be compared by.
 
-Words are chosen in the text, before a tokeniser cuts it, so that all models are asked the same. A
+Words are chosen in the text, before a tokenizer cuts it, so that all models are asked the same. A
 word costs the sum over its tokens, and the total is divided by characters.
 
 Not all is equal: tokens of spaces, a mark that is a piece of its own among them, stay visible,
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.model.batches import Specials
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.trainer import Trainer
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 CHUNK = re.compile(r"\S+")
 SHARE = 0.15
@@ -67,7 +67,7 @@ class _Asked:
 
 
 class Validation:
-    """Words of held-out texts to fill in, the same for every tokeniser, seed and variant."""
+    """Words of held-out texts to fill in, the same for every tokenizer, seed and variant."""
 
     def __init__(
         self,

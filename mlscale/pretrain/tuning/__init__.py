@@ -1,1 +1,1 @@
-"""`mlscale pretrain finetune`: from a trained encoder and a task to a model, and its scores."""
+"""Backward-compatible import paths for `mlscale.pretrain.finetune`."""

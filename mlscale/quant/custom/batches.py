@@ -13,20 +13,20 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor
 
 from mlscale.core.data.source import Source, hash_arrays
 from mlscale.core.errors import UserError
 from mlscale.core.user_code import user_errors
-from mlscale.quant.examples.examples import Batch, Examples
+from mlscale.quant.calibration.examples import Batch, Examples
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import nn
 
-    from mlscale.quant.examples.examples import Inputs
+    from mlscale.quant.calibration.examples import Inputs
 
 INDEX = "batch_index"
 MAX_GRADIENT_BATCHES = 2

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.user_code import load_function, user_errors

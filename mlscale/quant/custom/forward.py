@@ -9,22 +9,22 @@ from collections.abc import Mapping
 from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.user_code import user_errors
+from mlscale.quant.analysis.forward import Output
 from mlscale.quant.custom.batches import map_tensors
-from mlscale.quant.probing.forward import Output
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.forward import Kind
+    from mlscale.quant.calibration.examples import Inputs
     from mlscale.quant.custom.batches import UserBatches
-    from mlscale.quant.examples.examples import Inputs
     from mlscale.quant.probe.config import ModelOutput
-    from mlscale.quant.probing.forward import Kind
 
 KINDS: dict[str, Kind] = {"logits": "classes", "scores": "scores", "features": "hidden states"}
 METRICS = {

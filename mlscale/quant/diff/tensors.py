@@ -1,6 +1,6 @@
-"""What changed between the tensors of two checkpoints, either of which may be quantised.
+"""What changed between the tensors of two checkpoints, either of which may be quantized.
 
-The integers of a quantised model are compared as what they stand for.
+The integers of a quantized model are compared as what they stand for.
 """
 
 from __future__ import annotations
@@ -10,20 +10,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+from torch import Tensor
 
-from mlscale.quant.int8.convolution import MATRIX
-from mlscale.quant.int8.restore import (
+from mlscale.quant.loading.checks import without_tied
+from mlscale.quant.loading.load import load_checkpoint
+from mlscale.quant.metrics.outputs import decibels, sum_of_squares
+from mlscale.quant.runtime.convolution import MATRIX
+from mlscale.quant.runtime.restore import (
     is_quantised,
     layer_weight,
     quantised_folder,
     read_description,
     read_tensors,
 )
-from mlscale.quant.int8.stored import FORMATS
-from mlscale.quant.loading.checks import without_tied
-from mlscale.quant.loading.load import load_checkpoint
-from mlscale.quant.measures.outputs import decibels, sum_of_squares
+from mlscale.quant.runtime.stored import FORMATS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -112,7 +112,7 @@ def _plain(tensors: Mapping[str, Tensor]) -> Tensors:
 
 
 def _of_quantised(path: Path, floats: Mapping[str, Tensor]) -> Side:
-    """Return dequantised tensors; kernels, stored as matrices, get their shapes in `floats`."""
+    """Return dequantized tensors; kernels, stored as matrices, get their shapes in `floats`."""
     folder = quantised_folder(path)
     description = read_description(folder)
     tensors = read_tensors(folder, description)

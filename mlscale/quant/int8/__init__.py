@@ -1,1 +1,1 @@
-"""Linear layers that multiply integers, and models made of them."""
+"""Backward-compatible import paths for `mlscale.quant.runtime`."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import transformers  # noqa: TID253 - nothing imports this early
+import transformers
 
 from mlscale.core.data.hub_models import hub_name
 from mlscale.core.errors import UserError

@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
+from torch import Tensor, nn
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.transformers_models import quiet_transformers

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
-from transformers.activations import ACT2FN  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor
+from transformers.activations import ACT2FN
 
 from mlscale.core.report.numbers import counted
 from mlscale.quant.loading.configs import Known, known_of

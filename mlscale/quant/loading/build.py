@@ -13,10 +13,10 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-import transformers  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
-from transformers import PreTrainedConfig, PreTrainedModel  # noqa: TID253 - nothing imports this early
+import torch
+import transformers
+from torch import Tensor
+from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.report.numbers import counted
@@ -305,13 +305,20 @@ def classes_for(config: PreTrainedConfig) -> list[type[PreTrainedModel]]:
 
 
 ENCODERS = (
-    "FOR_MASKED_LM_", "FOR_CAUSAL_LM_", "FOR_IMAGE_CLASSIFICATION_", "FOR_CTC_", "",
-)  # fmt: skip
+    "FOR_MASKED_LM_",
+    "FOR_CAUSAL_LM_",
+    "FOR_IMAGE_CLASSIFICATION_",
+    "FOR_CTC_",
+    "",
+)
 """Heads to try, by their names in transformers' mappings; the last is none."""
 DECODERS = ("FOR_CAUSAL_LM_", "FOR_MASKED_LM_", "")
 ANSWERS = (
-    "FOR_SEQ_TO_SEQ_CAUSAL_LM_", "FOR_SPEECH_SEQ_2_SEQ_", "FOR_OBJECT_DETECTION_", "",
-)  # fmt: skip
+    "FOR_SEQ_TO_SEQ_CAUSAL_LM_",
+    "FOR_SPEECH_SEQ_2_SEQ_",
+    "FOR_OBJECT_DETECTION_",
+    "",
+)
 TAKEN = ("input_ids", "pixel_values", "input_features", "input_values")
 """Main arguments of models that can be run."""
 

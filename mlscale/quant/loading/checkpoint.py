@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
+from torch import Tensor, nn
 
 VOCABULARY_KEYS = ("vocab_size", "n_vocab", "vocabulary_size")
 EMBEDDINGS = (
@@ -63,7 +63,7 @@ class Checkpoint:
         tokenizer: The transformers tokenizer found beside it, or None.
         why_no_model: "" when there is a model, otherwise one line that says why not.
         weights_note: What was done to the weights before they got here, as when a GGUF file was
-            dequantised; "" otherwise.
+            dequantized; "" otherwise.
         notes: What was assumed, defaulted or left out, in plain words, each said once.
         identification: Where the config and the tokenizer came from.
         preprocessing_folder: Directory with the tokenizer or preprocessor files, if they are not

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import counted
@@ -35,7 +35,7 @@ QUANTISED = {
     "compressed-tensors": re.compile(r"(?:.*\.)?(?:weight_packed|weight_shape)"),
     "fp8": re.compile(r"(?:.*\.)?(?:weight_scale_inv|weight_scale|input_scale)"),
 }
-"""Names that tell who quantised a file."""
+"""Names that tell who quantized a file."""
 GIVE_FLOATS = "give the checkpoint from before it was quantised: damage is measured against that"
 MOST_REPEATED = 2**24
 """Numbers a tensor may show that share fewer in the file, as masks do."""
@@ -60,7 +60,7 @@ def sort_tensors(state: Mapping[str, Tensor], path: Path) -> Sorted:
     """Return the weights and the constants among tensors.
 
     Raises:
-        UserError: They are an adapter's, quantised, of another type than floating point, not
+        UserError: They are an adapter's, quantized, of another type than floating point, not
             dense, or of more numbers than the file holds.
     """
     tensors = dict(state)

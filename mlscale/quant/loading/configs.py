@@ -57,7 +57,7 @@ class Found:
         settings: {} when there are none.
         source: In words, as in "config.json".
         is_config: Whether they are an architecture's alone, not a training run's too.
-        was_quantised: Whether they say that the weights are quantised.
+        was_quantised: Whether they say that the weights are quantized.
         notes: What is to be said of them.
     """
 

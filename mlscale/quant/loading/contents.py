@@ -12,7 +12,7 @@ from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import Built, build_model
 from mlscale.quant.loading.checkpoint import Checkpoint, Identification, Weights
 from mlscale.quant.loading.checks import Sorted, check_finite, sort_tensors, without_tied
-from mlscale.quant.loading.dequantise import dequantised, is_compressed
+from mlscale.quant.loading.dequantize import dequantised, is_compressed
 from mlscale.quant.loading.folders import choose_weights, model_of_run
 from mlscale.quant.loading.kinds import Format, recognise_file
 from mlscale.quant.loading.pickled import read_pickled

@@ -1,4 +1,4 @@
-"""GGUF files, through transformers: quantised weights are turned back into float32."""
+"""GGUF files, through transformers: quantized weights are turned back into float32."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from transformers import PreTrainedConfig, PreTrainedModel  # noqa: TID253 - nothing imports this early
+from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.transformers_models import quiet_transformers
@@ -25,7 +25,7 @@ NEEDED = ("gguf", "accelerate")
 SUPPORTED_ARCHITECTURES = ("llama", "qwen2", "qwen3", "gpt2")
 """Architectures whose tokenizer is built here rather than by transformers."""
 PLAIN = ("F64", "F32", "F16", "BF16")
-"""Types of numbers that are not quantised."""
+"""Types of numbers that are not quantized."""
 APPROXIMATION_ATTRIBUTE = "approximated_gguf_tokenizer"
 """Set on a tokenizer that may differ from the file's; holds the name of the file's tokenizer."""
 
@@ -78,7 +78,7 @@ def read_gguf(path: Path) -> GgufModel:
 
 
 def weights_note(header: Header) -> str:
-    """Return what dequantising the weights means for what is measured, "" for plain numbers."""
+    """Return what dequantizing the weights means for what is measured, "" for plain numbers."""
     from gguf import GGMLQuantizationType
 
     names = {kind: GGMLQuantizationType(kind).name for kind in header.numbers}

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from tokenizers import (  # noqa: TID253 - nothing imports this early
+from tokenizers import (
     AddedToken,
     Regex,
     Tokenizer,
@@ -32,9 +32,13 @@ BYTE_LEVEL, SENTENCEPIECE = "gpt2", "llama"
 SPACE_MARKER = "\u2581"
 CHAT_TEMPLATE_KEY = "tokenizer.chat_template"
 SPECIAL_ID_KEYS = {
-    "bos": "bos_token_id", "eos": "eos_token_id", "eot": "eot_token_id", "eom": "eom_token_id",
-    "unk": "unknown_token_id", "pad": "padding_token_id",
-}  # fmt: skip
+    "bos": "bos_token_id",
+    "eos": "eos_token_id",
+    "eot": "eot_token_id",
+    "eom": "eom_token_id",
+    "unk": "unknown_token_id",
+    "pad": "padding_token_id",
+}
 """The key below `tokenizer.ggml` of each special token's role."""
 
 

@@ -16,8 +16,8 @@ import zipfile
 from collections import deque
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch.serialization import get_unsafe_globals_in_checkpoint  # noqa: TID253 - nothing imports this early
+import torch
+from torch.serialization import get_unsafe_globals_in_checkpoint
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.quant.loading.kinds import is_compressed, read_directory

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
+from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import counted

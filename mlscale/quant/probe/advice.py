@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.files import to_json
+from mlscale.quant.analysis.outputs import BITSANDBYTES
+from mlscale.quant.analysis.prober import JUDGED
 from mlscale.quant.fused import expand_to_groups, split_into_units
 from mlscale.quant.loading.words import listed
-from mlscale.quant.probing.outputs import BITSANDBYTES
-from mlscale.quant.probing.prober import JUDGED
 from mlscale.quant.schemes.hadamard import Rotated
 from mlscale.quant.schemes.llm_int8 import THRESHOLD
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.prober import Calibration, Prober
     from mlscale.quant.linears import Coverage
-    from mlscale.quant.probing.prober import Calibration, Prober
 
 
 Row = dict[str, Any]
@@ -153,7 +153,7 @@ def remedy(sqnr_db: Mapping[str, float | None], floor_db: float) -> Remedy:
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """A tool that quantises models.
+    """A tool that quantizes models.
 
     Args:
         scheme: What it does to a matrix that is not on its list to skip.

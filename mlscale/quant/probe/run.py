@@ -8,13 +8,17 @@ from mlscale.core.devices import choice_in_words
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.results import Result
+from mlscale.quant.analysis.damage import PREDICTED, parts_of
+from mlscale.quant.analysis.outputs import BITSANDBYTES
+from mlscale.quant.analysis.prober import JUDGED, Prober, Steps
+from mlscale.quant.analysis.sweep import sweep
+from mlscale.quant.calibration.load import examples_of
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.factory import load_custom_model
 from mlscale.quant.custom.forward import make_custom_forward
-from mlscale.quant.examples.load import examples_of
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.probe.advice import advise
-from mlscale.quant.probe.outcome import (
+from mlscale.quant.probe.results import (
     coverage_table,
     layer_rows,
     metrics_of,
@@ -23,23 +27,26 @@ from mlscale.quant.probe.outcome import (
     site_rows,
 )
 from mlscale.quant.probe.weights import probe_weights, weight_metrics, weight_tables
-from mlscale.quant.probing.damage import PREDICTED, parts_of
-from mlscale.quant.probing.outputs import BITSANDBYTES
-from mlscale.quant.probing.prober import JUDGED, Prober, Steps
-from mlscale.quant.probing.sweep import sweep
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
-    from mlscale.quant.examples.examples import Examples
+    from mlscale.quant.analysis.outputs import OutputPass
+    from mlscale.quant.calibration.examples import Examples
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.probe.config import ProbeConfig
-    from mlscale.quant.probing.outputs import OutputPass
 
 WHOLE_MODEL = ("w8a8", "llm-int8", "smoothquant")
 WHOLE_MODEL_FULL = (
-    "w8", "a8", *WHOLE_MODEL, "per-tensor", "hadamard", "fp8", "w4-column", "w4-group",
-)  # fmt: skip
+    "w8",
+    "a8",
+    *WHOLE_MODEL,
+    "per-tensor",
+    "hadamard",
+    "fp8",
+    "w4-column",
+    "w4-group",
+)
 BY_RATIO = "output SQNR under w8a8"
 
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
-from mlscale.quant.measures.outputs import sqnr_db, unless_exact
-from mlscale.quant.measures.values import gain_std, spectral_norm
+from mlscale.quant.metrics.outputs import sqnr_db, unless_exact
+from mlscale.quant.metrics.values import gain_std, spectral_norm
 from mlscale.quant.schemes.plain import group_of
-from mlscale.quant.schemes.quantisers import quantise_groups, round_trip_rows
+from mlscale.quant.schemes.quantizers import quantise_groups, round_trip_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

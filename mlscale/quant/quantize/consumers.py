@@ -13,28 +13,39 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import transformers  # noqa: TID253 - nothing imports this early
-from torch import nn  # noqa: TID253 - nothing imports this early
-from transformers import dynamic_module_utils  # noqa: TID253 - nothing imports this early
-from transformers.utils.import_utils import is_compressed_tensors_available  # noqa: TID253 - same
+import transformers
+from torch import nn
+from transformers import dynamic_module_utils
+from transformers.utils.import_utils import is_compressed_tensors_available
 
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.int8.compressed import METHOD
-from mlscale.quant.int8.gpt2 import TWINS, has_twin
-from mlscale.quant.int8.layers import Int4Linear
-from mlscale.quant.int8.restore import load_quantized
-from mlscale.quant.int8.stored import find_auto_classes
+from mlscale.quant.runtime.compressed import METHOD
+from mlscale.quant.runtime.gpt2 import TWINS, has_twin
+from mlscale.quant.runtime.layers import Int4Linear
+from mlscale.quant.runtime.restore import load_quantized
+from mlscale.quant.runtime.stored import find_auto_classes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-VLLM_ARCHITECTURES = frozenset({
-    "CohereForCausalLM", "FalconForCausalLM", "GemmaForCausalLM", "Gemma2ForCausalLM",
-    "Gemma3ForCausalLM", "GraniteForCausalLM", "LlamaForCausalLM", "MistralForCausalLM",
-    "Olmo2ForCausalLM", "OPTForCausalLM", "Phi3ForCausalLM", "Qwen2ForCausalLM",
-    "Qwen3ForCausalLM",
-})  # fmt: skip
+VLLM_ARCHITECTURES = frozenset(
+    {
+        "CohereForCausalLM",
+        "FalconForCausalLM",
+        "GemmaForCausalLM",
+        "Gemma2ForCausalLM",
+        "Gemma3ForCausalLM",
+        "GraniteForCausalLM",
+        "LlamaForCausalLM",
+        "MistralForCausalLM",
+        "Olmo2ForCausalLM",
+        "OPTForCausalLM",
+        "Phi3ForCausalLM",
+        "Qwen2ForCausalLM",
+        "Qwen3ForCausalLM",
+    }
+)
 """Dense models in the registry of vLLM 0.35 whose exports were checked with its layer matching."""
 VLLM_GROUP_SIZES = (32, 64, 128)
 """Group sizes of its Marlin kernels for 4-bit weights."""

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.quant.probing.forward import Output
+    from mlscale.quant.analysis.forward import Output
 
 MAX_KL = 0.3
 """Nats per position. If the original model is calibrated, perplexity rises by 35% at this KL."""

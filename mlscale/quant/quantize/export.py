@@ -10,13 +10,13 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.files import writing
 from mlscale.core.results import Result
 from mlscale.core.tokenizer_files import align_auto_tokenizer
-from mlscale.quant.int8.compressed import METHOD
-from mlscale.quant.int8.restore import SUBFOLDER
-from mlscale.quant.int8.stored import CODE, DESCRIPTION, NAMES, copy_beside, save_quantised
 from mlscale.quant.quantize.consumers import find_vllm_obstacle
 from mlscale.quant.quantize.gguf import verify_gguf, write_gguf
-from mlscale.quant.quantize.outcome import get_scheme_name
+from mlscale.quant.quantize.results import get_scheme_name
 from mlscale.quant.quantize.verify import OUTPUT_TOLERANCE, verify_export
+from mlscale.quant.runtime.compressed import METHOD
+from mlscale.quant.runtime.restore import SUBFOLDER
+from mlscale.quant.runtime.stored import CODE, DESCRIPTION, NAMES, copy_beside, save_quantised
 from mlscale.quant.schemes.llm_int8 import THRESHOLD
 from mlscale.quant.schemes.plain import GROUP
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.core.runs import Run
-    from mlscale.quant.examples.examples import Inputs
+    from mlscale.quant.calibration.examples import Inputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.outcome import Done
+    from mlscale.quant.quantize.results import Done
 
 STAGING_FOLDER = ".unverified"
 """A process that is killed while it writes or verifies leaves this folder, not `model`."""

@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor, nn
 
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.equivalence import TOLERANCE, relative_error
@@ -27,7 +27,7 @@ from mlscale.quant.quantize.transforms import Skipped, find_failures
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from mlscale.quant.probing.prober import Prober
+    from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.quantize.transforms import Reference
 
 GAIN_OFFSETS = (0.0, 1.0)

@@ -1,4 +1,4 @@
-"""Which format a quantised model is written in: the first that has a place for all of it."""
+"""Which format a quantized model is written in: the first that has a place for all of it."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-import transformers  # noqa: TID253 - nothing imports this early
-from transformers.conversion_mapping import (  # noqa: TID253 - nothing imports this early
+import torch
+import transformers
+from transformers.conversion_mapping import (
     get_model_conversion_mapping,
 )
-from transformers.quantizers import base as quantizers_base  # noqa: TID253 - the same
+from transformers.quantizers import base as quantizers_base
 
 from mlscale.core.errors import UserError
 from mlscale.core.transformers_models import quiet_transformers
+from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import TOLERANCE
-from mlscale.quant.int8.compressed import METHOD
-from mlscale.quant.int8.gpt2 import as_twin, has_twin, twin_names, twin_settings
 from mlscale.quant.loading.words import listed
-from mlscale.quant.probing.forward import make_forward
 from mlscale.quant.quantize.fold import apply_folds, plan_folds
 from mlscale.quant.quantize.gguf import check_gguf
 from mlscale.quant.quantize.matrices import calibrate
 from mlscale.quant.quantize.transforms import Skipped
+from mlscale.quant.runtime.compressed import METHOD
+from mlscale.quant.runtime.gpt2 import as_twin, has_twin, twin_names, twin_settings
 from mlscale.quant.schemes.plain import group_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.linears import Linear
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.probing.prober import Prober
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.transforms import Reference
 

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.linears import Linear
-    from mlscale.quant.probing.prober import Prober
 
 FUSED_WITH_SKIPPED = "the layer is fused with a layer that cannot be replaced"
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.equivalence import preserves_product
-from mlscale.quant.int8.convert import int8_linear, quantise_matrix
-from mlscale.quant.int8.layers import Int4Linear, packed
 from mlscale.quant.loading.words import listed
-from mlscale.quant.quantize.in_turn import in_turn
+from mlscale.quant.quantize.sequential import in_turn
 from mlscale.quant.quantize.transforms import Skipped
+from mlscale.quant.runtime.convert import int8_linear, quantise_matrix
+from mlscale.quant.runtime.layers import Int4Linear, packed
 from mlscale.quant.schemes.gptq import HessianError, gptq
 from mlscale.quant.schemes.plain import group_of
 from mlscale.quant.schemes.smoothquant import smoothing_scale
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from mlscale.core.runs import Run
-    from mlscale.quant.examples.examples import Batch
-    from mlscale.quant.int8.convert import Replaced
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.calibration.examples import Batch
     from mlscale.quant.linears import Linear
-    from mlscale.quant.probing.prober import Prober
+    from mlscale.quant.runtime.convert import Replaced
 
 CALIBRATED = ("llm-int8", "smoothquant", "gptq")
 """Schemes that have to know what matrices are fed."""

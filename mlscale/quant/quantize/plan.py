@@ -11,14 +11,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.errors import UserError
+from mlscale.quant.analysis.damage import judge
+from mlscale.quant.analysis.intercept import intercepted
 from mlscale.quant.fused import Group, split_into_units
-from mlscale.quant.int8.convert import stored_in_half
 from mlscale.quant.loading.words import amount
-from mlscale.quant.probing.damage import judge
-from mlscale.quant.probing.intercept import intercepted
+from mlscale.quant.runtime.convert import stored_in_half
 from mlscale.quant.schemes.plain import group_of
 from mlscale.quant.schemes.registry import SCHEMES
 
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.quant.examples.examples import Batch
+    from mlscale.quant.analysis.damage import Judge
+    from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.calibration.examples import Batch
     from mlscale.quant.linears import Linear
-    from mlscale.quant.probing.damage import Judge
-    from mlscale.quant.probing.forward import Output
-    from mlscale.quant.probing.intercept import Product
-    from mlscale.quant.probing.prober import Prober
     from mlscale.quant.quantize.config import QuantizeConfig
 
 FOUR, EIGHT, SIXTEEN = "gptq", "w8a8", ""

@@ -10,19 +10,19 @@ import contextlib
 from collections import Counter
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
-from torch.nn import functional as F  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
 
-from mlscale.quant.int8.convert import can_be_replaced, find_modules_sharing_weight, replace_all
-from mlscale.quant.int8.convolution import IntegerConvolution
 from mlscale.quant.quantize.transforms import Skipped, find_failures
+from mlscale.quant.runtime.convert import can_be_replaced, find_modules_sharing_weight, replace_all
+from mlscale.quant.runtime.convolution import IntegerConvolution
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.linears import Linear
-    from mlscale.quant.probing.prober import Prober
     from mlscale.quant.quantize.transforms import Reference
 
 NO_MODULE = "the weight is part of a fused module"

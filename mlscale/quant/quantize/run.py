@@ -5,40 +5,40 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.devices import choice_in_words
 from mlscale.core.errors import UserError
-from mlscale.quant.examples.examples import shortened
-from mlscale.quant.examples.load import examples_of
-from mlscale.quant.int8.compressed import METHOD
-from mlscale.quant.int8.convert import round_others
-from mlscale.quant.int8.packing import kernel_in_words
+from mlscale.quant.analysis.damage import compare, parts_of
+from mlscale.quant.analysis.prober import Prober, Steps
+from mlscale.quant.calibration.examples import shortened
+from mlscale.quant.calibration.load import examples_of
 from mlscale.quant.loading.load import read_checkpoint
-from mlscale.quant.probing.damage import compare, parts_of
-from mlscale.quant.probing.prober import Prober, Steps
 from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
 from mlscale.quant.quantize.export import export
 from mlscale.quant.quantize.formats import check_format, prepare, select_format, without_few
 from mlscale.quant.quantize.gguf import round_as_gguf
 from mlscale.quant.quantize.keep import choose
 from mlscale.quant.quantize.matrices import CALIBRATED, quantise
-from mlscale.quant.quantize.outcome import Done, num_bytes_of, result_of
 from mlscale.quant.quantize.plan import compare_rounded, plan
 from mlscale.quant.quantize.replacement import find_irreplaceable
+from mlscale.quant.quantize.results import Done, num_bytes_of, result_of
 from mlscale.quant.quantize.task import Trial, read_task
 from mlscale.quant.quantize.transforms import Reference, note_skipped
+from mlscale.quant.runtime.compressed import METHOD
+from mlscale.quant.runtime.convert import round_others
+from mlscale.quant.runtime.packing import kernel_in_words
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.quant.examples.examples import Batch, Examples
+    from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.calibration.examples import Batch, Examples
     from mlscale.quant.linears import Linear
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.probing.forward import Output
     from mlscale.quant.quantize.config import QuantizeConfig
 
 MAX_VERIFICATION_TOKENS = 256
@@ -51,7 +51,7 @@ def run(config: QuantizeConfig, run: Run) -> Result:
 
     Raises:
         UserError: The checkpoint, the examples, a name or a target cannot be used, or nothing
-            would be quantised.
+            would be quantized.
         WorkFailed: The model's values are not finite, the disk is full, or verification fails.
     """
     # The checkpoint, what both models are compared on, and what the model makes of it before
@@ -91,10 +91,17 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     inputs = shortened(sample.inputs[0], MAX_VERIFICATION_TOKENS)
     verification = export(config, run, checkpoint, done, inputs, steps)
     return result_of(
-        run, config, checkpoint, done,
-        num_bytes_before=num_bytes_before, compared_on=checked, row=row, tried=tried,
-        degradation=degradation, verification=verification,
-    )  # fmt: skip
+        run,
+        config,
+        checkpoint,
+        done,
+        num_bytes_before=num_bytes_before,
+        compared_on=checked,
+        row=row,
+        tried=tried,
+        degradation=degradation,
+        verification=verification,
+    )
 
 
 def _examples(
@@ -122,7 +129,7 @@ def _quantise(
     batches: Sequence[Batch],
     exact: Sequence[Output],
 ) -> Done:
-    """Choose matrices, bits and format, and quantise the model."""
+    """Choose matrices, bits and format, and quantize the model."""
     # Which matrices, in which format, by which scheme each
     chosen, kept, skipped = choose(prober, config.keep, find_irreplaceable(prober, reference), run)
     note_skipped(skipped, run)
@@ -161,9 +168,14 @@ def _quantise(
         kept += others
     else:
         replaced, unscalable = quantise(
-            prober, chosen, schemes, list(prober.examples.batches(config.batch_tokens)),
-            alpha=config.alpha, run=run, tell=steps,
-        )  # fmt: skip
+            prober,
+            chosen,
+            schemes,
+            list(prober.examples.batches(config.batch_tokens)),
+            alpha=config.alpha,
+            run=run,
+            tell=steps,
+        )
         unsmoothed += unscalable
         round_others(prober.model)
     note_skipped(unsmoothed, run)

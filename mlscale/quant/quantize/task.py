@@ -1,4 +1,4 @@
-"""Whether a quantised model still does its job: on texts with labels, or on texts alone.
+"""Whether a quantized model still does its job: on texts with labels, or on texts alone.
 
 Both models are tried on the same rows, so that the interval is of the paired difference.
 
@@ -10,21 +10,21 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.data.source import Source, hash_texts
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError, nearest
 from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.core.results import Metric
-from mlscale.quant.examples.answers import gives_answers
-from mlscale.quant.examples.examples import Examples
-from mlscale.quant.examples.pairs import ANSWERED, pairs_of
-from mlscale.quant.examples.sequences import of_ids
-from mlscale.quant.examples.text import TEXTS
+from mlscale.quant.analysis.damage import nll_of
+from mlscale.quant.calibration.answers import gives_answers
+from mlscale.quant.calibration.examples import Examples
+from mlscale.quant.calibration.pairs import ANSWERED, pairs_of
+from mlscale.quant.calibration.sequences import of_ids
+from mlscale.quant.calibration.text import TEXTS
 from mlscale.quant.loading.checkpoint import takes_text
-from mlscale.quant.measures.outputs import perplexity_change
-from mlscale.quant.probing.damage import nll_of
+from mlscale.quant.metrics.outputs import perplexity_change
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.quant.examples.examples import Inputs
+    from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.calibration.examples import Inputs
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.probing.forward import Output
 
 LABELS = ("label", "labels", "class", "category", "target", "sentiment", "intent")
 MOST_ROWS = 100_000
@@ -97,9 +97,13 @@ def read_task(path: Path, checkpoint: Checkpoint, length: int) -> Task:
             raise table.error("no text in it", "give a row for each text")
     ids = checkpoint.tokenizer(texts, truncation=True, max_length=length)["input_ids"]
     source = Source(
-        name=path.name, origin=str(path), version="", licence="", sha256=hash_texts(texts),
+        name=path.name,
+        origin=str(path),
+        version="",
+        licence="",
+        sha256=hash_texts(texts),
         hashed="the texts, line by line",
-    )  # fmt: skip
+    )
     inputs = of_ids(torch.tensor(one) for one in ids)
     examples = Examples(inputs=inputs, source=source, kind="text")
     return Task(examples, tuple(labels) if classes else None)
@@ -131,7 +135,7 @@ def _number(label: Any, classes: dict[str, int]) -> int:
 
 
 class Trial:
-    """Tries a model on a task before and after it is quantised.
+    """Tries a model on a task before and after it is quantized.
 
     Args:
         task: The task.
@@ -160,9 +164,14 @@ class Trial:
             ci95 = paired_accuracy_interval(num_gained, num_lost, num)
         source = self._task.examples.source.to_json()
         return {
-            "measured": measured, "before": before, "after": now, "change": value, "ci95": ci95,
-            "texts": num, "source": source,
-        }  # fmt: skip
+            "measured": measured,
+            "before": before,
+            "after": now,
+            "change": value,
+            "ci95": ci95,
+            "texts": num,
+            "source": source,
+        }
 
     @torch.inference_mode()
     def _scores(self) -> list[Tensor]:

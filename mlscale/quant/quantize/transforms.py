@@ -6,13 +6,13 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, TypeVar
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.errors import WorkFailed
+from mlscale.quant.analysis.intercept import intercepted
+from mlscale.quant.calibration.examples import shortened
 from mlscale.quant.equivalence import TOLERANCE, relative_error
-from mlscale.quant.examples.examples import shortened
 from mlscale.quant.loading.words import listed
-from mlscale.quant.probing.intercept import intercepted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.quant.examples.examples import Inputs
-    from mlscale.quant.probing.forward import Output
-    from mlscale.quant.probing.intercept import Product
-    from mlscale.quant.probing.prober import Prober
+    from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.prober import Prober
+    from mlscale.quant.calibration.examples import Inputs
 
 T = TypeVar("T")
 

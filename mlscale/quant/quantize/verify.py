@@ -20,28 +20,28 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
-from torch.nn import functional as F  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
 
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import MlscaleError, WorkFailed, one_line
+from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import TOLERANCE, l2_norm, relative_error
-from mlscale.quant.int8.convolution import MATRIX, IntegerConvolution
-from mlscale.quant.int8.gpt2 import has_twin, twin_names
-from mlscale.quant.int8.layers import Int4Linear, Int8Linear, SmoothedInt8Linear
 from mlscale.quant.loading.words import printable
-from mlscale.quant.probing.forward import make_forward
 from mlscale.quant.quantize.consumers import get_loaders, silence_loaders
 from mlscale.quant.quantize.transforms import compute_output_error, is_finite
-from mlscale.quant.schemes.quantisers import row_scales
+from mlscale.quant.runtime.convolution import MATRIX, IntegerConvolution
+from mlscale.quant.runtime.gpt2 import has_twin, twin_names
+from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, SmoothedInt8Linear
+from mlscale.quant.schemes.quantizers import row_scales
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
-    from mlscale.quant.examples.examples import Inputs
-    from mlscale.quant.probing.forward import Output
+    from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.calibration.examples import Inputs
 
 OUTPUT_TOLERANCE = 1e-3
 """Maximum relative error of the model's output with activation rounding bypassed."""

@@ -1,4 +1,4 @@
-"""Train a small decoder under different recipes, quantise it, and see which recipes break it.
+"""Train a small decoder under different recipes, quantize it, and see which recipes break it.
 
 Source work: Ahmadian et al. 2023, "Intriguing properties of quantization at scale" (arXiv
 2305.19268), which trains models of 410 million to 52 billion parameters and finds that weight
@@ -12,7 +12,7 @@ measures; outlier features by the rule of Dettmers et al. 2022 and beyond four d
 Deviations: models and texts are small, and damage is measured in validation loss and in divergence
 from the exact model, not in the accuracy of tasks. The model is GPT-2's with an output head of its
 own. The paper's code, schedule and texts were not available. The output head and embeddings are not
-quantised. Half precision here means weights, activations and gradients in 16 bits beside a master
+quantized. Half precision here means weights, activations and gradients in 16 bits beside a master
 copy in float32, with losses scaled in float16 (Micikevicius et al. 2018, arXiv 1710.03740).
 
 Not known: whether what is found at this scale holds at the paper's.

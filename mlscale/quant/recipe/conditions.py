@@ -58,9 +58,10 @@ def condition_of(values: Mapping[str, Any]) -> Condition:
 def beside(condition: Condition, base: Condition) -> str:
     """Return a short name: in what a condition differs from the control, or "control"."""
     own = [
-        word for name, word in _words(condition).items()
+        word
+        for name, word in _words(condition).items()
         if getattr(condition, name) != getattr(base, name)
-    ]  # fmt: skip
+    ]
     return ", ".join(own) or "control"
 
 
@@ -96,9 +97,7 @@ def axes(config: RecipeConfig) -> dict[str, tuple[Condition, ...]]:
     of the weight decays (the least by default), dropout from the control, and number formats at
     the first two weight decays.
     """
-    decay, clip, dropout, number_format = (
-        getattr(control(config), name) for name in FACTORS
-    )  # fmt: skip
+    decay, clip, dropout, number_format = (getattr(control(config), name) for name in FACTORS)
     return {
         "weight decay": tuple(
             Condition(one, config.clips[-1], dropout, number_format) for one in config.weight_decays

@@ -1,4 +1,4 @@
-"""What quantisation does to a trained model, and what its activations and weights look like.
+"""What quantization does to a trained model, and what its activations and weights look like.
 
 Shape letters: W sequences of the validation; B of a batch; T tokens; R rows or positions of a
 batch; V words; I, O input and output features of a matrix.
@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
+from mlscale.quant.analysis.inputs import InputStatistics, Residual
+from mlscale.quant.analysis.intercept import intercepted
 from mlscale.quant.linears import find_linears
-from mlscale.quant.measures.outputs import Sqnr, agreement_rows, kl_rows, nll_rows
-from mlscale.quant.measures.values import (
+from mlscale.quant.metrics.outputs import Sqnr, agreement_rows, kl_rows, nll_rows
+from mlscale.quant.metrics.values import (
     OutlierFeatures,
     at_least,
     beyond_deviations,
@@ -22,8 +24,6 @@ from mlscale.quant.measures.values import (
     gain_std,
     spectral_norm,
 )
-from mlscale.quant.probing.inputs import InputStatistics, Residual
-from mlscale.quant.probing.intercept import intercepted
 from mlscale.quant.recipe.model import block_norms, blocks_of, logits_of, products
 from mlscale.quant.recipe.quantities import BY_SITE, SITES
 from mlscale.quant.schemes.plain import W8A8, W4Column
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
+    from mlscale.quant.analysis.intercept import Product
     from mlscale.quant.linears import Linear
-    from mlscale.quant.probing.intercept import Product
     from mlscale.quant.schemes.registry import Scheme
 
 
@@ -86,7 +86,7 @@ class Rounded:
 def quantised_losses(
     exact: nn.Module, trained: nn.Module, number_format: str, windows_WT: Tensor
 ) -> dict[str, float]:
-    """Return losses before and after quantisation, and what lies between them.
+    """Return losses before and after quantization, and what lies between them.
 
     Args:
         exact: The model in float32.

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
@@ -32,7 +32,7 @@ LARGE_NORM = 1.0
 def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Train, quantise and measure a model; see `Work`.
+    """Train, quantize and measure a model; see `Work`.
 
     Args:
         payload: names (what every record begins with: the condition and the seed), config (all
@@ -70,7 +70,7 @@ def train_job(
             elif item["step"] not in known:
                 yield {**names, **item}
 
-        # Quantise, and compare losses on text it has not seen
+        # Quantize, and compare losses on text it has not seen
         windows = tokens.windows(config.validation_sequences, config.length)
         windows_WT = torch.from_numpy(windows).to(device)
         exact = trainer.exact_model()

@@ -17,11 +17,11 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor, nn  # noqa: TID253 - nothing imports this early
-from torch.nn import functional as F  # noqa: TID253 - nothing imports this early
-from torch.overrides import TorchFunctionMode  # noqa: TID253 - nothing imports this early
-from transformers import GPT2Config, GPT2LMHeadModel  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+from transformers import GPT2Config, GPT2LMHeadModel
 
 from mlscale.core.devices import cpu_instructions
 from mlscale.core.seeding import derive_seed

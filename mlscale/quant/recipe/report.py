@@ -161,9 +161,14 @@ def conditions_table(rows: Sequence[Row]) -> SortableTable:
 def _condition(row: Row) -> tuple[Cell, ...]:
     decay, clip, dropout = (f"{row[name]:g}" for name in ("weight_decay", "clip", "dropout"))
     cells: list[Cell] = [
-        _label(row), decay, clip if row["clip"] else None, dropout, row["number_format"],
-        len(row["seeds"]), len(row["diverged"]),
-    ]  # fmt: skip
+        _label(row),
+        decay,
+        clip if row["clip"] else None,
+        dropout,
+        row["number_format"],
+        len(row["seeds"]),
+        len(row["diverged"]),
+    ]
     for name in WITH_INTERVALS:
         cells += _with_interval(row[name], name)
         if name != "loss":
@@ -212,18 +217,25 @@ def _ranks(rows: Sequence[Row]) -> SortableTable:
     return SortableTable(
         caption="Spearman's rank correlation over conditions with the divergence, mean over seeds.",
         columns=(
-            Column("measure"), Column("with"), Column("correlation", "number", 2), Column("95 %"),
-            Column("conditions", "number", 0), Column("seeds", "number", 0),
+            Column("measure"),
+            Column("with"),
+            Column("correlation", "number", 2),
+            Column("95 %"),
+            Column("conditions", "number", 0),
+            Column("seeds", "number", 0),
         ),
         rows=tuple(
             (
                 QUANTITIES[row["measure"]].title.partition(",")[0],
-                QUANTITIES[row["damage"]].title.partition(",")[0], row["mean"],
-                interval_of(row), row["conditions"], len(row["seeds"]),
+                QUANTITIES[row["damage"]].title.partition(",")[0],
+                row["mean"],
+                interval_of(row),
+                row["conditions"],
+                len(row["seeds"]),
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )
 
 
 def _sites(rows: Sequence[Row]) -> SortableTable:
@@ -272,7 +284,7 @@ MOST_TICKS = 4
 
 
 def paint_damage(figure: Figure, rows: Sequence[Row]) -> None:
-    """Paint the divergence after each quantisation, a line a condition; small points: seeds."""
+    """Paint the divergence after each quantization, a line a condition; small points: seeds."""
     panels = figure.subplots(1, len(DAMAGES), sharey=True)
     places = range(len(rows), 0, -1)
     for axes, measure in zip(panels, DAMAGES, strict=True):

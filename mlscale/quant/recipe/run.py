@@ -1,4 +1,4 @@
-"""`mlscale quant recipe`: train one model under many recipes, quantise all, set them side by side.
+"""`mlscale quant recipe`: train one model under many recipes, quantize all, set them side by side.
 
 Each training run is a job and a function of its condition and seed alone. The same seed gives all
 conditions the same first weights and the same batches, so they are compared seed by seed.
@@ -19,8 +19,8 @@ from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.report.numbers import compact
 from mlscale.core.seeding import derive_seed
 from mlscale.quant.recipe.conditions import condition_of, make_conditions
-from mlscale.quant.recipe.outcome import outcome
 from mlscale.quant.recipe.plan import flops, num_parameters
+from mlscale.quant.recipe.results import outcome
 from mlscale.quant.recipe.text import load_tokens, write_tokens
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ def run(config: RecipeConfig, run: Run) -> Result:
     if models is not None:
         _keep_validation(models, tokens.windows(config.measured_sequences, config.length))
 
-    # A job for each condition and seed: train, quantise, measure
+    # A job for each condition and seed: train, quantize, measure
     devices = devices_for_jobs(run.device)
     jobs = make_jobs(config, folder=folder, models=models, num_words=num_words, devices=devices)
     engine = engine_for(config, devices)

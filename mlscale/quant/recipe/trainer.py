@@ -11,8 +11,8 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch.nn import functional as F  # noqa: TID253 - nothing imports this early
+import torch
+from torch.nn import functional as F
 
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.seeding import derive_seed

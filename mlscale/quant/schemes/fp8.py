@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor
 
-from mlscale.quant.schemes.quantisers import SMALLEST_SCALE, magnitude
+from mlscale.quant.schemes.quantizers import SMALLEST_SCALE, magnitude
 
 LARGEST = torch.finfo(torch.float8_e4m3fn).max
 

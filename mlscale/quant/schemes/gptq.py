@@ -12,10 +12,10 @@ Source: Frantar et al. 2022, GPTQ. Fixed groups under another order are its auth
 
 from __future__ import annotations
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor
 
-from mlscale.quant.schemes.quantisers import Quantised, limit, quantise_groups
+from mlscale.quant.schemes.quantizers import Quantised, limit, quantise_groups
 
 BLOCK = 64
 """Features whose errors reach the others together, in one product."""

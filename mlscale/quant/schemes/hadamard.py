@@ -17,12 +17,12 @@ from __future__ import annotations
 import functools
 from dataclasses import dataclass
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor
 
 from mlscale.quant.equivalence import preserves_product
 from mlscale.quant.schemes.plain import W8A8, Int8Tokens
-from mlscale.quant.schemes.quantisers import round_trip_rows
+from mlscale.quant.schemes.quantizers import round_trip_rows
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor
 
-from mlscale.quant.schemes.quantisers import magnitude, round_trip_rows
+from mlscale.quant.schemes.quantizers import magnitude, round_trip_rows
 
 THRESHOLD = 6.0
 

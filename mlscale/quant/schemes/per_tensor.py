@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+from torch import Tensor
 
-from mlscale.quant.schemes.quantisers import round_trip_rows, round_trip_tensor, row_scales
+from mlscale.quant.schemes.quantizers import round_trip_rows, round_trip_tensor, row_scales
 
 
 @dataclass(frozen=True, slots=True)

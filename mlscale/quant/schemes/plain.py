@@ -4,16 +4,16 @@ Weights have a scale for each output channel, or for every few features of a row
 round-to-nearest; Ahmadian et al. have no groups). Tokens are in int8, each with its own scale found
 as it comes, or stay in float32.
 
-Source: Ahmadian et al. 2023, equation 1; Dettmers et al. 2022 (vector-wise quantisation).
+Source: Ahmadian et al. 2023, equation 1; Dettmers et al. 2022 (vector-wise quantization).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+from torch import Tensor
 
-from mlscale.quant.schemes.quantisers import quantise_groups, round_trip_rows
+from mlscale.quant.schemes.quantizers import quantise_groups, round_trip_rows
 
 
 @dataclass(frozen=True, slots=True)

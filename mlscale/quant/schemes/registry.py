@@ -1,6 +1,6 @@
 """Ways to compute a linear layer with fewer bits: what every scheme offers, and all by name.
 
-Fake quantisation: a weight is prepared once, values are rounded as integers would be and multiplied
+Fake quantization: a weight is prepared once, values are rounded as integers would be and multiplied
 in float32.
 
 Shape letters, here and in all schemes: T tokens; I input and O output features.

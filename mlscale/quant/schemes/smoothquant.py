@@ -16,10 +16,10 @@ import functools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+import torch
+from torch import Tensor
 
-from mlscale.quant.schemes.quantisers import magnitude, round_trip_rows
+from mlscale.quant.schemes.quantizers import magnitude, round_trip_rows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,7 +13,6 @@ from mlscale.core.stored_runs import read_run
 from mlscale.core.trust import resume_command
 from mlscale.rl.atari.agents.registry import runnable_names
 from mlscale.rl.atari.measures.scoring import AgentRuns, keep_games
-from mlscale.rl.atari.outcome import UNEQUAL_PROTOCOLS, outcome
 from mlscale.rl.atari.published import (
     PublishedAgent,
     find_published,
@@ -23,6 +22,7 @@ from mlscale.rl.atari.published import (
 )
 from mlscale.rl.atari.records import find_reference
 from mlscale.rl.atari.report.labels import listed
+from mlscale.rl.atari.results import UNEQUAL_PROTOCOLS, outcome
 from mlscale.rl.atari.scores.sources import is_score_file
 from mlscale.rl.atari.scores.table import read_scores
 

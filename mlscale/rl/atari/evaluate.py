@@ -28,12 +28,12 @@ from mlscale.rl.atari.compare import runs_of_published
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import all_games, find_game, is_game, parse_games
 from mlscale.rl.atari.measures.scoring import ONE_TRAINING, AgentRuns, conventions
-from mlscale.rl.atari.outcome import UNEQUAL_PROTOCOLS, outcome
 from mlscale.rl.atari.play.fire import resolve_fire
 from mlscale.rl.atari.play.jobs import THREADS_PER_WORKER, WORK, make_jobs, resolve_protocol
 from mlscale.rl.atari.play.protocols import PROTOCOLS
 from mlscale.rl.atari.published import find_published, is_published
 from mlscale.rl.atari.records import find_reference
+from mlscale.rl.atari.results import UNEQUAL_PROTOCOLS, outcome
 from mlscale.rl.atari.scores.names import game_of_file
 
 if TYPE_CHECKING:

@@ -38,7 +38,7 @@ Source: Kaiser et al. 2020, "Model-Based Reinforcement Learning for Atari", tabl
 
 GAME_SETS = ("atari57", "atari100k", "atari5")
 
-# Where the printed name is more than the ROM id with its words capitalised.
+# Where the printed name is more than the ROM id with its words capitalized.
 _DISPLAY_NAMES = {
     "hero": "H.E.R.O.",
     "jamesbond": "James Bond",
@@ -62,16 +62,61 @@ _ALIASES = {
 }
 
 # ROM ids of the other games of the emulator, to tell them from misspellings.
-_OTHER_ROMS = frozenset((
-    "adventure", "air_raid", "atlantis2", "backgammon", "basic_math", "blackjack", "carnival",
-    "casino", "combat", "crossbow", "darkchambers", "donkey_kong", "earthworld",
-    "elevator_action", "entombed", "et", "flag_capture", "frogger", "galaxian", "hangman",
-    "haunted_house", "human_cannonball", "journey_escape", "joust", "kaboom", "keystone_kapers",
-    "king_kong", "klax", "koolaid", "laser_gates", "lost_luggage", "mario_bros", "maze_craze",
-    "miniature_golf", "mr_do", "othello", "pacman", "pitfall2", "pooyan", "sir_lancelot",
-    "space_war", "superman", "tetris", "tic_tac_toe_3d", "trondead", "turmoil",
-    "video_checkers", "video_chess", "video_cube", "warlords", "word_zapper",
-))  # fmt: skip
+_OTHER_ROMS = frozenset(
+    (
+        "adventure",
+        "air_raid",
+        "atlantis2",
+        "backgammon",
+        "basic_math",
+        "blackjack",
+        "carnival",
+        "casino",
+        "combat",
+        "crossbow",
+        "darkchambers",
+        "donkey_kong",
+        "earthworld",
+        "elevator_action",
+        "entombed",
+        "et",
+        "flag_capture",
+        "frogger",
+        "galaxian",
+        "hangman",
+        "haunted_house",
+        "human_cannonball",
+        "journey_escape",
+        "joust",
+        "kaboom",
+        "keystone_kapers",
+        "king_kong",
+        "klax",
+        "koolaid",
+        "laser_gates",
+        "lost_luggage",
+        "mario_bros",
+        "maze_craze",
+        "miniature_golf",
+        "mr_do",
+        "othello",
+        "pacman",
+        "pitfall2",
+        "pooyan",
+        "sir_lancelot",
+        "space_war",
+        "superman",
+        "tetris",
+        "tic_tac_toe_3d",
+        "trondead",
+        "turmoil",
+        "video_checkers",
+        "video_chess",
+        "video_cube",
+        "warlords",
+        "word_zapper",
+    )
+)
 
 _PREFIX = re.compile(r"^ALE/", re.IGNORECASE)
 _SUFFIX = re.compile(r"(-ram)?(NoFrameskip|Deterministic)?-v\d+$", re.IGNORECASE)

@@ -157,7 +157,7 @@ def _source(table: Table, given: Mapping[str, Mapping[str, float]]) -> str:
 
 
 def _check_order(table: Table, reference: Reference, lines: Mapping[str, int]) -> None:
-    """Refuse scores that are not above random play, by which normalised scores divide."""
+    """Refuse scores that are not above random play, by which normalized scores divide."""
     for game, line in lines.items():
         low = reference.random[game]
         for kind, values in (("human", reference.human), ("record", reference.record)):

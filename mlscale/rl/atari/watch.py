@@ -1,9 +1,9 @@
 """`mlscale atari watch`: plays one episode with an agent and films it.
 
-The emulator hands out small grey frames or the screen, not both. So two of them play the same
+The emulator hands out small gray frames or the screen, not both. So two of them play the same
 episode side by side, from the same seed and with the same actions, and every step is compared.
 
-Letters: F stacked frames, H height, W width, C colours.
+Letters: F stacked frames, H height, W width, C colors.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class Scene(NamedTuple):
     """The game after an agent step, or before the first.
 
     Attributes:
-        screen_HWC: (210, 160, 3) colours, 0..255: of each pixel the brighter of the step's last
+        screen_HWC: (210, 160, 3) colors, 0..255: of each pixel the brighter of the step's last
             two frames, as agents see it too, since many games draw things in turn.
         score: Game points so far.
         frames: Emulator frames so far.

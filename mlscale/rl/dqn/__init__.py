@@ -6,8 +6,8 @@ predicts the next state of every action, and the action is taken whose predictio
 likely under a Gaussian of the recently visited states.
 
 Reproduced: the agent with the paper's and code's settings (preset `faithful`), and the same agent
-with its mistakes corrected (preset `fixed`: one-hot actions, standardised state differences, a fit
-every step, a regularised covariance, bootstrapping through time limits, epsilon decaying after
+with its mistakes corrected (preset `fixed`: one-hot actions, standardized state differences, a fit
+every step, a regularized covariance, bootstrapping through time limits, epsilon decaying after
 the exploration-only phase). Deviations: a rank-deficient covariance is pseudo-inverted under
 `faithful`, where the authors' code inverts it; the baselines have the same exploration-only phase
 unless `faithful` is asked for. Not known: how the authors' runs were seeded.

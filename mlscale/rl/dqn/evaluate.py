@@ -1,6 +1,6 @@
 """`mlscale rl eval`: plays episodes with what a training run has learned.
 
-Shape letters: L lanes (one: episodes played side by side would favour the short ones).
+Shape letters: L lanes (one: episodes played side by side would favor the short ones).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`mlscale rl watch`: plays episodes greedily with what a training run has learned, and films them.
 
-Shape letters: L lanes (one); D observation values; H height, W width, C colours.
+Shape letters: L lanes (one); D observation values; H height, W width, C colors.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from mlscale.core.training.loop import train
 from mlscale.rl.qd.cells import count_cells
 from mlscale.rl.qd.evolution import Evolution
 from mlscale.rl.qd.memory import check_memory
-from mlscale.rl.qd.outcome import finished
+from mlscale.rl.qd.results import finished
 from mlscale.rl.qd.tasks.registry import make_task
 
 if TYPE_CHECKING:

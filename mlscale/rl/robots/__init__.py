@@ -7,7 +7,7 @@
 - `motion`: a recorded motion, played by a script in a page.
 - `films`: the same as pictures for a film.
 
-Units are metres, seconds, kilograms and radians. Shape letters: N robots; K some of them; T
+Units are meters, seconds, kilograms and radians. Shape letters: N robots; K some of them; T
 moments; 12 driven joints, 4 feet, 3 coordinates (x forward, y left, z up); 19 and 18 positions and
 velocities as MuJoCo stores them.
 """

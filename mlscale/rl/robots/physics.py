@@ -106,8 +106,11 @@ class CpuPhysics:
         self._qpos, self._qvel, self._targets, self._forces = (
             self._batch.bind(name) for name in ("qpos", "qvel", "ctrl", "sensordata")
         )
-        bad = (mujoco.mjtWarning.mjWARN_BADQPOS, mujoco.mjtWarning.mjWARN_BADQVEL,
-               mujoco.mjtWarning.mjWARN_BADQACC)  # fmt: skip
+        bad = (
+            mujoco.mjtWarning.mjWARN_BADQPOS,
+            mujoco.mjtWarning.mjWARN_BADQVEL,
+            mujoco.mjtWarning.mjWARN_BADQACC,
+        )
         self._bad = [int(kind) for kind in bad]
         self._num_bad_N = self._count_bad()
         self._batch.reset(keyframe=robot.model.key("home").id)

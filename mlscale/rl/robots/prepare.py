@@ -191,9 +191,11 @@ def _simplify(spec: Any, model: Any, feet: list[int]) -> None:
         spec.delete(mesh)
     for name in _names(model, feet):
         spec.add_sensor(
-            name=name, type=mujoco.mjtSensor.mjSENS_TOUCH,
-            objtype=mujoco.mjtObj.mjOBJ_SITE, objname=name,
-        )  # fmt: skip
+            name=name,
+            type=mujoco.mjtSensor.mjSENS_TOUCH,
+            objtype=mujoco.mjtObj.mjOBJ_SITE,
+            objname=name,
+        )
     _add_floor(spec)
     spec.option.timestep = TIMESTEP_S
     spec.option.integrator = mujoco.mjtIntegrator.mjINT_IMPLICITFAST
@@ -211,10 +213,14 @@ def _add_floor(spec: Any) -> None:
     import mujoco
 
     spec.add_texture(
-        name="mlscale_floor", type=mujoco.mjtTexture.mjTEXTURE_2D,
-        builtin=mujoco.mjtBuiltin.mjBUILTIN_CHECKER, rgb1=[0.82, 0.84, 0.87],
-        rgb2=[0.7, 0.73, 0.77], width=256, height=256,
-    )  # fmt: skip
+        name="mlscale_floor",
+        type=mujoco.mjtTexture.mjTEXTURE_2D,
+        builtin=mujoco.mjtBuiltin.mjBUILTIN_CHECKER,
+        rgb1=[0.82, 0.84, 0.87],
+        rgb2=[0.7, 0.73, 0.77],
+        width=256,
+        height=256,
+    )
     material = spec.add_material(name="mlscale_floor", texrepeat=[2, 2], texuniform=True)
     material.textures[mujoco.mjtTextureRole.mjTEXROLE_RGB] = "mlscale_floor"
     world = spec.worldbody
@@ -225,9 +231,15 @@ def _add_floor(spec: Any) -> None:
         type=mujoco.mjtLightType.mjLIGHT_DIRECTIONAL,
     )
     world.add_geom(
-        name="mlscale_floor", type=mujoco.mjtGeom.mjGEOM_PLANE, size=[0, 0, 1], contype=1,
-        conaffinity=0, condim=3, friction=[1, 0.02, 0.01], material="mlscale_floor",
-    )  # fmt: skip
+        name="mlscale_floor",
+        type=mujoco.mjtGeom.mjGEOM_PLANE,
+        size=[0, 0, 1],
+        contype=1,
+        conaffinity=0,
+        condim=3,
+        friction=[1, 0.02, 0.01],
+        material="mlscale_floor",
+    )
 
 
 def _drive(

@@ -159,7 +159,7 @@ class Environment:
         judged_N = is_due_N | fell_N
         if not judged_N.any():
             return
-        was_asked_N = self._asked_N > 0.5  # metres: less tells nothing
+        was_asked_N = self._asked_N > 0.5  # meters: less tells nothing
         rises_N = judged_N & ~fell_N & was_asked_N & (self._went_N > COPES * self._asked_N)
         sinks_N = judged_N & (fell_N | (was_asked_N & (self._went_N < GIVES_UP * self._asked_N)))
         levels_N = np.clip(self.levels_N + rises_N.astype(int) - sinks_N, 0, LAST_LEVEL)

@@ -1,4 +1,4 @@
-"""Proximal policy optimisation, as formulas.
+"""Proximal policy optimization, as formulas.
 
 Sources: Schulman et al. 2017 for the clipped objective, Schulman et al. 2016 for the advantages,
 Rudin et al. 2021 for the learning rate that follows the KL divergence. Letters: T steps; N robots;
@@ -34,10 +34,15 @@ def with_time_limits(
 
 
 def advantages(
-    rewards_TN: Tensor, ended_TN: Tensor, values_TN: Tensor, last_values_N: Tensor,
-    *, discount: float, trace: float,
-) -> Tensor:  # fmt: skip
-    """Return generalised advantage estimates, (T, N).
+    rewards_TN: Tensor,
+    ended_TN: Tensor,
+    values_TN: Tensor,
+    last_values_N: Tensor,
+    *,
+    discount: float,
+    trace: float,
+) -> Tensor:
+    """Return generalized advantage estimates, (T, N).
 
     A_t = d_t + discount trace A_t+1 with d_t = r_t + discount V_t+1 - V_t; both V_t+1 and A_t+1
     count nothing where the episode ended.

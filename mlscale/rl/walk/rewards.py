@@ -1,7 +1,7 @@
 """What a robot is rewarded for, term by term.
 
 Source: Rudin et al., "Learning to Walk in Minutes Using Massively Parallel Deep Reinforcement
-Learning" (2021), with the weights of a small robot. Their terms for torques count newton metres;
+Learning" (2021), with the weights of a small robot. Their terms for torques count newton meters;
 here they are shares of the robot's weight times its height, so that one weight fits robots of any
 size. Letters: N robots; 12 joints; 4 feet.
 """

@@ -121,7 +121,7 @@ class Trainer:
         return batch, taken
 
     def _learn(self, batch: ppo.Batch) -> None:
-        """Take an optimiser step for each part of the batch, several times over."""
+        """Take an optimizer step for each part of the batch, several times over."""
         import torch
 
         learn, networks = self._config.learn, self.networks

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from mlscale.core.devices import use_threads
 from mlscale.core.results import Metric, Result
 from mlscale.core.video import add_film, check_format, with_caption
-from mlscale.rl.robots.films import choose_gl, draw_robot
 from mlscale.rl.robots.robot import CONTROL_STEP_S
+from mlscale.rl.robots.video import choose_gl, draw_robot
 from mlscale.rl.walk.playing import PICTURES_EVERY, SHOWN, follow, standing
 from mlscale.rl.walk.trained import load_trained
 

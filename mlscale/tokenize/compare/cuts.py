@@ -1,4 +1,4 @@
-"""How tokenisers cut the words of a corpus: how long pieces are, and where two cut differently.
+"""How tokenizers cut the words of a corpus: how long pieces are, and where two cut differently.
 
 Letters: N distinct words; T pieces of all words, one word after another; L lengths.
 """
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
     from mlscale.tokenize.train.words import Words
 
 LONGEST = 64
@@ -24,7 +24,7 @@ Row = dict[str, Any]
 MOST_WORDS = 200_000
 """Distinct ones; in a text of 20 MB there are a third as many."""
 MOST_DIFFERING = 25
-"""Words named for each two tokenisers."""
+"""Words named for each two tokenizers."""
 
 
 class WordList(NamedTuple):
@@ -42,7 +42,7 @@ class WordList(NamedTuple):
 
 
 class Cuts(NamedTuple):
-    """Words as one tokeniser cuts them.
+    """Words as one tokenizer cuts them.
 
     Args:
         ends_N: (N,) the ends of pieces: bit k for one after k + 1 letters.
@@ -71,7 +71,7 @@ def commonest(counts: Mapping[str, int], most: int) -> WordList:
 
 
 def cut(tokenizer: Tokenizer, found: WordList) -> Cuts:
-    """Return how a tokeniser cuts words as they stand after a space."""
+    """Return how a tokenizer cuts words as they stand after a space."""
     pieces = tokenizer.segment_all(found.words)
     num_N = np.array([len(one) for one in pieces], np.int64)
     length_T = np.fromiter((len(piece) for one in pieces for piece in one), np.int64)
@@ -93,7 +93,7 @@ class Difference(NamedTuple):
 
 
 def difference(first: Cuts, second: Cuts, found: WordList, most: int) -> Difference:
-    """Return how much two tokenisers differ, and the commonest words that they cut apart."""
+    """Return how much two tokenizers differ, and the commonest words that they cut apart."""
     differs_N = first.ends_N != second.ends_N
     return Difference(
         share=float(found.count_N[differs_N].sum() / found.count_N.sum()),
@@ -107,7 +107,7 @@ def word_tables(
     """Return the tables.
 
     Returns:
-        `lengths`: of each tokeniser how many running tokens have each length in letters, from 0.
+        `lengths`: of each tokenizer how many running tokens have each length in letters, from 0.
         `words`: of each chosen word its cuts, parts joined by a bar.
         `differences`: of each two the share of running words cut differently, and which those are.
     """

@@ -1,4 +1,4 @@
-"""The figures of a comparison: F1 of each tokeniser or against size, and how long tokens are."""
+"""The figures of a comparison: F1 of each tokenizer or against size, and how long tokens are."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OTHERS = "others"
 
 
 def panels_of(rows: Sequence[Row]) -> dict[str, list[Row]]:
-    """Return rows by model; tokenisers that were not trained here have a panel of their own."""
+    """Return rows by model; tokenizers that were not trained here have a panel of their own."""
     panels: dict[str, list[Row]] = {}
     for row in rows:
         panels.setdefault(OTHERS if row["size"] is None else row["kind"], []).append(row)
@@ -28,7 +28,7 @@ def panels_of(rows: Sequence[Row]) -> dict[str, list[Row]]:
 
 
 def paint_f1(figure: Figure, rows: Sequence[Row]) -> None:
-    """Paint F1 of each tokeniser on a line of its own, with its interval over words.
+    """Paint F1 of each tokenizer on a line of its own, with its interval over words.
 
     Args:
         figure: Empty.
@@ -53,7 +53,7 @@ def paint_f1_by_size(figure: Figure, rows: Sequence[Row]) -> None:
 
     Args:
         figure: Empty.
-        rows: Of trained tokenisers: name, kind, spaces, size, f1 and its interval.
+        rows: Of trained tokenizers: name, kind, spaces, size, f1 and its interval.
     """
     panels = panels_of(rows)
     all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]
@@ -98,7 +98,7 @@ def paint_lengths(figure: Figure, rows: Sequence[Row]) -> None:
 
     Args:
         figure: Empty.
-        rows: Of tokenisers: name, kind, spaces, size, and tokens by length in letters.
+        rows: Of tokenizers: name, kind, spaces, size, and tokens by length in letters.
     """
     panels = panels_of(rows)
     all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]

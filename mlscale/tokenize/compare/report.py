@@ -11,16 +11,16 @@ from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.heat_map import HeatCell, HeatMap
 from mlscale.core.report.numbers import interval, percent, points, tick
 from mlscale.tokenize.compare.figures import paint_f1, paint_f1_by_size, paint_lengths
-from mlscale.tokenize.compare.outcome import TITLES
+from mlscale.tokenize.compare.results import TITLES
+from mlscale.tokenize.evaluation.report import rates_table, text_table
 from mlscale.tokenize.explorer.pack import can_pack, explorer
-from mlscale.tokenize.measures.report import rates_table, text_table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 Row = dict[str, Any]
 SENTENCE = "The unhappy tokenizer reinitialized its hyperparameters."
@@ -74,7 +74,7 @@ def _explorer(tokenizers: Sequence[Tokenizer], words: Sequence[str], run: Run) -
 
 
 def _f1(run: Run, gold: str, rows: Sequence[Row]) -> FigureBlock:
-    """Draw F1 against the size of vocabularies; where there is one size, of each tokeniser."""
+    """Draw F1 against the size of vocabularies; where there is one size, of each tokenizer."""
     shown = [
         row | {"f1": row["golds"][gold]["f1"]["value"], "f1_ci95": row["golds"][gold]["f1"]["ci95"]}
         for row in rows
@@ -141,7 +141,7 @@ def _conditions(protocol: Mapping[str, Any]) -> dict[str, str]:
 
 
 def chosen_words(rows: Sequence[Row]) -> SortableTable:
-    """Return the chosen words as each tokeniser cuts them."""
+    """Return the chosen words as each tokenizer cuts them."""
     names = list(rows[0]["cuts"])
     return SortableTable(
         caption="Words as each tokeniser cuts them after a space.",
@@ -151,7 +151,7 @@ def chosen_words(rows: Sequence[Row]) -> SortableTable:
 
 
 def where_they_differ(rows: Sequence[Row]) -> Section:
-    """Return how much each two tokenisers differ, and the commonest words that they cut apart."""
+    """Return how much each two tokenizers differ, and the commonest words that they cut apart."""
     return Section("Where two tokenisers differ", (_shares(rows), _words(rows)))
 
 
@@ -183,15 +183,23 @@ def _words(rows: Sequence[Row]) -> SortableTable:
     return SortableTable(
         caption="The commonest words that each two cut differently. Filter by the names of two.",
         columns=(
-            Column("word"), Column("occurrences", "number", 0), Column("first cuts", "long"),
-            Column("second cuts", "long"), Column("first"), Column("second"),
+            Column("word"),
+            Column("occurrences", "number", 0),
+            Column("first cuts", "long"),
+            Column("second cuts", "long"),
+            Column("first"),
+            Column("second"),
         ),
         rows=tuple(
             (
-                word["word"], word["count"], word["first"], word["second"], row["first"],
+                word["word"],
+                word["count"],
+                word["first"],
+                word["second"],
+                row["first"],
                 row["second"],
             )
             for row in rows
             for word in row["words"]
         ),
-    )  # fmt: skip
+    )

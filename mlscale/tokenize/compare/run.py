@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.results import Metric, Result
 from mlscale.tokenize.compare.cuts import word_tables
-from mlscale.tokenize.compare.outcome import Measuring, findings
 from mlscale.tokenize.compare.report import write_report
+from mlscale.tokenize.compare.results import Measuring, findings
 from mlscale.tokenize.compare.trained import PairTrainer
 from mlscale.tokenize.encoding.flota import all_with_flota
+from mlscale.tokenize.evaluation.bootstrap import note_small_samples
+from mlscale.tokenize.evaluation.judge import ALPHA
+from mlscale.tokenize.evaluation.run import load_all
+from mlscale.tokenize.evaluation.token_counts import TextCounts
 from mlscale.tokenize.gold.registry import load_golds
-from mlscale.tokenize.measures.bootstrap import note_small_samples
-from mlscale.tokenize.measures.judge import ALPHA
-from mlscale.tokenize.measures.run import load_all
-from mlscale.tokenize.measures.token_counts import TextCounts
 from mlscale.tokenize.train.words import common_alphabet, read_words
 
 if TYPE_CHECKING:
@@ -23,15 +23,15 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.tokenize.compare.config import CompareConfig
     from mlscale.tokenize.compare.trained import Pair
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
-    from mlscale.tokenize.measures.outcome import Row
+    from mlscale.tokenize.evaluation.results import Row
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
 def run(config: CompareConfig, run: Run) -> Result:
     """Train the vocabularies that are missing, measure them side by side, and write the report.
 
     Raises:
-        UserError: The corpus, a tokeniser or a gold set cannot be read, or a vocabulary has no
+        UserError: The corpus, a tokenizer or a gold set cannot be read, or a vocabulary has no
             room for the alphabet.
         WorkFailed: A trainer gave up, or the disk is full.
     """
@@ -56,7 +56,7 @@ def run(config: CompareConfig, run: Run) -> Result:
         rows += own
         changes.append(change)
 
-    # Put the largest beside the other tokenisers, word by word.
+    # Put the largest beside the other tokenizers, word by word.
     shown = shown_tokenizers(pairs, others, config.sizes[0])
     flota = all_with_flota(shown, config.flota, run.note)
     result = Result(
@@ -85,7 +85,7 @@ def run(config: CompareConfig, run: Run) -> Result:
 def shown_tokenizers(
     pairs: Sequence[Pair], others: Sequence[Tokenizer], size: int
 ) -> list[Tokenizer]:
-    """Return the tokenisers whose cuts are shown: the largest of each kind, then others'."""
+    """Return the tokenizers whose cuts are shown: the largest of each kind, then others'."""
     largest = [pair for pair in pairs if pair.size == size]
     own = [one.tokenizer for pair in largest for one in (pair.default, pair.prime)]
     names = {one.name for one in own}

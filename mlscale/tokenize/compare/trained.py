@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.loaded.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.loaded.saving import files_of, is_whole
+from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
+from mlscale.tokenize.tokenizer.saving import files_of, is_whole
 from mlscale.tokenize.train.run import FILES, name_of, variants_of
 from mlscale.tokenize.train.training import Training, side_by_side, train, trainings_of
 from mlscale.tokenize.train.vocabularies import always_in, check_size, counts_for
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.tokenize.compare.config import CompareConfig
-    from mlscale.tokenize.loaded.splitting import Spaces
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
-    from mlscale.tokenize.loaded.variants import Variant
-    from mlscale.tokenize.loaded.vocabulary import Vocabulary
+    from mlscale.tokenize.tokenizer.splitting import Spaces
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.variants import Variant
+    from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
     from mlscale.tokenize.train.words import Alphabet, Words
 
 FOLDER = "tokenizers"
@@ -32,7 +32,7 @@ KEPT: tuple[Spaces, ...] = ("default", "prime")
 
 
 class Trained(NamedTuple):
-    """A tokeniser of the comparison, its variant, and the pieces asked for."""
+    """A tokenizer of the comparison, its variant, and the pieces asked for."""
 
     variant: Variant
     size: int
@@ -128,7 +128,7 @@ class PairTrainer:
     def _kept(
         self, job: Job, vocabularies: Mapping[Variant, Vocabulary], took_s: float
     ) -> Iterator[Trained]:
-        """Write the vocabularies of a job at each of its sizes and yield their tokenisers."""
+        """Write the vocabularies of a job at each of its sizes and yield their tokenizers."""
         num_pieces = min(len(one.pieces) for one in vocabularies.values())
         if num_pieces < job.sizes[0]:
             self._run.note(f"{job.title}: the corpus gives {num_pieces:,}")

@@ -22,9 +22,15 @@ if TYPE_CHECKING:
 
 STANDARD_LIBRARY = "python"
 PACKAGES = (
-    "torch", "transformers", "numpy", "pandas", "datasets", "matplotlib", "gymnasium",
+    "torch",
+    "transformers",
+    "numpy",
+    "pandas",
+    "datasets",
+    "matplotlib",
+    "gymnasium",
     STANDARD_LIBRARY,
-)  # fmt: skip
+)
 SPEC = "docstrings"
 FORM = "1"
 """Of the cached file: raised when the same packages give another text."""

@@ -121,7 +121,7 @@ class KeyTable:
 
 
 class UnitEncoder(Protocol):
-    """Knows what units are for a tokeniser, and what tokens they have."""
+    """Knows what units are for a tokenizer, and what tokens they have."""
 
     def prepared(self, data: bytes) -> bytes:
         """Return texts as they are to be cut."""

@@ -1,4 +1,4 @@
-"""Which way of encoding goes with a tokeniser: distinct units once, or each text whole.
+"""Which way of encoding goes with a tokenizer: distinct units once, or each text whole.
 
 Letters: T tokens, S texts.
 """
@@ -20,11 +20,11 @@ from mlscale.tokenize.encoding.word_encoder import WordEncoder, knows_units
 
 if TYPE_CHECKING:
     from mlscale.tokenize.encoding.coded import Coder
-    from mlscale.tokenize.loaded.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 
 class TextCoder:
-    """Encodes with any tokeniser, text by text."""
+    """Encodes with any tokenizer, text by text."""
 
     def __init__(self, tokenizer: Tokenizer, stream: Stream) -> None:
         self._tokenizer, self._stream = tokenizer, stream
@@ -48,7 +48,7 @@ def coder_for(tokenizer: Tokenizer, stream: Stream, *, max_pieces: int | None = 
     Args:
         tokenizer: Any.
         stream: With the tokens of spaces or without.
-        max_pieces: Of a word as FLOTA cuts it; None for the tokeniser's own cuts.
+        max_pieces: Of a word as FLOTA cuts it; None for the tokenizer's own cuts.
 
     Raises:
         UserError: FLOTA is asked for where units are not known.

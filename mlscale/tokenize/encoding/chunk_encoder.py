@@ -1,6 +1,6 @@
-"""Others' tokenisers by distinct chunks: text cut only where none of their pieces can lie across.
+"""Others' tokenizers by distinct chunks: text cut only where none of their pieces can lie across.
 
-That is at a single space between two words. Nearly all tokenisers begin a piece there; what they do
+That is at a single space between two words. Nearly all tokenizers begin a piece there; what they do
 with the text between such spaces is their own affair, so they are given chunks as text. Whether the
 tokens of chunks are those of whole texts is tried out first, on what is likely to differ.
 
@@ -18,18 +18,18 @@ import numpy as np
 from mlscale.tokenize.encoding.coded import codes_of
 from mlscale.tokenize.encoding.cutting import START, Kinds, cut_at_spaces
 from mlscale.tokenize.encoding.word_encoder import END
-from mlscale.tokenize.loaded.splitting import MARKER
-from mlscale.tokenize.loaded.vocabulary import from_letters
+from mlscale.tokenize.tokenizer.splitting import MARKER
+from mlscale.tokenize.tokenizer.vocabulary import from_letters
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from numpy.typing import NDArray
 
-    from mlscale.tokenize.loaded.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 BEFORE = "a"
-"""A word in front of all chunks, so that none begins what the tokeniser is given."""
+"""A word in front of all chunks, so that none begins what the tokenizer is given."""
 BREAK = b"\n"
 """Stands for the beginning of a text: nothing goes on behind it."""
 ENDS_WHITE = re.compile(r"\A\n\s|\s\Z")
@@ -43,7 +43,7 @@ HARD = (
     "\ufb01ne \U0001f600\U0001f600 \u0e33 \u0301 a\u2009b \u2014 \u2153",
     "{x: [1, 2]} == != -> __init__ http://a.b/c?d=e#f I I of of the THE",
 )
-"""Texts with much that tokenisers treat in ways of their own."""
+"""Texts with much that tokenizers treat in ways of their own."""
 ACROSS = re.compile(r"\S \S")
 MOST_PIECES = 1_000
 """That lie across a space, and are tried out."""
@@ -63,7 +63,7 @@ class ChunkEncoder:
         self._kinds = Kinds()
 
     def prepared(self, data: bytes) -> bytes:
-        """Return texts as they are: the tokeniser normalises them itself."""
+        """Return texts as they are: the tokenizer normalizes them itself."""
         return data
 
     def cut(self, data: bytes) -> NDArray[np.intp]:
@@ -84,7 +84,7 @@ class ChunkEncoder:
             (T,) codes and (U,) numbers of tokens.
         """
         texts = [one.decode() for one in units.replace(START, BREAK).split(END)[1:]]
-        # Whitespace at the ends of a text would go on in its neighbours: such chunks are alone
+        # Whitespace at the ends of a text would go on in its neighbors: such chunks are alone
         alone = [unit for unit, text in enumerate(texts) if ENDS_WHITE.search(text)]
         is_alone = set(alone)
         together = [unit for unit in range(len(texts)) if unit not in is_alone]

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
-    from mlscale.tokenize.loaded.tokenizer import Encoded
+    from mlscale.tokenize.tokenizer.tokenizer import Encoded
 
 STARTS, NO_WORD, SHIFT = 1, 2, 2
 """A token's code is its id, shifted, and two bits: it starts a word, it is of none."""

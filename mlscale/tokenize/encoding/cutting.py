@@ -13,10 +13,10 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 import numpy as np
-from tokenizers import Regex  # noqa: TID253 - nothing imports this early
-from tokenizers.pre_tokenizers import Split  # noqa: TID253 - nothing imports this early
+from tokenizers import Regex
+from tokenizers.pre_tokenizers import Split
 
-from mlscale.tokenize.loaded.splitting import WHITESPACE, WORDS
+from mlscale.tokenize.tokenizer.splitting import WHITESPACE, WORDS
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -43,7 +43,7 @@ def _kind_of_byte() -> bytes:
 
 
 class Kinds:
-    """The kinds of characters outside ASCII, asked of the tokenisers' own pattern when they occur.
+    """The kinds of characters outside ASCII, asked of the tokenizers' own pattern when they occur.
 
     It and Python's `re` differ in what is a letter.
     """

@@ -1,4 +1,4 @@
-"""FLOTA: a word as its few longest pieces, whatever the tokeniser's own model would choose.
+"""FLOTA: a word as its few longest pieces, whatever the tokenizer's own model would choose.
 
 Source: Hofmann et al. 2022, "An Embarrassingly Simple Method to Mitigate Undesirable Properties of
 Pretrained Language Model Tokenizers" (ACL 2022, short papers), and the code released with it. The
@@ -19,16 +19,16 @@ import numpy as np
 from mlscale.tokenize.encoding.coded import SHIFT, STARTS
 from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.word_encoder import END, WordEncoder, knows_units, unicode_form
-from mlscale.tokenize.loaded.splitting import CONTINUATION, MARKER, spaced
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
-from mlscale.tokenize.loaded.vocabulary import to_letters
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER, spaced
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.vocabulary import to_letters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from numpy.typing import NDArray
 
-    from mlscale.tokenize.loaded.tokenizer import Stream
+    from mlscale.tokenize.tokenizer.tokenizer import Stream
 
 
 class Piece(NamedTuple):
@@ -40,7 +40,7 @@ class Piece(NamedTuple):
 
 
 class Flota:
-    """Cuts words with the vocabulary of any tokeniser.
+    """Cuts words with the vocabulary of any tokenizer.
 
     Args:
         tokenizer: Whose vocabulary.
@@ -105,7 +105,7 @@ class Flota:
 
 
 class FlotaEncoder(WordEncoder):
-    """Cuts units as FLOTA does, and spaces as the tokeniser does.
+    """Cuts units as FLOTA does, and spaces as the tokenizer does.
 
     Args:
         tokenizer: One of the nine variants, on characters or on bytes.
@@ -162,7 +162,7 @@ class FlotaEncoding(NamedTuple):
 
 
 class FlotaBackend:
-    """Stands where the backend of a tokeniser does, whose vocabulary and settings it has.
+    """Stands where the backend of a tokenizer does, whose vocabulary and settings it has.
 
     Args:
         tokenizer: One of the nine variants, on characters or on bytes.
@@ -206,7 +206,7 @@ class FlotaBackend:
 
 
 class FlotaTokenizer(Tokenizer):
-    """A tokeniser whose words are their few longest pieces; make it with `with_flota`."""
+    """A tokenizer whose words are their few longest pieces; make it with `with_flota`."""
 
     flota: Flota
 
@@ -215,7 +215,7 @@ class FlotaTokenizer(Tokenizer):
 
 
 def with_flota(tokenizer: Tokenizer, max_pieces: int) -> Tokenizer:
-    """Return a tokeniser of the same vocabulary that cuts words into their longest pieces.
+    """Return a tokenizer of the same vocabulary that cuts words into their longest pieces.
 
     Args:
         tokenizer: One of the nine variants, on characters or on bytes.
@@ -235,12 +235,12 @@ def with_flota(tokenizer: Tokenizer, max_pieces: int) -> Tokenizer:
 def all_with_flota(
     tokenizers: Iterable[Tokenizer], max_pieces: int | None, note: Callable[[str], None]
 ) -> list[Tokenizer]:
-    """Return tokenisers as FLOTA has them; none where it is not asked for.
+    """Return tokenizers as FLOTA has them; none where it is not asked for.
 
     Args:
         tokenizers: Any.
         max_pieces: How many pieces a word has at most; None for no FLOTA.
-        note: Called with the names of tokenisers FLOTA does not go with.
+        note: Called with the names of tokenizers FLOTA does not go with.
     """
     if max_pieces is None:
         return []

@@ -23,8 +23,8 @@ from mlscale.tokenize.encoding.choose import TextCoder, coder_for
 from mlscale.tokenize.encoding.config import FILE_NAME
 from mlscale.tokenize.encoding.shards import divide, fingerprint, shared_out
 from mlscale.tokenize.encoding.writing import beside, has_parts, read_parts, write_ids, write_table
-from mlscale.tokenize.loaded.loading import load_tokenizer
-from mlscale.tokenize.loaded.saving import JSON_NAME
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.saving import JSON_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -35,15 +35,18 @@ if TYPE_CHECKING:
     from mlscale.tokenize.corpus.read import Corpus
     from mlscale.tokenize.encoding.config import EncodeConfig
     from mlscale.tokenize.encoding.shards import Shard
-    from mlscale.tokenize.loaded.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 WORK = "mlscale.tokenize.encoding.work:encode_shards"
 UNFINISHED = "unfinished"
 """Folder of what was encoded and is not put together yet."""
 COUNTED = {
-    "num_documents": "documents", "num_tokens": "tokens", "num_words": "words",
-    "num_unknown": "unknown_tokens", "text_bytes": "text_bytes",
-}  # fmt: skip
+    "num_documents": "documents",
+    "num_tokens": "tokens",
+    "num_words": "words",
+    "num_unknown": "unknown_tokens",
+    "text_bytes": "text_bytes",
+}
 """What `ids.json` calls the counts of shards' records."""
 
 
@@ -54,7 +57,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
         UserError: Something cannot be read or is no text, or has changed since the run began.
         WorkFailed: The disk is full.
     """
-    # Load the tokeniser; what it cannot do is refused here.
+    # Load the tokenizer; what it cannot do is refused here.
     encoding = Encoding(config, run)
 
     # Divide the corpus into shards, and encode those that this run has not yet.
@@ -99,7 +102,7 @@ def run(config: EncodeConfig, run: Run) -> Result:
 
 
 class Encoding:
-    """One corpus encoded by one tokeniser.
+    """One corpus encoded by one tokenizer.
 
     Attributes:
         folder: Of what was encoded and is not put together yet.
@@ -123,7 +126,7 @@ class Encoding:
             run.note("pieces may lie across spaces: each text is encoded as a whole, which is slow")
 
     def plan(self, corpus: Corpus, shards: Sequence[Shard]) -> str:
-        """Return what is equal as long as neither texts nor tokeniser change.
+        """Return what is equal as long as neither texts nor tokenizer change.
 
         Earlier versions had every file in a shard of its own: what they began starts anew.
         """
@@ -158,7 +161,7 @@ class Encoding:
         return load_tokenizer(self._config.tokenizer, legacy=True).path == self._tokenizer.path
 
     def about_tokenizer(self) -> dict[str, Any]:
-        """Return the name, hash and size of the tokeniser."""
+        """Return the name, hash and size of the tokenizer."""
         path = self._tokenizer.path
         if path is None:  # made of several files
             content = self._tokenizer.backend.to_str().encode()

@@ -105,7 +105,7 @@ def _span(path: Path, form: FileForm, begin: int, end: int | None, size: int) ->
 
 
 def shared_out(missing: Sequence[int], shards: Sequence[Shard], num_shares: int) -> list[list[int]]:
-    """Return shards in shares of about one size, neighbours together: they share words.
+    """Return shards in shares of about one size, neighbors together: they share words.
 
     Args:
         missing: Numbers of the shards to share out.

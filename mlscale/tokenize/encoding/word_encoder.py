@@ -1,4 +1,4 @@
-"""The tokens of units, from the tokeniser's own model and without its work on whole texts.
+"""The tokens of units, from the tokenizer's own model and without its work on whole texts.
 
 Letters: U units, T tokens of all of them.
 """
@@ -14,16 +14,16 @@ import numpy as np
 from mlscale.tokenize.encoding.coded import NO_WORD, SHIFT, STARTS
 from mlscale.tokenize.encoding.cutting import START, Kinds, cut
 from mlscale.tokenize.encoding.viterbi import Viterbi
-from mlscale.tokenize.loaded.splitting import CONTINUATION, MARKER, WHITESPACE
-from mlscale.tokenize.loaded.variants import normalizer_of
-from mlscale.tokenize.loaded.vocabulary import to_letters
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER, WHITESPACE
+from mlscale.tokenize.tokenizer.variants import normalizer_of
+from mlscale.tokenize.tokenizer.vocabulary import to_letters
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
     from tokenizers import Tokenizer as Backend
     from tokenizers.normalizers import Normalizer
 
-    from mlscale.tokenize.loaded.tokenizer import Stream, Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 END = b"\xfe"
 """In front of each unit that is to be encoded; no text in UTF-8 has this byte."""
@@ -34,7 +34,7 @@ MANY_UNITS = 1_000
 
 
 class WordEncoder:
-    """Cuts units into tokens as a tokeniser of ours cuts text that they are part of.
+    """Cuts units into tokens as a tokenizer of ours cuts text that they are part of.
 
     Args:
         tokenizer: One of the nine variants, on characters or on bytes.
@@ -67,7 +67,7 @@ class WordEncoder:
         self._marker = MARKER.encode() if tokenizer.marker == MARKER else None
 
     def prepared(self, data: bytes) -> bytes:
-        """Return texts as the tokeniser's normaliser leaves them, but for the marks it adds."""
+        """Return texts as the tokenizer's normalizer leaves them, but for the marks it adds."""
         if self._form is not None and not data.isascii():
             parts = (self._form.normalize_str(one.decode()) for one in data.split(START))
             data = START.join(part.encode() for part in parts)
@@ -169,12 +169,12 @@ class WordEncoder:
 
 
 def knows_units(tokenizer: Tokenizer) -> bool:
-    """Return whether a tokeniser is known to cut text where `cutting` does, as all of ours do."""
+    """Return whether a tokenizer is known to cut text where `cutting` does, as all of ours do."""
     return tokenizer.spaces != "unknown" and tokenizer.punctuation_is_word
 
 
 def unicode_form(backend: Backend) -> Normalizer | None:
-    """Return what brings text into the Unicode form of a tokeniser of ours, None for none."""
+    """Return what brings text into the Unicode form of a tokenizer of ours, None for none."""
     settings = backend.normalizer.__getstate__().decode() if backend.normalizer else ""
     return next(
         (normalizer_of(one) for one in ("nfkc", "nfc") if f'"{one.upper()}"' in settings), None

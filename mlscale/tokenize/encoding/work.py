@@ -28,7 +28,7 @@ from mlscale.tokenize.encoding.config import EncodeConfig
 from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.word_encoder import knows_units
 from mlscale.tokenize.encoding.writing import PartWriter
-from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

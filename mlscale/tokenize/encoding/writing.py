@@ -18,7 +18,7 @@ import numpy as np
 
 from mlscale.core.files import to_json, write_atomic, writing
 from mlscale.tokenize.encoding.coded import Coded
-from mlscale.tokenize.loaded.tokenizer import number_words
+from mlscale.tokenize.tokenizer.tokenizer import number_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -1,1 +1,1 @@
-"""Type a word and see it cut: tokenisers packed into a page, and the script that runs them."""
+"""Type a word and see it cut: tokenizers packed into a page, and the script that runs them."""

@@ -1,4 +1,4 @@
-"""Type a word and see it cut: tokenisers as plain values small enough for a page.
+"""Type a word and see it cut: tokenizers as plain values small enough for a page.
 
 A vocabulary that several use is there once. The page's script, `segment.js`, reads them back.
 """
@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.files import to_json
 from mlscale.core.report.blocks import Widget
-from mlscale.tokenize.loaded.splitting import CONTINUATION, MARKER
-from mlscale.tokenize.loaded.vocabulary import SPECIALS
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 FORMS = ("NFC", "NFKC")
 CHARACTER_MAPS = frozenset({"Precompiled", "Nmt"})
@@ -55,7 +55,7 @@ class Steps(NamedTuple):
 
 
 def steps_of(tokenizer: Tokenizer, document: dict[str, Any]) -> Steps | None:
-    """Return the steps of a tokeniser, None where the page has none like them.
+    """Return the steps of a tokenizer, None where the page has none like them.
 
     Args:
         tokenizer: Ours or another's.
@@ -146,13 +146,13 @@ def _flat(step: dict[str, Any] | None, inner: str) -> list[dict[str, Any]]:
 
 
 def can_pack(tokenizer: Tokenizer) -> bool:
-    """Return whether the page's script can cut text as a tokeniser does."""
+    """Return whether the page's script can cut text as a tokenizer does."""
     document = json.loads(tokenizer.backend.to_str())
     return tokenizer.kind in MODELS and steps_of(tokenizer, document) is not None
 
 
 def pack(tokenizers: Sequence[Tokenizer]) -> dict[str, Any]:
-    """Return tokenisers and their vocabularies.
+    """Return tokenizers and their vocabularies.
 
     Args:
         tokenizers: Those that `can_pack`. One without spaces is shown by the one with spaces that
@@ -205,7 +205,7 @@ def _is_in(pieces: dict[str, Any], merges: dict[str, Any]) -> bool:
 def _vocabulary(kind: str, model: dict[str, Any]) -> dict[str, Any]:
     if kind == "unigram":
         return _scored(model["vocab"])
-    pieces = sorted(model["vocab"].keys() - set(SPECIALS))  # neighbours alike pack better
+    pieces = sorted(model["vocab"].keys() - set(SPECIALS))  # neighbors alike pack better
     if kind == "wordpiece":
         return {"letters": [], "pieces": pieces}
     joined = [left + right for left, right in model["merges"]]
@@ -238,7 +238,7 @@ def _utf16_length(text: str) -> int:
 
 
 def explorer(tokenizers: Sequence[Tokenizer], examples: Sequence[str]) -> Widget:
-    """Return a box to type in, and what each tokeniser makes of the text.
+    """Return a box to type in, and what each tokenizer makes of the text.
 
     Args:
         tokenizers: As `pack` takes them.

@@ -1,1 +1,1 @@
-"""Tokenisers of all kinds, loaded, saved and exported."""
+"""Backward-compatible import paths for `mlscale.tokenize.tokenizer`."""

@@ -1,1 +1,1 @@
-"""What tells tokenisers apart, as pure functions of counts. Diagnostics: none predicts a score."""
+"""Backward-compatible import paths for `mlscale.tokenize.evaluation`."""

@@ -1,4 +1,4 @@
-"""`mlscale tokenize train`: from a corpus to the folders of tokenisers."""
+"""`mlscale tokenize train`: from a corpus to the folders of tokenizers."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
-from mlscale.tokenize.loaded.saving import OURS, files_of, is_whole
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.saving import OURS, files_of, is_whole
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.training import train_all, trainings_of
 from mlscale.tokenize.train.words import common_alphabet, read_words
 

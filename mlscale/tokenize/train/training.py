@@ -18,13 +18,13 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from mlscale.core.environment import usable_cpus
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import as_wordpiece, train_vocabulary
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from mlscale.tokenize.loaded.vocabulary import Vocabulary
+    from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
     from mlscale.tokenize.train.words import Alphabet, Words
 
 AT_ONCE = 2

@@ -1,8 +1,8 @@
 """From counted words to the vocabulary of any variant, by the trainers of `tokenizers`.
 
-A trainer takes text only, so each word is given as often as it occurs, behind a pre-tokeniser that
+A trainer takes text only, so each word is given as often as it occurs, behind a pre-tokenizer that
 does no more than cut at a character no word contains. That trains the same vocabulary as the text
-itself behind the variant's own pre-tokeniser.
+itself behind the variant's own pre-tokenizer.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from tokenizers import Tokenizer as Backend  # noqa: TID253 - nothing imports this early
-from tokenizers import (  # noqa: TID253 - nothing imports this early
+from tokenizers import Tokenizer as Backend
+from tokenizers import (
     models,
     pre_tokenizers,
     trainers,
 )
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.tokenize.loaded.splitting import CONTINUATION, MARKER, marked
-from mlscale.tokenize.loaded.vocabulary import SPECIALS, UNKNOWN, Vocabulary, letters, to_letters
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER, marked
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, UNKNOWN, Vocabulary, letters, to_letters
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.tokenize.loaded.variants import Variant
+    from mlscale.tokenize.tokenizer.variants import Variant
     from mlscale.tokenize.train.words import Alphabet, Words
 
 ALWAYS = (" ", "\n", "\t")
@@ -72,7 +72,7 @@ def train_vocabulary(
 def counts_for(
     variant: Variant, words: Words, alphabet: Alphabet | None = None
 ) -> Mapping[str, int]:
-    """Return the words that a variant's own pre-tokeniser would cut from the corpus, counted."""
+    """Return the words that a variant's own pre-tokenizer would cut from the corpus, counted."""
     counts = words.marked() if variant.marks_starts else words.plain()
     if variant.marks_continuations:
         for one in words.whitespace:

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import significant
 from mlscale.tokenize.corpus.read import corpus_of
-from mlscale.tokenize.loaded.splitting import WHITESPACE, split_chunk, split_chunks
-from mlscale.tokenize.loaded.variants import normalizer_of
+from mlscale.tokenize.tokenizer.splitting import WHITESPACE, split_chunk, split_chunks
+from mlscale.tokenize.tokenizer.variants import normalizer_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from mlscale.core.runs import Run
     from mlscale.tokenize.corpus.read import Corpus
-    from mlscale.tokenize.loaded.variants import Normalise
+    from mlscale.tokenize.tokenizer.variants import Normalise
     from mlscale.tokenize.train.config import VocabularyConfig
 
 _RARE_WHITE = re.compile("[" + re.escape("".join(set(WHITESPACE) - {" ", "\n"})) + "]")

@@ -3,10 +3,10 @@
 import copy
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from batching_cases import Case, check, make_cases
-from torch import nn  # noqa: TID253
-from torch.utils.checkpoint import checkpoint  # noqa: TID253
+from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 from mlscale.batching.controllers.schedules import Fixed
 from mlscale.batching.loop import Batching

@@ -3,8 +3,8 @@
 import math
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.batching.controllers.schedules import Fixed
 from mlscale.batching.loop import Batching

@@ -1,8 +1,8 @@
 """Adaptive batches in a plain loop: the same steps as large batches, and what is refused."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.batching.controllers.base import Controller, Seen
 from mlscale.batching.loop import Batching
@@ -49,9 +49,14 @@ def test_steps_are_those_of_large_batches() -> None:
     optimizer = torch.optim.SGD(adaptive.parameters(), lr=0.1, momentum=0.9)
     records = []
     batching = Batching(
-        adaptive, optimizer, controller=Listed(24, 12, 52, 8), micro_batch=4,
-        first_batch=8, max_grad_norm=0.3, log=records.append,
-    )  # fmt: skip
+        adaptive,
+        optimizer,
+        controller=Listed(24, 12, 52, 8),
+        micro_batch=4,
+        first_batch=8,
+        max_grad_norm=0.3,
+        log=records.append,
+    )
     stepped = []
     for begin in range(0, 96, 4):
         loss_of(adaptive, x[begin : begin + 4], y[begin : begin + 4]).backward()
@@ -69,9 +74,12 @@ def test_clipping_and_scaled_losses_change_no_measurement() -> None:
     for settings in ({}, {"max_grad_norm": 1e-3}, {"scaler": torch.amp.GradScaler("cpu")}):
         model, records = network(), []
         batching = Batching(
-            model, torch.optim.SGD(model.parameters(), lr=0.0), micro_batch=8,
-            log=records.append, **settings,
-        )  # fmt: skip
+            model,
+            torch.optim.SGD(model.parameters(), lr=0.0),
+            micro_batch=8,
+            log=records.append,
+            **settings,
+        )
         for begin in range(0, 64, 8):
             loss = loss_of(model, x[begin : begin + 8], y[begin : begin + 8])
             scaler = settings.get("scaler")

@@ -5,8 +5,8 @@ import functools
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.batching.noise import GradientNoise, Measured
 from mlscale.core.errors import UserError

@@ -4,11 +4,11 @@ import dataclasses
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.batching.config import ProbeConfig, StudyConfig, TrainConfig
-from mlscale.batching.probe.outcome import forecast, judged, noise_scale
-from mlscale.batching.study.outcome import best_rate
+from mlscale.batching.probe.results import forecast, judged, noise_scale
+from mlscale.batching.study.results import best_rate
 from mlscale.batching.training.trainer import Trainer
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.tasks.registry import make_task
@@ -91,10 +91,12 @@ def test_the_best_learning_rate_is_that_of_most_seeds() -> None:
         return [tested, {"outcome": "complete", "seconds": 1.0, **rounds}]
 
     trained = {
-        ("seesaw", 0.1, 0): run(2.0), ("seesaw", 0.1, 1): run(2.2),
+        ("seesaw", 0.1, 0): run(2.0),
+        ("seesaw", 0.1, 1): run(2.2),
         ("seesaw", 0.2, 0): run(1.0),  # the other one diverged
-        ("seesaw", 0.05, 0): run(2.1), ("seesaw", 0.05, 1): run(2.3),
-    }  # fmt: skip
+        ("seesaw", 0.05, 0): run(2.1),
+        ("seesaw", 0.05, 1): run(2.3),
+    }
     row = best_rate("seesaw", StudyConfig(lrs=(0.05, 0.1, 0.2), seeds=2), trained)
     assert (row["lr"], row["test_loss"]["mean"]) == (0.1, pytest.approx(2.1))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - nearly every test here needs it
+import torch
 from runner import run_python
 
 from mlscale.core import checkpoints
@@ -38,9 +38,17 @@ def names(folder: Path) -> list[str]:
 
 @pytest.mark.parametrize(
     "dtype",
-    [torch.bfloat16, torch.float16, torch.float32, torch.float64, torch.int8, torch.int64,
-     torch.bool, torch.uint8],
-)  # fmt: skip
+    [
+        torch.bfloat16,
+        torch.float16,
+        torch.float32,
+        torch.float64,
+        torch.int8,
+        torch.int64,
+        torch.bool,
+        torch.uint8,
+    ],
+)
 def test_tensors_come_back_bit_for_bit(tmp_path: Path, dtype: torch.dtype) -> None:
     bits = torch.randn(4, 6, generator=torch.Generator().manual_seed(0))
     tensors = {
@@ -69,9 +77,13 @@ def test_tensors_that_share_memory_are_each_saved_whole(tmp_path: Path) -> None:
     whole = torch.arange(12.0)
     tied = torch.nn.Linear(3, 3, bias=False)
     tensors = {
-        "a": whole, "again": whole, "view": whole.view(3, 4), "part": whole[2:5],
-        "head": tied.weight, "embedding": tied.weight,
-    }  # fmt: skip
+        "a": whole,
+        "again": whole,
+        "view": whole.view(3, 4),
+        "part": whole[2:5],
+        "head": tied.weight,
+        "embedding": tied.weight,
+    }
     before = {name: tensor.detach().clone() for name, tensor in tensors.items()}
     save_checkpoint(tmp_path, 0, tensors, {})
     loaded, _ = load_checkpoint(tmp_path, 0)
@@ -283,8 +295,9 @@ def test_some_arrays_are_read_without_the_others(tmp_path: Path) -> None:
     save_checkpoint(tmp_path, 7, tensors, {})
     arrays = load_arrays(tmp_path, 7, "net/")
     assert {name: array.tolist() for name, array in arrays.items()} == {
-        "a": [0.0, 1.0, 2.0], "b": [[1.0, 1.0], [1.0, 1.0]]
-    }  # fmt: skip
+        "a": [0.0, 1.0, 2.0],
+        "b": [[1.0, 1.0], [1.0, 1.0]],
+    }
     with pytest.raises(UserError) as caught:
         load_arrays(tmp_path, 7, "nosuch/")
     assert caught.value.message == f"{tmp_path / '7'} has no tensor named nosuch/..."

@@ -1,6 +1,6 @@
 """Curves from records: what is drawn over what, and which lines belong to which run."""
 
-from matplotlib.figure import Figure  # noqa: TID253 - curves are painted on one
+from matplotlib.figure import Figure
 
 from mlscale.core.report.curves import (
     MOST_PANELS,

@@ -1,7 +1,7 @@
 """Device names, and what is said when a device is not here."""
 
 import pytest
-import torch  # noqa: TID253 - nearly every test here needs it
+import torch
 
 from mlscale.core.devices import (
     check_device_name,

@@ -6,8 +6,8 @@ import json
 import socket
 
 import pytest
-import torch  # noqa: TID253
-import torch.distributed as dist  # noqa: TID253
+import torch
+import torch.distributed as dist
 
 from mlscale.core.distributed import (
     LateRankError,

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.training import eager
 

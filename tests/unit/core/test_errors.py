@@ -23,8 +23,11 @@ def test_exit_codes_and_pickling(kind: type[MlscaleError], code: int) -> None:
     error = pickle.loads(pickle.dumps(kind("what", "way out")))
     assert type(error) is kind
     assert (str(error), error.message, error.hint, error.exit_code) == (
-        "what", "what", "way out", code,
-    )  # fmt: skip
+        "what",
+        "what",
+        "way out",
+        code,
+    )
     assert error.partial is None
 
 
@@ -48,7 +51,8 @@ def test_unknown_name_says_what_it_could_have_been() -> None:
     near = unknown_name("game", "pnog", ["pong"], listing="`x` lists them")
     far = unknown_name("game", "zzzz", ["pong"], listing="`x` lists them")
     assert (near.message, near.hint) == (
-        "unknown game 'pnog'", "did you mean 'pong'? `x` lists them",
-    )  # fmt: skip
+        "unknown game 'pnog'",
+        "did you mean 'pong'? `x` lists them",
+    )
     assert far.hint == "`x` lists them"
     assert near.exit_code == 2

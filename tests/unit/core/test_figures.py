@@ -66,7 +66,7 @@ def test_the_users_style_neither_shows_nor_is_lost() -> None:
     assert ("matplotlib.pyplot" in sys.modules) is had_pyplot
 
 
-def test_looks_differ_and_stay_apart_when_colours_repeat() -> None:
+def test_looks_differ_and_stay_apart_when_colors_repeat() -> None:
     assert look(3) == look(3)
     looks = [look(k) for k in range(len(PALETTE) * len(MARKERS))]
     assert len({(one.color, one.marker) for one in looks}) == len(looks)

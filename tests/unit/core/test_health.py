@@ -15,9 +15,16 @@ def by_name(checks: list[Check]) -> dict[str, Check]:
 def test_every_required_package_extra_and_part_is_looked_at() -> None:
     checks = by_name(check_all())
     assert set(checks) == {
-        "machine", *REQUIRED_PACKAGES, "torch build", "devices", "backends", "Atari ROMs",
-        "instructions", "chosen", *(f"extra {extra}" for extra in EXTRAS),
-    }  # fmt: skip
+        "machine",
+        *REQUIRED_PACKAGES,
+        "torch build",
+        "devices",
+        "backends",
+        "Atari ROMs",
+        "instructions",
+        "chosen",
+        *(f"extra {extra}" for extra in EXTRAS),
+    }
     assert all(checks[name].state == "ok" for name in REQUIRED_PACKAGES)
     for check in checks.values():
         assert check.found

@@ -11,7 +11,7 @@ from html.parser import HTMLParser
 
 import pytest
 
-from mlscale.core import colours
+from mlscale.core import colors
 from mlscale.core.report import numbers
 from mlscale.core.report.blocks import (
     Card,
@@ -157,12 +157,15 @@ def test_cells_show_rounded_and_sort_by_full_values(page: str) -> None:
     ]
 
 
-def test_a_heat_map_shows_numbers_in_colours_and_more_on_hovering(page: str) -> None:
+def test_a_heat_map_shows_numbers_in_colors_and_more_on_hovering(page: str) -> None:
     cells = [a for t, a in Page(page).tags if t == "td" and "data-sort" not in a]
     assert [cell.get("title") for cell in cells] == [visible(HOSTILE), None, "d", None]
     assert [cell.get("style") for cell in cells] == [
-        f"background:{colours.ANCHORS[0]};color:{colours.BLACK}", None, None, None,
-    ]  # fmt: skip
+        f"background:{colors.ANCHORS[0]};color:{colors.BLACK}",
+        None,
+        None,
+        None,
+    ]
     assert ">1.5</td>" in page
     assert "a<wbr>.b" in page
 
@@ -170,16 +173,20 @@ def test_a_heat_map_shows_numbers_in_colours_and_more_on_hovering(page: str) -> 
 def test_a_heat_map_has_a_legend(page: str) -> None:
     styles = [attrs.get("style") or "" for _, attrs in Page(page).tags]
     (bar,) = [style for style in styles if "gradient" in style]
-    assert bar.index(colours.ANCHORS[0]) < bar.index(colours.ANCHORS[-1])
+    assert bar.index(colors.ANCHORS[0]) < bar.index(colors.ANCHORS[-1])
     assert '<span style="left:25.0%">middle</span>' in page
 
 
 def test_heat_map_rows_must_fit_the_columns() -> None:
     with pytest.raises(ValueError, match="1 cells for 2 columns: r"):
         HeatMap(
-            caption="", corner="", columns=("a", "b"), rows=(("r", (None,)),), scale=(),
+            caption="",
+            corner="",
+            columns=("a", "b"),
+            rows=(("r", (None,)),),
+            scale=(),
             scale_title="",
-        )  # fmt: skip
+        )
 
 
 def test_a_snippet_keeps_its_lines() -> None:

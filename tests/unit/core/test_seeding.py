@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - its generators are restored
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 

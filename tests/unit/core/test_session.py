@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-import torch.distributed as dist  # noqa: TID253
+import torch.distributed as dist
 
 from mlscale.core.config import Seeded
 from mlscale.core.distributed import LostRankError, Session, launch, network, session

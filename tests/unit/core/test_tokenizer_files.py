@@ -4,7 +4,7 @@ import json
 
 import pytest
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
-from transformers import AutoTokenizer  # noqa: TID253
+from transformers import AutoTokenizer
 
 from mlscale.core.tokenizer_files import (
     LEGACY_NOTE,

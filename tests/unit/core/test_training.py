@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - it is trained
+import torch
 
 from mlscale.core.config import Seeded
 from mlscale.core.errors import WorkFailed

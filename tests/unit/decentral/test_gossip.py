@@ -7,9 +7,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
+import torch
+import torch.distributed as dist
+from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.gossip import Gossip

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import torch.distributed as dist  # noqa: TID253
-from torch import nn  # noqa: TID253
-from torch.utils.checkpoint import checkpoint  # noqa: TID253
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.overlap import Bucket, OverlappedGossip, buckets_of

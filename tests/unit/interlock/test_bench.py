@@ -4,18 +4,23 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.interlock.bench.outcome import compare, speedup
+from mlscale.interlock.bench.results import compare, speedup
 from mlscale.interlock.config import BenchConfig
 
 
 def records(strategy: str, lr: float, accuracies: tuple[float, ...]) -> list[dict]:
     return [
         {
-            "strategy": strategy, "lr": lr, "seed": seed, "epoch": 1, "test_loss": 1 - accuracy,
-            "accuracy": accuracy, "outcome": "complete",
+            "strategy": strategy,
+            "lr": lr,
+            "seed": seed,
+            "epoch": 1,
+            "test_loss": 1 - accuracy,
+            "accuracy": accuracy,
+            "outcome": "complete",
         }
         for seed, accuracy in enumerate(accuracies)
-    ]  # fmt: skip
+    ]
 
 
 def test_quality_lost_and_time_won() -> None:

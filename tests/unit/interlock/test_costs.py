@@ -1,8 +1,8 @@
 """What stages keep and send: counted by hand for small layers."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.interlock.bench.costs import Kept, Recomputed, one_f_one_b, play
 from mlscale.interlock.plan.simulation import simulate

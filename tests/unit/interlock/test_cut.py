@@ -3,10 +3,10 @@
 import itertools
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from torch import nn  # noqa: TID253
+from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.text_models import ByteGPT, ByteLSTM

@@ -3,8 +3,8 @@
 import copy
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.interlock.routing import routes

@@ -4,7 +4,7 @@ import dataclasses
 from types import SimpleNamespace
 
 import pytest
-import torch  # noqa: TID253 - devices below are torch's
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World

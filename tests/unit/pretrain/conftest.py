@@ -1,4 +1,4 @@
-"""A text of real sentences, tokenisers trained on it, and settings and models of a moment."""
+"""A text of real sentences, tokenizers trained on it, and settings and models of a moment."""
 
 import dataclasses
 import decimal
@@ -9,20 +9,20 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253
+import torch
 
 from mlscale.core.config import Seeded
 from mlscale.core.data.texts import docstrings
 from mlscale.core.runs import open_run
 from mlscale.pretrain.boundaries import make_boundary
+from mlscale.pretrain.data.tokenizer import find_specials
 from mlscale.pretrain.export import export
 from mlscale.pretrain.model.build import make_model
-from mlscale.pretrain.reading.tokenizer import find_specials
 from mlscale.pretrain.training.config import SCALES, RunConfig, Scale
-from mlscale.tokenize.loaded.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.loaded.saving import files_of
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
+from mlscale.tokenize.tokenizer.saving import files_of
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 

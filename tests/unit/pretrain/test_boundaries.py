@@ -3,8 +3,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from tokenizers import Tokenizer as Backend  # noqa: TID253
-from tokenizers import models  # noqa: TID253
+from tokenizers import Tokenizer as Backend
+from tokenizers import models
 
 from mlscale.core.errors import UserError
 from mlscale.pretrain.boundaries import (
@@ -15,8 +15,8 @@ from mlscale.pretrain.boundaries import (
     choose_words,
     make_boundary,
 )
-from mlscale.tokenize.loaded.loading import load_tokenizer
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 WORDS = Words(word_N=np.array([0, 0, -1, 1, 2, 2, 2]), in_word_N=np.array([0, 1, -1, 0, 0, 1, 2]))
 
@@ -50,7 +50,7 @@ def test_words_are_masked_whole_as_often_as_tokens() -> None:
     assert not choose_words(spaces, 0.9, np.random.default_rng(1)).any()
 
 
-def test_each_way_takes_its_tokenisers(make_tokenizer: Callable[[str], Tokenizer]) -> None:
+def test_each_way_takes_its_tokenizers(make_tokenizer: Callable[[str], Tokenizer]) -> None:
     marked, plain = make_tokenizer("default"), make_tokenizer("prime")
     for name, boundary in BOUNDARIES.items():
         good, bad = (marked, plain) if name == "marker" else (plain, marked)
@@ -59,7 +59,7 @@ def test_each_way_takes_its_tokenisers(make_tokenizer: Callable[[str], Tokenizer
             check_tokenizer(boundary, bad)
 
 
-def test_a_tokeniser_that_joins_words_is_refused(tmp_path: Path) -> None:
+def test_a_tokenizer_that_joins_words_is_refused(tmp_path: Path) -> None:
     merges = [("d", " "), ("d ", "b")]
     pieces = [*"Wordbunaies,gvt:hm. ", "d ", "d b"]
     backend = Backend(models.BPE({one: n for n, one in enumerate(pieces)}, merges))

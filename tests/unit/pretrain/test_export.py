@@ -1,4 +1,4 @@
-"""Tokenisers of others, written beside the models that were trained with them."""
+"""Tokenizers of others, written beside the models that were trained with them."""
 
 import json
 from collections.abc import Callable
@@ -7,24 +7,24 @@ from typing import Any
 
 import pytest
 from safetensors import SafetensorError
-from transformers import AutoTokenizer  # noqa: TID253 - it reads what was written
+from transformers import AutoTokenizer
 
 from mlscale.core.errors import WorkFailed
 from mlscale.pretrain.export import whole_folder, write_tokenizer
-from mlscale.tokenize.loaded.loading import load_tokenizer
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 TEXT = "to read numbers"
 
 
 def written(tokenizer: Tokenizer, folder: Path) -> Any:
-    """Return what transformers reads of a tokeniser beside a model of 64 tokens."""
+    """Return what transformers reads of a tokenizer beside a model of 64 tokens."""
     folder.mkdir()
     write_tokenizer(tokenizer, "kept", folder, 64)
     return AutoTokenizer.from_pretrained(folder)
 
 
-def test_a_tokeniser_of_another_name_is_written_as_transformers_looks_for_it(
+def test_a_tokenizer_of_another_name_is_written_as_transformers_looks_for_it(
     tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
     own = tmp_path / "my-pieces.json"

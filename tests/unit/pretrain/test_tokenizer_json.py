@@ -5,18 +5,18 @@ import json
 
 import pytest
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
-from transformers import AutoTokenizer, RobertaConfig, RobertaForMaskedLM  # noqa: TID253
+from transformers import AutoTokenizer, RobertaConfig, RobertaForMaskedLM
 
 from mlscale.core.engine.jobs import Finished, Recorded
 from mlscale.core.runs import open_run
-from mlscale.pretrain.reading import text as corpus
+from mlscale.pretrain.data import text as corpus
+from mlscale.pretrain.finetune import run as finetune
+from mlscale.pretrain.finetune.config import FinetuneConfig
+from mlscale.pretrain.finetune.job import tune_job
 from mlscale.pretrain.runs import keep_number_format
 from mlscale.pretrain.trained import load_trained, load_tuned
 from mlscale.pretrain.training import run as pretrain
-from mlscale.pretrain.tuning import run as finetune
-from mlscale.pretrain.tuning.config import FinetuneConfig
-from mlscale.pretrain.tuning.job import tune_job
-from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 TEXT = "in 12 days"
 

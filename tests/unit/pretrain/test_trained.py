@@ -6,24 +6,24 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from transformers import AutoTokenizer, BertConfig, BertForMaskedLM  # noqa: TID253
+import torch
+from transformers import AutoTokenizer, BertConfig, BertForMaskedLM
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.boundaries import Words
+from mlscale.pretrain.data.framing import frame
+from mlscale.pretrain.data.tokenizer import find_specials
 from mlscale.pretrain.export import write_tokenizer
 from mlscale.pretrain.model.batches import Tokens, pack, sequences
 from mlscale.pretrain.model.build import attend_within_documents, make_model
 from mlscale.pretrain.model.objective import Objective, to_inputs
 from mlscale.pretrain.predict import fill
 from mlscale.pretrain.predict.config import FillConfig
-from mlscale.pretrain.reading.framing import frame
-from mlscale.pretrain.reading.tokenizer import find_specials
 from mlscale.pretrain.trained import Trained, load_trained
 from mlscale.pretrain.training.config import SCALES, RunConfig, Scale
 from mlscale.pretrain.training.run import run
-from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 TEXTS = ["a  longer text,\nwith words", "one"]
 
@@ -74,9 +74,13 @@ def test_a_trained_model_reads_text_as_in_training(
 
 def of_others(folder: Path, tokenizer: Path, *, positions: int = 512) -> Trained:
     shape = BertConfig(
-        vocab_size=500, hidden_size=16, num_hidden_layers=1, num_attention_heads=2,
-        intermediate_size=16, max_position_embeddings=positions,
-    )  # fmt: skip
+        vocab_size=500,
+        hidden_size=16,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        intermediate_size=16,
+        max_position_embeddings=positions,
+    )
     BertForMaskedLM(shape).save_pretrained(folder)
     shutil.copy(tokenizer / "tokenizer.json", folder)
     return load_trained(folder)
@@ -101,12 +105,14 @@ def test_a_model_of_others_is_told_which_of_two_texts_a_token_is_of(
     assert (batch["token_type_ids"][0] == 0).sum() == first
     assert (batch["token_type_ids"][0, first:] == 1).all()
     assert pair.ids_T[[0, first - 1, -1]].tolist() == [
-        trained.specials.begin, trained.specials.end, trained.specials.end,
-    ]  # fmt: skip
+        trained.specials.begin,
+        trained.specials.end,
+        trained.specials.end,
+    ]
     assert trained.model(**batch).logits.shape[-1] == 500
 
 
-def test_two_texts_are_joined_and_cut_as_with_the_tokeniser_that_is_written(
+def test_two_texts_are_joined_and_cut_as_with_the_tokenizer_that_is_written(
     tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
     tokenizer = load_tokenizer(tokenizer_folder("prime"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.quant.equivalence import preserves_product, relative_error
 from mlscale.quant.schemes import hadamard

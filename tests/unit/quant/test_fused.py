@@ -6,14 +6,14 @@ import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import Tensor, nn  # noqa: TID253 - every test here needs it
-from transformers import LlamaConfig, LlamaForCausalLM  # noqa: TID253 - every test here needs it
+import torch
+from torch import Tensor, nn
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.cli.main import run_command
+from mlscale.quant.analysis.wiring import find_wiring
 from mlscale.quant.fused import expand_to_groups, find_fused_groups
 from mlscale.quant.linears import find_linears
-from mlscale.quant.probing.wiring import find_wiring
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -71,9 +71,13 @@ def checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
     config = LlamaConfig(
-        vocab_size=40, hidden_size=64, intermediate_size=64, num_hidden_layers=2,
-        num_attention_heads=2, initializer_range=0.1,
-    )  # fmt: skip
+        vocab_size=40,
+        hidden_size=64,
+        intermediate_size=64,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+        initializer_range=0.1,
+    )
     model = LlamaForCausalLM(config)
     model.model.layers[1].input_layernorm.weight.data[0] = 0
     model.get_submodule(QKV[2]).weight.data[:, 0] = 30

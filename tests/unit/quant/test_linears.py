@@ -6,9 +6,9 @@ Shape letters: I, O features; E experts.
 from __future__ import annotations
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import Tensor, nn  # noqa: TID253 - every test here needs it
-from transformers import (  # noqa: TID253 - every test here needs it
+import torch
+from torch import Tensor, nn
+from transformers import (
     AlbertConfig,
     AlbertForMaskedLM,
     BertConfig,
@@ -48,9 +48,13 @@ def weight(coverage: Coverage, name: str) -> Tensor:
 
 def test_llama_has_seven_matrices_a_layer_and_all_is_covered() -> None:
     config = LlamaConfig(
-        vocab_size=32, hidden_size=16, intermediate_size=24, num_hidden_layers=3,
-        num_attention_heads=2, num_key_value_heads=1,
-    )  # fmt: skip
+        vocab_size=32,
+        hidden_size=16,
+        intermediate_size=24,
+        num_hidden_layers=3,
+        num_attention_heads=2,
+        num_key_value_heads=1,
+    )
     coverage = find_linears(LlamaForCausalLM(config))
     assert len(coverage.linears) == 21
     assert coverage.covered_weights == 3 * (16 * 16 * 2 + 16 * 8 * 2 + 16 * 24 * 3)
@@ -63,9 +67,12 @@ def test_llama_has_seven_matrices_a_layer_and_all_is_covered() -> None:
 
 def test_a_head_that_is_the_table_of_words_is_left_out_once() -> None:
     config = BertConfig(
-        vocab_size=32, hidden_size=16, intermediate_size=24, num_hidden_layers=1,
+        vocab_size=32,
+        hidden_size=16,
+        intermediate_size=24,
+        num_hidden_layers=1,
         num_attention_heads=2,
-    )  # fmt: skip
+    )
     coverage = find_linears(BertForMaskedLM(config))
     assert len(coverage.linears) == 7
     assert names(coverage)[-1] == "cls.predictions.transform.dense"
@@ -93,9 +100,13 @@ def test_conv1d_is_turned() -> None:
 
 def test_shared_layers_count_once() -> None:
     config = AlbertConfig(
-        vocab_size=32, embedding_size=8, hidden_size=16, intermediate_size=24,
-        num_hidden_layers=6, num_attention_heads=2,
-    )  # fmt: skip
+        vocab_size=32,
+        embedding_size=8,
+        hidden_size=16,
+        intermediate_size=24,
+        num_hidden_layers=6,
+        num_attention_heads=2,
+    )
     coverage = find_linears(AlbertForMaskedLM(config))
     assert len(coverage.linears) == 8  # six of the layer, the embedding's projection, the head's
     assert len(set(names(coverage))) == 8

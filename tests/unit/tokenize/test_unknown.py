@@ -1,4 +1,4 @@
-"""Every kind of tokeniser tells what stands for letters it does not know."""
+"""Every kind of tokenizer tells what stands for letters it does not know."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from mlscale.tokenize.loaded.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.loaded.variants import Variant
-from mlscale.tokenize.loaded.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
+from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
+import torch
+import torch.distributed as dist
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint

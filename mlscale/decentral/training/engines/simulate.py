@@ -8,9 +8,9 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch import nn  # noqa: TID253
-from torch.func import functional_call, grad_and_value, vmap  # noqa: TID253
+import torch
+from torch import nn
+from torch.func import functional_call, grad_and_value, vmap
 
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.interrupts import deferred_interrupts

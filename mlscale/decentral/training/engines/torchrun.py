@@ -8,8 +8,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-import torch.distributed as dist  # noqa: TID253
+import torch
+import torch.distributed as dist
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.checkpoints import load_checkpoint, save_checkpoint

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from torch import Tensor  # noqa: TID253 - nothing imports this early
+from torch import Tensor
 
 from mlscale.quant.loading.configs import Known
 

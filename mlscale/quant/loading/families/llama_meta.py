@@ -1,4 +1,4 @@
-"""Llama as Meta and llama2.c lay it out: other names, and rotary positions on neighbouring pairs.
+"""Llama as Meta and llama2.c lay it out: other names, and rotary positions on neighboring pairs.
 
 There the features 2i and 2i + 1 of a head turn together; transformers turns i and i + head_dim/2.
 Reordering the rows of queries and keys carries one into the other exactly.

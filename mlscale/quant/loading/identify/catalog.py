@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from importlib import resources
 from typing import TYPE_CHECKING, Any
 
-import transformers  # noqa: TID253 - nothing imports this early
+import transformers
 
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.build import (

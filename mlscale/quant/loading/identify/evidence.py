@@ -9,8 +9,8 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
-from torch.nn import functional as F  # noqa: TID253 - nothing imports this early
+import torch
+from torch.nn import functional as F
 
 from mlscale.core.transformers_models import most_positions, quiet_transformers
 from mlscale.quant.loading.checkpoint import takes_text

@@ -6,7 +6,7 @@ import copy
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-import transformers  # noqa: TID253 - nothing imports this early
+import transformers
 
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.architecture import find_architecture

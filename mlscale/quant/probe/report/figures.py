@@ -73,27 +73,45 @@ def _magnitude_tick(value: float, place: int) -> str:
 
 PANELS = (
     Panel(
-        "KL, nats a position", lambda row: row["kl"], lambda row: row["kl_ci95"], magnitude,
-        _magnitude_tick, may_be_log=True,
+        "KL, nats a position",
+        lambda row: row["kl"],
+        lambda row: row["kl_ci95"],
+        magnitude,
+        _magnitude_tick,
+        may_be_log=True,
     ),
     Panel(
-        "change of perplexity", lambda row: _change(row, "value"),
-        lambda row: _change(row, "ci95"), percent, _ratio_tick,
+        "change of perplexity",
+        lambda row: _change(row, "value"),
+        lambda row: _change(row, "ci95"),
+        percent,
+        _ratio_tick,
     ),
     Panel("same first choice", lambda row: row["top1"], _no_interval, percent, _ratio_tick),
     Panel(
-        "error of scores", lambda row: row.get("score_error"), _no_interval, magnitude,
-        _magnitude_tick, may_be_log=True,
-    ),
-    Panel(
-        "SQNR of hidden states, dB", lambda row: row["hidden_sqnr_db"], _no_interval,
-        lambda value: fixed(value, 1), _plain_tick,
-    ),
-    Panel(
-        "1 less cosine of hidden states", _error, _no_interval, magnitude, _magnitude_tick,
+        "error of scores",
+        lambda row: row.get("score_error"),
+        _no_interval,
+        magnitude,
+        _magnitude_tick,
         may_be_log=True,
     ),
-)  # fmt: skip
+    Panel(
+        "SQNR of hidden states, dB",
+        lambda row: row["hidden_sqnr_db"],
+        _no_interval,
+        lambda value: fixed(value, 1),
+        _plain_tick,
+    ),
+    Panel(
+        "1 less cosine of hidden states",
+        _error,
+        _no_interval,
+        magnitude,
+        _magnitude_tick,
+        may_be_log=True,
+    ),
+)
 MOST_PANELS = 2
 
 
@@ -127,9 +145,14 @@ def paint_model(figure: Figure, rows: Sequence[Row]) -> None:
                 axes.hlines(place, *ends, color=look(0).color, linewidth=1.4)
             axes.plot(value, place, "o", color=look(0).color)
             axes.annotate(
-                panel.show(value), (value, place), (0, 5), textcoords="offset points",
-                ha="center", fontsize=8, color=INK,
-            )  # fmt: skip
+                panel.show(value),
+                (value, place),
+                (0, 5),
+                textcoords="offset points",
+                ha="center",
+                fontsize=8,
+                color=INK,
+            )
         if is_log:
             _log(axes, "x")
         else:

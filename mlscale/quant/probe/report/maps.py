@@ -2,7 +2,7 @@
 
 The place of a matrix follows from its name alone: the part with the layer's number ends the row,
 what follows is the column. In `model.layers.3.mlp.down_proj` they are `model.layers.3` and
-`mlp.down_proj`. Colours are the same for a ratio and for the crest that would cause it.
+`mlp.down_proj`. Colors are the same for a ratio and for the crest that would cause it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core import colours
+from mlscale.core import colors
 from mlscale.core.figures import INK, WIDTH_IN, bare, draw, short
 from mlscale.core.report.heat_map import HeatCell, HeatMap
 
@@ -34,11 +34,11 @@ MOST_ROWS = 160
 
 
 class Values:
-    """A number for each matrix, to colour and to write into its cell.
+    """A number for each matrix, to color and to write into its cell.
 
     Args:
         by_name: The numbers; None for an output that is exact.
-        scale: What colours stand for.
+        scale: What colors stand for.
         show: From a number to its text.
         details: What is known of each matrix, in lines.
     """
@@ -170,10 +170,10 @@ def label(name: str) -> str:
 
 
 def harm() -> Colormap:
-    """Return the scale of colours as matplotlib's."""
+    """Return the scale of colors as matplotlib's."""
     from matplotlib.colors import LinearSegmentedColormap
 
-    return LinearSegmentedColormap.from_list("harm", colours.ANCHORS)
+    return LinearSegmentedColormap.from_list("harm", colors.ANCHORS)
 
 
 def paint_map(
@@ -217,7 +217,7 @@ def _write(
 ) -> None:
     for y, row in enumerate(levels):
         for x, level in enumerate(row):
-            color = INK if level is None else colours.ink(colours.colour(level))
+            color = INK if level is None else colors.ink(colors.colour(level))
             axes.text(
                 x + 0.5, y + 0.5, texts[y][x], color=color, fontsize=7, ha="center", va="center"
             )
@@ -306,7 +306,7 @@ class Scale:
 
     Args:
         title: What is shown, with its unit.
-        level: From a value to its colour's level, 0 pale to 1 dark.
+        level: From a value to its color's level, 0 pale to 1 dark.
         ticks: Values that a legend names, with their texts.
     """
 
@@ -328,7 +328,7 @@ def ratio_level(db: float) -> float:
 
 def crest_level(crest: float) -> float:
     """Return the level of the ratio that a crest predicts for activations in 8 bit."""
-    from mlscale.quant.measures.values import predicted_a8_db  # it loads torch
+    from mlscale.quant.metrics.values import predicted_a8_db  # it loads torch
 
     return ratio_level(predicted_a8_db(crest))
 

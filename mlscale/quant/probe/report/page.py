@@ -108,18 +108,24 @@ def _maps(run: Run, rows: Sequence[Row], protocol: Mapping[str, Any]) -> list[Se
             "Where it hurts, and why",
             (
                 heat_map(
-                    run, "sqnr_map", names, ratio,
+                    run,
+                    "sqnr_map",
+                    names,
+                    ratio,
                     caption=f"SQNR of the output under {judged}, in dB: the darker, the worse. "
                     "Point at a cell, or touch it, for its numbers.",
                 ),
                 heat_map(
-                    run, "crest_map", names, crest,
+                    run,
+                    "crest_map",
+                    names,
+                    crest,
                     caption="Crest of the input: the largest magnitude of a token over its root "
                     "mean square, mean over tokens. Where both maps are dark, outliers are why.",
                 ),
             ),
         )
-    ]  # fmt: skip
+    ]
 
 
 TITLES = {

@@ -141,9 +141,11 @@ def whole_model(run: Run, rows: Sequence[Row], schemes: Sequence[str]) -> list[S
     blocks: list[FigureBlock | SortableTable] = []
     if panels_of(rows):
         svg = draw(
-            run, "whole_model", functools.partial(paint_model, rows=rows),
+            run,
+            "whole_model",
+            functools.partial(paint_model, rows=rows),
             height_in=schemes_height_in(len(rows)),
-        )  # fmt: skip
+        )
         caption = "The whole model under each scheme, against the exact one."
         if any(row["kl_ci95"] for row in rows):
             caption += " Lines: 95% t-intervals over sequences."
@@ -228,15 +230,18 @@ def dispersion(run: Run, rows: Sequence[Row], *, key: str, floor_db: float | Non
                 SortableTable(
                     caption="SQNR over matrices, in dB.",
                     columns=(
-                        Column("scheme"), Column("worst", "number", 1),
-                        Column("median", "number", 1), Column("mean", "number", 1),
-                        Column("best", "number", 1), Column("matrices", "number", 0),
+                        Column("scheme"),
+                        Column("worst", "number", 1),
+                        Column("median", "number", 1),
+                        Column("mean", "number", 1),
+                        Column("best", "number", 1),
+                        Column("matrices", "number", 0),
                     ),
                     rows=tuple(_summary(rows, scheme, key) for scheme in schemes),
                 ),
             ),
         )
-    ]  # fmt: skip
+    ]
 
 
 def _summary(rows: Sequence[Row], scheme: str, key: str) -> tuple[Cell, ...]:

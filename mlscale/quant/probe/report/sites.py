@@ -24,9 +24,11 @@ def activations(run: Run, sites: Sequence[Row]) -> list[Section]:
     if not shown:
         return []
     svg = draw(
-        run, "activations", functools.partial(paint_sites, sites=shown),
+        run,
+        "activations",
+        functools.partial(paint_sites, sites=shown),
         height_in=sites_height_in(len(shown)),
-    )  # fmt: skip
+    )
     caption = (
         "Magnitudes of the inputs of the matrices with the lowest SQNR, one of those that are fed "
         "the same, over the first sequence. A cell shows its largest value. A dark column is an "

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.gguf_config import compute_yarn_attention_factor
@@ -20,8 +20,12 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 ARCHITECTURES = {
-    "llama": "llama", "mistral": "llama", "qwen2": "qwen2", "qwen3": "qwen3", "gpt2": "gpt2",
-}  # fmt: skip
+    "llama": "llama",
+    "mistral": "llama",
+    "qwen2": "qwen2",
+    "qwen3": "qwen3",
+    "gpt2": "gpt2",
+}
 """llama.cpp's architecture name for each transformers model type."""
 OTHER_FORMAT_HINT = "use --format compressed-tensors or --format mlscale"
 SILU = ("silu", "swish")

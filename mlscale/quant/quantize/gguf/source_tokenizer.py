@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from tokenizers import Tokenizer  # noqa: TID253 - nothing imports this early
+from tokenizers import Tokenizer
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.tokenizer_files import read_tokenizer_json

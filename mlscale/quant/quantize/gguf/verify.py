@@ -9,7 +9,7 @@ import dataclasses
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.quant.loading.gguf import NEEDED, read_gguf

@@ -7,7 +7,7 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from tokenizers import Tokenizer  # noqa: TID253 - nothing imports this early
+from tokenizers import Tokenizer
 
 from mlscale.core.errors import UserError
 from mlscale.core.tokenizer_files import get_auto_tokenizer
@@ -34,11 +34,24 @@ from mlscale.quant.quantize.gguf.tokenizer_models import BYTE_TOKENS, TokenizerM
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-STOP_TOKEN_NAMES = frozenset({
-    "</s>", "<eos>", "[EOS]", "<EOT>", "_<EOT>", "[EOT]", "<|end|>", "<|endoftext|>",
-    "<|end_of_text|>", "<|eot_id|>", "<|eom_id|>", "<|im_end|>", "<end_of_turn>",
-    "<end_of_utterance>",
-})  # fmt: skip
+STOP_TOKEN_NAMES = frozenset(
+    {
+        "</s>",
+        "<eos>",
+        "[EOS]",
+        "<EOT>",
+        "_<EOT>",
+        "[EOT]",
+        "<|end|>",
+        "<|endoftext|>",
+        "<|end_of_text|>",
+        "<|eot_id|>",
+        "<|eom_id|>",
+        "<|im_end|>",
+        "<end_of_turn>",
+        "<end_of_utterance>",
+    }
+)
 """llama.cpp stops generating at these tokens, whatever the file says."""
 CONTROL_TOKEN_NAMES = STOP_TOKEN_NAMES.union(
     ["<PRE>", "<SUF>", "<MID>", "<PAD>", "[PAD]", "<REPO>", "<reponame>", "<fim-repo>"],

@@ -15,14 +15,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch  # noqa: TID253 - nothing imports this early
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.files import writing
-from mlscale.quant.int8.convert import Replaced
 from mlscale.quant.loading.gguf_header import ROPE_FACTORS
 from mlscale.quant.loading.words import printable
-from mlscale.quant.measures.outputs import sqnr_db
+from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.quantize.gguf.architecture import (
     ARCHITECTURES,
     OTHER_FORMAT_HINT,
@@ -35,6 +34,7 @@ from mlscale.quant.quantize.gguf.vocabulary import (
     convert_tokenizer,
     write_vocabulary,
 )
+from mlscale.quant.runtime.convert import Replaced
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -95,11 +95,15 @@ def round_as_gguf(linears: Sequence[Linear], scheme: str) -> tuple[list[Replaced
         w_OI.copy_(torch.from_numpy(gguf.quants.dequantize(blocks, tensor_type)))
         replaced.append(
             Replaced(
-                name=linear.name, features_in=w_OI.shape[1], features_out=w_OI.shape[0],
-                is_transposed=linear.transposed, weight_sqnr_db=sqnr_db(before_OI, w_OI),
-                num_bytes=blocks.nbytes, num_bytes_before=4 * w_OI.numel(),
+                name=linear.name,
+                features_in=w_OI.shape[1],
+                features_out=w_OI.shape[0],
+                is_transposed=linear.transposed,
+                weight_sqnr_db=sqnr_db(before_OI, w_OI),
+                num_bytes=blocks.nbytes,
+                num_bytes_before=4 * w_OI.numel(),
             )
-        )  # fmt: skip
+        )
     return replaced, skipped
 
 

@@ -52,7 +52,7 @@ def offered_actions(game: str, protocol: Protocol) -> tuple[int, ...]:
 
 
 def policy_actions(game: str, num_outputs: int) -> tuple[int, ...]:
-    """Return the ALE action behind each of a policy's outputs, recognised by how many there are.
+    """Return the ALE action behind each of a policy's outputs, recognized by how many there are.
 
     Raises:
         UserError: A policy for this game has either all 18 actions or the game's own.

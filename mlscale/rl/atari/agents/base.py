@@ -26,7 +26,7 @@ class Agent(Protocol):
         """Return one action per lane.
 
         Args:
-            observations_NFHW: (N, 4, 84, 84) grey frames, oldest first, range 0..255. The
+            observations_NFHW: (N, 4, 84, 84) gray frames, oldest first, range 0..255. The
                 array is reused between calls: copy what must outlive this one.
 
         Returns:

@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
-import torch  # noqa: TID253 - classes below are networks; nothing imports this early
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -49,14 +49,25 @@ class Algorithm(NamedTuple):
 
 
 ALGORITHMS = {
-    "DQN": Algorithm("stable_baselines3.dqn.policies", "exploration_rate", "stable_baselines3",
-                     "q_net.q_net.0", "q_net.features_extractor"),
-    "QRDQN": Algorithm("sb3_contrib.qrdqn.policies", "exploration_rate", "sb3_contrib",
-                       "quantile_net.quantile_net.0", "quantile_net.features_extractor"),
+    "DQN": Algorithm(
+        "stable_baselines3.dqn.policies",
+        "exploration_rate",
+        "stable_baselines3",
+        "q_net.q_net.0",
+        "q_net.features_extractor",
+    ),
+    "QRDQN": Algorithm(
+        "sb3_contrib.qrdqn.policies",
+        "exploration_rate",
+        "sb3_contrib",
+        "quantile_net.quantile_net.0",
+        "quantile_net.features_extractor",
+    ),
     "PPO": Algorithm(COMMON, "clip_range", "stable_baselines3", "action_net", "features_extractor"),
-    "A2C": Algorithm(COMMON, "normalize_advantage", "stable_baselines3",
-                     "action_net", "features_extractor"),
-}  # fmt: skip
+    "A2C": Algorithm(
+        COMMON, "normalize_advantage", "stable_baselines3", "action_net", "features_extractor"
+    ),
+}
 
 
 def read_sb3(path: Path, *, trust: bool) -> SavedPolicy:
@@ -203,8 +214,9 @@ def _load_with_library(
         **dict.fromkeys(("lr_schedule", "clip_range", "exploration_schedule"), _nothing),
     }
     try:
-        model = algorithm.load(path, device=device, custom_objects=replaced, buffer_size=1,
-                               optimize_memory_usage=False)  # fmt: skip
+        model = algorithm.load(
+            path, device=device, custom_objects=replaced, buffer_size=1, optimize_memory_usage=False
+        )
     except Exception as error:  # noqa: BLE001 - unpickling a foreign file may raise anything
         raise UserError(f"{path} cannot be loaded: {one_line(error)}") from None
     policy = model.policy

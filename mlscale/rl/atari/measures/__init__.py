@@ -1,1 +1,1 @@
-"""From scores to normalised ones, aggregates and their intervals."""
+"""From scores to normalized ones, aggregates and their intervals."""

@@ -1,7 +1,7 @@
 """The median over 57 games, predicted from the scores of five.
 
 log10(1 + M) is a weighted sum of log10(1 + max(0, x)) over the five games, where M is the
-predicted median and x a game's score, both human-normalised in percent; there is no intercept.
+predicted median and x a game's score, both human-normalized in percent; there is no intercept.
 
 Source: Aitchison, Sweetser and Hutter 2023, "Atari-5: Distilling the Arcade Learning
 Environment down to Five Games". The weights are those its authors compute with
@@ -47,7 +47,7 @@ def predicted_median(hns_BG: FloatArray) -> FloatArray:
     """Return the predicted median HNS over 57 games.
 
     Args:
-        hns_BG: (B, 5) human-normalised scores as ratios, games in the order of `WEIGHTS`.
+        hns_BG: (B, 5) human-normalized scores as ratios, games in the order of `WEIGHTS`.
 
     Returns:
         (B,) ratios, at least 0: a game below random play counts as random play.

@@ -99,7 +99,7 @@ def learning_curves(
 
     Args:
         curves: One per agent and game.
-        scales: The normalised scores to aggregate.
+        scales: The normalized scores to aggregate.
         reference: Random, human and record scores.
         clip: SABER's clip.
         num_resamples: Bootstrap resamples wanted for the intervals.
@@ -173,7 +173,7 @@ def iqm_band(
 
     Args:
         curves: One agent's curves, one a game.
-        scale: The normalised score to take the mean of.
+        scale: The normalized score to take the mean of.
         reference: Random, human and record scores; games without them are left out.
         clip: SABER's clip.
         num_resamples: Bootstrap resamples; seeds are resampled within each game, whole runs.

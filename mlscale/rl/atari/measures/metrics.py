@@ -34,7 +34,7 @@ TIE_RTOL = 1e-12
 
 @dataclass(frozen=True, slots=True)
 class GameMetrics:
-    """One game's mean over its runs: `score` in game points, the normalised scores as ratios.
+    """One game's mean over its runs: `score` in game points, the normalized scores as ratios.
 
     A value is None where a reference score it needs is missing. CHNS is HNS clipped into [0, 1].
     The intervals are those of the mean over runs, None with fewer than 3 runs.
@@ -228,10 +228,10 @@ class _Resampling(NamedTuple):
 
 
 class _Family(NamedTuple):
-    """A normalised score, the same within bounds, and what else is counted.
+    """A normalized score, the same within bounds, and what else is counted.
 
     `counts` takes mean scores (B, G), random play (G,) and full scores (G,), in game points, and
-    the normalised means (B, G).
+    the normalized means (B, G).
     """
 
     name: str
@@ -318,7 +318,7 @@ def _middle(x_BN: FloatArray, num_cut: int) -> FloatArray:
 
 
 def _normalised(scores: FloatArray, refs: _References, clip: Clip) -> dict[str, FloatArray]:
-    """Return every normalised score (..., G) by name, NaN where a reference is missing."""
+    """Return every normalized score (..., G) by name, NaN where a reference is missing."""
     hns = normalise(scores, refs.random, refs.human)
     hwrns = normalise(scores, refs.random, refs.record)
     return {"hns": hns, "chns": np.clip(hns, 0, 1), "hwrns": hwrns, "saber": saber(hwrns, clip)}

@@ -1,4 +1,4 @@
-"""The normalised scores that `--metric` chooses from, and what each is called where it is shown.
+"""The normalized scores that `--metric` chooses from, and what each is called where it is shown.
 
 A scale's name begins the names of its aggregates: `hwrns` those of `hwrns_mean`, `hwrns_iqm`.
 """
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """A normalised score: 0 is random play.
+    """A normalized score: 0 is random play.
 
     Attributes:
         name: Its key in rows of games, and the first part of its aggregates' names.

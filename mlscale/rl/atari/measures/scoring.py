@@ -7,7 +7,7 @@ user's own script read the same numbers:
   value and ci95), `games` (one row per game), `record_games`, `hns_games`, `without_record`,
   `learning_efficiency` (per frame), `game_days`;
 - `profiles`: `thresholds` and, per agent, the share of runs above each, with its interval, in
-  the normalised score that `metric` chose; with "all", `more_profiles` has the others;
+  the normalized score that `metric` chose; with "all", `more_profiles` has the others;
 - `improvement`: P(X > Y) for ordered pairs of agents, over the games both have: of very many
   agents those with the first and the best, `improvement_against`;
 - `learning_curves`: where scores of several training steps are known, see `curves`.
@@ -251,7 +251,7 @@ def _efficiency(aggregates: Mapping[str, Any], frames: int | None) -> dict[str, 
 def _profiles(
     agents: Sequence[AgentRuns], scale: Scale, config: Conventions, reference: Reference
 ) -> dict[str, Any]:
-    """Return the share of runs above each threshold of a normalised score, agent by agent."""
+    """Return the share of runs above each threshold of a normalized score, agent by agent."""
     thresholds_T = PROFILE_THRESHOLDS[scale.name]
     curves = []
     for runs in agents:

@@ -223,8 +223,8 @@ def make_emulator(
         protocol: The conditions to play under.
         num_envs: N episodes side by side.
         num_threads: Threads that emulate.
-        colour: Observations (N, 1, 210, 160, 3), the newest screen in colours, in place of
-            (N, 4, 84, 84), four small grey ones.
+        colour: Observations (N, 1, 210, 160, 3), the newest screen in colors, in place of
+            (N, 4, 84, 84), four small gray ones.
     """
     from ale_py.vector_env import AtariVectorEnv
 

@@ -38,7 +38,7 @@ def curve_blocks(
     Args:
         run: Whose directory the figures go to.
         curves: The plain data of `curves.learning_curves`.
-        agents: All agents of the report: each has one colour in every figure.
+        agents: All agents of the report: each has one color in every figure.
     """
     names, room = [agent["agent"] for agent in agents], legend_room(agents)
     blocks = []

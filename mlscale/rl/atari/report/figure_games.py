@@ -1,6 +1,6 @@
-"""The normalised score of every game: bars for one agent, dots for several.
+"""The normalized score of every game: bars for one agent, dots for several.
 
-An agent has the same colour and marker in every figure of a report.
+An agent has the same color and marker in every figure of a report.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def games_height(num_games: int) -> float:
 
 
 def paint_games(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
-    """Paint a normalised score per game on a log axis: bars for one agent, dots for several."""
+    """Paint a normalized score per game on a log axis: bars for one agent, dots for several."""
     games = ranked_games(agents, scale)
     span = games_span(agents, scale)
     axes = figure.add_subplot()
@@ -116,8 +116,14 @@ def _dots(
         [None if value is None else span.place(value) for value in values] for _, values in games
     ]
     ends = [[place for place in row if place is not None] for row in places]
-    axes.hlines(range(len(games)), [min(row) for row in ends], [max(row) for row in ends],
-                color=FAINT, linewidth=3, zorder=1)  # fmt: skip
+    axes.hlines(
+        range(len(games)),
+        [min(row) for row in ends],
+        [max(row) for row in ends],
+        color=FAINT,
+        linewidth=3,
+        zorder=1,
+    )
     handles = []
     for k, agent in enumerate(agents):
         style = look(k)
@@ -150,9 +156,16 @@ def _strip(axes: Axes, span: LogRange) -> list[Any]:
         return []
     axes.axvspan(span.left, span.floor, color="#efefef", zorder=0, linewidth=0, gid="strip")
     return [
-        Line2D([], [], linestyle="", marker="<", markerfacecolor="white", color=MUTED,
-               label=f"zero, negative or below {tick(span.floor)}")
-    ]  # fmt: skip
+        Line2D(
+            [],
+            [],
+            linestyle="",
+            marker="<",
+            markerfacecolor="white",
+            color=MUTED,
+            label=f"zero, negative or below {tick(span.floor)}",
+        )
+    ]
 
 
 def _triangles(axes: Axes, rows: Sequence[float], span: LogRange, color: str) -> None:

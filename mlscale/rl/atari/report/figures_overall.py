@@ -27,7 +27,7 @@ MAX_NUMBERED_COLUMNS = 12
 
 
 def paint_profiles(figure: Figure, profiles: Mapping[str, Any], agents: Sequence[Agent]) -> None:
-    """Paint the share of runs above each normalised score, with 95 % bands where there are any."""
+    """Paint the share of runs above each normalized score, with 95 % bands where there are any."""
     order = [agent["agent"] for agent in agents]
     thresholds, scale = profiles["thresholds"], SCALES[profiles["metric"]]
     axes = figure.add_subplot()
@@ -198,7 +198,7 @@ def paint_improvement(
 ) -> None:
     """Paint P(X > Y) as a matrix, X by row and Y by column, for all Y or those of `against`.
 
-    Numbers stand in the cells as long as they fit; after that colours alone tell.
+    Numbers stand in the cells as long as they fit; after that colors alone tell.
     """
     rows = {agent["agent"]: y for y, agent in enumerate(agents)}
     columns = {name: x for x, name in enumerate(against or rows)}
@@ -214,7 +214,7 @@ def paint_improvement(
                 text = _probability(pair, with_interval=len(rows) <= 6)
                 axes.text(x, y, text, ha="center", va="center", fontsize=8.5)
     axes.set_facecolor("#f2f2f2")
-    # The ends of the colour map are left out: too dark for the numbers.
+    # The ends of the color map are left out: too dark for the numbers.
     image = axes.imshow(grid, cmap="RdBu", vmin=-0.4, vmax=1.4, aspect="auto")
     if not has_numbers:
         bar = figure.colorbar(image, ax=axes, format=lambda value, _: tick(value), shrink=0.5)

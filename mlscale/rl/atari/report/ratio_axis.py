@@ -1,4 +1,4 @@
-"""The log axis of normalised scores that the Atari figures share: ratios, labelled in percent."""
+"""The log axis of normalized scores that the Atari figures share: ratios, labeled in percent."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class LogRange:
 
 
 def axis_label(scale: Scale) -> str:
-    """Return what a log axis of normalised scores is called."""
+    """Return what a log axis of normalized scores is called."""
     return f"{scale.title}, % of the {scale.full} (log scale)"
 
 

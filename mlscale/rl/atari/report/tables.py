@@ -31,19 +31,28 @@ SPECIAL = {
 }
 COMPARED = {
     "hwrns": {
-        "hwrns_iqm": "IQM HWRNS", "hwrns_median": "median HWRNS", "hwrns_mean": "mean HWRNS",
-        "saber_mean": "mean SABER", "hwrns_clipped_mean": "capped mean",
+        "hwrns_iqm": "IQM HWRNS",
+        "hwrns_median": "median HWRNS",
+        "hwrns_mean": "mean HWRNS",
+        "saber_mean": "mean SABER",
+        "hwrns_clipped_mean": "capped mean",
         "hwrns_gap": "optimality gap",
     },
     "saber": {
-        "saber_iqm": "IQM SABER", "saber_median": "median SABER", "saber_mean": "mean SABER",
+        "saber_iqm": "IQM SABER",
+        "saber_median": "median SABER",
+        "saber_mean": "mean SABER",
         "saber_gap": "optimality gap",
     },
     "hns": {
-        "hns_iqm": "IQM HNS", "hns_median": "median HNS", "hns_mean": "mean HNS",
-        "chns_mean": "mean CHNS", "chns_median": "median CHNS", "hns_gap": "optimality gap",
+        "hns_iqm": "IQM HNS",
+        "hns_median": "median HNS",
+        "hns_mean": "mean HNS",
+        "chns_mean": "mean CHNS",
+        "chns_median": "median CHNS",
+        "hns_gap": "optimality gap",
     },
-}  # fmt: skip
+}
 """By scale, the aggregates that agents are compared by, and what they are called side by side."""
 PER_FRAMES = 1_000_000
 _TITLES = {"score": "score", "hns": "HNS %", "hwrns": "HWRNS %", "saber": "SABER %"}
@@ -78,14 +87,23 @@ def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
         Column("Game", short="game"),
         Column("Agent"),
         Column("Score", "number", 1, short="score"),
-        Column("HNS, %", "percent", help="(score - random) / (human - random)",
-               short=short("HNS, %", "hns")),
+        Column(
+            "HNS, %",
+            "percent",
+            help="(score - random) / (human - random)",
+            short=short("HNS, %", "hns"),
+        ),
         Column("HNS: 95 %", short=short("95 %", "hns")),
-        Column("HWRNS, %", "percent", help="(score - random) / (record - random)",
-               short=short("HWRNS, %", "hwrns")),
+        Column(
+            "HWRNS, %",
+            "percent",
+            help="(score - random) / (record - random)",
+            short=short("HWRNS, %", "hwrns"),
+        ),
         Column("HWRNS: 95 %", short=short("95 %", "hwrns")),
-        Column("SABER, %", "percent", help="HWRNS clipped at 200 %",
-               short=short("SABER, %", "saber")),
+        Column(
+            "SABER, %", "percent", help="HWRNS clipped at 200 %", short=short("SABER, %", "saber")
+        ),
         Column("Record", "number", 1, short=short("record", "hwrns", "saber")),
         Column("Record broken", "yes_no"),
         Column("Human", "number", 1, short=short("human", "hns")),
@@ -94,23 +112,34 @@ def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
         Column("Episodes", "number", 0),
         Column("Frames", "number", 0),
         Column("Episodes ended by"),
-    )  # fmt: skip
+    )
     return _table(
         "Scores in game points, means over seeds; 100 % is the average human (HNS) or the "
         "human world record (HWRNS, SABER)",
         columns,
         [
             (
-                row["name"], agent["agent"] if len(agents) > 1 else None, row["score"],
-                row["hns"], _interval(row.get("hns_ci95"), 1, 100),
-                row["hwrns"], _interval(row.get("hwrns_ci95"), 1, 100),
-                row["saber"], row["record"], row["record_broken"], row["human"], row["random"],
-                row["seeds"], row.get("episodes"), row.get("frames"), _ends(row),
+                row["name"],
+                agent["agent"] if len(agents) > 1 else None,
+                row["score"],
+                row["hns"],
+                _interval(row.get("hns_ci95"), 1, 100),
+                row["hwrns"],
+                _interval(row.get("hwrns_ci95"), 1, 100),
+                row["saber"],
+                row["record"],
+                row["record_broken"],
+                row["human"],
+                row["random"],
+                row["seeds"],
+                row.get("episodes"),
+                row.get("frames"),
+                _ends(row),
             )
             for agent in agents
             for row in agent["games"]
         ],
-    )  # fmt: skip
+    )
 
 
 def _table(
@@ -209,7 +238,8 @@ def aggregates_table(
     return _table(
         "Every aggregate over games, with its 95 % interval where there are enough seeds",
         (
-            Column("Aggregate", short="aggregate"), Column("Agent", short="agent"),
+            Column("Aggregate", short="aggregate"),
+            Column("Agent", short="agent"),
             Column("value, %", "percent", short="value, %"),
             Column("from, %", "percent", short="95 % from"),
             Column("to, %", "percent", short="95 % to"),
@@ -217,8 +247,10 @@ def aggregates_table(
         ),
         [
             (
-                aggregate_title(name), agent["agent"] if len(agents) > 1 else None,
-                aggregate["value"], *(aggregate["ci95"] or (None, None)),
+                aggregate_title(name),
+                agent["agent"] if len(agents) > 1 else None,
+                aggregate["value"],
+                *(aggregate["ci95"] or (None, None)),
                 games_counted(agent, name),
             )
             for name in known
@@ -226,7 +258,7 @@ def aggregates_table(
             for agent in agents
             if (aggregate := agent["aggregates"].get(name))
         ],
-    )  # fmt: skip
+    )
 
 
 def improvement_table(pairs: Sequence[Row]) -> SortableTable:
@@ -239,16 +271,23 @@ def improvement_table(pairs: Sequence[Row]) -> SortableTable:
     return _table(
         "Probability of improvement, with its 95 % interval where there are enough seeds",
         (
-            Column("X", short="X"), Column("Y", short="Y"),
-            Column("games", "number", 0, short="games"), Column(title, "number", 3, short=title),
+            Column("X", short="X"),
+            Column("Y", short="Y"),
+            Column("games", "number", 0, short="games"),
+            Column(title, "number", 3, short=title),
             Column("95 %", short="95 %"),
         ),
         [
-            (pair["x"], pair["y"], pair["num_games"], pair["probability"],
-             _interval(pair["ci95"], 3))
+            (
+                pair["x"],
+                pair["y"],
+                pair["num_games"],
+                pair["probability"],
+                _interval(pair["ci95"], 3),
+            )
             for pair in pairs
         ],
-    )  # fmt: skip
+    )
 
 
 def aggregates_data(agents: Sequence[Agent]) -> Table:

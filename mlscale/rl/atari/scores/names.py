@@ -28,11 +28,38 @@ TIMESTAMP = re.compile(
 RUN_NUMBER = re.compile(
     r"(?<![a-z])(?:run|trial|rep|repeat|replicate)[\W_]?(\d+)(?![a-z0-9]|\.\d)", re.IGNORECASE
 )
-GENERIC_NAMES = frozenset((
-    "all", "atari", "csv", "data", "eval", "evals", "evaluation", "evaluations", "experiments",
-    "exports", "final", "log", "logs", "metrics", "monitor", "out", "output", "outputs", "progress",
-    "result", "results", "returns", "rewards", "runs", "score", "scores", "test", "train",
-))  # fmt: skip
+GENERIC_NAMES = frozenset(
+    (
+        "all",
+        "atari",
+        "csv",
+        "data",
+        "eval",
+        "evals",
+        "evaluation",
+        "evaluations",
+        "experiments",
+        "exports",
+        "final",
+        "log",
+        "logs",
+        "metrics",
+        "monitor",
+        "out",
+        "output",
+        "outputs",
+        "progress",
+        "result",
+        "results",
+        "returns",
+        "rewards",
+        "runs",
+        "score",
+        "scores",
+        "test",
+        "train",
+    )
+)
 """File and directory names that do not identify an agent."""
 MAX_PARENTS = 3
 """Directories above the given path that are searched for a game or an agent."""

@@ -19,10 +19,20 @@ from mlscale.rl.atari.play.score import MARKS_READ_AS
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-GAMES_WITH_NEGATIVE_SCORES = frozenset((
-    "boxing", "double_dunk", "fishing_derby", "ice_hockey", "pitfall", "pong", "private_eye",
-    "skiing", "surround", "tennis",
-))  # fmt: skip
+GAMES_WITH_NEGATIVE_SCORES = frozenset(
+    (
+        "boxing",
+        "double_dunk",
+        "fishing_derby",
+        "ice_hockey",
+        "pitfall",
+        "pong",
+        "private_eye",
+        "skiing",
+        "surround",
+        "tennis",
+    )
+)
 """Games that score a difference between two players, a time, or a balance with penalties."""
 MIN_SCORE = -100.0
 """Threshold in other games. Below zero, so that normalized scores are not taken for rollovers."""

@@ -46,10 +46,35 @@ _SETTING_NAME = re.compile(
 _AMBIGUOUS_NAME = re.compile(r"n|level|(n|num|total|train|training)(time)?(steps|frames)")
 """Folded names that can be a setting or a measurement."""
 _LOGGING_WORDS = vocabulary.BOOKKEEPING | {
-    "dir", "directory", "folder", "path", "log", "logdir", "logging", "output", "out", "save",
-    "wandb", "tensorboard", "track", "capture", "verbose", "progress", "upload", "hf", "time",
-    "timestamp", "date", "threads", "port", "run", "trial", "storage", "source", "command",
-}  # fmt: skip
+    "dir",
+    "directory",
+    "folder",
+    "path",
+    "log",
+    "logdir",
+    "logging",
+    "output",
+    "out",
+    "save",
+    "wandb",
+    "tensorboard",
+    "track",
+    "capture",
+    "verbose",
+    "progress",
+    "upload",
+    "hf",
+    "time",
+    "timestamp",
+    "date",
+    "threads",
+    "port",
+    "run",
+    "trial",
+    "storage",
+    "source",
+    "command",
+}
 
 
 @functools.lru_cache(maxsize=1024)

@@ -61,8 +61,9 @@ class LatentMbeConfig:
 class AtariAgentConfig(Seeded):
     """What every training run on a game has."""
 
-    frames: int = opt(400_000, help="Emulator frames, four to a step, as in 400k.", ge=4,
-                      may_change=True)  # fmt: skip
+    frames: int = opt(
+        400_000, help="Emulator frames, four to a step, as in 400k.", ge=4, may_change=True
+    )
     protocol: ProtocolName = opt("saber", help="Conditions an episode is played under.")
     learner: Literal["replay", "parallel"] = opt(
         "replay", help="Learn from replayed steps, or from those of many emulators as they come."

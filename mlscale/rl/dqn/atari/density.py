@@ -1,6 +1,6 @@
 """How unfamiliar latents are beside the last ones visited.
 
-`Neighbours` takes the distance to the nearest ones. `LowRankGaussian` takes a regularised
+`Neighbours` takes the distance to the nearest ones. `LowRankGaussian` takes a regularized
 Gaussian: with fewer latents than features the covariance has their rank at most, and everything is
 done between the latents; else between the features. Either way in single precision: the ridge
 bounds the condition of what is inverted by 1 + D / ridge.

@@ -65,7 +65,7 @@ class LatentExplorer(Explorer):
     step of four frames moves a latent too little to tell the actions apart. It is fitted to
     replayed stretches in which one action was held, by whichever policy, once or more for every
     action asked for: where few are, it may lag behind the encoder, and little is lost. What the
-    density sees is standardised by the features of the last thousands of steps: those that hardly
+    density sees is standardized by the features of the last thousands of steps: those that hardly
     vary tell where one is, too. Actions are random until the model was fitted and there are
     latents to compare with; equally unfamiliar ones are chosen among at random.
 
@@ -164,7 +164,7 @@ class LatentExplorer(Explorer):
 class LatentDynamics:
     """Predicts the next latent of every action from the latent of a state.
 
-    A perceptron with one hidden layer sees standardised features, and gives the changes in units
+    A perceptron with one hidden layer sees standardized features, and gives the changes in units
     of those standard deviations times the running root mean square of such changes. Without that
     it would learn next to nothing of an untrained encoder, whose features hardly vary beside what
     is constant in them. The first layer is a product with the latent plus a row per action, so

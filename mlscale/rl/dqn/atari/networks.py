@@ -1,4 +1,4 @@
-"""Networks from four grey frames to action values: an encoder, then a head.
+"""Networks from four gray frames to action values: an encoder, then a head.
 
 Frames come as uint8 and are scaled here. `CompactNetwork`, made to learn from many emulators at
 once, sees them at half the size and less the game's still picture. In bfloat16 the encoder computes
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from torch import nn  # noqa: TID253 - classes below are networks; nothing imports this early
+from torch import nn
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -84,13 +84,13 @@ class CompactNetwork(ValueNetwork):
     """Action values of frames at half the size, less the game's still picture.
 
     Frames of 84 pixels are averaged over squares of two, which gives what an emulator's screen
-    shrunk to 42 pixels is. Without the still picture, layer normalisation makes a ball of one
+    shrunk to 42 pixels is. Without the still picture, layer normalization makes a ball of one
     pixel as strong a signal as a background.
 
     Attributes:
         background: (42, 42) the still picture, set before training.
 
-    Source: Gallici et al. 2024 (layer normalisation in place of a target network); the size and
+    Source: Gallici et al. 2024 (layer normalization in place of a target network); the size and
     the background are ours.
     """
 
@@ -109,14 +109,14 @@ class CompactNetwork(ValueNetwork):
         x_NFHW = frames_NFHW.to(torch.float32)  # keeps an order in memory that is channels last
         if x_NFHW.shape[-1] != COMPACT_SIZE:
             x_NFHW = nn.functional.avg_pool2d(x_NFHW, 2)
-        # One picture laid out as the frames are: broadcast over channels, the sum is not vectorised
+        # One picture laid out as the frames are: broadcast over channels, the sum is not vectorized
         still_1FHW = torch.empty_like(x_NFHW[:1]).copy_(self.background / -255)
         x_NFHW = torch.add(still_1FHW, x_NFHW, alpha=1 / 255)
         return x_NFHW.to(dtype).contiguous(memory_format=torch.channels_last)
 
 
 class ChannelNorm(nn.LayerNorm):
-    """Layer normalisation over the channels of each position."""
+    """Layer normalization over the channels of each position."""
 
     def forward(self, x_NCHW: Tensor) -> Tensor:
         """Return a tensor of the shape of the input."""
@@ -125,7 +125,7 @@ class ChannelNorm(nn.LayerNorm):
 
 
 def compact_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
-    """Return two convolutions and a linear layer, each with layer normalisation."""
+    """Return two convolutions and a linear layer, each with layer normalization."""
     first, second = channels
     return nn.Sequential(
         nn.Conv2d(STACK, first, 6, stride=3),
@@ -236,13 +236,13 @@ def make_network(
         kind: compact, small, nature or impala.
         num_actions: A.
         seed: Draws the first weights.
-        head: plain or duelling; the streams of a duelling head begin after the encoder's last
+        head: plain or dueling; the streams of a dueling head begin after the encoder's last
             layer, where Wang et al. 2016 begin them before it, so that features stay few.
         bfloat16: Whether the encoder computes in bfloat16.
     """
     import torch
 
-    from mlscale.rl.dqn.learning.duelling import DuellingHead
+    from mlscale.rl.dqn.learning.dueling import DuellingHead
 
     size = SIZES[kind]
     with torch.random.fork_rng(devices=[]):

@@ -1,7 +1,7 @@
 """Learning from a rollout's pictures, with each distinct patch computed once.
 
 Most of an Atari screen is the same in many samples of a batch. A convolution's output at a position
-depends on the patch under it alone, and so does what a compact network does next: normalisation
+depends on the patch under it alone, and so does what a compact network does next: normalization
 over channels, and ReLU. So both convolutions run on the distinct patches of a batch, a tenth to a
 half of all. Values and gradients are the network's own, to rounding.
 
@@ -15,9 +15,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
-import torch  # noqa: TID253 - an autograd function is defined below; nothing imports this early
+import torch
 from numpy.lib.stride_tricks import sliding_window_view
-from torch import Tensor, nn  # noqa: TID253
+from torch import Tensor, nn
 
 if TYPE_CHECKING:
     from collections.abc import Callable

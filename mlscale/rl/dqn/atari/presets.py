@@ -53,8 +53,11 @@ def note_benchmark(config: AtariTrainConfig, run: Run) -> None:
     """Say so where settings are those of `atari100k`, which its name promises too much of."""
     own = atari100k()
     if (config.learner, config.frames, config.protocol, config.learn) == (
-        own.learner, own.frames, own.protocol, own.learn,
-    ):  # fmt: skip
+        own.learner,
+        own.frames,
+        own.protocol,
+        own.learn,
+    ):
         run.note(
             "these settings are our own, with the budget of the Atari 100k benchmark but with "
             "sticky actions: for its conditions and a recipe made for them, add --preset drq"
@@ -65,7 +68,7 @@ def drq() -> AtariTrainConfig:
     """Return DrQ(eps), a data-efficient DQN, under the conditions of the Atari 100k benchmark.
 
     Double Q-learning is the authors' too, though with a target copy every step it changes nothing.
-    Ours are: a hidden layer in each stream of the duelling head, frames from before a lost life
+    Ours are: a hidden layer in each stream of the dueling head, frames from before a lost life
     that stay in the stacks after it, and a memory that holds 100,000 steps.
 
     Source: Kostrikov, Yarats and Fergus 2021 (DrQ) as set in Dopamine's

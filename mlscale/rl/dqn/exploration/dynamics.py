@@ -119,7 +119,7 @@ class DirectDynamics(LearnedDynamics):
 
 
 class DifferenceDynamics(LearnedDynamics):
-    """From standardised values and a one-hot action to the standardised change of each value."""
+    """From standardized values and a one-hot action to the standardized change of each value."""
 
     def __init__(
         self, num_values: int, num_actions: int, config: MbeConfig, rng: np.random.Generator

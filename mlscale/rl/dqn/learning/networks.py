@@ -30,7 +30,7 @@ def make_value_network(
     Args:
         num_values: Values of an observation.
         num_actions: A.
-        config: Hidden layers, and the head; the last hidden layer of a duelling network is that
+        config: Hidden layers, and the head; the last hidden layer of a dueling network is that
             of each of its streams.
         rng: Draws the first weights.
     """
@@ -39,7 +39,7 @@ def make_value_network(
         return make_mlp((num_values, *config.hidden, num_actions), rng, first)
     from torch import nn
 
-    from mlscale.rl.dqn.learning.duelling import DuellingHead
+    from mlscale.rl.dqn.learning.dueling import DuellingHead
 
     *shared, num_hidden = config.hidden
     layers: list[nn.Module] = []
@@ -131,7 +131,7 @@ class NumpyNetwork:
 def _mirrored(layer: nn.Module) -> Callable[[FloatArray], FloatArray]:
     from torch import nn
 
-    from mlscale.rl.dqn.learning.duelling import DuellingHead
+    from mlscale.rl.dqn.learning.dueling import DuellingHead
 
     if isinstance(layer, nn.ReLU):
         return lambda x_BI: np.maximum(x_BI, 0.0)

@@ -1,6 +1,6 @@
 """Learning action values from the steps just played: no replay and no target network.
 
-Many emulators side by side stand in for a replay's variety, and layer normalisation in the network
+Many emulators side by side stand in for a replay's variety, and layer normalization in the network
 for the target network's steadiness (PQN).
 
 Shape letters: T steps; L lanes; N = T x L samples; B samples of a batch; A actions; S whatever a

@@ -1,6 +1,6 @@
 """Which transitions are learned from: drawn alike or by priority, pictures as they are or changed.
 
-Proportional prioritised replay draws surprising transitions more often and lets them count less.
+Proportional prioritized replay draws surprising transitions more often and lets them count less.
 
 Source: Schaul et al. 2016, "Prioritized experience replay", section 3.3 and 3.4.
 

@@ -94,18 +94,26 @@ def agents_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
     return SortableTable(
         caption="Means over seeds. A seed without any success counts with the whole budget.",
         columns=(
-            Column("measure", short="measure"), Column("agent", short="agent"),
-            Column("seeds", "number", 0, short="seeds"), *_value_columns("mean"),
+            Column("measure", short="measure"),
+            Column("agent", short="agent"),
+            Column("seeds", "number", 0, short="seeds"),
+            *_value_columns("mean"),
             Column("seeds without success", "number", 0),
         ),
         rows=tuple(
-            (title, row["agent"], len(row["seeds"]), row[name]["mean"], *_ends(row[name]),
-             row["never_succeeded"] if name == "first_success_step" else None)
+            (
+                title,
+                row["agent"],
+                len(row["seeds"]),
+                row[name]["mean"],
+                *_ends(row[name]),
+                row["never_succeeded"] if name == "first_success_step" else None,
+            )
             for name, title in TITLES.items()
             for row in rows
             if row[name]
         ),
-    )  # fmt: skip
+    )
 
 
 def differences_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
@@ -117,8 +125,10 @@ def differences_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
     return SortableTable(
         caption="First agent minus second, paired by seed.",
         columns=(
-            Column("measure", short="measure"), Column("first", short="first"),
-            Column("second", short="second"), *_value_columns("difference"),
+            Column("measure", short="measure"),
+            Column("first", short="first"),
+            Column("second", short="second"),
+            *_value_columns("difference"),
         ),
         rows=tuple(
             (title, row["first"], row["second"], row["difference"], *_ends(row))
@@ -126,7 +136,7 @@ def differences_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
             for row in rows
             if row["measure"] == name
         ),
-    )  # fmt: skip
+    )
 
 
 def _value_columns(name: str) -> tuple[Column, ...]:

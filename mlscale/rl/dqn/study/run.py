@@ -14,7 +14,7 @@ from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.make import make_engine
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.rl.dqn.config import AgentConfig
-from mlscale.rl.dqn.study.outcome import compare, is_trained
+from mlscale.rl.dqn.study.results import compare, is_trained
 from mlscale.rl.dqn.training.environments import make_environment
 from mlscale.rl.dqn.training.parts import flat_parts
 from mlscale.rl.dqn.training.trainer import Trainer

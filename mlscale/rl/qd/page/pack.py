@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core import colours
+from mlscale.core import colors
 from mlscale.core.report.blocks import Widget
 from mlscale.rl.qd.cells import CentroidCells, GridCells
 
@@ -23,7 +23,7 @@ NUM_COLOURS = 33
 PALEST = 0.06
 """The level of the lowest fitness, for it to be told from an empty cell."""
 LOWEST_SHARE = 0.02
-"""Of solutions that are all as pale as can be: a few bad ones would leave the others one colour."""
+"""Of solutions that are all as pale as can be: a few bad ones would leave the others one color."""
 MOST_GENOME_BYTES = 2_000_000
 """Larger genomes are in archive.csv alone."""
 
@@ -55,7 +55,7 @@ def pack(archive: Archive, task: Task) -> dict[str, Any]:
             "low": float(np.quantile(fitness_F, LOWEST_SHARE)),
             "high": float(fitness_F.max()),
             "colours": [
-                colours.colour(PALEST + (1 - PALEST) * k / last) for k in range(NUM_COLOURS)
+                colors.colour(PALEST + (1 - PALEST) * k / last) for k in range(NUM_COLOURS)
             ],
         },
         "first": _telling(elites, task),

@@ -10,7 +10,7 @@ from mlscale.core.figures import add_legend, draw, look
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.numbers import compact
-from mlscale.rl.qd.study.outcome import VERDICTS
+from mlscale.rl.qd.study.results import VERDICTS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

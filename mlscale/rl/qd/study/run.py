@@ -16,7 +16,7 @@ from mlscale.core.engine.make import engine_for
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.rl.qd.config import RunConfig
 from mlscale.rl.qd.run import make_evolution
-from mlscale.rl.qd.study.outcome import compare
+from mlscale.rl.qd.study.results import compare
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -83,10 +83,16 @@ def splits_table(rows: Rows) -> SortableTable:
         ),
         rows=tuple(
             (
-                row["robots"], row["steps"], len(row["seeds"]), row["exploring"]["mean"],
-                *(row["exploring"]["ci95"] or (None, None)), row["verdict"],
-                row["final_tracking"]["mean"], row["fell"]["mean"], row["cpu_s"]["mean"],
+                row["robots"],
+                row["steps"],
+                len(row["seeds"]),
+                row["exploring"]["mean"],
+                *(row["exploring"]["ci95"] or (None, None)),
+                row["verdict"],
+                row["final_tracking"]["mean"],
+                row["fell"]["mean"],
+                row["cpu_s"]["mean"],
             )
             for row in rows
         ),
-    )  # fmt: skip
+    )

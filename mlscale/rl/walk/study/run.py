@@ -17,7 +17,7 @@ from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.rl.robots.robot import own_robot
 from mlscale.rl.walk.config import RobotsConfig
 from mlscale.rl.walk.playing import Command, measure, standing
-from mlscale.rl.walk.study.outcome import compare
+from mlscale.rl.walk.study.results import compare
 from mlscale.rl.walk.trainer import Trainer
 
 if TYPE_CHECKING:

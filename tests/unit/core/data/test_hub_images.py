@@ -6,7 +6,7 @@ Shape letters: none but those of `mlscale.core.data.hub_images`.
 import io
 from pathlib import Path
 
-import datasets  # noqa: TID253 - every test here needs it
+import datasets
 import numpy as np
 import pytest
 from PIL import Image
@@ -73,7 +73,7 @@ def test_a_damaged_image_is_named(load) -> None:
             images.square(number, 4, 1.0)
 
 
-def test_what_is_no_set_of_labelled_images_is_refused(load) -> None:
+def test_what_is_no_set_of_labeled_images_is_refused(load) -> None:
     with pytest.raises(UserError, match="has no column 'label' of classes") as raised:
         load([encoded(0, format="PNG")], [0], label=datasets.Value("int64"))
     assert raised.value.hint == "its columns are image, label"

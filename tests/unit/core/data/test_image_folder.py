@@ -52,7 +52,7 @@ def test_a_square_of_an_opened_file_or_image_is_that_of_its_path(tmp_path: Path)
 
 
 @pytest.mark.parametrize("mode", ["L", "RGBA", "P", "1", "CMYK"])
-def test_every_mode_becomes_three_colours(tmp_path: Path, mode: str) -> None:
+def test_every_mode_becomes_three_colors(tmp_path: Path, mode: str) -> None:
     path = tmp_path / ("image.jpg" if mode == "CMYK" else "image.png")
     Image.new(mode, (6, 5)).save(path)
     assert read_square(path, 4, 1.0).shape == (3, 4, 4)

@@ -33,6 +33,10 @@ def test_a_worker_says_its_last_word_and_nothing_after_it(works_dir, monkeypatch
     assert messages == [None, {"i": 1}, Done()]
     tries = Tries(Job("a", {}), [], 3)
     assert [type(tries.take(message)) for message in [*messages, {"late": 1}, Done()]] == [
-        type(None), Recorded, Finished, type(None), type(None)
-    ]  # fmt: skip
+        type(None),
+        Recorded,
+        Finished,
+        type(None),
+        type(None),
+    ]
     assert tries.records == [{"i": 1}]

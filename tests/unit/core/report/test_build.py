@@ -39,9 +39,13 @@ def test_every_table_has_files_of_its_own(tmp_path: Path) -> None:
 
 def test_the_column_of_names_is_as_wide_as_the_longest() -> None:
     heat_map = HeatMap(
-        caption="", corner="", columns=("a",), rows=(("short", (None,)), ("a", (None,))), scale=(),
+        caption="",
+        corner="",
+        columns=("a",),
+        rows=(("short", (None,)), ("a", (None,))),
+        scale=(),
         scale_title="",
-    )  # fmt: skip
+    )
     assert "--name:5ch" in render(Report(title="t", sections=(Section("s", (heat_map,)),)))
 
 

@@ -53,9 +53,11 @@ def test_nested_settings_that_differ_have_the_names_of_their_flags(tmp_path: Pat
     }
     table = (tmp_path / "both" / "tables" / "settings_that_differ.csv").read_text()
     assert table.splitlines() == [
-        "name,a,b", "optim.lr,0.1,0.00012345", 'optim.betas,"0.9, 0.99","0.9, 0.5"',
+        "name,a,b",
+        "optim.lr,0.1,0.00012345",
+        'optim.betas,"0.9, 0.99","0.9, 0.5"',
         "optim.rise.steps,10,20",
-    ]  # fmt: skip
+    ]
 
 
 def test_runs_that_share_no_number_have_their_own_curves(tmp_path: Path) -> None:

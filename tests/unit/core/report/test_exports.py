@@ -76,12 +76,14 @@ def test_names_stay_text() -> None:
     table = Table(("a",), (("=1+1",), ("-1",), ("\x1b[1m\u202e",), ("~~s~~ _d_ a_b $x$ &lt; & b",)))
     assert to_csv(table).splitlines()[1:4] == ["'=1+1", "-1", r"\x1b[1m\u202e"]
     assert to_markdown(table).splitlines()[4:] == [
-        r"| \\x1b\[1m\\u202e |", r"| \~\~s\~\~ \_d\_ a_b \$x\$ \&lt; & b |"
-    ]  # fmt: skip
+        r"| \\x1b\[1m\\u202e |",
+        r"| \~\~s\~\~ \_d\_ a_b \$x\$ \&lt; & b |",
+    ]
     assert r"\textbackslash{}x1b[1m\textbackslash{}u202e \\" in to_latex(table)
     assert to_latex(Table(("a",), (("[x] *",), ("*x",)))).splitlines()[5:7] == [
-        r"{[}x] * \\", r"{*}x \\"
-    ]  # fmt: skip
+        r"{[}x] * \\",
+        r"{*}x \\",
+    ]
 
 
 def test_zero_from_below_has_no_sign() -> None:

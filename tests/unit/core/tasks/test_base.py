@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - what is tested computes with it
-from torch.nn import functional as F  # noqa: TID253 - the same
+import torch
+from torch.nn import functional as F
 
 from mlscale.core.tasks.base import evaluate
 from mlscale.core.tasks.registry import make_task

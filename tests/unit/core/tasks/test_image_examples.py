@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.data.images import Images
 from mlscale.core.tasks import image_examples
@@ -16,7 +16,7 @@ from mlscale.core.tasks.image_examples import (
 )
 
 
-def test_standardised_channels_have_mean_0_and_deviation_1(monkeypatch) -> None:
+def test_standardized_channels_have_mean_0_and_deviation_1(monkeypatch) -> None:
     monkeypatch.setattr(image_examples, "CHUNK", 7)
     pixels = np.random.default_rng(0).integers(0, 256, (20, 3, 5, 4)).astype(np.uint8)
     pixels[:, 1] //= 3

@@ -1,8 +1,8 @@
 """Residual networks: parameters counted by hand, shapes, another library's ResNet-50."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253 - the same
+import torch
+from torch import nn
 
 from mlscale.core.tasks.image_models import PlainBlock, make_cifar_resnet, make_resnet50
 

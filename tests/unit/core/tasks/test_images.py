@@ -5,12 +5,12 @@ import math
 import warnings
 from pathlib import Path
 
-import datasets  # noqa: TID253 - the hub's images are tested with it
+import datasets
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from PIL import Image
-from torch.func import functional_call, grad, stack_module_state, vmap  # noqa: TID253 - the same
+from torch.func import functional_call, grad, stack_module_state, vmap
 
 from mlscale.core.data import hub_images
 from mlscale.core.data.cifar10 import TEST, TRAIN
@@ -282,7 +282,7 @@ def test_resnet50_learns_a_folder(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_colours_of_imagenet_are_those_of_transformers() -> None:
+def test_the_colors_of_imagenet_are_those_of_transformers() -> None:
     from transformers.image_utils import IMAGENET_DEFAULT_MEAN, IMAGENET_DEFAULT_STD
 
     assert list(MEAN) == list(IMAGENET_DEFAULT_MEAN)

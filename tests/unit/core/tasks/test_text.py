@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253 - the same
+import torch
+from torch import nn
 
 from mlscale.core.data.source import Source
 from mlscale.core.errors import UserError

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.decentral.algorithms.registry import ALGORITHMS, make_algorithm
 from mlscale.decentral.exchange.simulated import SimulatedMixer

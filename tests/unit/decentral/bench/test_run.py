@@ -22,8 +22,12 @@ from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.setup import evenly, make_setup
 
 SMALL = BenchConfig(
-    graphs=("complete", "torus", "ring", "ada"), n=(4,), seeds=3, epochs=2, max_train=128,
-)  # fmt: skip
+    graphs=("complete", "torus", "ring", "ada"),
+    n=(4,),
+    seeds=3,
+    epochs=2,
+    max_train=128,
+)
 
 
 def cells_of(config: BenchConfig, run: Run | None = None) -> list[Cell]:
@@ -102,8 +106,12 @@ def test_a_job_cut_off_adds_the_epochs_that_are_missing(tmp_path: Path) -> None:
     whole = run_job(payload())
     assert [record.get("epoch") for record in whole] == [1, 2, None]
     assert whole[-1] == {
-        "algorithm": "atc", "graph": "ring", "n": 4, "seed": 0, "outcome": "trained"
-    }  # fmt: skip
+        "algorithm": "atc",
+        "graph": "ring",
+        "n": 4,
+        "seed": 0,
+        "outcome": "trained",
+    }
     assert (whole[0]["local_accuracy"], whole[1]["local_accuracy"] is None) == (None, False)
     assert {"gini/1.weight", "qcd/3.bias"} <= whole[0].keys()
     assert run_job(payload(), whole[:1]) == whole[1:]
@@ -139,10 +147,16 @@ def epoch_of(epoch: int, accuracy: float, k: int) -> dict[str, Any]:
     measures = dict.fromkeys(("gini", "cv", "iod", "qcd", "disagreement"), 0.01 * k / epoch)
     tensors = {f"{name}/weight": 0.1 for name in ("gini", "cv", "iod", "qcd")}
     return {
-        "epoch": epoch, "accuracy": accuracy, "local_accuracy": accuracy, "test_loss": 1.0,
-        "neighbours": 5 - k, "sent_bytes_per_step": 1e4 * (5 - k), "seconds": 1.0,
-        **measures, **tensors,
-    }  # fmt: skip
+        "epoch": epoch,
+        "accuracy": accuracy,
+        "local_accuracy": accuracy,
+        "test_loss": 1.0,
+        "neighbours": 5 - k,
+        "sent_bytes_per_step": 1e4 * (5 - k),
+        "seconds": 1.0,
+        **measures,
+        **tensors,
+    }
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from mlscale.cli.decentral_tables import draw_bench
 from mlscale.core.results import clean
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.figures import paint_curves
-from mlscale.decentral.bench.outcome import side_by_side, verdicts
+from mlscale.decentral.bench.results import side_by_side, verdicts
 from mlscale.decentral.bench.summary import (
     cell_rows,
     correlations,
@@ -154,12 +154,16 @@ def test_correlations_by_hand() -> None:
 def test_a_graph_that_diverged_with_a_seed_costs_that_seed_alone() -> None:
     training_runs = training_runs_of(
         [
-            *(record for graph in ("complete", "torus", "ring")
-              for seed in range(3) if (graph, seed) != ("ring", 1)
-              for record in records_of(graph, seed, RISING[graph][seed], 0.1)),
+            *(
+                record
+                for graph in ("complete", "torus", "ring")
+                for seed in range(3)
+                if (graph, seed) != ("ring", 1)
+                for record in records_of(graph, seed, RISING[graph][seed], 0.1)
+            ),
             *records_of("ring", 1, 0.5, 0.1, outcome="diverged", why="..."),
         ]
-    )  # fmt: skip
+    )
     rows = cell_rows(training_runs)
     assert (rows[2]["seeds"], rows[2]["diverged"]) == ([0, 2], [1])
     assert rows[2]["accuracy"]["mean"] == pytest.approx(0.7)

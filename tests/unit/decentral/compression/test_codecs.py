@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mlscale.decentral.compression.quantise import Quantise
+from mlscale.decentral.compression.quantize import Quantise
 from mlscale.decentral.compression.registry import CODECS
 from mlscale.decentral.compression.sign import Sign
 from mlscale.decentral.compression.top_k import TopK
@@ -109,14 +109,14 @@ def variance_bound(num_parameters: int) -> float:
 
 @given(x_P=VECTORS)
 @settings(max_examples=15, deadline=None)
-def test_quantising_is_a_contraction_in_the_mean(x_P: torch.Tensor) -> None:
+def test_quantizing_is_a_contraction_in_the_mean(x_P: torch.Tensor) -> None:
     lost = [float((x_P - through(Quantise(), x_P, seed)).square().sum()) for seed in range(20)]
     variance = variance_bound(len(x_P))
     bound = variance / (1 + variance) * float(x_P.square().sum())
     assert sum(lost) / len(lost) <= 1.5 * bound  # of few draws; 1 - d is v / (1 + v)
 
 
-def test_quantising_is_right_in_the_mean_before_scaling() -> None:
+def test_quantizing_is_right_in_the_mean_before_scaling() -> None:
     x_P = vector(40, 3, 3)
     num_draws = 500
     scale = 1 + variance_bound(40)
@@ -127,7 +127,7 @@ def test_quantising_is_right_in_the_mean_before_scaling() -> None:
     assert ((mean_P - x_P).abs() <= 5 * deviation_P + 1e-5).all()
 
 
-def test_quantised_values_are_a_level_off_at_most_block_by_block() -> None:
+def test_quantized_values_are_a_level_off_at_most_block_by_block() -> None:
     x_P = torch.cat((vector(512, 0, 1), 1000 * vector(100, 1, 1)))
     error_P = (1 + variance_bound(612)) * through(Quantise(), x_P) - x_P
     for block in (slice(0, 512), slice(512, 612)):

@@ -60,7 +60,7 @@ def test_two_messages_of_a_round_come_from_different_ranks() -> None:
         ("lattice-10", 64, "lazy", 5),
         ("complete", 8, "plain", 3),
         ("complete", 5, "plain", 3),
-        ("ring", 3, "plain", None),  # two neighbours take two messages either way
+        ("ring", 3, "plain", None),  # two neighbors take two messages either way
         ("lattice-2", 12, "plain", None),
         ("exp", 12, "plain", None),
         ("torus", 12, "plain", None),

@@ -1,8 +1,8 @@
 """Parameters in one flat tensor: views both ways, what is shared, frozen, unused or mixed."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.exchange.flat import Layout, limit_norm

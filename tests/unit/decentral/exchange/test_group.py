@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import torch.distributed as dist  # noqa: TID253
+import torch
+import torch.distributed as dist
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.exchange.group import make_mixer

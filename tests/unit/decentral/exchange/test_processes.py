@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.distributed import LostRankError
 from mlscale.decentral.algorithms.registry import ALGORITHMS, make_algorithm
@@ -330,7 +330,7 @@ def test_algorithms_do_in_processes_what_they_do_in_a_simulation(
 
 
 @pytest.mark.parametrize("name", ["ring", "complete"])
-def test_an_average_receives_into_one_window_a_neighbour(network, monkeypatch, name) -> None:
+def test_an_average_receives_into_one_window_a_neighbor(network, monkeypatch, name) -> None:
     monkeypatch.setattr(ProcessMixer, "window_buckets", 2)
     graph = make_graph(name, NUM_RANKS)
     x_NP = torch.randn(NUM_RANKS, 33, generator=torch.Generator().manual_seed(0))
@@ -344,4 +344,4 @@ def test_an_average_receives_into_one_window_a_neighbour(network, monkeypatch, n
     with ThreadPoolExecutor(NUM_RANKS) as pool:
         held = list(pool.map(average, range(NUM_RANKS)))
     assert torch.allclose(x_NP, expected, atol=1e-6)
-    assert max(held) <= 2 * 2 * 3  # neighbours x buckets x values
+    assert max(held) <= 2 * 2 * 3  # neighbors x buckets x values

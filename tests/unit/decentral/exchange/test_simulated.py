@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.metrics_log import read_records
 from mlscale.core.runs import Run, open_run

@@ -144,8 +144,11 @@ def matrix(own: str, after: str, before: str, mark: str = " ") -> str:
         (CLEAN.replace(" ", ","), CLEAN),
         ("source,target,weight\n" + QUARTERS.replace(" ", ","), QUARTERS),
         ("Weight;To;From\n0,25;1;0\n0,25;2;1\n0,25;3;2\n0,25;4;3\n0,25;0;4\n", QUARTERS),
-        ("Source\tTarget\tType\tLabel\n" + CLEAN.replace(" ", "\t").replace("\n", "\tDirected\t\n"),
-         ONE_WAY),
+        (
+            "Source\tTarget\tType\tLabel\n"
+            + CLEAN.replace(" ", "\t").replace("\n", "\tDirected\t\n"),
+            ONE_WAY,
+        ),
         (QUARTERS.replace(" ", ";").replace(".", ","), QUARTERS),
         (CLEAN + "1 0\n2 1\n3 2\n4 3\n0 4\n", CLEAN),
         ("0.0 1.0\n1.0 2.0\n2.0 3.0\n3.0 4.0\n4.0 0.0\n", CLEAN),
@@ -160,7 +163,7 @@ def matrix(own: str, after: str, before: str, mark: str = " ") -> str:
         (matrix("0,5", "0,25", "0,25", ";"), QUARTERS),
         (matrix("0.5", "0", "0.5"), HALVES),
     ],
-)  # fmt: skip
+)
 def test_what_other_programs_write_is_the_same_graph(text: str, clean: str, tmp_path: Path) -> None:
     rows = [
         [graph_of(tmp_path, one, 5).at(0).row(rank) for rank in range(5)]

@@ -120,7 +120,7 @@ def test_weights_by_hand() -> None:
     hub = dict(make_graph("star", 5).at(0).row(0))
     assert hub == pytest.approx(dict.fromkeys(range(5), 0.2))
     assert make_graph("star", 5).at(0).row(3) == [(0, 0.2), (3, pytest.approx(0.8))]
-    # A corner of the 2 x 4 grid has two neighbours, one with two and one with three others.
+    # A corner of the 2 x 4 grid has two neighbors, one with two and one with three others.
     assert make_graph("grid", 8).at(0).row(0) == [
         (0, pytest.approx(1 - 1 / 3 - 1 / 4)),
         (1, 0.25),

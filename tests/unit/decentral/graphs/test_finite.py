@@ -49,7 +49,7 @@ def test_messages_of_a_period_at_1008_ranks() -> None:
     assert vector_N == pytest.approx(np.full(1008, 503.5), rel=1e-13)
 
 
-def test_five_ranks_of_one_neighbour_by_hand() -> None:
+def test_five_ranks_of_one_neighbor_by_hand() -> None:
     # 5 = 4 + 1: the four average in two rounds, rank 4 meets one of them (and of the other three
     # two meet, though they are equal by then), then the four average again.
     dense = [mixing.dense() for mixing in base_graph(5, 1)]

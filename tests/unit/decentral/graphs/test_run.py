@@ -23,7 +23,7 @@ def listed(**settings: Any) -> dict[str, dict[str, Any]]:
 
 def test_rows_hold_what_is_known_of_eight_ranks() -> None:
     rows = listed(n=(8,))
-    known = {  # degree, gap, rounds, disagreement, effective neighbours at 0.9, symmetric, exact
+    known = {  # degree, gap, rounds, disagreement, effective neighbors at 0.9, symmetric, exact
         "complete": (7, 1, 1, 0, 8, True, 1),
         "ring": (2, 0.1952621459, 32, 0.51116071, 5.9198, True, None),
         "torus": (3, 0.5, 10, 0.16666667, 7.0857, True, None),

@@ -47,7 +47,7 @@ from mlscale.decentral.training.setup import topology_of
         (2, "5", 3, 2),
     ],
 )
-def test_neighbours_at(k0: int, gamma: str, epoch: int, expected: int) -> None:
+def test_neighbors_at(k0: int, gamma: str, epoch: int, expected: int) -> None:
     assert neighbours_at(epoch, k0, gamma) == expected
     assert neighbours_at(epoch, k0, Fraction(gamma)) == expected
 
@@ -76,21 +76,39 @@ def test_bad_gamma(gamma: str, message: str) -> None:
 @pytest.mark.parametrize(
     ("k", "num_ranks", "expected"),
     [
-        (9, 16, 8), (8, 16, 8), (3, 16, 2), (2, 16, 2), (14, 16, 14), (15, 16, 15), (99, 16, 15),
-        (2, 4, 2), (3, 4, 3), (2, 3, 2), (2, 2, 1), (2, 1, 0), (5, 7, 4), (6, 7, 6),
+        (9, 16, 8),
+        (8, 16, 8),
+        (3, 16, 2),
+        (2, 16, 2),
+        (14, 16, 14),
+        (15, 16, 15),
+        (99, 16, 15),
+        (2, 4, 2),
+        (3, 4, 3),
+        (2, 3, 2),
+        (2, 2, 1),
+        (2, 1, 0),
+        (5, 7, 4),
+        (6, 7, 6),
     ],
-)  # fmt: skip
-def test_lattice_neighbours(k: int, num_ranks: int, expected: int) -> None:
+)
+def test_lattice_neighbors(k: int, num_ranks: int, expected: int) -> None:
     assert lattice_neighbours(k, num_ranks) == expected
 
 
 def test_the_graph_shrinks_in_stages() -> None:
     assert stages(8, 8, 8, "1") == [
-        (0, "complete"), (2, "lattice-6"), (3, "lattice-4"), (5, "lattice-2"),
-    ]  # fmt: skip
+        (0, "complete"),
+        (2, "lattice-6"),
+        (3, "lattice-4"),
+        (5, "lattice-2"),
+    ]
     assert [graph_at(epoch, 8, 8, "1") for epoch in (0, 1, 2, 7)] == [
-        "complete", "complete", "lattice-6", "lattice-2",
-    ]  # fmt: skip
+        "complete",
+        "complete",
+        "lattice-6",
+        "lattice-2",
+    ]
     assert stages(5, 3, 2, "1") == [(0, "complete")]
     assert stages(5, 1, 2, "1") == [(0, "complete")]
 
@@ -107,8 +125,16 @@ def test_by_default_it_only_shrinks_and_ends_as_a_ring(num_ranks: int, num_epoch
 
 def test_default_k0_gives_a_gap_of_a_tenth_among_many() -> None:
     assert [default_k0(n) for n in (1, 2, 4, 8, 9, 16, 32, 64, 1008)] == [
-        0, 1, 3, 7, 8, 8, 8, 16, 252,
-    ]  # fmt: skip
+        0,
+        1,
+        3,
+        7,
+        8,
+        8,
+        8,
+        16,
+        252,
+    ]
     for num_ranks, tolerance in ((64, 0.02), (1008, 0.002)):
         half = default_k0(num_ranks) // 2
         cosines = np.cos(2 * np.pi * np.arange(1, half + 1) / num_ranks)
@@ -124,8 +150,12 @@ def test_ada_goes_from_one_lattice_to_the_next() -> None:
     config = TrainConfig(graph="ada", gpus=16, k0=10, gamma="1", epochs=12)
     topology = topology_of(config, steps_per_epoch=5)
     assert [(epoch, graph.name) for epoch, graph in topology.stages] == [
-        (0, "lattice-10"), (1, "lattice-8"), (3, "lattice-6"), (5, "lattice-4"), (7, "lattice-2")
-    ]  # fmt: skip
+        (0, "lattice-10"),
+        (1, "lattice-8"),
+        (3, "lattice-6"),
+        (5, "lattice-4"),
+        (7, "lattice-2"),
+    ]
     for step in range(60):
         k = lattice_neighbours(neighbours_at(step // 5, 10, "1"), 16)
         mixing = topology.at(step)

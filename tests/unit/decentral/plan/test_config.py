@@ -11,11 +11,17 @@ from mlscale.decentral.plan.config import read_bandwidth, read_count, read_durat
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("25557032", 25_557_032), ("25_557_032", 25_557_032), ("25.6M", 25_600_000),
-        ("7B", 7 * 10**9), ("1.3 B", 1_300_000_000), ("400k", 400_000), ("1T", 10**12),
-        ("1e6", 10**6), ("1", 1),
+        ("25557032", 25_557_032),
+        ("25_557_032", 25_557_032),
+        ("25.6M", 25_600_000),
+        ("7B", 7 * 10**9),
+        ("1.3 B", 1_300_000_000),
+        ("400k", 400_000),
+        ("1T", 10**12),
+        ("1e6", 10**6),
+        ("1", 1),
     ],
-)  # fmt: skip
+)
 def test_counts(text: str, expected: int) -> None:
     assert read_count(text) == expected
 
@@ -23,12 +29,23 @@ def test_counts(text: str, expected: int) -> None:
 @pytest.mark.parametrize(
     ("text", "bytes_per_s"),
     [
-        ("25Gb/s", 3.125e9), ("100GB/s", 1e11), ("100 Gb/s", 1.25e10), ("8b/s", 1), ("1B/s", 1),
-        ("10Gbps", 1.25e9), ("10GBps", 1e10), ("800Mbit/s", 1e8), ("1kB/s", 1e3), ("1KB/s", 1e3),
-        ("1KiB/s", 1024), ("1GiB/s", 2**30), ("1.6Tb/s", 2e11), ("2.5Gbits/s", 3.125e8),
+        ("25Gb/s", 3.125e9),
+        ("100GB/s", 1e11),
+        ("100 Gb/s", 1.25e10),
+        ("8b/s", 1),
+        ("1B/s", 1),
+        ("10Gbps", 1.25e9),
+        ("10GBps", 1e10),
+        ("800Mbit/s", 1e8),
+        ("1kB/s", 1e3),
+        ("1KB/s", 1e3),
+        ("1KiB/s", 1024),
+        ("1GiB/s", 2**30),
+        ("1.6Tb/s", 2e11),
+        ("2.5Gbits/s", 3.125e8),
         ("900Gbytes/s", 9e11),
     ],
-)  # fmt: skip
+)
 def test_bandwidths(text: str, bytes_per_s: float) -> None:
     assert read_bandwidth(text) == bytes_per_s
 
@@ -36,10 +53,17 @@ def test_bandwidths(text: str, bytes_per_s: float) -> None:
 @pytest.mark.parametrize(
     ("text", "seconds"),
     [
-        ("10us", 1e-5), ("10µs", 1e-5), ("10\u03bcs", 1e-5), ("1ms", 1e-3), ("0.5 ms", 5e-4),
-        ("250ns", 2.5e-7), ("2s", 2), ("0s", 0), ("1.s", 1),
+        ("10us", 1e-5),
+        ("10µs", 1e-5),
+        ("10\u03bcs", 1e-5),
+        ("1ms", 1e-3),
+        ("0.5 ms", 5e-4),
+        ("250ns", 2.5e-7),
+        ("2s", 2),
+        ("0s", 0),
+        ("1.s", 1),
     ],
-)  # fmt: skip
+)
 def test_durations(text: str, seconds: float) -> None:
     assert read_duration(text) == seconds
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from safetensors.torch import load
-from torch import nn  # noqa: TID253
+from torch import nn
 
 from mlscale.core.checkpoints import save_checkpoint
 from mlscale.core.runs import Run, open_run
@@ -38,9 +38,14 @@ class WithNorm(nn.Module):
 def task() -> Task:
     digits = make_task("digits", max_train=300)
     return Task(
-        name="normed", train=digits.train, test=digits.test, num_classes=10,
-        source=digits.source, build=WithNorm, vmap_safe=False,
-    )  # fmt: skip
+        name="normed",
+        train=digits.train,
+        test=digits.test,
+        num_classes=10,
+        source=digits.source,
+        build=WithNorm,
+        vmap_safe=False,
+    )
 
 
 def test_statistics_are_those_of_training_examples_through_the_mean(

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - what is tested computes with it
+import torch
 
 from mlscale.decentral.algorithms.registry import make_algorithm
 from mlscale.decentral.exchange.simulated import SimulatedMixer

@@ -1,7 +1,7 @@
 """Where replicas compute, and what a result says of a training."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run

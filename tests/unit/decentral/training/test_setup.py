@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.training.config import TrainConfig

@@ -9,9 +9,9 @@ import json
 from typing import TYPE_CHECKING
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
-from torch.nn import functional as F  # noqa: TID253
+import torch
+from torch import nn
+from torch.nn import functional as F
 
 from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.decentral.algorithms.registry import ALGORITHMS, make_algorithm

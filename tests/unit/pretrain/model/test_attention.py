@@ -5,8 +5,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch.nn import functional as F  # noqa: TID253
+import torch
+from torch.nn import functional as F
 
 from mlscale.pretrain.model import attention
 from mlscale.pretrain.model.attention import documents_attention, has_kernel, varlen_attention

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253
+import torch
 
 from mlscale.pretrain.boundaries import STARTS
 from mlscale.pretrain.model.batches import Batch, Specials, Tokens, pack, sequences

@@ -1,6 +1,6 @@
 import pytest
-import torch  # noqa: TID253
-from torch.nn import functional as F  # noqa: TID253
+import torch
+from torch.nn import functional as F
 
 from mlscale.pretrain.model import objective
 from mlscale.pretrain.model.objective import word_loss, word_scores

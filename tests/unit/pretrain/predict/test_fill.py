@@ -5,16 +5,16 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - it compares logits
+import torch
 from safetensors.torch import load_file, save_file
-from transformers import BertConfig, BertForMaskedLM, pipeline  # noqa: TID253 - the oracle
+from transformers import BertConfig, BertForMaskedLM, pipeline
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
+from mlscale.pretrain.data.tokenizer import find_specials
 from mlscale.pretrain.predict.config import FillConfig
 from mlscale.pretrain.predict.fill import encode_masked, run
-from mlscale.pretrain.reading.tokenizer import find_specials
-from mlscale.tokenize.loaded.tokenizer import Stream, Tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 pytestmark = pytest.mark.usefixtures("small")
 
@@ -102,9 +102,14 @@ def test_models_of_others_fill_in_what_the_pipeline_does(mask: str, tmp_path: Pa
         "book",
     ]
     shape = BertConfig(
-        vocab_size=len(own), hidden_size=16, num_hidden_layers=1, num_attention_heads=2,
-        intermediate_size=16, max_position_embeddings=32, initializer_range=1.0,
-    )  # fmt: skip
+        vocab_size=len(own),
+        hidden_size=16,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        intermediate_size=16,
+        max_position_embeddings=32,
+        initializer_range=1.0,
+    )
     torch.manual_seed(0)
     BertForMaskedLM(shape).save_pretrained(tmp_path)
     (tmp_path / "vocab.txt").write_text("\n".join(own))

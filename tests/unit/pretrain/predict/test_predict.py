@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - it makes models
-from transformers import (  # noqa: TID253
+import torch
+from transformers import (
     BertConfig,
     BertForSequenceClassification,
     BertForTokenClassification,
@@ -33,10 +33,16 @@ def model(tmp_path: Path) -> Callable[..., Path]:
         words = ("[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "read", "number", "##s", *LETTERS)
         vocabulary = (*words, *(f"##{letter}" for letter in LETTERS))
         shape = BertConfig(
-            vocab_size=len(vocabulary), hidden_size=16, num_hidden_layers=1, num_attention_heads=2,
-            intermediate_size=16, max_position_embeddings=32, initializer_range=1.0,
-            id2label=dict(enumerate(names)), problem_type=problem,
-        )  # fmt: skip
+            vocab_size=len(vocabulary),
+            hidden_size=16,
+            num_hidden_layers=1,
+            num_attention_heads=2,
+            intermediate_size=16,
+            max_position_embeddings=32,
+            initializer_range=1.0,
+            id2label=dict(enumerate(names)),
+            problem_type=problem,
+        )
         torch.manual_seed(0)
         kinds = {"texts": BertForSequenceClassification, "words": BertForTokenClassification}
         kinds[kind](shape).save_pretrained(tmp_path / "model")

@@ -9,7 +9,7 @@ from mlscale.pretrain.study.cells import make_cells, make_texts
 from mlscale.pretrain.study.config import StudyConfig
 
 
-def test_every_way_comes_with_the_tokeniser_that_it_takes() -> None:
+def test_every_way_comes_with_the_tokenizer_that_it_takes() -> None:
     config = StudyConfig(
         tasks=("t",), tokenizers=("bpe", "unigram"), boundaries=("binary", "none", "marker")
     )
@@ -40,7 +40,7 @@ def test_all_cells_are_legal_and_read_the_same_documents(tmp_path: Path, text: s
         boundaries=tuple(BOUNDARIES),  # type: ignore[arg-type]
         vocab_size=300,
     )
-    # `make_texts` has `check_tokenizer` look at every tokeniser
+    # `make_texts` has `check_tokenizer` look at every tokenizer
     found = make_texts(config, make_cells(config), Run("", config), tmp_path / "texts")
     assert len(found) == 9
     assert len({tuple(one.chars_D) for one in found.values()}) == 1

@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
+from mlscale.pretrain.finetune.comparison import Scored
+from mlscale.pretrain.finetune.scores import scores
+from mlscale.pretrain.finetune.tasks.base import Example, make_task
 from mlscale.pretrain.study.cells import CELL, Cell
-from mlscale.pretrain.study.outcome import answers
+from mlscale.pretrain.study.results import answers
 from mlscale.pretrain.study.summary import pretraining_rows, task_rows
 from mlscale.pretrain.training.config import NLL
-from mlscale.pretrain.tuning.comparison import Scored
-from mlscale.pretrain.tuning.scores import scores
-from mlscale.pretrain.tuning.tasks.base import Example, make_task
 
 CELLS = [
     Cell(scale="low", tokenizer=tokenizer, boundary=boundary)
@@ -65,7 +65,7 @@ def records(floor: float) -> list[dict[str, Any]]:
     ]
 
 
-def test_differences_are_seed_by_seed_and_within_a_tokeniser() -> None:
+def test_differences_are_seed_by_seed_and_within_a_tokenizer() -> None:
     rows = rows_of(records(0.4), CELLS)
     assert [row["trained"]["mean"] for row in rows] == pytest.approx([0.71, 0.81, 0.61, 0.72])
     assert rows[0]["to_none"] is None
@@ -75,7 +75,7 @@ def test_differences_are_seed_by_seed_and_within_a_tokeniser() -> None:
     assert rows[0]["above"]["bag-of-words"]["values"] == pytest.approx([0.30, 0.32])
 
 
-def test_an_answer_averages_over_tokenisers_before_seeds() -> None:
+def test_an_answer_averages_over_tokenizers_before_seeds() -> None:
     (found,) = answered(records(0.4), CELLS)
     assert found["discriminates"] is True
     assert found["effects"]["binary"]["values"] == pytest.approx([0.11, 0.10])
@@ -93,7 +93,7 @@ def test_what_does_not_beat_its_baselines_answers_nothing() -> None:
     assert found["answer"] == "not trained yet"
 
 
-def test_a_tokeniser_that_does_not_beat_its_baselines_is_left_out() -> None:
+def test_a_tokenizer_that_does_not_beat_its_baselines_is_left_out() -> None:
     # lower ends: bpe 0.76 - 0.127, unigram 0.665 - 0.064, and all cells together 0.7125 - 0.095
     (found,) = answered(records(0.61), CELLS)
     assert (found["discriminates"], found["left_out"]) == (True, ["unigram"])

@@ -8,9 +8,17 @@ from mlscale.pretrain.training.trainer import Taken
 
 def taken(loss_sum: float, num_right: float, num_asked: int) -> Taken:
     return Taken(
-        loss_sum=loss_sum, num_right=num_right, num_asked=num_asked, num_tokens=100, num_chars=400,
-        grad_norm=0.5, lr=0.01, flops=6e9, wants_save=False, wants_stop=False,
-    )  # fmt: skip
+        loss_sum=loss_sum,
+        num_right=num_right,
+        num_asked=num_asked,
+        num_tokens=100,
+        num_chars=400,
+        grad_norm=0.5,
+        lr=0.01,
+        flops=6e9,
+        wants_save=False,
+        wants_stop=False,
+    )
 
 
 def test_a_record_is_of_the_steps_since_the_last_one() -> None:

@@ -8,22 +8,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253
+import torch
 from safetensors.torch import load_file
-from torch import nn  # noqa: TID253
-from transformers import AutoModelForMaskedLM, AutoTokenizer  # noqa: TID253
+from torch import nn
+from transformers import AutoModelForMaskedLM, AutoTokenizer
 
 from mlscale.core.checkpoints import checkpoint_steps
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.boundaries import BOUNDARIES, make_boundary
-from mlscale.pretrain.reading.tokenizer import find_tokenizer
+from mlscale.pretrain.data.tokenizer import find_tokenizer
 from mlscale.pretrain.trained import load_trained
 from mlscale.pretrain.training.config import SCALES, RunConfig, Scale
 from mlscale.pretrain.training.run import _check_sizes, result_of, run
 from mlscale.pretrain.training.trainer import Taken, Trainer
-from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 TIMES = ("tokens_per_s", "flops_utilisation")
 
@@ -168,7 +168,7 @@ def test_modernbert_trains_and_loads_too(config: RunConfig, tmp_path: Path) -> N
     assert not hasattr(plain, "boundary_embeddings")
 
 
-def test_other_tokenisers_read_the_same_documents_and_fill_in_the_same_words(
+def test_other_tokenizers_read_the_same_documents_and_fill_in_the_same_words(
     config: RunConfig, tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
     found = []
@@ -184,7 +184,7 @@ def test_other_tokenisers_read_the_same_documents_and_fill_in_the_same_words(
 
 
 @pytest.mark.parametrize("boundary", ["none", "marker"])
-def test_a_tokeniser_is_trained_where_none_is_given(
+def test_a_tokenizer_is_trained_where_none_is_given(
     boundary: str, config: RunConfig, tmp_path: Path
 ) -> None:
     config = dataclasses.replace(

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - it looks at parameters
+import torch
 
 from mlscale.core.runs import Run
 from mlscale.pretrain.boundaries import make_boundary
+from mlscale.pretrain.data.steps import Steps
+from mlscale.pretrain.data.text import load_text
+from mlscale.pretrain.data.tokenizer import find_specials, text_ids
 from mlscale.pretrain.model.batches import Batch, Specials
 from mlscale.pretrain.model.build import make_model
 from mlscale.pretrain.model.objective import Objective
-from mlscale.pretrain.reading.steps import Steps
-from mlscale.pretrain.reading.text import load_text
-from mlscale.pretrain.reading.tokenizer import find_specials, text_ids
 from mlscale.pretrain.training.config import RunConfig
-from mlscale.pretrain.training.team import Team
+from mlscale.pretrain.training.distributed import Team
 from mlscale.pretrain.training.trainer import (
     Costs,
     DivergedError,
@@ -26,7 +26,7 @@ from mlscale.pretrain.training.trainer import (
     learning_rate,
     measure_peak,
 )
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
 def test_the_rate_rises_and_falls_to_its_share(config: RunConfig) -> None:

@@ -6,15 +6,15 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - it sets weights
+import torch
 
 from mlscale.pretrain.boundaries import make_boundary
+from mlscale.pretrain.data.tokenizer import find_specials
 from mlscale.pretrain.model.build import make_model
 from mlscale.pretrain.model.objective import Objective
-from mlscale.pretrain.reading.tokenizer import find_specials
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.pretrain.training.validate import Validation, chosen_words, words_under
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
 def test_tokens_are_found_under_words() -> None:
@@ -35,7 +35,7 @@ def test_about_one_word_in_seven_is_chosen_whatever_cuts_the_text(text: str) -> 
 @pytest.mark.parametrize(
     ("boundary", "spaces"), [("none", "prime"), ("space-token", "prime"), ("marker", "default")]
 )
-def test_every_tokeniser_is_asked_for_the_same_letters(
+def test_every_tokenizer_is_asked_for_the_same_letters(
     boundary: str,
     spaces: str,
     make_tokenizer: Callable[[str], Tokenizer],

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch.nn import functional as F  # noqa: TID253 - every test here needs it
+import torch
+from torch.nn import functional as F
 
 from mlscale.cli.main import run_command
 

@@ -1,4 +1,4 @@
-"""What changed: numbers counted by hand, quantised models against their source, and probes."""
+"""What changed: numbers counted by hand, quantized models against their source, and probes."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import math
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from transformers import GPT2Config, GPT2LMHeadModel  # noqa: TID253 - every test here needs it
+import torch
+from transformers import GPT2Config, GPT2LMHeadModel
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.quant.diff import run as diff
 from mlscale.quant.diff.config import DiffConfig
-from mlscale.quant.int8.convert import quantise_model
-from mlscale.quant.int8.stored import save_quantised
 from mlscale.quant.linears import find_linears
-from mlscale.quant.schemes.quantisers import round_trip_rows
+from mlscale.quant.runtime.convert import quantise_model
+from mlscale.quant.runtime.stored import save_quantised
+from mlscale.quant.schemes.quantizers import round_trip_rows
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -62,15 +62,21 @@ def test_changes_counted_by_hand(tmp_path: Path) -> None:
     result, _ = compared(first, second)
     rows = {row["name"]: row for row in result.tables["tensors"]}
     assert [row["status"] for row in result.tables["tensors"]] == [
-        "reshaped", "removed", "added", "changed", "same", "same",
-    ]  # fmt: skip
+        "reshaped",
+        "removed",
+        "added",
+        "changed",
+        "same",
+        "same",
+    ]
     moved = rows["moved.weight"]
     assert moved["relative_change"] == pytest.approx(0.1)
     assert moved["sqnr_db"] == pytest.approx(20)
     assert moved["max_change"] == pytest.approx(0.5)
     assert (rows["kind.weight"]["dtype"], rows["kind.weight"]["second_dtype"]) == (
-        "float32", "bfloat16",
-    )  # fmt: skip
+        "float32",
+        "bfloat16",
+    )
     assert (rows["shape.weight"]["shape"], rows["shape.weight"]["second_shape"]) == ([2, 3], [3, 2])
     # All that both have: squares 4 + 25 + 5, changes 0.25.
     assert result.metrics["relative_change"].value == pytest.approx(math.sqrt(0.25 / 34))
@@ -102,7 +108,7 @@ def test_nothing_in_common_is_said(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["w8a8", "w4-group", "smoothquant", "llm-int8"])
-def test_a_quantised_model_against_its_source(scheme: str, tmp_path: Path) -> None:
+def test_a_quantized_model_against_its_source(scheme: str, tmp_path: Path) -> None:
     torch.manual_seed(0)
     model = GPT2LMHeadModel(
         GPT2Config(vocab_size=40, n_embd=32, n_layer=1, n_head=4, n_positions=32)
@@ -122,8 +128,11 @@ def test_a_quantised_model_against_its_source(scheme: str, tmp_path: Path) -> No
     changed = {name for name, row in rows.items() if row["status"] != "same"}
     assert changed == {f"{one.name}.weight" for one in chosen}
     square = rows["transformer.h.0.attn.c_proj.weight"]
-    assert square["second_dtype"] == ("int4 grouped" if scheme == "w4-group" else "int8" + {
-        "smoothquant": " smoothed", "llm-int8": " mixed"}.get(scheme, ""))  # fmt: skip
+    assert square["second_dtype"] == (
+        "int4 grouped"
+        if scheme == "w4-group"
+        else "int8" + {"smoothquant": " smoothed", "llm-int8": " mixed"}.get(scheme, "")
+    )
     if scheme == "w8a8":
         w_OI = weights["transformer.h.0.attn.c_proj"]
         error = float((round_trip_rows(w_OI) - w_OI).norm() / w_OI.norm())

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
+import torch
+import transformers
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run

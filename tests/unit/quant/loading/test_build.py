@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
-from transformers import LlamaConfig  # noqa: TID253 - every test here needs it
+import torch
+import transformers
+from transformers import LlamaConfig
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.build import UnfitError, aligned, contradiction, make_config
@@ -306,7 +306,7 @@ def test_a_config_inside_the_file_is_used(
     assert "architecture from settings inside the file" in found.notes
 
 
-def test_floating_point_weights_called_quantised_are_read_with_a_note(
+def test_floating_point_weights_called_quantized_are_read_with_a_note(
     folder: Path, build: Callable[..., Any]
 ) -> None:
     build(transformers.LlamaForCausalLM, LLAMA).save_pretrained(folder)

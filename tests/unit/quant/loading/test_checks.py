@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.checks import check_finite, sort_tensors, without_tied
@@ -78,7 +78,7 @@ def test_what_cannot_be_measured_is_named(state: dict, message: str) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning")
-def test_torchs_own_quantised_tensors_are_refused() -> None:
+def test_torchs_own_quantized_tensors_are_refused() -> None:
     quantised = torch.quantize_per_tensor(WEIGHT, 0.1, 0, torch.qint8)
     with pytest.raises(UserError, match=r"not dense: .*qint8"):
         sort_tensors({"w": quantised}, PATH)

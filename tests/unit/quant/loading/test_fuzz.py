@@ -5,7 +5,7 @@ import json
 import tempfile
 from pathlib import Path
 
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import save

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from safetensors.torch import save_file
 
 from mlscale.core.errors import UserError

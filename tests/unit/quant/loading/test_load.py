@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from safetensors.torch import save_file
-from tokenizers import Tokenizer, models, pre_tokenizers  # noqa: TID253 - made for the tests
+from tokenizers import Tokenizer, models, pre_tokenizers
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.load import load_checkpoint

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.kinds import recognise_file

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from safetensors.torch import save_file
 
 from mlscale.core.errors import UserError

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.unwrap import unwrap, without_wrappers

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from torch import nn  # noqa: TID253 - every test here needs it
-from transformers import (  # noqa: TID253 - every test here needs it
+from torch import nn
+from transformers import (
     BitsAndBytesConfig,
     GPT2Config,
     GPT2LMHeadModel,
@@ -17,7 +17,7 @@ from transformers import (  # noqa: TID253 - every test here needs it
     RobertaForMaskedLM,
     RobertaForSequenceClassification,
 )
-from transformers.quantizers.quantizers_utils import should_convert_module  # noqa: TID253 - every test here needs it
+from transformers.quantizers.quantizers_utils import should_convert_module
 
 from mlscale.quant.linears import find_linears
 from mlscale.quant.probe.advice import (

@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from tokenizers import Tokenizer, models, pre_tokenizers  # noqa: TID253 - the same
-from transformers import (  # noqa: TID253 - every test here needs it
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import (
     BertConfig,
     BertForMaskedLM,
     BertForSequenceClassification,
@@ -27,10 +27,10 @@ from transformers import (  # noqa: TID253 - every test here needs it
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
+from mlscale.quant.analysis.damage import PREDICTED
+from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import PRESETS, ProbeConfig
-from mlscale.quant.probing.damage import PREDICTED
-from mlscale.quant.probing.prober import Prober
 from mlscale.quant.quantize.keep import kept_names
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 

@@ -6,9 +6,9 @@ Shape letters: O, I features; E experts.
 from __future__ import annotations
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253 - every test here needs it
-from transformers import (  # noqa: TID253 - every test here needs it
+import torch
+from torch import nn
+from transformers import (
     AutoModel,
     BartConfig,
     BartForConditionalGeneration,
@@ -21,11 +21,11 @@ from transformers import (  # noqa: TID253 - every test here needs it
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.quant.measures.outputs import sqnr_db
+from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.weights import _matrices, gain_rows, weight_rows
-from mlscale.quant.schemes.quantisers import round_trip_rows
+from mlscale.quant.schemes.quantizers import round_trip_rows
 
 
 def test_a_matrix_and_what_rounding_does_to_it() -> None:
@@ -84,8 +84,10 @@ def test_experts_are_matrices_one_by_one_and_convolutions_are_flattened() -> Non
     state = {"experts.up_proj": torch.randn(2, 5, 3), "conv.weight": torch.randn(4, 3, 2, 2)}
     rows = weight_rows(state)
     assert [(row["name"], row["features_out"], row["features_in"]) for row in rows] == [
-        ("experts.up_proj.0", 5, 3), ("experts.up_proj.1", 5, 3), ("conv.weight", 4, 12),
-    ]  # fmt: skip
+        ("experts.up_proj.0", 5, 3),
+        ("experts.up_proj.1", 5, 3),
+        ("conv.weight", 4, 12),
+    ]
 
 
 @pytest.mark.parametrize("is_turned", [False, True])

@@ -1,4 +1,4 @@
-"""Small models in folders, quantised by one call."""
+"""Small models in folders, quantized by one call."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from transformers import (  # noqa: TID253 - every test here needs it
+import torch
+from transformers import (
     BertConfig,
     BertForSequenceClassification,
     Gemma3ForCausalLM,
@@ -21,8 +21,8 @@ from transformers import (  # noqa: TID253 - every test here needs it
 )
 
 from mlscale.core.runs import Run, open_run
-from mlscale.quant.examples.sequences import load_sequences
-from mlscale.quant.probing.prober import Prober
+from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import QuantizeConfig
 
@@ -95,7 +95,7 @@ def ids(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def quantise(tmp_path: Path, ids: Path) -> Callable[..., tuple[Result, Run]]:
-    """Return a function that saves a model, quantises it, and returns result and run."""
+    """Return a function that saves a model, quantizes it, and returns result and run."""
 
     def run(
         name: str = "llama", out: str = "run", model: Any = None, **settings: Any

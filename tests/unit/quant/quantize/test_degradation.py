@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
-from mlscale.quant.probing.damage import MEASURES
-from mlscale.quant.probing.forward import Output
+from mlscale.quant.analysis.damage import MEASURES
+from mlscale.quant.analysis.forward import Output
 from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import Tensor, nn  # noqa: TID253 - every test here needs it
+import torch
+from torch import Tensor, nn
 
 from mlscale.quant.quantize import fold
 from mlscale.quant.quantize.transforms import Reference
@@ -14,7 +14,7 @@ from mlscale.quant.quantize.transforms import Reference
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.quant.probing.prober import Prober
+    from mlscale.quant.analysis.prober import Prober
 
     Make = Callable[[str], Any]
     MakeProber = Callable[[Any], Prober]

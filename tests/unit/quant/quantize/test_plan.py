@@ -6,13 +6,13 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from torch import nn  # noqa: TID253 - every test here needs it
+from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.quant.int8.restore import load_quantized
 from mlscale.quant.linears import find_linears
 from mlscale.quant.quantize.config import QuantizeConfig
 from mlscale.quant.quantize.plan import EIGHT, FOUR, SIXTEEN, ladder, num_bytes
+from mlscale.quant.runtime.restore import load_quantized
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,8 +34,12 @@ def test_the_best_step_for_a_byte_comes_first() -> None:
     damages = {FOUR: {"a": 9.0, "b": 4.0, "c": 0.1}, EIGHT: {"a": 0.1, "b": 3.9, "c": 0.0}}
     steps = ladder(linears, damages)
     assert [(*step.names, step.scheme) for step in steps] == [
-        ("a", EIGHT), ("b", SIXTEEN), ("c", EIGHT), ("a", SIXTEEN), ("c", SIXTEEN),
-    ]  # fmt: skip
+        ("a", EIGHT),
+        ("b", SIXTEEN),
+        ("c", EIGHT),
+        ("a", SIXTEEN),
+        ("c", SIXTEEN),
+    ]
     assert steps[1].gain == 4.0
 
 

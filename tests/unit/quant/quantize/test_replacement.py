@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import Tensor, nn  # noqa: TID253 - every test here needs it
+import torch
+from torch import Tensor, nn
 
 from mlscale.core.runs import Run
 from mlscale.quant.quantize import replacement
@@ -17,7 +17,7 @@ from mlscale.quant.quantize.transforms import Reference, find_failures
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.quant.probing.prober import Prober
+    from mlscale.quant.analysis.prober import Prober
 
     Make = Callable[[str], Any]
     MakeProber = Callable[[Any], Prober]
@@ -54,7 +54,9 @@ CASES: dict[str, tuple[type[nn.Linear], Callable[[Any, Tensor], Tensor], str | N
     "scaled": (ScaledLinear, lambda layer, x: layer(x), replacement.CUSTOM_FORWARD),
     "clipped": (ClippedLinear, lambda layer, x: layer(x), replacement.CUSTOM_FORWARD),
     "never called": (
-        nn.Linear, lambda layer, x: (layer.weight @ x.mT).mT, replacement.WEIGHT_READ_DIRECTLY
+        nn.Linear,
+        lambda layer, x: (layer.weight @ x.mT).mT,
+        replacement.WEIGHT_READ_DIRECTLY,
     ),
     "einsum": (
         nn.Linear,
@@ -62,12 +64,16 @@ CASES: dict[str, tuple[type[nn.Linear], Callable[[Any, Tensor], Tensor], str | N
         replacement.OUTPUT_CHANGED,
     ),
     "called and read": (
-        nn.Linear, lambda layer, x: layer(x) / layer.weight.norm(), replacement.OUTPUT_CHANGED
+        nn.Linear,
+        lambda layer, x: layer(x) / layer.weight.norm(),
+        replacement.OUTPUT_CHANGED,
     ),
     "attribute": (
-        nn.Linear, lambda layer, x: layer(x) * layer.custom_scale, replacement.OUTPUT_CHANGED
+        nn.Linear,
+        lambda layer, x: layer(x) * layer.custom_scale,
+        replacement.OUTPUT_CHANGED,
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("case", CASES)

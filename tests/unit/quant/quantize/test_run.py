@@ -1,4 +1,4 @@
-"""Quantising a checkpoint from the file to the model that is written, and what stays as it is."""
+"""Quantizing a checkpoint from the file to the model that is written, and what stays as it is."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
-from transformers import (  # noqa: TID253 - the same
+from transformers import (
     Dinov2Config,
     Dinov2Model,
     ViTConfig,
     ViTForImageClassification,
 )
-from transformers.conversion_mapping import get_model_conversion_mapping  # noqa: TID253
+from transformers.conversion_mapping import get_model_conversion_mapping
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
-from mlscale.quant.int8.layers import Int8Linear, MixedInt8Linear, SmoothedInt8Linear
-from mlscale.quant.int8.restore import load_quantized, read_description
 from mlscale.quant.loading.load import load_checkpoint
-from mlscale.quant.measures.outputs import kl_rows
+from mlscale.quant.metrics.outputs import kl_rows
 from mlscale.quant.probe.advice import TOOLS, settings_of
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import PRESETS, QuantizeConfig
 from mlscale.quant.quantize.keep import kept_names
+from mlscale.quant.runtime.layers import Int8Linear, MixedInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.restore import load_quantized, read_description
 from mlscale.quant.schemes.smoothquant import smoothing_scale
 
 if TYPE_CHECKING:
@@ -269,8 +269,9 @@ def test_files_that_name_nothing(content: str, tmp_path: Path) -> None:
 def test_a_convolution_of_patches_stays_and_all_else_is_for_others(tmp_path: Path) -> None:
     torch.manual_seed(0)
     sizes: dict[str, Any] = {"hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
-    vit = ViTForImageClassification(ViTConfig(**sizes, intermediate_size=128, image_size=16,
-                                              patch_size=4, num_labels=5))  # fmt: skip
+    vit = ViTForImageClassification(
+        ViTConfig(**sizes, intermediate_size=128, image_size=16, patch_size=4, num_labels=5)
+    )
     vit.save_pretrained(tmp_path / "vit")
     settings = {"image_processor_type": "ViTImageProcessor", "size": {"height": 16, "width": 16}}
     (tmp_path / "vit" / "preprocessor_config.json").write_text(json.dumps(settings))

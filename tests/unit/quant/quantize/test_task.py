@@ -6,13 +6,13 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from tokenizers import Tokenizer, models, pre_tokenizers  # noqa: TID253 - the same
-from transformers import PreTrainedTokenizerFast  # noqa: TID253 - the same
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import PreTrainedTokenizerFast
 
 from mlscale.core.errors import UserError
 from mlscale.core.intervals import paired_accuracy_interval
-from mlscale.quant.probing.forward import make_forward
+from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.quantize.task import Trial, metrics_of, read_task
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """The `quant` commands use and export `tokenizer.json` as written."""
 
 from mismatched_tokenizer import TEXTS, encode, write_tokenizer
-from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM  # noqa: TID253
+from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from mlscale.core.runs import open_run
 from mlscale.quant.loading.load import load_checkpoint

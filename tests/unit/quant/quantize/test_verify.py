@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from safetensors.torch import load_file, save_file
-from transformers import dynamic_module_utils  # noqa: TID253 - every test here needs it
+from transformers import dynamic_module_utils
 
 from mlscale.core.errors import WorkFailed
-from mlscale.quant.int8 import gpt2
 from mlscale.quant.quantize import export
+from mlscale.quant.runtime import gpt2
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,7 +70,9 @@ CT, OWN = {"format": "compressed-tensors"}, {"format": "mlscale"}
 FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
     "one int8 code": (CT, edit_tensor(f"{UP}.weight", flip_lowest_bit), f"{UP}.weight"),
     "one int4 code": (
-        CT | {"scheme": "w4-group"}, edit_tensor(f"{UP}.weight_packed", flip_lowest_bit), UP
+        CT | {"scheme": "w4-group"},
+        edit_tensor(f"{UP}.weight_packed", flip_lowest_bit),
+        UP,
     ),
     "scale": (CT, edit_tensor(f"{UP}.weight_scale", lambda scale: scale.mul_(1.01)), UP),
     "missing norm": (
@@ -79,7 +81,9 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
         "input_layernorm.weight",
     ),
     "one embedding value": (
-        CT, edit_tensor("model.embed_tokens.weight", lambda table: table[39, 0].add_(1)), "embed"
+        CT,
+        edit_tensor("model.embed_tokens.weight", lambda table: table[39, 0].add_(1)),
+        "embed",
     ),
     "rope base": (
         CT | {"check_sequences": 0},
@@ -88,10 +92,14 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
     ),
     "activation bits": (CT, edit_config(use_4_bit_activations), "the output of model.layers"),
     "ignore list": (
-        CT, edit_config(lambda settings: settings["quantization_config"].update(ignore=[])), "load"
+        CT,
+        edit_config(lambda settings: settings["quantization_config"].update(ignore=[])),
+        "load",
     ),
     "truncated file": (
-        CT, lambda folder: (folder / "model.safetensors").write_bytes(b"0"), "does not load"
+        CT,
+        lambda folder: (folder / "model.safetensors").write_bytes(b"0"),
+        "does not load",
     ),
     "OPT activation": (
         CT | {"name": "gpt2"},
@@ -101,11 +109,11 @@ FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
     "divisor": (
         OWN | {"scheme": "smoothquant"},
         edit_tensor(f"{DOWN}.divisor", lambda divisor: divisor[0].mul_(2)),
-        DOWN
+        DOWN,
     ),
     "remote code": (OWN, edit_code("/ 127", "/ 7"), "remote code"),
     "auto map": (OWN, edit_config(lambda settings: settings.pop("auto_map")), "remote code"),
-}  # fmt: skip
+}
 
 
 def inject_after_saving(monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:

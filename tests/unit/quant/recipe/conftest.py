@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.text import Tokens

@@ -21,12 +21,18 @@ def test_the_default_grid_has_the_papers_rows() -> None:
     found = make_conditions(RecipeConfig())
     # Its table of the 6B models: weight decay, clipping, dropout, format of each row.
     rows = [
-        (0.1, 0, 0, "bfloat16"), (0.01, 0, 0, "bfloat16"), (0.001, 0, 0, "bfloat16"),
+        (0.1, 0, 0, "bfloat16"),
+        (0.01, 0, 0, "bfloat16"),
+        (0.001, 0, 0, "bfloat16"),
         (0.001, 1, 0, "bfloat16"),
-        (0.1, 1, 0, "bfloat16"), (0.01, 1, 0, "bfloat16"),
-        (0.1, 1, 0, "float16"), (0.01, 1, 0, "float16"),
-        (0.1, 1, 0.1, "bfloat16"), (0.1, 1, 0.4, "bfloat16"), (0.1, 1, 0.8, "bfloat16"),
-    ]  # fmt: skip
+        (0.1, 1, 0, "bfloat16"),
+        (0.01, 1, 0, "bfloat16"),
+        (0.1, 1, 0, "float16"),
+        (0.01, 1, 0, "float16"),
+        (0.1, 1, 0.1, "bfloat16"),
+        (0.1, 1, 0.4, "bfloat16"),
+        (0.1, 1, 0.8, "bfloat16"),
+    ]
     ours = [(0.1, 1, 0, "float32"), (0.01, 1, 0, "float32")]
     assert {dataclasses.astuple(one) for one in found} == set(rows + ours)
     assert found[0] == control(RecipeConfig()) == Condition(0.1, 1.0, 0.0, "bfloat16")

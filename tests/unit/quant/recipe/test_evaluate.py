@@ -1,23 +1,23 @@
-"""Losses and divergences after quantisation against a model whose matrices were rounded by hand."""
+"""Losses and divergences after quantization against a model whose matrices were rounded by hand."""
 
 import copy
 import math
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253 - every test here needs it
-from torch.nn import functional as F  # noqa: TID253 - every test here needs it
+import torch
+from torch import nn
+from torch.nn import functional as F
 
 from mlscale.quant.linears import find_linears
-from mlscale.quant.measures.outputs import sqnr_db
-from mlscale.quant.measures.values import crest_rows, kurtosis_rows, spectral_norm
+from mlscale.quant.metrics.outputs import sqnr_db
+from mlscale.quant.metrics.values import crest_rows, kurtosis_rows, spectral_norm
 from mlscale.quant.recipe import evaluate
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.evaluate import measure, quantised_losses
 from mlscale.quant.recipe.model import block_norms, logits_of, make_model
 from mlscale.quant.recipe.quantities import DAMAGE, LOSSES, OUTLIERS, PAPERS, SHAPE
-from mlscale.quant.schemes.quantisers import quantise_rows
+from mlscale.quant.schemes.quantizers import quantise_rows
 
 
 @pytest.fixture

@@ -13,15 +13,13 @@ from mlscale.core.engine.jobs import Progress
 from mlscale.quant.recipe import job
 from mlscale.quant.recipe.conditions import Condition
 from mlscale.quant.recipe.config import RecipeConfig
-from mlscale.quant.recipe.outcome import MEASURED
 from mlscale.quant.recipe.quantities import QUANTITIES, SITES, TRAINING
+from mlscale.quant.recipe.results import MEASURED
 from mlscale.quant.recipe.run import make_jobs
 from mlscale.quant.recipe.text import load_tokens, write_tokens
 from mlscale.quant.recipe.trainer import Diverged, Step, Trainer
 
-CONTROL = {
-    "weight_decay": 0.1, "clip": 1.0, "dropout": 0.0, "number_format": "bfloat16", "seed": 0
-}  # fmt: skip
+CONTROL = {"weight_decay": 0.1, "clip": 1.0, "dropout": 0.0, "number_format": "bfloat16", "seed": 0}
 
 
 def payload(config: RecipeConfig, folder: Path | None = None, **changed: Any) -> dict[str, Any]:
@@ -98,9 +96,7 @@ def test_divergence_is_an_outcome(config: RecipeConfig, monkeypatch: pytest.Monk
     monkeypatch.setattr(Trainer, "advance", advance)
     records = run_job(payload(config))
     assert [record.get("step") for record in records] == [1, 2, None]
-    assert records[-1] == {
-        **CONTROL, "outcome": "diverged", "why": "the loss is nan at step 3"
-    }  # fmt: skip
+    assert records[-1] == {**CONTROL, "outcome": "diverged", "why": "the loss is nan at step 3"}
 
 
 def test_a_last_step_that_breaks_the_model_is_divergence_too(

@@ -1,9 +1,9 @@
 """Number formats: the copy that computes, and products in float16 against torch's own."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253 - every test here needs it
-from torch.nn import functional as F  # noqa: TID253 - every test here needs it
+import torch
+from torch import nn
+from torch.nn import functional as F
 
 from mlscale.quant.recipe.model import DTYPES, Master, WideProducts, products
 

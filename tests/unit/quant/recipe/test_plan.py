@@ -3,8 +3,8 @@
 import dataclasses
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch.utils.flop_counter import FlopCounterMode  # noqa: TID253 - every test here needs it
+import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 from mlscale.quant.recipe.config import RecipeConfig, m410
 from mlscale.quant.recipe.model import logits_of, make_model

@@ -65,8 +65,9 @@ def test_a_grid_is_compared_and_reported(
     result = recipe.run(kept, run)
     rows = result.tables["conditions"]
     assert [row["label"] for row in rows] == [
-        "decay 0.1, clip 1, dropout 0, float32", "decay 0, clip 1, dropout 0, float32"
-    ]  # fmt: skip
+        "decay 0.1, clip 1, dropout 0, float32",
+        "decay 0, clip 1, dropout 0, float32",
+    ]
     assert all(row["seeds"] == [0, 1] for row in rows)
     assert {row["factor"] for row in result.tables["effects"]} == {"weight_decay"}
     assert result.protocol["control"] == rows[0]["label"]
@@ -75,9 +76,14 @@ def test_a_grid_is_compared_and_reported(
     json.dumps(run.finish(result))
     names = {path.name for path in (tmp_path / "run").iterdir()}
     assert names == {
-        "config.json", "metrics.jsonl", "result.json", "report.html", "figures", "models",
+        "config.json",
+        "metrics.jsonl",
+        "result.json",
+        "report.html",
+        "figures",
+        "models",
         "tables",
-    }  # fmt: skip
+    }
     assert len(list((tmp_path / "run" / "models").iterdir())) == 2 * 2 + 1
     page = (tmp_path / "run" / "report.html").read_text()
     for words in ("What each factor does", "feed-forward out", "decay 0, clip 1", "By site"):
@@ -160,6 +166,8 @@ def test_the_plan_is_the_grids(small: RecipeConfig) -> None:
     assert values["flops"] == 8 * values["flops_per_training"]
     assert values["device_days"] == pytest.approx(values["flops"] / 1e14 / 86_400)
     assert [row["axes"] for row in result.tables["conditions"]] == [
-        ["dropout", "number format"], ["weight decay"], ["weight decay", "clipping"],
+        ["dropout", "number format"],
+        ["weight decay"],
+        ["weight decay", "clipping"],
         ["clipping", "number format"],
-    ]  # fmt: skip
+    ]

@@ -5,8 +5,8 @@ import math
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch.nn import functional as F  # noqa: TID253 - every test here needs it
+import torch
+from torch.nn import functional as F
 
 from mlscale.quant.recipe.conditions import Condition
 from mlscale.quant.recipe.config import RecipeConfig

@@ -6,10 +6,10 @@ Shape letters: T tokens; I input and O output features.
 from __future__ import annotations
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.quant.schemes.gptq import DAMPING, HessianError, gptq
-from mlscale.quant.schemes.quantisers import quantise_groups
+from mlscale.quant.schemes.quantizers import quantise_groups
 
 
 def inputs(num_tokens: int, num_in: int, seed: int = 0) -> torch.Tensor:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.quant.schemes.hadamard import paley, paley_order, rotation, sylvester
 

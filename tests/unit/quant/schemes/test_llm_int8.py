@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.quant.schemes.llm_int8 import LlmInt8, half, outlier_features
 from mlscale.quant.schemes.registry import SCHEMES

@@ -6,9 +6,9 @@ import math
 from typing import TYPE_CHECKING
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
-from mlscale.quant.measures.outputs import sqnr_db
+from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.schemes.hadamard import rotation
 from mlscale.quant.schemes.plain import W4Group
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES, SCHEMES

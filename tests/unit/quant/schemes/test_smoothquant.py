@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

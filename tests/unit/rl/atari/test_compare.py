@@ -13,8 +13,8 @@ from mlscale.core.runs import Run, open_run
 from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.config import CompareConfig, EvalConfig, ScoreConfig
 from mlscale.rl.atari.measures.scoring import AgentRuns
-from mlscale.rl.atari.outcome import UNEQUAL_PROTOCOLS
 from mlscale.rl.atari.published import find_published, published_agents, published_scores
+from mlscale.rl.atari.results import UNEQUAL_PROTOCOLS
 
 TABLE = "agent,game,seed,score\na,pong,0,1\na,pong,1,3\nb,alien,0,10\n"
 
@@ -58,8 +58,10 @@ def test_published_agents_are_found_by_any_spelling(name: str) -> None:
     (agent,) = find(name)
     published = find_published("agent57")
     assert (agent.agent, agent.frames, agent.caveats) == (
-        "agent57", 100_000_000_000, published.caveats,
-    )  # fmt: skip
+        "agent57",
+        100_000_000_000,
+        published.caveats,
+    )
     assert {game: score.tolist() for game, score in agent.scores.items()} == {
         game: [score] for game, score in published_scores(published).items()
     }

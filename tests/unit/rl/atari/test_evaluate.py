@@ -167,8 +167,9 @@ def test_records_beyond_the_budget_are_ignored(
     result = evaluated(monkeypatch, engine, config(), run)
     assert engine.asked == ["pong/0", "alien/0"]
     assert {game: row["scores"] for game, row in rows(result).items()} == {
-        "alien": [5.0], "pong": [5.0],
-    }  # fmt: skip
+        "alien": [5.0],
+        "pong": [5.0],
+    }
     assert not any("finished already" in note for note in run.notes)
 
 
@@ -366,9 +367,10 @@ def test_an_evaluation_of_weights_goes_on_with_these_alone(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, trained: Callable[[str], None]
 ) -> None:
     trained("p1")
-    first, more = config(agent="learner", games="pong"), config(
-        agent="learner", games="pong", episodes=3, ckpt=(Path("moved"),)
-    )  # fmt: skip
+    first, more = (
+        config(agent="learner", games="pong"),
+        config(agent="learner", games="pong", episodes=3, ckpt=(Path("moved"),)),
+    )
     run = open_run("atari.eval", first, out=tmp_path / "run")
     run.finish(evaluated(monkeypatch, Script(), first, run))
     trained("p2")

@@ -73,9 +73,7 @@ def test_scores_are_a_copy() -> None:
 def human_normalised(agent_id: str) -> list[float]:
     scores = published.published_scores(published.find_published(agent_id))
     found = [(games.find_game(rom_id), score) for rom_id, score in scores.items()]
-    return [
-        100 * (score - game.random) / (game.human - game.random) for game, score in found
-    ]  # fmt: skip
+    return [100 * (score - game.random) / (game.human - game.random) for game, score in found]
 
 
 @pytest.mark.parametrize(

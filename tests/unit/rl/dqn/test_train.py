@@ -5,7 +5,7 @@ import math
 from pathlib import Path
 from typing import Any
 
-import gymnasium  # noqa: TID253 - every test here needs it
+import gymnasium
 import numpy as np
 import pytest
 
@@ -221,10 +221,16 @@ def test_environments_that_cannot_be_learned_are_one_line(
     def missing() -> None:
         raise gymnasium.error.DependencyNotInstalled("Box2D is not installed")
 
-    monkeypatch.setitem(gymnasium.registry, "Images-v0", gymnasium.envs.registration.EnvSpec(
-        id="Images-v0", entry_point=Images))  # fmt: skip
-    monkeypatch.setitem(gymnasium.registry, "Missing-v0", gymnasium.envs.registration.EnvSpec(
-        id="Missing-v0", entry_point=missing))  # fmt: skip
+    monkeypatch.setitem(
+        gymnasium.registry,
+        "Images-v0",
+        gymnasium.envs.registration.EnvSpec(id="Images-v0", entry_point=Images),
+    )
+    monkeypatch.setitem(
+        gymnasium.registry,
+        "Missing-v0",
+        gymnasium.envs.registration.EnvSpec(id="Missing-v0", entry_point=missing),
+    )
     with pytest.raises(UserError, match=message) as caught:
         make_environment(env_id)
     assert "\n" not in caught.value.message
@@ -293,9 +299,13 @@ def test_a_summary_by_hand() -> None:
 
     got = summarise([record(200, -200, False), record(350, -150, True), record(450, -100, True)])
     assert got == {
-        "episodes": 3, "successes": 2, "first_success_step": 350, "mean_return": -150.0,
-        "final_return": -150.0, "best_return": -100.0,
-    }  # fmt: skip
+        "episodes": 3,
+        "successes": 2,
+        "first_success_step": 350,
+        "mean_return": -150.0,
+        "final_return": -150.0,
+        "best_return": -100.0,
+    }
     assert summarise([record(1, 1.0, None)])["successes"] is None
     assert summarise([])["final_return"] is None
 

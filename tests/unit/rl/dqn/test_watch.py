@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import gymnasium  # noqa: TID253 - every test here needs it
+import gymnasium
 import numpy as np
 import pytest
 

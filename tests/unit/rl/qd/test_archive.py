@@ -3,7 +3,7 @@
 import math
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -76,7 +76,7 @@ def test_the_middle_of_a_grids_cell_is_in_it() -> None:
     assert torch.equal(cells.index(middles), torch.arange(60))
 
 
-def test_centroidal_cells_are_those_of_the_nearest_centre() -> None:
+def test_centroidal_cells_are_those_of_the_nearest_center() -> None:
     low, high = torch.zeros(3), torch.tensor([1.0, 2.0, 4.0])
     cells, same, other = (make_cells("cvt:50", low, high, seed=seed) for seed in (0, 0, 1))
     places = torch.rand(500, 3) * high

@@ -3,9 +3,9 @@
 import io
 
 import numpy as np
-import pandas as pd  # noqa: TID253 - pyribs reads its frames
+import pandas as pd
 import pytest
-import torch  # noqa: TID253 - archives are made of tensors
+import torch
 
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.archive_csv import to_csv

@@ -4,7 +4,7 @@ import math
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - networks are made of tensors
+import torch
 
 from mlscale.core.runs import open_run
 from mlscale.rl.qd import run as runs

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.core.metrics_log import read_records

@@ -9,7 +9,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.qd.config import StudyConfig, tiny_study
 from mlscale.rl.qd.study import run as study
-from mlscale.rl.qd.study.outcome import fit_costs, judge, verdict
+from mlscale.rl.qd.study.results import fit_costs, judge, verdict
 
 
 @pytest.mark.parametrize(
@@ -63,8 +63,9 @@ def test_a_study_runs_every_search_once(tmp_path: Path) -> None:
         run.finish(result)
         rows = result.tables["batches"]
         assert [(row["batch"], row["generations"], row["seeds"]) for row in rows] == [
-            (512, 16, num_seeds), (2048, 4, num_seeds),
-        ]  # fmt: skip
+            (512, 16, num_seeds),
+            (2048, 4, num_seeds),
+        ]
     assert run.notes[0] == "4 of 6 searches are finished already"
     finished = [record for record in run.records if "outcome" in record]
     assert len(finished) == 6

@@ -17,7 +17,7 @@ def test_points_are_the_joints_and_feet(robot):
     assert points[0, 4] == pytest.approx([x, 0.135, height])
 
 
-def test_a_packed_motion_begins_at_the_origin_in_millimetres(robot):
+def test_a_packed_motion_begins_at_the_origin_in_millimeters(robot):
     qpos_T19 = np.stack([robot.home_19, robot.home_19])
     qpos_T19[:, 0] = [5.0, 5.25]
     touches_T4 = np.array([[True, False, False, True], [False, False, True, True]])

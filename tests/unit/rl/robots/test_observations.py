@@ -1,5 +1,5 @@
 import numpy as np
-import torch  # noqa: TID253 - states are tensors
+import torch
 from scipy.spatial.transform import Rotation
 
 from mlscale.rl.robots.observations import feel, has_fallen, to_body

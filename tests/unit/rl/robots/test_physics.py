@@ -1,7 +1,7 @@
-import mujoco  # noqa: TID253 - the oracle
+import mujoco
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - states are tensors
+import torch
 
 from mlscale.rl.robots.physics import GRAVITY, CpuPhysics, downward
 

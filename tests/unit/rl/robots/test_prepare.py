@@ -51,9 +51,11 @@ def test_motors_get_gains_that_fit_the_weight_or_those_asked_for(write):
 
 def test_the_joints_come_in_the_order_of_the_body_whatever_that_of_the_motors(robot, write):
     first, last = "LF_HAA", "RH_KFE"
-    swapped = [(f'<position name="{first}" joint="{first}"/>', "<FIRST/>"),
-               (f'<position name="{last}" joint="{last}"/>', f'<position joint="{first}"/>'),
-               ("<FIRST/>", f'<position joint="{last}"/>')]  # fmt: skip
+    swapped = [
+        (f'<position name="{first}" joint="{first}"/>', "<FIRST/>"),
+        (f'<position name="{last}" joint="{last}"/>', f'<position joint="{first}"/>'),
+        ("<FIRST/>", f'<position joint="{last}"/>'),
+    ]
     assert prepare_robot(write(*swapped)).joints == robot.joints
 
 
@@ -61,14 +63,20 @@ def test_the_joints_come_in_the_order_of_the_body_whatever_that_of_the_motors(ro
     ("replacements", "complaint", "hint"),
     [
         ([("</mujoco>", "")], "no robot that MuJoCo loads: .* number=", ""),
-        ([('<position name="RH_KFE" joint="RH_KFE"/>', ""), (r'\s+ctrl="[^"]*"', "")],
-         "11 driven hinges", "12"),
+        (
+            [('<position name="RH_KFE" joint="RH_KFE"/>', ""), (r'\s+ctrl="[^"]*"', "")],
+            "11 driven hinges",
+            "12",
+        ),
         ([(r"(?s)<keyframe>.*</keyframe>", "")], "no pose to stand in", "<keyframe>"),
         ([("0 0.8 -1.5", "0 2.9 -0.7")], "falls over in its home pose", "--stiffness"),
-        ([('type="sphere"', 'type="box"'), ('size="0.022"', 'size="0.02 0.02 0.02"')],
-         "no foot is found below the joint 'LF_KFE'", "LF_foot"),
+        (
+            [('type="sphere"', 'type="box"'), ('size="0.022"', 'size="0.02 0.02 0.02"')],
+            "no foot is found below the joint 'LF_KFE'",
+            "LF_foot",
+        ),
     ],
-)  # fmt: skip
+)
 def test_what_is_wrong_with_a_file_is_said_in_a_line(write, replacements, complaint, hint):
     with pytest.raises(UserError, match=complaint) as caught:
         prepare_robot(write(*replacements))

@@ -1,9 +1,9 @@
 """MuJoCo Warp, on its own CPU device, moves robots as MuJoCo does."""
 
-import mujoco  # noqa: TID253 - the oracle
+import mujoco
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - states are tensors
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.rl.robots.physics import CpuPhysics

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.rl.robots.robot import own_robot
 

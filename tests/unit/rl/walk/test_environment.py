@@ -1,6 +1,6 @@
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - actions are tensors
+import torch
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.walk.config import RobotsConfig
@@ -20,9 +20,12 @@ def test_an_observation_holds_its_parts_in_their_order_and_scale(robot):
     walkers.drive(torch.full((2, 12), 0.1))
     seen = walkers.observe()
     parts = dict(
-        zip([part.name for part in OBSERVATIONS], seen.split([p.size for p in OBSERVATIONS], 1),
-            strict=True)
-    )  # fmt: skip
+        zip(
+            [part.name for part in OBSERVATIONS],
+            seen.split([p.size for p in OBSERVATIONS], 1),
+            strict=True,
+        )
+    )
     states = walkers.physics.states
     assert parts["command"][0].tolist() == pytest.approx([1.0, -0.5, 0.25])
     assert parts["actions"][0].tolist() == pytest.approx([0.1] * 12)

@@ -1,6 +1,6 @@
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - the oracle
+import torch
 
 from mlscale.rl.walk.config import TrainConfig
 from mlscale.rl.walk.export import metadata_of, to_onnx

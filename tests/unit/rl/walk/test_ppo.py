@@ -1,8 +1,8 @@
 import math
 
 import pytest
-import torch  # noqa: TID253 - the formulas work on tensors
-from torch.distributions import Independent, Normal, kl_divergence  # noqa: TID253 - the oracle
+import torch
+from torch.distributions import Independent, Normal, kl_divergence
 
 from mlscale.rl.walk import ppo
 from mlscale.rl.walk.config import LearnConfig

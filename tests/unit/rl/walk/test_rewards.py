@@ -3,7 +3,7 @@
 import math
 
 import pytest
-import torch  # noqa: TID253 - rewards are tensors
+import torch
 
 from mlscale.rl.robots.observations import Felt
 from mlscale.rl.walk.config import RewardConfig

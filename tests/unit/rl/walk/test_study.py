@@ -1,6 +1,6 @@
 from mlscale.core.runs import Run
 from mlscale.rl.walk.config import LearnConfig, StudyConfig
-from mlscale.rl.walk.study.outcome import compare
+from mlscale.rl.walk.study.results import compare
 from mlscale.rl.walk.study.run import make_jobs, train_job
 
 

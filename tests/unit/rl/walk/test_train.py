@@ -4,7 +4,7 @@ import importlib.util
 from statistics import mean
 
 import pytest
-import torch  # noqa: TID253 - weights are tensors
+import torch
 
 from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.errors import UserError
@@ -150,7 +150,14 @@ def test_the_steepest_slope_is_the_last_before_one_that_is_not_managed():
     def row(slope, speed, fell=0.0):
         return {"slope_degrees": slope, "speed": speed, "fell": fell}
 
-    rows = [row(-10, 0.6, 0.5), row(-5, 0.5), row(0, 0.5), row(5, 0.4), row(10, 0.3), row(15, 0.1),
-            row(20, 0.4)]  # fmt: skip
+    rows = [
+        row(-10, 0.6, 0.5),
+        row(-5, 0.5),
+        row(0, 0.5),
+        row(5, 0.4),
+        row(10, 0.3),
+        row(15, 0.1),
+        row(20, 0.4),
+    ]
     assert steepest(rows, 1, asked=0.5) == 10
     assert steepest(rows, -1, asked=0.5) == 5

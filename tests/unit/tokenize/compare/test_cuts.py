@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.tokenize.compare.cuts import commonest, cut, difference
-from mlscale.tokenize.measures.judged_words import boundaries
+from mlscale.tokenize.evaluation.judged_words import boundaries
 
 WORDS = {"never": 5, "the": 9, "ever": 2, " ": 99, "...": 50, "x1": 2, "12": 7, "a" * 65: 3}
 
 
 class Cutter:
-    """A tokeniser that cuts words as it is told."""
+    """A tokenizer that cuts words as it is told."""
 
     def __init__(self, cuts: dict[str, str]) -> None:
         self.cuts = cuts

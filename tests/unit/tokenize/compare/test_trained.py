@@ -12,7 +12,7 @@ from mlscale.core.runs import Run, open_run
 from mlscale.tokenize.compare import trained
 from mlscale.tokenize.compare.config import CompareConfig
 from mlscale.tokenize.compare.trained import KEPT, PairTrainer, folder_of, jobs_of
-from mlscale.tokenize.loaded.variants import Variant
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.run import name_of, variants_of
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words, alphabet_of_corpus
@@ -50,8 +50,11 @@ def test_only_unigram_is_trained_anew_for_each_size() -> None:
 def test_pairs_are_what_training_each_by_itself_gives(words: Words) -> None:
     pairs = PairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).pairs(words, None)
     assert [(pair.model, pair.size) for pair in pairs] == [
-        ("bpe", 60), ("bpe", 45), ("wordpiece", 60), ("wordpiece", 45),
-    ]  # fmt: skip
+        ("bpe", 60),
+        ("bpe", 45),
+        ("wordpiece", 60),
+        ("wordpiece", 45),
+    ]
     for pair in pairs:
         for one, spaces in ((pair.default, "default"), (pair.prime, "prime")):
             variant = Variant(model=pair.model, spaces=spaces)  # type: ignore[arg-type]

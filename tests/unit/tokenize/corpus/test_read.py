@@ -59,10 +59,22 @@ def write(path: Path) -> Path:
 @pytest.mark.parametrize(
     "name",
     [
-        "a.txt", "a.md", "a.txt.gz", "a.zst", "a.jsonl", "a.jsonl.gz", "c4.json.gz", "a.ndjson",
-        "a.parquet", "noname", "a.csv", "list.json", "utf16.txt", "a.txt.bz2",
+        "a.txt",
+        "a.md",
+        "a.txt.gz",
+        "a.zst",
+        "a.jsonl",
+        "a.jsonl.gz",
+        "c4.json.gz",
+        "a.ndjson",
+        "a.parquet",
+        "noname",
+        "a.csv",
+        "list.json",
+        "utf16.txt",
+        "a.txt.bz2",
     ],
-)  # fmt: skip
+)
 def test_every_form_gives_the_same_text(name: str, tmp_path: Path) -> None:
     assert read(write(tmp_path / name)) == WHOLE
 

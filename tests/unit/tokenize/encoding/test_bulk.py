@@ -1,4 +1,4 @@
-"""Ids and words are those of encoding every text whole with the tokeniser itself."""
+"""Ids and words are those of encoding every text whole with the tokenizer itself."""
 
 from functools import cache
 from itertools import product
@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from mlscale.tokenize.encoding.choose import TextCoder, coder_for
 from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.loaded.loading import tokenizer_from
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
-from mlscale.tokenize.loaded.variants import Normalise, Variant
+from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.variants import Normalise, Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 

@@ -1,4 +1,4 @@
-"""Others' tokenisers give chunks the tokens of whole texts, or are given whole texts."""
+"""Others' tokenizers give chunks the tokens of whole texts, or are given whole texts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tokenizers import (  # noqa: TID253 - every test here needs it
+from tokenizers import (
     AddedToken,
     Regex,
     models,
@@ -18,13 +18,13 @@ from tokenizers import (  # noqa: TID253 - every test here needs it
     pre_tokenizers,
     trainers,
 )
-from tokenizers import Tokenizer as Backend  # noqa: TID253 - the same
+from tokenizers import Tokenizer as Backend
 
 from mlscale.tokenize.encoding.bulk import UnitCoder
 from mlscale.tokenize.encoding.choose import TextCoder, coder_for
 from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.loaded.foreign import foreign
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.foreign import foreign
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 TEXT = (
     "I'll say: don't they've 1234 of the the then, there in reunion -- the end.\n"
@@ -47,7 +47,7 @@ PATTERN = (
 
 @cache
 def trained(name: str) -> Tokenizer:
-    """Return a small tokeniser that cuts text as those of well-known models do."""
+    """Return a small tokenizer that cuts text as those of well-known models do."""
     special = ["<unk>", "<s>"]
     if name == "bert":
         backend = Backend(models.WordPiece(unk_token="<unk>"))

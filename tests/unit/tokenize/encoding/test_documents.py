@@ -113,7 +113,7 @@ def test_json_lines_are_counted_from_the_beginning_of_the_file(tmp_path: Path) -
         read(shards[-1], "files")
 
 
-def test_shares_are_of_one_size_and_of_neighbours() -> None:
+def test_shares_are_of_one_size_and_of_neighbors() -> None:
     sizes = [50, 10, 10, 10, 10, 10, 0]
     shards: list[Shard] = [{"pieces": [], "size": size} for size in sizes]
     assert shared_out(range(7), shards, 2) == [[0], [1, 2, 3, 4, 5, 6]]

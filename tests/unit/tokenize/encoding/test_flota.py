@@ -10,10 +10,10 @@ from mlscale.core.errors import UserError
 from mlscale.tokenize.encoding.choose import coder_for
 from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.flota import Flota
-from mlscale.tokenize.loaded.loading import tokenizer_from
-from mlscale.tokenize.loaded.tokenizer import Tokenizer
-from mlscale.tokenize.loaded.variants import Variant
-from mlscale.tokenize.loaded.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
 
 
 def made(*pieces: str, spaces: str = "prime") -> Tokenizer:

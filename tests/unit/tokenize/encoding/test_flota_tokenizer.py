@@ -1,4 +1,4 @@
-"""Tokenisers with FLOTA: whole texts are cut as its units are, and words as its words."""
+"""Tokenizers with FLOTA: whole texts are cut as its units are, and words as its words."""
 
 import dataclasses
 from itertools import product
@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from mlscale.tokenize.encoding.choose import coder_for
 from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.flota import all_with_flota, with_flota
-from mlscale.tokenize.loaded.loading import tokenizer_from
-from mlscale.tokenize.loaded.tokenizer import Stream, Tokenizer
-from mlscale.tokenize.loaded.variants import Variant
-from mlscale.tokenize.measures.judge import judge
+from mlscale.tokenize.evaluation.judge import judge
+from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 

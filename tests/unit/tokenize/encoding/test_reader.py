@@ -48,8 +48,11 @@ def test_there_and_back(tmp_path: Path, size: int, dtype: str) -> None:
     assert ids.document(3).ids_W.tolist() == []
     assert ids.document(2).ids_W.tolist() == [7, 8, 9, 10]
     assert sorted(path.name for path in tmp_path.iterdir()) == [
-        "ids.bin", "ids.documents.bin", "ids.json", "ids.words.bin",
-    ]  # fmt: skip
+        "ids.bin",
+        "ids.documents.bin",
+        "ids.json",
+        "ids.words.bin",
+    ]
 
 
 def test_a_word_that_a_window_cuts_counts_from_there(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ import random
 
 import numpy as np
 import pytest
-from tokenizers.models import Unigram  # noqa: TID253 - every test here needs it
+from tokenizers.models import Unigram
 
 from mlscale.tokenize.encoding.viterbi import LONGEST, Viterbi
 

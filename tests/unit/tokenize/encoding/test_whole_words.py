@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import numpy as np
-from transformers import (  # noqa: TID253 - what is compared with
+from transformers import (
     DataCollatorForLanguageModeling,
     PreTrainedTokenizerFast,
 )
@@ -12,9 +12,9 @@ from mlscale.tokenize.encoding.choose import coder_for
 from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.reader import open_ids
 from mlscale.tokenize.encoding.writing import write_ids
-from mlscale.tokenize.loaded.loading import tokenizer_from
-from mlscale.tokenize.loaded.variants import Variant
-from mlscale.tokenize.loaded.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
 
 TEXT = "the unkind cat, there"
 WORDS = [[0], [2, 3], [5], [6], [8, 9]]

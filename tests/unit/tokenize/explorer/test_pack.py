@@ -1,4 +1,4 @@
-"""Packed tokenisers: all that the page needs is in them, and what is shared is there once."""
+"""Packed tokenizers: all that the page needs is in them, and what is shared is there once."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from itertools import accumulate
 from typing import Any
 
 from mlscale.tokenize.explorer.pack import explorer, pack
-from mlscale.tokenize.loaded.loading import tokenizer_from
-from mlscale.tokenize.loaded.splitting import CONTINUATION, MARKER
-from mlscale.tokenize.loaded.variants import Variant
-from mlscale.tokenize.loaded.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER
+from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
 
 EMOJI = "\U0001f600"  # two units of UTF-16
 LETTERS = ("a", "b", "c", EMOJI, " ")

@@ -1,4 +1,4 @@
-"""Which tokenisers the page can do as, by what they do to text."""
+"""Which tokenizers the page can do as, by what they do to text."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from mlscale.tokenize.explorer.pack import GPT2, Steps, can_pack, pack, steps_of
-from mlscale.tokenize.loaded.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.tokenize.loaded.tokenizer import Tokenizer
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 BERT = {"type": "BertNormalizer", "clean_text": True, "handle_chinese_chars": True}
 METASPACE = {"type": "Metaspace", "replacement": "\u2581", "prepend_scheme": "always"}

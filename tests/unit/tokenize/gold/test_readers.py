@@ -93,8 +93,11 @@ def test_a_set_of_ones_own_may_have_a_header(text: str, tmp_path: Path) -> None:
 
 def test_words_that_are_not_their_parts_are_left_out_aloud(tmp_path: Path) -> None:
     path = tmp_path / "eng.word.dev.tsv"
-    path.write_text("strides\tstride @@s\t100\nvarying\tvary @@ing\t100\nvary\tvary\t000\n"
-                    "epiphanies\tepiphany @@s\t100\n", encoding="utf-8")  # fmt: skip
+    path.write_text(
+        "strides\tstride @@s\t100\nvarying\tvary @@ing\t100\nvary\tvary\t000\n"
+        "epiphanies\tepiphany @@s\t100\n",
+        encoding="utf-8",
+    )
     gold = load_gold(str(path))
     assert [word.parts for word in gold.words] == [("stride", "s"), ("vary", "ing")]
     assert gold.notes == ("unimorph: 2 entries without parts that make up the word are left out",)

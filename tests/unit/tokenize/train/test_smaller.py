@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from mlscale.tokenize.compare.trained import smaller
-from mlscale.tokenize.loaded.variants import Variant
-from mlscale.tokenize.loaded.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 

@@ -1,13 +1,13 @@
 """Training gives what the trainers give for the text itself, and the same every time."""
 
 import pytest
-from tokenizers import Tokenizer as Backend  # noqa: TID253 - a test
-from tokenizers import models, trainers  # noqa: TID253 - a test
+from tokenizers import Tokenizer as Backend
+from tokenizers import models, trainers
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.tokenize.loaded.splitting import kept
-from mlscale.tokenize.loaded.variants import Variant
-from mlscale.tokenize.loaded.vocabulary import SPECIALS
+from mlscale.tokenize.tokenizer.splitting import kept
+from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS
 from mlscale.tokenize.train import vocabularies as ours
 from mlscale.tokenize.train.training import source_of, train_all, trainings_of
 from mlscale.tokenize.train.vocabularies import ALWAYS, train_vocabulary

@@ -1,4 +1,4 @@
-"""Words counted in Python are what the tokenisers' own pre-tokenisers cut."""
+"""Words counted in Python are what the tokenizers' own pre-tokenizers cut."""
 
 from collections import Counter
 from itertools import chain, product
@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.tokenize.loaded.splitting import MARKER, split_chunk, split_chunks
-from mlscale.tokenize.loaded.variants import Variant, build
-from mlscale.tokenize.loaded.vocabulary import SPECIALS, Vocabulary, to_letters
+from mlscale.tokenize.tokenizer.splitting import MARKER, split_chunk, split_chunks
+from mlscale.tokenize.tokenizer.variants import Variant, build
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary, to_letters
 from mlscale.tokenize.train.vocabularies import ALWAYS, counts_for
 from mlscale.tokenize.train.words import Words, alphabet_of_corpus
 
@@ -26,7 +26,7 @@ def count(text: str) -> Words:
 
 
 def cut(variant: Variant, text: str) -> Counter[str]:
-    """Cut every line as the variant's tokeniser does."""
+    """Cut every line as the variant's tokenizer does."""
     model = variant.model
     scores = (0.0,) * len(SPECIALS) if model == "unigram" else ()
     backend = build(variant, Vocabulary(model=model, pieces=SPECIALS, scores=scores))
@@ -65,8 +65,14 @@ def test_numbers_of_a_text_by_hand() -> None:
     assert (words.num_lines, words.num_chars, words.num_chunks()) == (2, 26, 6)
     assert words.plain() == {"one": 2, "two": 3, "three": 1, ",": 1, " ": 4, "\t": 1}
     assert words.marked() == {
-        " one": 1, " two": 3, " three": 1, "one": 1, ",": 1, " ": 1, "\t": 1,
-    }  # fmt: skip
+        " one": 1,
+        " two": 3,
+        " three": 1,
+        "one": 1,
+        ",": 1,
+        " ": 1,
+        "\t": 1,
+    }
 
 
 @given(st.lists(TEXTS, max_size=5))

@@ -1,1 +1,1 @@
-"""`mlscale atari study`: agents trained on several games with several seeds."""
+"""Backward-compatible import paths for `mlscale.rl.dqn.atari.study`."""

@@ -47,8 +47,12 @@ class Group:
         self.shared.num_logged = first
         self.run, self.observed = Run("decentral.train", config, folder), Observed()
         self.gathering = _Collector(
-            make_setup(config), self.run, self.observed, self.shared, first  # type: ignore[arg-type]
-        )  # fmt: skip
+            make_setup(config),
+            self.run,
+            self.observed,
+            self.shared,
+            first,  # type: ignore[arg-type]
+        )
 
     def follow(self, *events: Event) -> None:
         self.gathering.follow(iter(events))
@@ -61,9 +65,13 @@ class Group:
     def report(self, rank: int, epoch: int) -> Recorded:
         self.shared.write(rank, np.full(2, 10 * epoch + rank, np.float32), np.ones(1, np.float32))
         numbers: dict[str, Any] = {
-            "rank": rank, "loss": 1.0, "accuracy": 0.5, "sent_bytes": 8.0, "waited_s": 0.0,
+            "rank": rank,
+            "loss": 1.0,
+            "accuracy": 0.5,
+            "sent_bytes": 8.0,
+            "waited_s": 0.0,
             "seconds": 1.0,
-        }  # fmt: skip
+        }
         return Recorded(job(rank), {"epoch": epoch, **numbers})
 
 

@@ -3,9 +3,9 @@
 import copy
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253
-from torch.nn import functional as F  # noqa: TID253
+import torch
+from torch import nn
+from torch.nn import functional as F
 
 from mlscale.decentral.training.engines.simulate import Stack
 

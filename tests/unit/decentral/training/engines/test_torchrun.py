@@ -6,8 +6,8 @@ import math
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253
-import torch.distributed as dist  # noqa: TID253
+import torch
+import torch.distributed as dist
 
 from mlscale.core.checkpoints import load_checkpoint
 from mlscale.core.distributed import Session

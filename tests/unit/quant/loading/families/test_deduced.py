@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
+import torch
+import transformers
 
 from mlscale.quant.loading.checkpoint import vocabulary_size
 from mlscale.quant.loading.load import load_checkpoint

@@ -1,4 +1,4 @@
-"""Llama in Meta's layout, against slow formulas that turn neighbouring pairs.
+"""Llama in Meta's layout, against slow formulas that turn neighboring pairs.
 
 Letters in shapes: B sequences; T positions; D width; H heads; h features of a head.
 """
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.quant.loading.families.llama_meta import halves_from_pairs
 from mlscale.quant.loading.load import load_checkpoint

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch.nn import functional as F  # noqa: TID253 - every test here needs it
+import torch
+from torch.nn import functional as F
 
 from mlscale.quant.loading.load import load_checkpoint
 

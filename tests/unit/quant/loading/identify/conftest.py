@@ -7,9 +7,9 @@ from pathlib import Path
 
 import huggingface_hub
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
-from tokenizers import Tokenizer, models, pre_tokenizers  # noqa: TID253 - every test here needs it
+import torch
+import transformers
+from tokenizers import Tokenizer, models, pre_tokenizers
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run

@@ -1,8 +1,8 @@
 """The shipped table of base models."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
+import torch
+import transformers
 
 from mlscale.quant.loading.build import classes_for, expected_tensors, make_config
 from mlscale.quant.loading.identify.catalog import find_by_shapes, find_by_vocabulary, load_catalog

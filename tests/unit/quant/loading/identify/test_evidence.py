@@ -1,7 +1,7 @@
 """The checks of a tokenizer and a head count against weights with known structure."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.quant.loading.identify.attention_heads import score_head_counts
 from mlscale.quant.loading.identify.evidence import TEXT, compute_loss, compute_pair_accuracy

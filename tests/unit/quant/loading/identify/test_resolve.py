@@ -5,8 +5,8 @@ import shutil
 
 import huggingface_hub
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-import transformers  # noqa: TID253 - every test here needs it
+import torch
+import transformers
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.identify import resolve

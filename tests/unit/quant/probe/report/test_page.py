@@ -6,8 +6,8 @@ import re
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from transformers import LlamaConfig, LlamaForCausalLM  # noqa: TID253 - the same
+import torch
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.core.runs import open_run
 from mlscale.quant.probe import run as probe
@@ -48,9 +48,12 @@ def ckpt(tmp_path: Path) -> Path:
     """Return the state dict of a small decoder."""
     torch.manual_seed(0)
     config = LlamaConfig(
-        vocab_size=40, hidden_size=32, intermediate_size=48, num_hidden_layers=2,
+        vocab_size=40,
+        hidden_size=32,
+        intermediate_size=48,
+        num_hidden_layers=2,
         num_attention_heads=4,
-    )  # fmt: skip
+    )
     torch.save(LlamaForCausalLM(config).state_dict(), tmp_path / "model.pt")
     return tmp_path / "model.pt"
 
@@ -63,8 +66,14 @@ def test_a_page_with_everything(ckpt: Path, tmp_path: Path) -> None:
     assert not OUTSIDE.findall(re.sub(r"xmlns(:\w+)?=\S+", "", text))
     figures = {one.stem for one in (tmp_path / "run" / "figures").glob("*.svg")}
     assert figures == {
-        "whole_model", "sqnr_map", "crest_map", "schemes", "activations", "residual", "predictions",
-    }  # fmt: skip
+        "whole_model",
+        "sqnr_map",
+        "crest_map",
+        "schemes",
+        "activations",
+        "residual",
+        "predictions",
+    }
     assert "tokens sampled from its own predictions" in text
 
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-import transformers  # noqa: TID253 - every test needs it
+import transformers
 from gguf_sources import make_model
 
 from mlscale.core.errors import UserError

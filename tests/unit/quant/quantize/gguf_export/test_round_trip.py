@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - every test needs it
+import torch
 from gguf_sources import EOS, IM_END, TEXTS, make_backend, make_model, save_tokenizer
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.quant.int8.convert import round_others
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize.gguf import (
@@ -24,6 +23,7 @@ from mlscale.quant.quantize.gguf import (
     write_gguf,
     writer,
 )
+from mlscale.quant.runtime.convert import round_others
 
 pytestmark = pytest.mark.slow
 

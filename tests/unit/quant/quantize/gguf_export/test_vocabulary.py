@@ -20,7 +20,7 @@ from gguf_sources import (
     make_backend,
     save_tokenizer,
 )
-from tokenizers import (  # noqa: TID253 - every test needs it
+from tokenizers import (
     AddedToken,
     Regex,
     Tokenizer,
@@ -29,7 +29,7 @@ from tokenizers import (  # noqa: TID253 - every test needs it
     pre_tokenizers,
     processors,
 )
-from transformers import AutoTokenizer  # noqa: TID253 - every test needs it
+from transformers import AutoTokenizer
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.gguf_vocabulary import TokenType, Vocabulary, build_backend
@@ -257,10 +257,15 @@ def test_check_tokenizer_compares_metaspace_with_sentencepiece_model(
     sentencepiece = pytest.importorskip("sentencepiece")
     with (tmp_path / "tokenizer.model").open("wb") as file:
         sentencepiece.SentencePieceTrainer.train(
-            sentence_iterator=iter(CORPUS), model_writer=file, vocab_size=400, model_type="bpe",
-            byte_fallback=True, normalization_rule_name=normalization,
-            remove_extra_whitespaces=False, minloglevel=2,
-        )  # fmt: skip
+            sentence_iterator=iter(CORPUS),
+            model_writer=file,
+            vocab_size=400,
+            model_type="bpe",
+            byte_fallback=True,
+            normalization_rule_name=normalization,
+            remove_extra_whitespaces=False,
+            minloglevel=2,
+        )
     (tmp_path / "tokenizer_config.json").write_text('{"tokenizer_class": "LlamaTokenizer"}')
     tokenizer = AutoTokenizer.from_pretrained(tmp_path)
     if normalization != "identity":

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import Tensor, nn  # noqa: TID253
+import torch
+from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.actions import action_sets
@@ -149,15 +149,17 @@ def test_programs_of_other_inputs(tmp_path: Path, inputs: tuple[object, ...]) ->
 def test_programs_of_other_outputs(tmp_path: Path, module: type[Policy], dynamic: bool) -> None:
     path = save(tmp_path / "p.pt2", module(), dynamic=dynamic)
     assert error_of(path) == (
-        "p.pt2 must return one (N, actions) tensor of values or logits", None,
-    )  # fmt: skip
+        "p.pt2 must return one (N, actions) tensor of values or logits",
+        None,
+    )
 
 
 def test_a_policy_of_another_game(tmp_path: Path) -> None:
     path = save(tmp_path / "p.pt2", Policy(5), dynamic=True)
     assert error_of(path) == (
-        "the policy has 5 actions; pong has 6 (or all 18)", "was it trained for another game?",
-    )  # fmt: skip
+        "the policy has 5 actions; pong has 6 (or all 18)",
+        "was it trained for another game?",
+    )
 
 
 @pytest.mark.parametrize("content", [b"", b"not a program", b"PK\x03\x04 cut short"])

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import Tensor  # noqa: TID253
+import torch
+from torch import Tensor
 
 from mlscale.rl.atari.agents.base import EpisodicAgent, Task
 from mlscale.rl.atari.agents.network_agent import NetworkAgent

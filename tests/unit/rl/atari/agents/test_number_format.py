@@ -3,8 +3,8 @@
 import copy
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import Tensor, nn  # noqa: TID253
+import torch
+from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.number_format import acting_network

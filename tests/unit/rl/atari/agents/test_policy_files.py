@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253
-from torch import Tensor  # noqa: TID253
-from torch.nn import functional as F  # noqa: TID253
+import torch
+from torch import Tensor
+from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import Task
@@ -275,7 +275,8 @@ ACTOR = {"Dense_0": flax([*LAYERS, LAST])["Dense_1"]}
 MODELS: dict[str, tuple[Any, Callable[[], Tensor]]] = {
     "dqn_atari": (named("", (*PLACES, "network.9"), [*LAYERS, LAST]), outputs),
     "ppo_atari": (
-        named("", (*PLACES, "actor", "critic"), [*LAYERS, LAST, layer((1, 5), 7)]), outputs
+        named("", (*PLACES, "actor", "critic"), [*LAYERS, LAST, layer((1, 5), 7)]),
+        outputs,
     ),
     "c51_atari": (
         {"model_weights": named("", (*PLACES, "network.9"), [*LAYERS, ATOMS]), "args": C51},
@@ -283,13 +284,14 @@ MODELS: dict[str, tuple[Any, Callable[[], Tensor]]] = {
     ),
     "dqn_atari_jax": (packed({"params": flax([*LAYERS, LAST])}), outputs),
     "c51_atari_jax": (
-        packed({"model_weights": {"params": flax([*LAYERS, ATOMS])}, "args": C51}), expected_returns
+        packed({"model_weights": {"params": flax([*LAYERS, ATOMS])}, "args": C51}),
+        expected_returns,
     ),
     "ppo_atari_jax": (
         packed({"0": C51, "1": {"0": {"params": flax(LAYERS)}, "1": {"params": ACTOR}, "2": {}}}),
         outputs,
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", MODELS)

@@ -69,8 +69,11 @@ def test_shipped_agents_are_what_they_are_called() -> None:
     for name in ("random", "noop"):
         entry = find_agent(name)
         assert (entry.name, entry.games, entry.train_frames, entry.uses_torch) == (
-            name, None, 0, False,
-        )  # fmt: skip
+            name,
+            None,
+            0,
+            False,
+        )
 
 
 def install(folder: Path, points: str) -> None:
@@ -194,8 +197,9 @@ def test_ctrl_c_while_importing_is_no_user_error(module: str, folder: Path) -> N
 
 def test_what_is_not_callable(module: str) -> None:
     assert error_of(f"{module}:number") == (
-        f"agent '{module}:number' is a int, not a factory", FACTORIES_HINT,
-    )  # fmt: skip
+        f"agent '{module}:number' is a int, not a factory",
+        FACTORIES_HINT,
+    )
 
 
 @pytest.mark.parametrize(("factory", "kind"), [("make_nothing", "NoneType"), ("make_half", "Half")])
@@ -293,10 +297,12 @@ def test_games_that_are_not_covered() -> None:
     check_covered(["pong"], None, "a", "train it")
     check_covered(["pong"], ["alien", "pong"], "a", "train it")
     assert refused(["pong", "qbert"], ["alien", "pong"], "a", "train it") == (
-        "agent 'a' does not cover qbert", "it covers alien, pong; train it",
-    )  # fmt: skip
+        "agent 'a' does not cover qbert",
+        "it covers alien, pong; train it",
+    )
     assert refused(["qbert"], ["pong"], "a") == ("agent 'a' does not cover qbert", "it covers pong")
     for games in ([], ["pong"]):
         assert refused(games, [], "a", "train it") == (
-            "agent 'a' has no trained weights in this version", "train it",
-        )  # fmt: skip
+            "agent 'a' has no trained weights in this version",
+            "train it",
+        )

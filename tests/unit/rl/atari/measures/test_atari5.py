@@ -10,10 +10,10 @@ from mlscale.rl.atari.config import ScoreConfig
 from mlscale.rl.atari.games import ATARI_5, find_game
 from mlscale.rl.atari.measures.atari5 import CAVEAT, WEIGHTS, predict, predicted_median
 from mlscale.rl.atari.measures.scoring import AgentRuns, headline_metrics, score_agents
-from mlscale.rl.atari.outcome import notes_on
 from mlscale.rl.atari.published import find_published, published_scores
 from mlscale.rl.atari.records import shipped_reference
 from mlscale.rl.atari.report.tables import aggregates_table
+from mlscale.rl.atari.results import notes_on
 
 RESAMPLES = {"num_resamples": 200, "seed": 0}
 
@@ -47,9 +47,17 @@ def test_the_human_is_predicted_at_85_percent() -> None:
 # a digit more (Double Dunk -18.55, here -18.6), which moves a prediction by up to 0.2 %.
 @pytest.mark.parametrize(
     ("agent", "percent"),
-    [("agent57", 1817.8), ("muzero", 2091.6), ("muzero_res2", 1001.9), ("impala", 226.7),
-     ("dreamerv2", 203.3), ("r2d2", 1651.2), ("rainbow", 225.1), ("laser_shared", 507.7)],
-)  # fmt: skip
+    [
+        ("agent57", 1817.8),
+        ("muzero", 2091.6),
+        ("muzero_res2", 1001.9),
+        ("impala", 226.7),
+        ("dreamerv2", 203.3),
+        ("r2d2", 1651.2),
+        ("rainbow", 225.1),
+        ("laser_shared", 507.7),
+    ],
+)
 def test_published_agents_come_out_as_in_the_authors_data(agent: str, percent: float) -> None:
     prediction = predict(five(agent), **RESAMPLES)
     assert prediction is not None
@@ -72,8 +80,9 @@ def test_other_games_give_no_prediction(change: str) -> None:
 
 
 def test_three_runs_give_an_interval_of_the_prediction() -> None:
-    scores = {game: [0.5 * find_game(game).human * (1 + 0.1 * k) for k in range(3)]
-              for game in ATARI_5}  # fmt: skip
+    scores = {
+        game: [0.5 * find_game(game).human * (1 + 0.1 * k) for k in range(3)] for game in ATARI_5
+    }
     prediction = predict(scores, **RESAMPLES)
     assert prediction is not None
     assert prediction.ci95 is not None

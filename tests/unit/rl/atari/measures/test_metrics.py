@@ -122,7 +122,7 @@ def test_game_time_counts_sixty_frames_a_second() -> None:
     assert metrics.game_days(200e6) == pytest.approx(38.58, abs=0.005)
 
 
-def test_intervals_are_those_of_the_normalised_scores() -> None:
+def test_intervals_are_those_of_the_normalized_scores() -> None:
     pong, boxing = [20.0, 30.0, 80.0, 10.0], [0.0, 4.0, 25.0]
     result = score_by_hand({"pong": pong, "boxing": boxing})
     hwrns = [np.array(pong) / 100, (np.array(boxing) - 10) / 20]
@@ -191,7 +191,7 @@ points = st.floats(-1e6, 1e6, allow_subnormal=False)
 
 
 @given(points, points, points, st.floats(0.5, 100), points)
-def test_normalised_scores_do_not_depend_on_the_unit(
+def test_normalized_scores_do_not_depend_on_the_unit(
     score: float, low: float, high: float, scale: float, shift: float
 ) -> None:
     triple = np.array([score, low, high])

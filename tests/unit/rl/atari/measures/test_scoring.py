@@ -20,9 +20,9 @@ from mlscale.rl.atari.measures.scoring import (
     keep_games,
     score_agents,
 )
-from mlscale.rl.atari.outcome import example_of_normalised, notes_on
 from mlscale.rl.atari.published import published_agents, published_scores
 from mlscale.rl.atari.records import Reference, find_reference, shipped_reference
+from mlscale.rl.atari.results import example_of_normalised, notes_on
 
 CONFIG = ScoreConfig(file=Path("s.csv"), resamples=200)
 # Pong has no record here; random play is worth 0, the human 10, the record 100.
@@ -84,14 +84,26 @@ def test_one_agent_by_hand() -> None:
     assert agent["game_days"] == pytest.approx(38.58, abs=0.01)
     alien, _, pong = agent["games"]
     assert alien == {
-        "game": "alien", "name": "Alien", "score": 20, "seeds": 1, "random": 0, "human": 10,
-        "record": 100, "hns": 2, "chns": 1, "hwrns": 0.2, "saber": 0.2, "record_broken": False,
-        "score_ci95": None, "hns_ci95": None, "hwrns_ci95": None,
-    }  # fmt: skip
+        "game": "alien",
+        "name": "Alien",
+        "score": 20,
+        "seeds": 1,
+        "random": 0,
+        "human": 10,
+        "record": 100,
+        "hns": 2,
+        "chns": 1,
+        "hwrns": 0.2,
+        "saber": 0.2,
+        "record_broken": False,
+        "score_ci95": None,
+        "hns_ci95": None,
+        "hwrns_ci95": None,
+    }
     assert [pong[key] for key in ("record", "hwrns", "saber", "record_broken")] == [None] * 4
 
 
-def test_a_games_own_interval_is_that_of_its_score_normalised() -> None:
+def test_a_games_own_interval_is_that_of_its_score_normalized() -> None:
     (agent,) = tables(runs(alien=[20, 50, 80], pong=[5, 5, 5], breakout=[1, 2]))["agents"]
     alien, pong, breakout = agent["games"]
     low, high = alien["score_ci95"]
@@ -257,7 +269,7 @@ def test_notes_say_what_is_missing_once() -> None:
     assert note.startswith("intervals of a are over evaluations of one training run a game")
 
 
-def test_scores_that_are_normalised_already_are_noticed() -> None:
+def test_scores_that_are_normalized_already_are_noticed() -> None:
     """All published tables tell points from ratios, and most from percent."""
     reference = shipped_reference()
 
@@ -288,7 +300,7 @@ def test_scores_that_are_normalised_already_are_noticed() -> None:
     assert example({"skiing": 0.3})
 
 
-def test_normalised_scores_are_said_of_tables_alone() -> None:
+def test_normalized_scores_are_said_of_tables_alone() -> None:
     reference = shipped_reference()
     table = runs("bbf", alien=[0.1503], pong=[0.7841], breakout=[6.63], atlantis=[4.19])
     for origin, said in (("s.csv", True), ("played here", False)):
@@ -326,8 +338,11 @@ def test_fewer_resamples_than_asked_for_are_said(monkeypatch: pytest.MonkeyPatch
 def test_every_number_names_its_conventions() -> None:
     config = dataclasses.replace(CONFIG, saber_clip="both", ties="strict")
     assert conventions(config, REFERENCE) == {
-        "records": "mine", "references": "made up", "saber_clip": "both", "ties": "strict",
-    }  # fmt: skip
+        "records": "mine",
+        "references": "made up",
+        "saber_clip": "both",
+        "ties": "strict",
+    }
 
 
 def test_a_shipped_list_and_one_of_the_users_own(tmp_path: Path) -> None:

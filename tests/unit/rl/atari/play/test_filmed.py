@@ -91,11 +91,11 @@ def test_each_scene_is_what_the_agent_saw(game: str) -> None:
     ]
 
     def gap(late: int) -> float:
-        """How far, in greys, scenes are from what was seen so many steps before or after."""
+        """How far, in grays, scenes are from what was seen so many steps before or after."""
         pairs = zip(small[max(late, 0) :], agent.seen[max(-late, 0) :], strict=False)
         return float(np.mean([np.abs(scene.astype(int) - seen).mean() for scene, seen in pairs]))
 
-    assert gap(0) < 5  # the emulator's greys are not quite these
+    assert gap(0) < 5  # the emulator's grays are not quite these
     assert gap(0) < min(gap(late) for late in (-2, -1, 1, 2))
 
 

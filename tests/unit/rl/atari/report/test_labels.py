@@ -5,8 +5,17 @@ from mlscale.rl.atari.report.labels import MAX_LETTERS, cut, labels, listed, wit
 
 def test_labels_are_short_and_each_their_own() -> None:
     long = "my experiment with a long name"
-    names = ["dqn", f"{long}, lr 1e-4", f"{long}, lr 1e-5", f"{long} A{long}", f"{long} B{long}",
-             "a\x1b[31m\nb", "\u202eabc", "", " "]  # fmt: skip
+    names = [
+        "dqn",
+        f"{long}, lr 1e-4",
+        f"{long}, lr 1e-5",
+        f"{long} A{long}",
+        f"{long} B{long}",
+        "a\x1b[31m\nb",
+        "\u202eabc",
+        "",
+        " ",
+    ]
     found = labels(names)
     assert list(found) == names
     assert found["dqn"] == "dqn"

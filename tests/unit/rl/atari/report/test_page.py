@@ -97,9 +97,14 @@ def painted(paint: Any, *arguments: Any) -> Figure:
 
 def test_everything_is_written(run: Run) -> None:
     stems = (
-        "aggregates", "hwrns_by_game", "profiles", "efficiency", "improvement",
-        "learning_hwrns", "learning_by_game",
-    )  # fmt: skip
+        "aggregates",
+        "hwrns_by_game",
+        "profiles",
+        "efficiency",
+        "improvement",
+        "learning_hwrns",
+        "learning_by_game",
+    )
     figures = [f"figures/{stem}.{kind}" for stem in stems for kind in ("svg", "png")]
     tables = ["report.html", "games.csv", "games.md", "games.tex", "aggregates.csv"]
     of_the_page = [name for name in run.artifacts if name.startswith("tables/")]
@@ -188,7 +193,7 @@ def test_every_figure_shows_the_metric_chosen(
     assert f"{title} %" in read(run, "games.md")
 
 
-def test_the_caption_speaks_of_the_grey_strip_only_where_there_is_one(
+def test_the_caption_speaks_of_the_gray_strip_only_where_there_is_one(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mlscale.rl.atari.report.page.draw", lambda *_, **__: "<svg/>")
@@ -211,8 +216,11 @@ def test_the_conventions_are_in_words(tmp_path: Path, monkeypatch: pytest.Monkey
     write_report(run, dataclasses.replace(result_of(one()), protocol=protocol), title="t")
     facts = dict(re.findall(r"<dt>(.*?)</dt>\s*<dd>(.*?)</dd>", read(run, "report.html")))
     assert {name: facts[name.replace("_", " ")] for name in protocol} == {
-        "full_actions": "yes", "reported": "no", "stuck_frames": "none", "max_frames": "5,000"
-    }  # fmt: skip
+        "full_actions": "yes",
+        "reported": "no",
+        "stuck_frames": "none",
+        "max_frames": "5,000",
+    }
 
 
 def test_table_cells_are_the_tables_values(result: Result) -> None:

@@ -25,8 +25,10 @@ def get_pong_scores(write: Write, content: str, **options: Any) -> dict[str, lis
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        ("seed,game,EpisodeScoreMean,EpisodeScoreNormalized\n1,pong,4,0.7\n2,pong,8,0.8\n",
-         {"t": [4, 8]}),
+        (
+            "seed,game,EpisodeScoreMean,EpisodeScoreNormalized\n1,pong,4,0.7\n2,pong,8,0.8\n",
+            {"t": [4, 8]},
+        ),
         ("game,hns,raw\npong,0.7,4\n", {"t": [4]}),
         ("game,score,raw_score\npong,0.7,4\n", {"t": [4]}),
         ("game,norm_score,test_reward,test_reward_std\npong,0.7,4,1\n", {"t": [4]}),
@@ -35,17 +37,21 @@ def get_pong_scores(write: Write, content: str, **options: Any) -> dict[str, lis
         ("game,a score,a HNS,b score,b HNS\npong,4,0.7,8,0.8\n", {"a score": [4], "b score": [8]}),
         ("agent,Pong,Pong normalized\na,4,0.7\n", {"a": [4]}),
         ("seed,Pong\n0,4\n1,8\n", {"t": [4, 8]}),
-        ("|      | ppo | dqn |\n|:-----|----:|----:|\n| Pong | 20  | 18  |\n",
-         {"ppo": [20], "dqn": [18]}),
+        (
+            "|      | ppo | dqn |\n|:-----|----:|----:|\n| Pong | 20  | 18  |\n",
+            {"ppo": [20], "dqn": [18]},
+        ),
         ("| | Pong |\n|-|-|\n| ppo | 20 |\n| dqn | 18 |\n", {"ppo": [20], "dqn": [18]}),
         ("| | score |\n|-|-|\n| Pong | 20 |\n", {"t": [20]}),
         ("     | ppo\n-----|----\nPong | 20\n", {"ppo": [20]}),
         ("| | game | ppo |\n|-|-|-|\n| 0 | Pong | 20 |\n", {"ppo": [20]}),
-        ("agent,game,seed,score\na b,pong,0,1\na\u00a0b,\u00a0Pong-v4\u200b,1,2\n",
-         {"a b": [1, 2]}),
+        (
+            "agent,game,seed,score\na b,pong,0,1\na\u00a0b,\u00a0Pong-v4\u200b,1,2\n",
+            {"a b": [1, 2]},
+        ),
         ("|game|a&nbsp;b|\n|-|-|\n|Pong&nbsp;|1|\n|Mean\u00a0HNS|2|\n", {"a b": [1]}),
     ],
-)  # fmt: skip
+)
 def test_read_scores_finds_raw_scores(
     write: Write, content: str, expected: dict[str, list[float]]
 ) -> None:
@@ -100,12 +106,20 @@ def test_commands_pass_score_file_options(write: Write) -> None:
 @pytest.mark.parametrize(
     ("game", "score", "is_flagged"),
     [
-        ("UpNDown", -920_000, True), ("BattleZone", -969_000, True), ("Asterix", -40_000, True),
-        ("Tutankham", -9_800, True), ("Hero", 1_222_221, True), ("Skiing", -990_000, True),
-        ("Skiing", -36_000, False), ("Pong", -21, False), ("Tennis", -24, False),
-        ("PrivateEye", -1_000, False), ("Pitfall", -2_000, False), ("Asterix", -0.3, False),
+        ("UpNDown", -920_000, True),
+        ("BattleZone", -969_000, True),
+        ("Asterix", -40_000, True),
+        ("Tutankham", -9_800, True),
+        ("Hero", 1_222_221, True),
+        ("Skiing", -990_000, True),
+        ("Skiing", -36_000, False),
+        ("Pong", -21, False),
+        ("Tennis", -24, False),
+        ("PrivateEye", -1_000, False),
+        ("Pitfall", -2_000, False),
+        ("Asterix", -0.3, False),
     ],
-)  # fmt: skip
+)
 def test_read_scores_flags_rollover(
     write: Write, game: str, score: float, is_flagged: bool
 ) -> None:

@@ -50,9 +50,11 @@ def test_read_scores_reads_sb3_logger(tmp_path: Path, log_format: str) -> None:
     for run in (1, 2):
         logger = sb3_logger.configure(str(tmp_path / f"Pong-v4/PPO_{run}"), [log_format])
         for step, tag, score in [
-            (100, "rollout/ep_rew_mean", -20.0), (150, "eval/mean_reward", 10.0 + run),
-            (200, "rollout/ep_rew_mean", 5.0 + run), (250, "train/loss", 0.5),
-        ]:  # fmt: skip
+            (100, "rollout/ep_rew_mean", -20.0),
+            (150, "eval/mean_reward", 10.0 + run),
+            (200, "rollout/ep_rew_mean", 5.0 + run),
+            (250, "train/loss", 0.5),
+        ]:
             logger.record(tag, score)
             logger.record("time/total_timesteps", step, exclude="tensorboard")
             logger.dump(step)
@@ -65,11 +67,13 @@ def test_read_scores_reads_sb3_logger(tmp_path: Path, log_format: str) -> None:
 
 
 def test_read_scores_reads_run_in_several_formats_once(write: Write) -> None:
-    root = write({
-        "ppo/0.monitor.csv": '#{"t_start": 1, "env_id": "Pong-v4"}\nr,l,t\n3,100,1\n',
-        "ppo/progress.csv": "rollout/ep_rew_mean,time/total_timesteps\n4,25\n",
-        "ppo/progress.json": '{"rollout/ep_rew_mean": 4, "time/total_timesteps": 25}\n',
-    })  # fmt: skip
+    root = write(
+        {
+            "ppo/0.monitor.csv": '#{"t_start": 1, "env_id": "Pong-v4"}\nr,l,t\n3,100,1\n',
+            "ppo/progress.csv": "rollout/ep_rew_mean,time/total_timesteps\n4,25\n",
+            "ppo/progress.json": '{"rollout/ep_rew_mean": 4, "time/total_timesteps": 25}\n',
+        }
+    )
     write_events(root / "ppo", [(25, 4)])
     assert get_pong_scores(root) == {"ppo": [3]}
     assert get_pong_scores(root, score_column="rollout/ep_rew_mean") == {"ppo": [4]}
@@ -77,10 +81,12 @@ def test_read_scores_reads_run_in_several_formats_once(write: Write) -> None:
 
 
 def test_read_scores_rejects_mixed_training_and_evaluation_returns(write: Write) -> None:
-    root = write({
-        "ppo_pong_1.csv": "rollout/ep_rew_mean,time/total_timesteps\n4,25\n",
-        "ppo_pong_2.csv": "rollout/ep_rew_mean,eval/mean_reward,time/total_timesteps\n5,9,25\n",
-    })  # fmt: skip
+    root = write(
+        {
+            "ppo_pong_1.csv": "rollout/ep_rew_mean,time/total_timesteps\n4,25\n",
+            "ppo_pong_2.csv": "rollout/ep_rew_mean,eval/mean_reward,time/total_timesteps\n5,9,25\n",
+        }
+    )
     with pytest.raises(UserError, match="training returns, the other evaluation returns"):
         read_scores(root)
     assert get_pong_scores(root, score_column="rollout/ep_rew_mean") == {"ppo": [4, 5]}
@@ -94,10 +100,12 @@ def test_read_scores_rejects_stale_monitor(write: Write) -> None:
 
 
 def test_read_scores_skips_exports_of_other_tags(write: Write) -> None:
-    root = write({
-        "run-ppo_pong-tag-charts_episodic_return.csv": "Wall time,Step,Value\n1,8,1\n1,8,4\n",
-        "run-ppo_pong-tag-charts_episodic_length.csv": "Wall time,Step,Value\n1,8,900\n",
-    })  # fmt: skip
+    root = write(
+        {
+            "run-ppo_pong-tag-charts_episodic_return.csv": "Wall time,Step,Value\n1,8,1\n1,8,4\n",
+            "run-ppo_pong-tag-charts_episodic_length.csv": "Wall time,Step,Value\n1,8,900\n",
+        }
+    )
     assert get_pong_scores(root) == {"ppo": [2.5]}  # two episodes of one run, not two seeds
     assert get_pong_scores(root, score_column=RETURN) == {"ppo": [2.5]}
     with pytest.raises(UserError, match="no metric looks like a score"):

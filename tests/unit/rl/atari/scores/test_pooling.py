@@ -139,7 +139,7 @@ def test_read_scores_separates_agents_by_path(
         ("ppo_pong_32.csv", "ppo_pong_64.csv", "may be sizes"),
         ("pong/seed1/PPO_1/progress.csv", "pong/seed1/PPO_2/progress.csv", "both have seed 1"),
     ],
-)  # fmt: skip
+)
 def test_read_scores_rejects_ambiguous_files(
     write: Write, first: str, second: str, cause: str
 ) -> None:
@@ -183,11 +183,15 @@ def test_read_scores_notes_identical_curves(write: Write) -> None:
 def test_read_scores_compares_rl_zoo_settings(write: Write) -> None:
     def write_run(number: int, seed: int, lr: str) -> Path:
         run, ordered_dict = f"ppo/Pong-v4_{number}", "!!python/object/apply:collections.OrderedDict"
-        return write({
-            f"{run}/0.monitor.csv": make_log("monitor.csv", number),
-            f"{run}/Pong-v4/args.yml": f"{ordered_dict}\n- - [seed, {seed}]\n  - [gpu, {seed}]\n",
-            f"{run}/Pong-v4/config.yml": f"{ordered_dict}\n- - [learning_rate, {lr}]\n",
-        })  # fmt: skip
+        return write(
+            {
+                f"{run}/0.monitor.csv": make_log("monitor.csv", number),
+                f"{run}/Pong-v4/args.yml": (
+                    f"{ordered_dict}\n- - [seed, {seed}]\n  - [gpu, {seed}]\n"
+                ),
+                f"{run}/Pong-v4/config.yml": f"{ordered_dict}\n- - [learning_rate, {lr}]\n",
+            }
+        )
 
     write_run(1, 11, "0.001")
     assert get_scores(write_run(2, 12, "1e-3")) == {"ppo": {"pong": [1, 2]}}
@@ -266,13 +270,15 @@ MEASUREMENTS: dict[str, Callable[[random.Random, int], object]] = {
 
 def make_table(rng: random.Random, setting: str, *, varies: bool) -> str:
     """Return four rows that are distinguished by their seed, episode, step or position."""
-    keys = rng.choice([
-        [{"seed": seed} for seed in range(4)],
-        [{"seed": 0, "episode": episode} for episode in range(4)],
-        [{"seed": seed, "episode": episode} for seed in range(2) for episode in range(2)],
-        [{"step": step} for _ in range(2) for step in (100, 200)],
-        [{"seed": 0, "step": step} for step in (100, 200, 110, 190)],
-    ])  # fmt: skip
+    keys = rng.choice(
+        [
+            [{"seed": seed} for seed in range(4)],
+            [{"seed": 0, "episode": episode} for episode in range(4)],
+            [{"seed": seed, "episode": episode} for seed in range(2) for episode in range(2)],
+            [{"step": step} for _ in range(2) for step in (100, 200)],
+            [{"seed": 0, "step": step} for step in (100, 200, 110, 190)],
+        ]
+    )
     measurements = rng.sample(sorted(MEASUREMENTS), 3)
     rows = [
         {"agent": "ppo", "game": "pong", "score": 7}
@@ -280,7 +286,7 @@ def make_table(rng: random.Random, setting: str, *, varies: bool) -> str:
         | key
         | {name: MEASUREMENTS[name](rng, key.get("seed", 0)) for name in measurements}
         for index, key in enumerate(keys)
-    ]  # fmt: skip
+    ]
     columns = rng.sample(list(rows[0]), len(rows[0]))
     lines = [columns, *([row[name] for name in columns] for row in rows)]
     return "".join(",".join(map(str, line)) + "\n" for line in lines)
@@ -308,12 +314,14 @@ def test_read_scores_pools_rows_only_if_settings_are_equal(write: Write, setting
         ("game,seed,run,step,score\npong,0,a,1,1\npong,0,b,2,1\n", "column 'run'"),
         ("agent,seed,lr,Pong\na,0,0.1,1\na,1,0.2,2\n", "column 'lr'"),
         ("game,seed,lr,ppo\npong,0,0.1,1\npong,1,0.2,2\n", "column 'lr'"),
-        ("game,seed,step,lr,score\npong,0,1,4,1\npong,0,2,3,1\npong,1,1,2,1\npong,1,2,1,1\n",
-         "column 'lr'"),
+        (
+            "game,seed,step,lr,score\npong,0,1,4,1\npong,0,2,3,1\npong,1,1,2,1\npong,1,2,1,1\n",
+            "column 'lr'",
+        ),
         ("step,Pong-v4__a__1__17 - return,Pong-v4__a__1__18 - return\n1,2,3\n", "game and seed"),
         ("step,Pong-v4__a__1__17 - return,Pong-v5__a__2__18 - return\n1,2,3\n", "environments"),
     ],
-)  # fmt: skip
+)
 def test_read_scores_rejects_ambiguous_rows(write: Write, content: str, cause: str) -> None:
     with pytest.raises(UserError, match=cause):
         read_scores(write({"t.csv": content}))

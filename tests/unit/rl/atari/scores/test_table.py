@@ -55,12 +55,15 @@ TWO = {"a": ({"pong": [1.0]}, None), "b": ({"breakout": [3.0], "pong": [-2.5]}, 
         (",Pong,Breakout\na,1,\nb,\u22122.5,3\n", "t.csv"),
         ("agent;Pong;Breakout\na;1;\nb;-2,5;3,0\n", "t.csv"),
         ("algorithm,env,run_seed,final_return\na,pong,4,1\nb,pong,4,-2.5\nb,breakout,1,3\n", "t"),
-        ("|algo|env_id|mean_reward|\n|---|---|---:|\n|a|Pong-v4|1|\n|b|Pong-v4|-2.5|\n"
-         "|b|CartPole-v1|500|\n|b|Breakout-v4|3|\n", "benchmark.md"),
+        (
+            "|algo|env_id|mean_reward|\n|---|---|---:|\n|a|Pong-v4|1|\n|b|Pong-v4|-2.5|\n"
+            "|b|CartPole-v1|500|\n|b|Breakout-v4|3|\n",
+            "benchmark.md",
+        ),
         ('{"a": {"Pong": 1}, "b": {"Pong": [-2.5], "Breakout": 3}}', "t.json"),
         ('[{"game":"pong","a":1,"b":-2.5},{"game":"breakout","a":null,"b":3}]', "t.json"),
     ],
-)  # fmt: skip
+)
 def test_layouts_say_the_same(tmp_path: Path, content: str, name: str) -> None:
     assert plain(read(tmp_path, content, name)) == TWO
 
@@ -80,8 +83,9 @@ def test_names_what_it_does_not_use(tmp_path: Path) -> None:
     table = read(tmp_path, ",game,score,date\n0,pong,1,2024-01-01\n1,pong,,\n")
     assert plain(table) == {"t": ({"pong": [1.0]}, None)}
     assert [note.partition(": ")[2] for note in table.notes] == [
-        "columns not used: date", "left out, no score: 1 row",
-    ]  # fmt: skip
+        "columns not used: date",
+        "left out, no score: 1 row",
+    ]
 
 
 # Files of other tools
@@ -161,8 +165,9 @@ def test_files_named_for_agent_and_game(tmp_path: Path) -> None:
     (tmp_path / "all/pong.vg.json").write_text('{"mark": "area"}')
     table = read_scores(tmp_path / "all")
     assert plain(table) == {
-        "dqn": ({"pong": [1.0], "qbert": [3.0]}, None), "ppo": ({"pong": [2.0]}, None),
-    }  # fmt: skip
+        "dqn": ({"pong": [1.0], "qbert": [3.0]}, None),
+        "ppo": ({"pong": [2.0]}, None),
+    }
     assert table.notes == (f"{tmp_path / 'all'}: left out, none of the 57 games: air_raid",)
 
 

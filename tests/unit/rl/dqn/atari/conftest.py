@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch  # noqa: TID253 - networks are made here
+import torch
 
 from mlscale.core.checkpoints import save_checkpoint
 from mlscale.core.results import Metric, Result
@@ -77,8 +77,16 @@ def eval_run(tmp_path: Path) -> Callable[..., Path]:
         for game, values in scores.items():
             for k, score in enumerate(values):
                 seed, episode = divmod(k, config.episodes)
-                run.log({"game": game, "seed": config.seed + seed, "episode": episode,
-                         "score": score, "frames": 40, "end": "game over"})  # fmt: skip
+                run.log(
+                    {
+                        "game": game,
+                        "seed": config.seed + seed,
+                        "episode": episode,
+                        "score": score,
+                        "frames": 40,
+                        "end": "game over",
+                    }
+                )
         known = {game: {"sha256": sha256} for game, sha256 in weights.items()}
         protocol = {"weights": known} if status == "complete" else {}
         run.finish(Result(study="atari.eval", protocol=protocol, status=status))

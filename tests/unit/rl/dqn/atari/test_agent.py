@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253
-from torch import Tensor  # noqa: TID253
+import torch
+from torch import Tensor
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.base import EpisodicAgent, Task

@@ -61,9 +61,11 @@ def test_mahalanobis_with_more_latents_than_features_by_hand() -> None:
 
 @settings(max_examples=30, deadline=None)
 @given(
-    num=st.integers(2, 40), width=st.integers(2, 30),
-    ridge=st.sampled_from([0.001, 0.01, 1.0]), seed=st.integers(0, 99),
-)  # fmt: skip
+    num=st.integers(2, 40),
+    width=st.integers(2, 30),
+    ridge=st.sampled_from([0.001, 0.01, 1.0]),
+    seed=st.integers(0, 99),
+)
 def test_mahalanobis_is_the_dense_formula(num: int, width: int, ridge: float, seed: int) -> None:
     # Correlated features far from 0, as latents are.
     recent = normal(seed, num, width) @ normal(seed + 1, width, width) + 3

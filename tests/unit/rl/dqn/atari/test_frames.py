@@ -53,8 +53,13 @@ def slow_transition(steps: list[tuple], lane: int, start: int, n: int, *, bootst
         if terminated[lane] or truncated[lane]:
             break
     stops = terminated[lane] or (truncated[lane] and not bootstraps)
-    return {"s_tm1": steps[start][0][lane], "a": steps[start][1][lane], "r": total,
-            "discount": 0.0 if stops else power, "s_t": s_t[lane]}  # fmt: skip
+    return {
+        "s_tm1": steps[start][0][lane],
+        "a": steps[start][1][lane],
+        "r": total,
+        "discount": 0.0 if stops else power,
+        "s_t": s_t[lane],
+    }
 
 
 def assert_samples_equal(
@@ -62,8 +67,11 @@ def assert_samples_equal(
 ) -> None:
     """Every sample is a transition that begins in one of those rows, and every such one comes."""
     lanes = len(steps[0][1])
-    at = {tuple(steps[row][0][lane, -1].flat[-2:].tolist()): (row, lane)
-          for row in range(len(steps)) for lane in range(lanes)}  # fmt: skip
+    at = {
+        tuple(steps[row][0][lane, -1].flat[-2:].tolist()): (row, lane)
+        for row in range(len(steps))
+        for lane in range(lanes)
+    }
     allowed = {(row, lane) for row in range(oldest, newest + 1) for lane in range(lanes)}
     rng, seen = np.random.default_rng(0), set()
     for _ in range(20):
@@ -97,9 +105,14 @@ def assert_samples_equal(
     seed=st.integers(0, 1000),
 )
 def test_samples_equal_whole_stacks(
-    num_lanes: int, start_rows: int, num_rows: int, n: int, mean_length: float,
-    bootstraps: bool, seed: int,
-) -> None:  # fmt: skip
+    num_lanes: int,
+    start_rows: int,
+    num_rows: int,
+    n: int,
+    mean_length: float,
+    bootstraps: bool,
+    seed: int,
+) -> None:
     games = Games(num_lanes, np.random.default_rng(seed), mean_length)
     replay = FrameReplay(
         start_rows * num_lanes, num_lanes, discount=GAMMA, n_step=n, bootstrap_at_limit=bootstraps

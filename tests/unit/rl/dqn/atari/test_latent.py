@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.dqn.atari.mbe import LatentDynamics

@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.rl.dqn.atari.config import LatentMbeConfig
 from mlscale.rl.dqn.atari.density import LowRankGaussian, Neighbours

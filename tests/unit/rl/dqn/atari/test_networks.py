@@ -1,7 +1,7 @@
 """Networks from frames to action values: sizes, number formats, first weights."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.rl.dqn.atari.networks import SIZES, Latents, make_network
 
@@ -90,7 +90,7 @@ def test_a_seed_gives_one_network_and_leaves_torch_s_own_draws_alone() -> None:
     assert not torch.equal(first(frames()), other(frames()))
 
 
-def test_a_duelling_head_follows_the_encoder() -> None:
+def test_a_dueling_head_follows_the_encoder() -> None:
     network = make_network("small", 5, head="duelling")
     values_NA = network(frames())
     features_ND = network.features(frames())

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - networks are compared here
+import torch
 
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError

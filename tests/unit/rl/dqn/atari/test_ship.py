@@ -114,8 +114,9 @@ def test_other_games_that_ship_already_are_kept(
     second = evaluation_of(eval_run, alien, "f")
     both = ship([alien], [second], folder=out)
     assert {agent: list(games) for agent, games in both.items()} == {
-        "dqn": ["alien"], "dqn_mbe": ["pong"]
-    }  # fmt: skip
+        "dqn": ["alien"],
+        "dqn_mbe": ["pong"],
+    }
     assert shipped.read_manifest(out) == both
     assert len(list(out.glob("*.safetensors"))) == 2
     assert list(ship([alien], [second], folder=out, fresh=True)) == ["dqn"]

@@ -31,8 +31,13 @@ def folder(tmp_path: Path) -> Path:
         data = to_bytes({key: value.numpy() for key, value in network.state_dict().items()}, game)
         file = f"dqn_mbe-{game}.safetensors"
         (tmp_path / file).write_bytes(data)
-        games[game] = {"file": file, "sha256": digest(data), "network": "small",
-                       "action_ids": list(ALL), "frames": frames}  # fmt: skip
+        games[game] = {
+            "file": file,
+            "sha256": digest(data),
+            "network": "small",
+            "action_ids": list(ALL),
+            "frames": frames,
+        }
     write(tmp_path, {"dqn_mbe": games})
     return tmp_path
 

@@ -42,11 +42,15 @@ def test_an_agent_of_two_games(train_run: MakeRun) -> None:
         "weights rounded to float16, as they ship"
     )
     assert entry.checkpoints == {
-        "pong": pong / "checkpoints" / "100", "alien": alien / "checkpoints" / "50"
-    }  # fmt: skip
+        "pong": pong / "checkpoints" / "100",
+        "alien": alien / "checkpoints" / "50",
+    }
     assert entry.weights["alien"] == {
-        "sha256": read_trained(alien).sha256, "run": str(alien), "step": 50, "frames": 200
-    }  # fmt: skip
+        "sha256": read_trained(alien).sha256,
+        "run": str(alien),
+        "step": 50,
+        "frames": 200,
+    }
     assert agent_of_runs([pong]).train_frames == 400
     made = entry.factory(Task(game="alien", action_ids=tuple(range(18))))
     assert isinstance(made, SamplingAgent)
@@ -65,11 +69,13 @@ def test_what_cannot_be_played(train_run: MakeRun, tmp_path: Path) -> None:
     other, empty = train_run("o", agent="dqn", game="alien"), train_run("e", steps=())
     assert error_of(pong, again) == ("two of the runs trained pong", "name one run a game")
     assert error_of(pong, other) == (
-        "the runs trained different agents: dqn, dqn_mbe", "evaluate one at a time",
-    )  # fmt: skip
+        "the runs trained different agents: dqn, dqn_mbe",
+        "evaluate one at a time",
+    )
     assert error_of(empty) == (
-        f"{empty} has no checkpoint yet", "name a run that was trained further",
-    )  # fmt: skip
+        f"{empty} has no checkpoint yet",
+        "name a run that was trained further",
+    )
     gone = pong / "checkpoints" / "7"
     assert error_of(gone)[0].startswith(f"{gone} is not a readable checkpoint")
     config = json.loads((again / "config.json").read_text())

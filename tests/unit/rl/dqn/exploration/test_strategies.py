@@ -2,10 +2,10 @@
 
 import math
 
-import gymnasium  # noqa: TID253 - every test here needs it
+import gymnasium
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.core.errors import UserError
 from mlscale.rl.dqn.config import MbeConfig, RndConfig

@@ -5,13 +5,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - every test here needs it
-from torch import nn  # noqa: TID253 - every test here needs it
+import torch
+from torch import nn
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.rl.dqn.config import ExploreConfig, LearnConfig
 from mlscale.rl.dqn.exploration.schedule import epsilon_at, linear, multiplicative
-from mlscale.rl.dqn.learning.duelling import DuellingHead
+from mlscale.rl.dqn.learning.dueling import DuellingHead
 from mlscale.rl.dqn.learning.gradients import FusedAdam, clip_norm, differentiable
 from mlscale.rl.dqn.learning.learner import Learner, double_target, huber, mse, plain_target
 from mlscale.rl.dqn.learning.networks import (
@@ -46,10 +46,14 @@ class Wrapped(nn.Module):
 
 def a_batch(reward: float = 1.0, weights: tuple[float, float] = (0.5, 0.5)) -> Batch:
     return Batch(
-        torch.tensor([[0.1, 0.2], [0.3, -0.4]]), torch.tensor([0, 1]),
-        torch.tensor([reward, -2.0]), torch.tensor([0.9, 0.0]),
-        torch.tensor([[0.5, 0.6], [0.7, 0.8]]), torch.tensor(weights), torch.tensor([0, 1]),
-    )  # fmt: skip
+        torch.tensor([[0.1, 0.2], [0.3, -0.4]]),
+        torch.tensor([0, 1]),
+        torch.tensor([reward, -2.0]),
+        torch.tensor([0.9, 0.0]),
+        torch.tensor([[0.5, 0.6], [0.7, 0.8]]),
+        torch.tensor(weights),
+        torch.tensor([0, 1]),
+    )
 
 
 def test_plain_targets_by_hand() -> None:
@@ -234,7 +238,7 @@ def test_there_is_no_mirror_of_other_layers() -> None:
         NumpyNetwork(nn.Sequential(nn.Tanh()))
 
 
-def test_duelling_values_by_hand() -> None:
+def test_dueling_values_by_hand() -> None:
     head = DuellingHead(1, 1, 3)
     for stream, outputs in ((head.value, [[2.0]]), (head.advantage, [[0.0], [3.0], [6.0]])):
         stream[0].weight.data.fill_(1.0)
@@ -247,15 +251,19 @@ def test_duelling_values_by_hand() -> None:
 def test_the_streams_share_all_hidden_layers_but_the_last() -> None:
     network = make_value_network(3, 4, LearnConfig(hidden=(6, 5), head="duelling"), rng())
     assert [tuple(p.shape) for p in network.parameters() if p.ndim == 2] == [
-        (6, 3), (5, 6), (1, 5), (5, 6), (4, 5)
-    ]  # fmt: skip
+        (6, 3),
+        (5, 6),
+        (1, 5),
+        (5, 6),
+        (4, 5),
+    ]
     bounds = [glorot_bound(*p.shape) for p in network.parameters() if p.ndim == 2]
     weights = [p for p in network.parameters() if p.ndim == 2]
     assert all(w.abs().max() <= bound for w, bound in zip(weights, bounds, strict=True))
     assert not any(p.any() for p in network.parameters() if p.ndim == 1)
 
 
-def test_duelling_without_a_hidden_layer_is_refused() -> None:
+def test_dueling_without_a_hidden_layer_is_refused() -> None:
     with pytest.raises(UserError, match="a duelling head needs a hidden layer"):
         LearnConfig(hidden=(), head="duelling")
 

@@ -1,7 +1,7 @@
 """The fused optimizer against torch's own, on the networks that it is for."""
 
 import pytest
-import torch  # noqa: TID253 - every test here needs it
+import torch
 
 from mlscale.rl.dqn.atari.networks import SIZES, make_network
 from mlscale.rl.dqn.learning.gradients import FusedAdam

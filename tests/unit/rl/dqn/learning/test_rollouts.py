@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - tensors are compared here
-from torch import nn  # noqa: TID253
+import torch
+from torch import nn
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.dqn.config import RolloutConfig

@@ -61,9 +61,13 @@ def test_samples_equal_a_slow_loop(n: int, bootstraps: bool, num_rows: int) -> N
         replay.add(s, np.full(lanes, row), r, s + 0.5, terminated, truncated)
         for lane in range(lanes):
             history[lane].append(
-                {"r": r[lane], "terminated": terminated[lane], "truncated": truncated[lane],
-                 "s_t": s[lane, 0] + 0.5}
-            )  # fmt: skip
+                {
+                    "r": r[lane],
+                    "terminated": terminated[lane],
+                    "truncated": truncated[lane],
+                    "s_t": s[lane, 0] + 0.5,
+                }
+            )
     batch = replay.sample(500, rng)
     seen = set()
     for i in range(500):

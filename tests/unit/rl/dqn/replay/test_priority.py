@@ -1,8 +1,8 @@
-"""Prioritised replay: who is drawn how often, with what weight, and that it saves whole."""
+"""Prioritized replay: who is drawn how often, with what weight, and that it saves whole."""
 
 import numpy as np
 import pytest
-import torch  # noqa: TID253 - errors are tensors
+import torch
 
 from mlscale.rl.dqn.atari.frames import FrameReplay
 from mlscale.rl.dqn.config import LearnConfig

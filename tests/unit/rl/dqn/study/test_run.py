@@ -21,8 +21,8 @@ from mlscale.rl.dqn.config import (
 )
 from mlscale.rl.dqn.explore import Cells
 from mlscale.rl.dqn.study import run as study
-from mlscale.rl.dqn.study.outcome import compare
 from mlscale.rl.dqn.study.report import agents_table, differences_table
+from mlscale.rl.dqn.study.results import compare
 from mlscale.rl.dqn.train import run as train
 from mlscale.rl.dqn.training.episodes import learning_curve, make_grid
 

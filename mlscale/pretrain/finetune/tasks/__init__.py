@@ -1,0 +1,1 @@
+"""Labeled texts, wherever they are from."""

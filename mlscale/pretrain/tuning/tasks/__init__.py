@@ -1,1 +1,0 @@
-"""Labelled texts, wherever they are from."""

@@ -1,0 +1,346 @@
+"""Stepping in wherever a model multiplies by one of its matrices, whichever code does it.
+
+Hooks on modules miss much: `nn.MultiheadAttention` multiplies by its output projection without
+calling it, and fused experts are no modules. So functions are watched instead of modules: each of
+torch's products is looked at, and one whose weight is a known matrix (by its memory) is handed to
+a handler. The fast paths that torch's encoder layers take switch themselves off meanwhile, and
+`nn.MultiheadAttention` runs with each of its products on its own.
+
+Shape letters: R rows, as in tokens; I, O input and output features; L output positions of a
+convolution; N queries; S keys; B batch or images; E features; H heads; D features of a head.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+
+from mlscale.quant.linears import Linear
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+
+@dataclass(frozen=True, slots=True)
+class Product:
+    """One multiplication by a matrix, about to be done.
+
+    Args:
+        linear: The matrix.
+        x: (..., I) what comes in, as the model has it; (R, I) patches of a convolution.
+        exact: Returns what the model would have got.
+        shaped: From a product (R, O) without bias, which it takes over, to what the model expects.
+    """
+
+    linear: Linear
+    x: Tensor
+    exact: Callable[[], Tensor]
+    shaped: Callable[[Tensor], Tensor]
+
+    @property
+    def rows(self) -> Tensor:
+        """What comes in (R, I)."""
+        return self.x.reshape(-1, self.x.shape[-1])
+
+
+class Handler(Protocol):
+    """Takes over a multiplication."""
+
+    def __call__(self, product: Product) -> Tensor:
+        """Return the product that the model is to use."""
+
+
+@contextlib.contextmanager
+def intercepted(model: nn.Module, linears: Sequence[Linear], handler: Handler) -> Iterator[None]:
+    """Give every multiplication by one of `linears` to a handler.
+
+    Args:
+        model: The model that will run.
+        linears: Its matrices.
+        handler: Called each time; what it computes itself is not intercepted.
+    """
+    with _experts_one_by_one(model), _Interception(linears, handler):
+        yield
+
+
+@contextlib.contextmanager
+def _experts_one_by_one(model: nn.Module) -> Iterator[None]:
+    """Let transformers multiply by each expert on its own."""
+    name = "_experts_implementation"
+    configs = {id(one.config): one.config for one in model.modules() if hasattr(one, "config")}
+    before = [(config, getattr(config, name, None)) for config in configs.values()]
+    changed = [(config, value) for config, value in before if value not in (None, "eager")]
+    for config, _ in changed:
+        setattr(config, name, "eager")
+    try:
+        yield
+    finally:
+        for config, value in changed:
+            setattr(config, name, value)
+
+
+class _Interception(TorchFunctionMode):
+    def __init__(self, linears: Sequence[Linear], handler: Handler) -> None:
+        super().__init__()
+        self._handler = handler
+        self._linears = {_key(linear.tensor): linear for linear in linears}
+        self._whole_experts: dict[tuple[int, int], list[Linear]] = {}
+        for linear in linears:
+            if linear.kind == "expert":
+                whole = getattr(linear.module, linear.parameter)
+                self._whole_experts.setdefault(_key(whole), []).append(linear)
+        self._watched: dict[Any, Callable[..., Tensor | None]] = {
+            F.linear: self._linear,
+            torch.addmm: self._addmm,
+            torch.matmul: self._matmul,
+            torch.mm: self._matmul,
+            torch.bmm: self._bmm,
+            torch.conv1d: self._convolution,
+            torch.conv2d: self._convolution,
+            torch.Tensor.matmul: self._matmul,
+            torch.Tensor.__matmul__: self._matmul,
+            torch.Tensor.mm: self._matmul,
+        }
+
+    def __torch_function__(
+        self,
+        func: Any,
+        types: Any,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        """Look at a call of torch."""
+        kwargs = kwargs or {}
+        if func is F.multi_head_attention_forward:
+            with self:
+                attended = attend(*args, **kwargs)
+            return func(*args, **kwargs) if attended is None else attended
+        watched = self._watched.get(func)
+        taken = watched(func, *args, **kwargs) if watched else None
+        return func(*args, **kwargs) if taken is None else taken
+
+    def _find(self, tensor: Any, *, transposed: bool) -> Linear | None:
+        """Return the layer whose weight a tensor views as (O, I), or as (I, O) if `transposed`."""
+        linear = self._linears.get(_key(tensor)) if isinstance(tensor, Tensor) else None
+        if linear is None or tensor.dim() != 2 or linear.tensor.dim() != 2:
+            return None
+        view_OI = tensor.T if transposed else tensor
+        return linear if _get_layout(view_OI) == _get_layout(linear.weight) else None
+
+    def _linear(
+        self,
+        func: Any,
+        input: Tensor,  # noqa: A002
+        weight: Tensor,
+        bias: Tensor | None = None,
+    ) -> Tensor | None:
+        linear = self._find(weight, transposed=False)
+        if linear is None:
+            return None
+        return self._handler(
+            Product(
+                linear,
+                input,
+                lambda: func(input, weight, bias),
+                lambda y_RO: _with_bias(y_RO, bias).view(*input.shape[:-1], -1),
+            )
+        )
+
+    def _addmm(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
+        if kwargs or len(args) != 3:  # scaled by alpha or beta, or written to `out`
+            return None
+        bias, x_RI, weight = args
+        linear = self._find(weight, transposed=True)
+        if linear is None:
+            return None
+        exact = lambda: func(*args)  # noqa: E731 - one line of the product
+        return self._handler(Product(linear, x_RI, exact, lambda y_RO: y_RO.add_(bias)))
+
+    def _matmul(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
+        """Handle `x @ weight.T`, as in Falcon, and `weight @ x`, as in Mamba's `dt_proj`."""
+        if kwargs or len(args) != 2:
+            return None
+        left, right = args
+        if linear := self._find(right, transposed=True):
+            return self._handler(_unbiased(linear, left, lambda: func(left, right)))
+        if (linear := self._find(left, transposed=False)) and right.dim() > 1:
+            return self._handler(_unbiased(linear, right.mT, lambda: func(left, right).mT)).mT
+        return None
+
+    def _bmm(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
+        if kwargs or len(args) != 2:
+            return None
+        x, weight = args
+        experts = self._whole_experts.get(_key(weight))
+        if experts is None or not experts[0].transposed:
+            return None
+        triples = zip(experts, x, weight, strict=True)
+        return torch.stack([self._handler(_bare(*triple)) for triple in triples])
+
+    def _convolution(
+        self,
+        func: Any,
+        input: Tensor,  # noqa: A002
+        weight: Tensor,
+        bias: Tensor | None = None,
+        stride: Any = 1,
+        padding: Any = 0,
+        dilation: Any = 1,
+        groups: int = 1,
+    ) -> Tensor | None:
+        linear = self._linears.get(_key(weight))
+        is_plain = groups == 1 and not isinstance(padding, str)
+        if linear is None or weight.shape != linear.tensor.shape or not is_plain:
+            return None
+        is_batch = input.dim() == weight.dim()
+        images = input if is_batch else input[None]
+        patches = _patches(images, weight.shape[2:], stride, padding, dilation)
+        patches_BLI, size = patches.flatten(1, -2), patches.shape[1:-1]
+        exact = lambda: func(input, weight, bias, stride, padding, dilation, groups)  # noqa: E731
+
+        def shaped(y_RO: Tensor) -> Tensor:
+            y_BOL = _with_bias(y_RO, bias).view(len(images), -1, len(weight)).transpose(1, 2)
+            y = y_BOL.reshape(len(images), len(weight), *size)
+            return y if is_batch else y[0]
+
+        return self._handler(Product(linear, patches_BLI, exact, shaped))
+
+
+def _key(tensor: Tensor) -> tuple[int, int]:
+    """Return what tells a matrix from all other memory: parts begin where others do not."""
+    return tensor.data_ptr(), tensor.numel()
+
+
+def _get_layout(matrix: Tensor) -> list[tuple[int, int]]:
+    """Return sizes and strides; the stride of a dimension of size 1 is arbitrary."""
+    sides = zip(matrix.shape, matrix.stride(), strict=True)
+    return [(size, stride if size > 1 else 0) for size, stride in sides]
+
+
+def _unbiased(linear: Linear, x: Tensor, exact: Callable[[], Tensor]) -> Product:
+    return Product(linear, x, exact, lambda y_RO: y_RO.view(*x.shape[:-1], -1))
+
+
+def _bare(linear: Linear, x_RI: Tensor, w_IO: Tensor) -> Product:
+    return Product(linear, x_RI, lambda: x_RI @ w_IO, lambda y_RO: y_RO)
+
+
+def _with_bias(y_RO: Tensor, bias: Tensor | None) -> Tensor:
+    return y_RO if bias is None else y_RO.add_(bias)
+
+
+def _patches(x: Tensor, kernel: Sequence[int], stride: Any, padding: Any, dilation: Any) -> Tensor:
+    """Return the patches (B, *sides, I) of sounds or images (B, channels, *sides)."""
+    steps, pads, spreads = (
+        np.broadcast_to(one, len(kernel)).tolist() for one in (stride, padding, dilation)
+    )
+    x = F.pad(x, [pad for pad in reversed(pads) for _ in range(2)]).movedim(1, -1)
+    for side, (width, step, spread) in enumerate(zip(kernel, steps, spreads, strict=True), start=1):
+        x = x.unfold(side, spread * (width - 1) + 1, step)[..., ::spread]
+    return x.flatten(1 + len(kernel))
+
+
+Attended = tuple["Tensor", "Tensor | None"]
+
+
+def attend(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    embed_dim_to_check: int,
+    num_heads: int,
+    in_proj_weight: Tensor | None,
+    in_proj_bias: Tensor | None,
+    bias_k: Tensor | None,
+    bias_v: Tensor | None,
+    add_zero_attn: bool,
+    dropout_p: float,
+    out_proj_weight: Tensor,
+    out_proj_bias: Tensor | None,
+    **options: Any,
+) -> Attended | None:
+    """Return what `torch.nn.functional.multi_head_attention_forward` does; it has the arguments.
+
+    Returns:
+        Outputs (N, B, E) and attention weights; None for what only torch's own code does: extra
+        keys, keys given beforehand, and dropout.
+    """
+    drops = options.get("training", True) and dropout_p > 0
+    given = (bias_k, bias_v, options.get("static_k"), options.get("static_v"))
+    if drops or add_zero_attn or any(one is not None for one in given):
+        return None
+    is_batched = query.dim() == 3
+    if not is_batched:
+        query, key, value = (one.unsqueeze(1) for one in (query, key, value))
+    q_BHND, k_BHSD, v_BHSD = (
+        _by_head(F.linear(x, weight, bias), num_heads)
+        for x, weight, bias in zip(
+            (query, key, value), *_projections(in_proj_weight, in_proj_bias, options), strict=True
+        )
+    )
+    wants_weights = options.get("need_weights", True)
+    mask = _mask(q_BHND, options.get("attn_mask"), options.get("key_padding_mask"))
+    mixed_BHND, weights_BHNS = _mix(q_BHND, k_BHSD, v_BHSD, mask, wants_weights=wants_weights)
+    num_queries, batch = query.shape[:2]
+    mixed_NBE = mixed_BHND.permute(2, 0, 1, 3).reshape(num_queries, batch, -1)
+    y_NBE = F.linear(mixed_NBE, out_proj_weight, out_proj_bias)
+    if weights_BHNS is not None and options.get("average_attn_weights", True):
+        weights_BHNS = weights_BHNS.mean(dim=1)
+    if not is_batched:
+        y_NBE = y_NBE.squeeze(1)
+        weights_BHNS = None if weights_BHNS is None else weights_BHNS.squeeze(0)
+    return y_NBE, weights_BHNS
+
+
+def _projections(
+    weight: Tensor | None, bias: Tensor | None, options: dict[str, Any]
+) -> tuple[list[Tensor], list[Tensor | None]]:
+    """Return the weights and biases of queries, keys and values."""
+    if weight is None or options.get("use_separate_proj_weight", False):
+        weights = [options[f"{letter}_proj_weight"] for letter in "qkv"]
+    else:
+        weights = list(weight.chunk(3))
+    return weights, [None] * 3 if bias is None else list(bias.chunk(3))
+
+
+def _by_head(x_NBE: Tensor, num_heads: int) -> Tensor:
+    """Return the features of each head (B, H, N, D)."""
+    return x_NBE.view(*x_NBE.shape[:2], num_heads, -1).permute(1, 2, 0, 3)
+
+
+def _mask(q_BHND: Tensor, attn_mask: Tensor | None, padding_BS: Tensor | None) -> Tensor | None:
+    """Return what is added to scores, (B or 1, H or 1, N or 1, S); None for nothing."""
+    batch, num_heads = q_BHND.shape[:2]
+    parts = []
+    if attn_mask is not None:
+        split = (batch, num_heads) if attn_mask.dim() == 3 else (1, 1)
+        parts.append(_added(attn_mask, q_BHND).view(*split, *attn_mask.shape[-2:]))
+    if padding_BS is not None:
+        parts.append(_added(padding_BS, q_BHND).reshape(-1, 1, 1, padding_BS.shape[-1]))
+    return sum(parts[1:], parts[0]) if parts else None
+
+
+def _added(mask: Tensor, like: Tensor) -> Tensor:
+    """Return a mask as numbers to add; True is what must not be seen."""
+    if mask.dtype != torch.bool:
+        return mask.to(like.dtype)
+    return torch.zeros_like(mask, dtype=like.dtype).masked_fill_(mask, float("-inf"))
+
+
+def _mix(
+    q_BHND: Tensor, k_BHSD: Tensor, v_BHSD: Tensor, mask: Tensor | None, *, wants_weights: bool
+) -> Attended:
+    """Return the values by attention (B, H, N, D), and its weights (B, H, N, S) where wanted."""
+    if not wants_weights:
+        return F.scaled_dot_product_attention(q_BHND, k_BHSD, v_BHSD, mask), None
+    scores_BHNS = q_BHND @ k_BHSD.transpose(2, 3) / q_BHND.shape[3] ** 0.5
+    weights_BHNS = (scores_BHNS if mask is None else scores_BHNS + mask).softmax(dim=3)
+    return weights_BHNS @ v_BHSD, weights_BHNS

@@ -1,0 +1,1 @@
+"""Linear layers that multiply integers, and models made of them."""

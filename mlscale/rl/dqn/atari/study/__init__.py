@@ -1,0 +1,1 @@
+"""`mlscale atari study`: agents trained on several games with several seeds."""

@@ -1,0 +1,41 @@
+"""The training runs of a study, found again from its directory."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.config import from_dict
+from mlscale.core.errors import UserError
+from mlscale.core.stored_runs import read_run
+from mlscale.rl.atari.games import parse_games
+from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+STUDY = "atari.study"
+
+
+def runs_by_game(path: Path) -> dict[str, Path] | None:
+    """Return the training runs of a study's first seed by game; None where the path is no study.
+
+    Args:
+        path: Whatever stands for an agent: a study's directory, a training run, a checkpoint.
+
+    Raises:
+        UserError: The study trained several agents, which cannot play together.
+    """
+    if not (path / "result.json").is_file():
+        return None
+    stored = read_run(path)
+    if stored.study != STUDY:
+        return None
+    config = from_dict(AtariStudyConfig, stored.config, where=str(path / "config.json"))
+    games = [game.rom_id for game in parse_games(config.games)]
+    if len(config.agents) > 1:
+        runs = [path / config.name_of(config.agents[0], game, config.seed) for game in games]
+        raise UserError(
+            f"{path} has runs of several agents: {', '.join(config.agents)}",
+            f"name those of one, as in --ckpt {','.join(map(str, runs))}",
+        )
+    return {game: path / config.name_of(config.agents[0], game, config.seed) for game in games}

@@ -1,0 +1,1 @@
+"""Tokenizers of all kinds, loaded, saved and exported."""

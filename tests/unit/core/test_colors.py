@@ -1,0 +1,42 @@
+"""The scale of colors: pale to dark without a turn, and text on it that can be read."""
+
+from __future__ import annotations
+
+import pytest
+
+from mlscale.core.colors import ANCHORS, BLACK, MIN_CONTRAST, WHITE, colour, contrast, ink
+
+LEVELS = [k / 200 for k in range(201)]
+
+
+@pytest.mark.parametrize("k", range(len(ANCHORS)))
+def test_anchors_are_evenly_spaced(k: int) -> None:
+    assert colour(k / (len(ANCHORS) - 1)) == ANCHORS[k]
+
+
+def test_between_anchors_channels_are_mixed() -> None:
+    # Half-way from fff bb e3 to fd dc 8a: (255 + 253) / 2, (251 + 220) / 2, (227 + 138) / 2.
+    assert colour(0.1) == "#feecb6"
+
+
+@pytest.mark.parametrize(("level", "expected"), [(-1.0, ANCHORS[0]), (7.0, ANCHORS[-1])])
+def test_beyond_the_ends_is_cut_off(level: float, expected: str) -> None:
+    assert colour(level) == expected
+
+
+def test_it_grows_darker_all_the_way() -> None:
+    lightness = [contrast(colour(level), BLACK) for level in LEVELS]
+    assert lightness == sorted(lightness, reverse=True)
+
+
+def test_text_can_be_read_on_every_color() -> None:
+    assert all(contrast(colour(level), ink(colour(level))) >= MIN_CONTRAST for level in LEVELS)
+    assert ink(ANCHORS[0]) == BLACK
+    assert ink(ANCHORS[-1]) == WHITE
+
+
+def test_contrast_is_that_of_the_guidelines() -> None:
+    assert contrast(BLACK, WHITE) == pytest.approx(21)
+    assert contrast(WHITE, WHITE) == 1
+    # A published example: #767676 is the lightest gray that passes 4.5 on white.
+    assert contrast("#767676", WHITE) >= 4.5 > contrast("#777777", WHITE)

@@ -1,0 +1,67 @@
+"""Files in archives of packages: read without writing any, damage told in one line."""
+
+import bz2
+import io
+import re
+import tarfile
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from mlscale.core.errors import UserError
+from mlscale.pretrain.finetune.tasks.files import members, tar_members
+
+TEXT = b"a line of text\n" * 50
+
+
+def tarred(name: str) -> bytes:
+    file = io.BytesIO()
+    with tarfile.open(fileobj=file, mode="w:gz") as archive:
+        entry = tarfile.TarInfo(name)
+        entry.size = len(TEXT)
+        archive.addfile(entry, io.BytesIO(TEXT))
+    return file.getvalue()
+
+
+def zipped(name: str, content: bytes, method: int) -> bytes:
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w", method) as archive:
+        archive.writestr(name, content)
+    return file.getvalue()
+
+
+def test_files_come_out_of_every_archive(tmp_path: Path) -> None:
+    path = tmp_path / "data"
+    for content in (zipped("a/x.txt", TEXT, zipfile.ZIP_DEFLATED), tarred("a/x.txt")):
+        path.write_bytes(content)
+        assert members(path, r"x\.txt") == {"a/x.txt": TEXT}
+
+
+@pytest.mark.parametrize(
+    "whole",
+    [
+        *(zipped("x.txt", TEXT, method) for method in (0, 8, 12, 14)),
+        tarred("x.txt"),
+    ],
+)
+def test_a_damaged_archive_is_one_error(tmp_path: Path, whole: bytes) -> None:
+    path = tmp_path / "data"
+    middle = len(whole) // 3
+    damaged = whole[:middle] + bytes(byte ^ 0xFF for byte in whole[middle : middle + 9])
+    path.write_bytes(damaged + whole[middle + 9 :])
+    with pytest.raises(UserError, match=f"^cannot read {path}: "):
+        members(path, r"x\.txt")
+
+
+def test_damage_below_another_archive_too(tmp_path: Path) -> None:
+    path = tmp_path / "data"
+    path.write_bytes(zipped("x.bz2", bz2.compress(TEXT)[:-9], zipfile.ZIP_STORED))
+    with pytest.raises(UserError, match=f"^cannot read {path}: "):
+        members(path, r"x\.bz2")
+    wanted = re.compile("x.txt")
+    assert tar_members(tarred("x.txt"), wanted) == {"x.txt": TEXT}
+    with pytest.raises(UserError, match=r"^cannot read the archive within: "):
+        tar_members(tarred("x.txt")[:-20], wanted)
+    with pytest.raises(UserError, match="has none of the files"):
+        tar_members(tarred("y.txt"), wanted)

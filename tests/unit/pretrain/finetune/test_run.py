@@ -1,0 +1,149 @@
+"""`mlscale pretrain finetune` with its jobs in this process: what is done is not done again."""
+
+import dataclasses
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mlscale.core.config import Seeded
+from mlscale.core.engine.jobs import Event, Finished, Job, Progress, Progressed, Recorded
+from mlscale.core.errors import UserError
+from mlscale.core.grid import Grid
+from mlscale.core.results import Result
+from mlscale.core.runs import Run, open_run
+from mlscale.pretrain.finetune import run as study
+from mlscale.pretrain.finetune.config import FinetuneConfig
+from mlscale.pretrain.finetune.job import tune_job, with_whole_paths
+from mlscale.pretrain.finetune.model import keep_best, kept_folder
+
+DONE: list[str] = []
+
+
+class Inline:
+    """An engine that runs one job after another where it is."""
+
+    def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[Event]:
+        assert work == "mlscale.pretrain.finetune.job:tune_job"
+        for job in jobs:
+            DONE.append(job.key)
+            for item in tune_job(job.payload, finished[job.key]):
+                if isinstance(item, Progress):
+                    yield Progressed(job, item.values)
+                elif item is not None:
+                    yield Recorded(job, item)
+            yield Finished(job)
+
+
+@pytest.fixture
+def config(
+    model_folder: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> FinetuneConfig:
+    monkeypatch.setattr(study, "engine_for", lambda *_, **__: Inline())
+    table = tmp_path / "words.csv"
+    table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
+    return FinetuneConfig(
+        ckpt=model_folder("finetune-only"), task=str(table), epochs=1, seeds=1, device="cpu"
+    )
+
+
+def finetune(config: FinetuneConfig, out: Path) -> Result:
+    DONE.clear()
+    run = open_run("pretrain.finetune", config, out=out)
+    result = study.run(config, run)
+    run.finish(result)
+    return result
+
+
+def test_more_seeds_and_baselines_join_earlier_ones(config: FinetuneConfig, tmp_path: Path) -> None:
+    first = finetune(config, tmp_path / "tuned")
+    assert DONE == ["trained, seed 0"]
+    assert first.protocol["measured_on"] == "test"
+    more = dataclasses.replace(config, seeds=2, floors=("random-start", "bag-of-words"))
+    result = finetune(more, tmp_path / "tuned")
+    assert DONE == [
+        "random-start, seed 0",
+        "bag-of-words, seed 0",
+        "trained, seed 1",
+        "random-start, seed 1",
+    ]
+    whole = finetune(more, tmp_path / "at-once")
+    assert result.tables == whole.tables
+    assert result.metrics["bag-of-words/accuracy"].value == 1.0
+    assert result.metrics["trained/accuracy"].n == 2
+    own, other = (tmp_path / name / "model" for name in ("tuned", "at-once"))
+    for name in ("config.json", "model.safetensors"):  # of the training that is best on dev
+        assert (own / name).read_bytes() == (other / name).read_bytes()
+    assert result.protocol["model"] == whole.protocol["model"]
+    assert not (tmp_path / "tuned" / "kept").exists()
+
+
+def test_the_best_model_is_kept(config: FinetuneConfig, tmp_path: Path) -> None:
+    run = open_run("pretrain.finetune", config, out=tmp_path / "tuned")
+    outcomes = [{"seed": seed, "dev": dev} for seed, dev in enumerate((0.5, 0.9, 0.9, 0.95))]
+    for seed in range(3):  # that of the last seed is not there, as from an earlier version
+        folder = kept_folder(tmp_path / "tuned", seed)
+        folder.mkdir(parents=True)
+        facts = {"mlscale_finetuned": {"seed": seed}}
+        (folder / "config.json").write_text(json.dumps(facts))
+    assert keep_best(run, outcomes) == {"seed": 1}
+    assert run.notes == ["the model of seed 3 was not kept"]
+    assert keep_best(run, outcomes) == {"seed": 1}
+
+
+def test_trainings_take_turns_on_devices(config: FinetuneConfig) -> None:
+    config = dataclasses.replace(config, seeds=3)
+    jobs = study.make_jobs(config, data="", devices=["cuda:0", "cuda:1"], folder=None)
+    assert [job.payload["device"] for job in jobs] == ["cuda:0", "cuda:1", "cuda:0"]
+
+
+def test_texts_that_changed_are_noticed(config: FinetuneConfig) -> None:
+    (job,) = study.make_jobs(config, data="another hash", devices=["cpu"], folder=None)
+    with pytest.raises(UserError, match="the texts of words have changed"):
+        list(tune_job(job.payload, ()))
+
+
+def test_results_are_not_taken_for_those_of_other_texts(
+    config: FinetuneConfig, tmp_path: Path
+) -> None:
+    finetune(config, tmp_path / "tuned")
+    table = Path(config.task)
+    table.write_text(table.read_text().replace("to write", "to sing"))
+    with pytest.raises(UserError, match="has results for other texts called words"):
+        finetune(config, tmp_path / "tuned")
+
+
+def test_names_of_tasks_are_no_paths(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    given = FinetuneConfig(ckpt=Path("run"), task="movies", data=Path("archive"))
+    found = with_whole_paths(given)
+    assert (found.ckpt, found.task, found.data) == (
+        tmp_path / "run",
+        "movies",
+        tmp_path / "archive",
+    )
+    for task, whole in (("hf:a/b", "hf:a/b"), ("a/b.csv", str(tmp_path / "a" / "b.csv"))):
+        assert with_whole_paths(dataclasses.replace(given, task=task)).task == whole
+
+
+def test_models_with_an_older_head_are_trained_anew_beside_new_ones() -> None:
+    old, new = (
+        {"model": "trained", "seed": seed, "outcome": "trained", **head}
+        for seed, head in ((0, {}), (1, {"head": "Classifier"}))
+    )
+    words = {"model": "bag-of-words", "seed": 0, "outcome": "trained"}
+    keys = ["trained, seed 0", "trained, seed 1", "bag-of-words, seed 0", "trained, seed 2"]
+    run = Run("pretrain.finetune", Seeded())
+    run.records = [old, new, words]
+    finished = Grid(work="", jobs=[Job(key, {}) for key in keys[:3]], key_of=study.key_of)
+    assert study.without_older_heads(run, finished) is finished
+    grid = Grid(work="", jobs=[Job(key, {}) for key in keys], key_of=study.key_of)
+    assert study.without_older_heads(run, grid).finished(run) == {
+        keys[0]: [],
+        keys[1]: [new],
+        keys[2]: [words],
+        keys[3]: [],
+    }
+    assert len(run.notes) == 1

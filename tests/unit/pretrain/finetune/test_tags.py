@@ -1,0 +1,140 @@
+"""Tags of words in all the ways that files write them, and the spans that they make."""
+
+from pathlib import Path
+
+import pytest
+
+from mlscale.core.errors import UserError
+from mlscale.pretrain.finetune.tasks.base import Example
+from mlscale.pretrain.finetune.tasks.columns import Columns
+from mlscale.pretrain.finetune.tasks.conll import read_conll
+from mlscale.pretrain.finetune.tasks.registry import load_task
+from mlscale.pretrain.finetune.tasks.tags import Span, have_spans, span_scores, spans_of, with_spans
+
+
+@pytest.mark.parametrize(
+    ("tags", "expected"),
+    [
+        ("O O", set()),
+        ("B-PER I-PER O B-LOC", {Span(0, 1, "PER"), Span(3, 3, "LOC")}),
+        ("B-PER B-PER", {Span(0, 0, "PER"), Span(1, 1, "PER")}),
+        ("I-PER I-PER O I-LOC", {Span(0, 1, "PER"), Span(3, 3, "LOC")}),
+        ("B-PER I-LOC", {Span(0, 0, "PER"), Span(1, 1, "LOC")}),
+        ("B-PER E-PER S-PER O", {Span(0, 1, "PER"), Span(2, 2, "PER")}),
+        ("B-PER E-PER I-PER", {Span(0, 1, "PER"), Span(2, 2, "PER")}),
+    ],
+)
+def test_spans_of_every_way_to_tag(tags: str, expected: set[Span]) -> None:
+    assert spans_of(tags.split()) == expected
+
+
+def test_scores_count_whole_spans_of_the_right_kind() -> None:
+    true = ["B-PER I-PER O B-LOC", "B-ORG O", "O O"]
+    told = ["B-PER I-PER O B-ORG", "B-ORG I-ORG", "O B-LOC"]
+    # Three spans there are, four are told, one is right: the others end elsewhere or are of
+    # another kind.
+    found = span_scores([one.split() for one in true], [one.split() for one in told])
+    assert found == {
+        "span_precision": pytest.approx(1 / 4),
+        "span_recall": pytest.approx(1 / 3),
+        "span_f1": pytest.approx(2 / 7),
+    }
+
+
+def test_no_spans_at_all_is_no_division_by_nought() -> None:
+    assert set(span_scores([["O"]], [["O"]]).values()) == {0.0}
+
+
+def write(folder: Path, files: dict[str, str]) -> Path:
+    for name, content in files.items():
+        (folder / name).write_text(content, encoding="utf-8")
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("tags", "expected"),
+    [
+        ("O B-PER L-PER U-LOC", "O B-PER I-PER B-LOC"),  # BILOU
+        ("O B-PER E-PER S-LOC", "O B-PER I-PER B-LOC"),  # IOBES
+        ("I-PER I-PER B-PER O", "B-PER I-PER B-PER O"),  # IOB1
+        ("B-PER I-PER B-PER O", "B-PER I-PER B-PER O"),
+        ("PER PER LOC O O O O", "B-PER I-PER B-LOC O O O O"),  # kinds alone
+        ("B I O B", "B I O B"),
+    ],
+)
+def test_spans_are_written_in_one_way(tags: str, expected: str) -> None:
+    assert with_spans([tags.split()]) == [expected.split()]
+
+
+def test_parts_of_speech_are_no_spans_though_one_is_called_o() -> None:
+    assert with_spans([["O", "V", "N", "P"]]) is None
+    assert with_spans([["DET", "NOUN"]]) is None
+    assert not have_spans(["O", "V"])
+
+
+UNIVERSAL = """# newdoc id = one
+# text = Zum 10 000
+1-2\tZum\t_\t_\t_\t_\t_\t_\t_\t_
+1\tZu\tzu\tADP\tAPPR\t_\t3\tcase\t_\t_
+2\tdem\tder\tDET\tART\t_\t3\tdet\t_\t_
+3\t10 000\t10000\tNUM\tCARD\t_\t0\troot\t_\t_
+3.1\tist\tsein\tAUX\tVAFIN\t_\t_\t_\t0:cop\t_
+"""
+GERMEVAL = """#\thttp://de.wikipedia.org/wiki/Berlin\t[2010-03-05]
+1\tUni\tB-ORG\tO
+2\tBerlin\tI-ORG\tB-LOC
+"""
+
+
+@pytest.mark.parametrize(
+    ("content", "label", "text", "tags"),
+    [
+        (UNIVERSAL, None, "Zu dem 10\xa0000", "ADP DET NUM"),
+        (UNIVERSAL, "xpos", "Zu dem 10\xa0000", "APPR ART CARD"),
+        (GERMEVAL, None, "Uni Berlin", "B-ORG I-ORG"),
+        (GERMEVAL, "4", "Uni Berlin", "O B-LOC"),
+        ("# id 88c5\tdomain=en\nit _ _ O\n#wow _ _ B-X\n", None, "it #wow", "O B-X"),
+        ("10\xa0000 O\nEuro O\n", None, "10\xa0000 Euro", "O O"),
+        ("EU NNP B-NP B-ORG\n# SYM O O\n", "2", "EU #", "NNP SYM"),
+    ],
+)
+def test_a_sentence_of_each_form(
+    content: str, label: str | None, text: str, tags: str, tmp_path: Path
+) -> None:
+    write(tmp_path, {"a.conll": content})
+    (found,), notes = read_conll(tmp_path / "a.conll", label)
+    assert bool(notes) == (content == GERMEVAL and label is None)  # that inner spans are left out
+    assert (found.text, found.label) == (text, tags)
+
+
+def test_a_column_that_conll_u_does_not_have(tmp_path: Path) -> None:
+    write(tmp_path, {"a.conllu": UNIVERSAL})
+    with pytest.raises(UserError, match="has no column 'xpas'") as caught:
+        load_task(str(tmp_path / "a.conllu"), columns=Columns(label="xpas"))
+    assert caught.value.hint == "did you mean --label xpos?"
+
+
+def test_words_and_tags_as_conll_has_them(tmp_path: Path) -> None:
+    train = "-DOCSTART- -X- O O\n\nU.N. NNP I-NP B-ORG\nheads VBZ I-VP O\n\n\nto TO O O\n"
+    folder = write(
+        tmp_path,
+        {"eng.train": train, "eng.testa": "Oslo NNP O B-LOC\n", "eng.testb": "it PRP O O\n"},
+    )
+    task = load_task(str(folder))
+    assert task.train == (
+        Example("U.N. heads", "B-ORG O", group="document at line 1"),
+        Example("to", "O", group="document at line 1"),
+    )
+    assert (task.kind, task.headline, task.labels) == ("tags", "span_f1", ("B-ORG", "O"))
+    assert task.targets(task.dev) == [[-1]]  # a tag that is not learnt
+    assert len(task.test) == 1
+
+
+def test_sentences_of_one_document_stay_together(tmp_path: Path) -> None:
+    documents = (f"-DOCSTART- O\n\nword{n} O\nhere B-X\n\nthe O\nend O\n" for n in range(10))
+    write(tmp_path, {"all.txt": "\n".join(documents)})
+    task = load_task(str(tmp_path / "all.txt"))
+    documents_of = [{one.group for one in part} for part in (task.train, task.dev, task.test)]
+    assert [len(one) for one in documents_of] == [7, 1, 2]
+    assert len(set.union(*documents_of)) == 10
+    assert task.notes == ("3 of 6 texts held out are also learnt from",)  # "the end"

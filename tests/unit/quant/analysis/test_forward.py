@@ -1,0 +1,169 @@
+"""Models of images and sounds, with random weights: what they give is judged by its kind."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from transformers import (
+    DetrConfig,
+    DetrForObjectDetection,
+    Dinov2Config,
+    Dinov2Model,
+    Gemma2Config,
+    Gemma2ForCausalLM,
+    ResNetConfig,
+    ResNetForImageClassification,
+    ResNetModel,
+    ViTConfig,
+    ViTForImageClassification,
+    Wav2Vec2Config,
+    Wav2Vec2ForCTC,
+    WhisperConfig,
+    WhisperForConditionalGeneration,
+)
+
+from mlscale.core.data.source import Source
+from mlscale.quant.analysis.prober import Prober
+from mlscale.quant.calibration.examples import Examples
+
+SOURCE = Source(name="noise", origin="", version="", licence="", sha256="", hashed="")
+VIT: dict[str, Any] = {
+    "hidden_size": 32,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "image_size": 32,
+    "patch_size": 8,
+}
+RESNET = ResNetConfig(
+    embedding_size=8,
+    hidden_sizes=[8, 24],
+    depths=[1, 1],
+    layer_type="basic",
+    out_features=["stage2"],
+    num_labels=5,
+)
+
+
+WIDTHS = {
+    "vit": 5,
+    "dinov2": 32,
+    "resnet": 5,
+    "resnet without a head": 24,
+    "detr": 4,
+    "whisper": 60,
+    "wav2vec2": 20,
+}
+"""Classes, words or features of each position."""
+
+
+def make(name: str) -> Any:
+    torch.manual_seed(0)
+    if name == "detr":
+        config = DetrConfig(
+            use_timm_backbone=False,
+            use_pretrained_backbone=False,
+            backbone=None,
+            backbone_config=RESNET,
+            d_model=32,
+            encoder_layers=1,
+            decoder_layers=1,
+            encoder_attention_heads=4,
+            decoder_attention_heads=4,
+            encoder_ffn_dim=32,
+            decoder_ffn_dim=32,
+            num_queries=6,
+            num_labels=3,
+        )
+        return DetrForObjectDetection(config)
+    if name == "whisper":
+        config = WhisperConfig(
+            vocab_size=60,
+            d_model=32,
+            encoder_layers=1,
+            decoder_layers=1,
+            num_mel_bins=8,
+            encoder_attention_heads=4,
+            decoder_attention_heads=4,
+            encoder_ffn_dim=32,
+            decoder_ffn_dim=32,
+            max_source_positions=20,
+            pad_token_id=0,
+            bos_token_id=1,
+            eos_token_id=2,
+            decoder_start_token_id=3,
+            suppress_tokens=None,
+        )
+        return WhisperForConditionalGeneration(config)
+    if name == "wav2vec2":
+        sizes = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 4}
+        waves = {"conv_dim": [8] * 7, "num_conv_pos_embeddings": 16}
+        return Wav2Vec2ForCTC(Wav2Vec2Config(**sizes, **waves, intermediate_size=32, vocab_size=20))
+    makers: dict[str, Any] = {
+        "vit": lambda: ViTForImageClassification(ViTConfig(**VIT, num_labels=5)),
+        "dinov2": lambda: Dinov2Model(Dinov2Config(**VIT)),
+        "resnet": lambda: ResNetForImageClassification(RESNET),
+        "resnet without a head": lambda: ResNetModel(RESNET),
+    }
+    return makers[name]()
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "measure"),
+    [
+        ("vit", "classes", "kl"),
+        ("dinov2", "hidden states", "hidden_sqnr_db"),
+        ("resnet", "classes", "kl"),
+        ("resnet without a head", "hidden states", "hidden_cosine"),
+        ("detr", "classes", "kl"),
+        ("whisper", "words", "perplexity"),
+        ("wav2vec2", "classes", "kl"),
+    ],
+)
+def test_each_kind_is_probed_as_a_whole(name: str, kind: str, measure: str) -> None:
+    rng = torch.Generator().manual_seed(0)
+    inputs: dict[str, torch.Tensor] = {"pixel_values": torch.randn(3, 32, 32, generator=rng)}
+    targets: tuple[torch.Tensor, ...] = ()
+    if name == "whisper":
+        ids = torch.tensor([3, 5, 6, 7])
+        inputs = {"input_features": torch.randn(8, 40, generator=rng), "decoder_input_ids": ids}
+        targets = (torch.tensor([5, 6, 7, 2]),)
+    if name == "wav2vec2":
+        inputs = {"input_values": torch.randn(4000, generator=rng)}
+    examples = Examples(inputs=(inputs,), targets=targets, source=SOURCE, kind="images")
+    prober = Prober(make(name).eval(), examples)
+    assert prober.kind == kind
+    with torch.inference_mode():
+        values = prober.forward({key: one[None] for key, one in inputs.items()}).values
+    assert values.shape[-1] == WIDTHS[name]
+    assert prober.coverage.share > 0.5
+    calibration = prober.calibrate()
+    outputs, whole = prober.measure(calibration, schemes=("w8a8",), whole=("w8a8",))
+    row = whole["w8a8"].row()
+    assert row[measure] is not None
+    assert row["damage"] > 0
+    measured = [one.db()["w8a8"] for one in outputs.by_name.values() if one.noise]
+    assert len(measured) > 0.5 * len(prober.linears)
+    predicted = prober.predict()
+    assert any(value > 0 for value in predicted.values())
+
+
+@pytest.mark.parametrize(("cap", "width"), [(None, 16), (0.1, 99)])
+def test_logits_wait_for_their_example_unless_the_model_changes_them(cap, width):
+    torch.manual_seed(0)
+    config = Gemma2Config(
+        vocab_size=99,
+        hidden_size=16,
+        intermediate_size=32,
+        num_hidden_layers=1,
+        head_dim=4,
+        final_logit_softcapping=cap,
+    )
+    model, ids = Gemma2ForCausalLM(config).eval(), torch.randint(3, 99, (3, 7))
+    examples = Examples(inputs=tuple({"input_ids": one} for one in ids), source=SOURCE, kind="ids")
+    with torch.inference_mode():
+        lean = Prober(model, examples).lean_forward({"input_ids": ids})
+        expected = model(ids).logits
+    assert lean.values.shape == (3, 7, width)
+    torch.testing.assert_close(torch.stack([lean.of_example(n) for n in range(3)]), expected)

@@ -1,0 +1,48 @@
+"""Words with the whitespace before them, against splitting lines."""
+
+from __future__ import annotations
+
+import re
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from mlscale.tokenize.evaluation.token_counts import TextCounts, lines_of
+
+TEXTS = st.text(st.sampled_from(" \t\r\n\x0b\u2028ab.é"), max_size=40)
+
+
+def test_places_in_lines() -> None:
+    counts = TextCounts.of("a b  c\n  b b \n\n   \r\na b")
+    assert counts.firsts == {"a": 2, "  b": 1, "   ": 1}
+    assert counts.inner == {" b": 3, "  c": 1}
+    assert counts.ends == {" ": 1}
+    assert (counts.num_words, counts.num_bytes) == (7, 6 + 6 + 3 + 3)
+
+
+@given(TEXTS)
+def test_every_character_of_every_line_is_counted(text: str) -> None:
+    counts = TextCounts.of(text)
+    lines = lines_of(text)
+    assert counts.num_words == len(text.split())
+    assert counts.num_bytes == sum(len(line.encode()) for line in lines)
+    firsts = [re.match(r"\s*\S*", line) for line in lines]
+    assert sorted(counts.firsts.elements()) == sorted(one.group() for one in firsts if one)
+
+
+def test_a_sample_of_lines_is_kept_from_time_to_time() -> None:
+    counts = TextCounts()
+    for number in range(25):
+        counts.add(f"line {number}\n" + 100_000 * "x")
+    assert [line for line in counts.sample if line.startswith("line")] == [
+        "line 0",
+        "line 10",
+        "line 20",
+    ]
+
+
+def test_blocks_are_one_text() -> None:
+    whole, parts = TextCounts.of("a b\nc d\n\ne f"), TextCounts()
+    for block in ("a b\n", "c d\n\n", "e f"):
+        parts.add(block)
+    assert (whole.firsts, whole.inner, whole.ends) == (parts.firsts, parts.inner, parts.ends)

@@ -1,0 +1,100 @@
+"""Tokens counted by distinct words against encoding every line."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from tokenizers import Tokenizer as Backend
+from tokenizers import models
+
+from mlscale.tokenize.evaluation.token_counts import TextCounts, count_tokens, lines_of
+from mlscale.tokenize.tokenizer.foreign import foreign
+from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.train.vocabularies import train_vocabulary
+from mlscale.tokenize.train.words import Words
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
+
+CORPUS = (
+    "the cat that sat; the hat, thatch and cats.\n  an indented line\twith tabs  \né où là\n" * 3
+)
+
+
+def trained(**kind: Any) -> Tokenizer:
+    words = Words()
+    words.add(CORPUS)
+    variant = Variant(**kind)
+    return tokenizer_from(
+        variant, train_vocabulary(variant, words, 330 if variant.byte_level else 70)
+    )
+
+
+TOKENIZERS = {
+    name: trained(**kind)
+    for name, kind in {
+        "bpe": {"model": "bpe", "spaces": "default"},
+        "bpe'": {"model": "bpe", "spaces": "prime"},
+        "wordpiece": {"model": "wordpiece", "spaces": "default"},
+        "unigram": {"model": "unigram", "spaces": "default"},
+        "unigram'": {"model": "unigram", "spaces": "prime"},
+        "bytes": {"model": "bpe", "spaces": "default", "byte_level": True},
+    }.items()
+}
+
+
+def by_line(tokenizer: Tokenizer, text: str, stream: Stream) -> Counter[int]:
+    return Counter(
+        int(number)
+        for encoded in tokenizer.encode_all(lines_of(text), stream=stream)
+        for number in encoded.ids_T
+    )
+
+
+@pytest.mark.parametrize("name", TOKENIZERS)
+@given(text=st.text(st.sampled_from("that  .,\t\nécsX\u3000"), max_size=60))
+def test_distinct_words_give_the_tokens_of_all_lines(name: str, text: str) -> None:
+    tokenizer = TOKENIZERS[name]
+    tokens = count_tokens(tokenizer, TextCounts.of(text))
+    for stream in ("kept", "removed"):
+        ids_V = tokens.stream(stream)
+        assert Counter({n: int(ids_V[n]) for n in ids_V.nonzero()[0]}) == by_line(
+            tokenizer, text, stream
+        )
+    assert not tokens.by_line
+
+
+@pytest.mark.parametrize("name", TOKENIZERS)
+def test_words_that_are_one_token(name: str) -> None:
+    tokenizer = TOKENIZERS[name]
+    tokens = count_tokens(tokenizer, TextCounts.of("the cat, the cats Xyz\n  thecat là"))
+    words = ["the", "cat", "the", "cats", "Xyz", "thecat", "là"]
+    cut = tokenizer.segment_all(words)
+    unknown = set() if tokenizer.byte_level else {"Xyz"}
+    whole = [
+        w for w, pieces in zip(words, cut, strict=True) if len(pieces) == 1 and w not in unknown
+    ]
+    assert tokens.num_letter_words == len(words)
+    assert tokens.num_whole == len(whole) > 0
+
+
+def test_a_letter_cut_into_its_bytes_is_not_whole() -> None:
+    tokens = count_tokens(TOKENIZERS["bytes"], TextCounts.of("\u00df the"))
+    assert tokens.removed_V.sum() == 3
+    assert (tokens.num_letter_words, tokens.num_whole) == (2, 1)
+
+
+def test_pieces_that_reach_across_words_are_found_out(tmp_path: Path) -> None:
+    pieces = {piece: number for number, piece in enumerate(("t", "o", " ", "b", "e", "to", "to "))}
+    backend = Backend(models.BPE(vocab=pieces, merges=[("t", "o"), ("to", " ")]))
+    tokenizer = foreign(backend, name="joined", path=tmp_path)
+    tokens = count_tokens(tokenizer, TextCounts.of("to be to\nto to"))
+    assert tokens.by_line
+    assert tokens.kept_V.tolist() == [0, 0, 1, 1, 1, 2, 2]

@@ -1,0 +1,79 @@
+"""The `tokenize` commands use `tokenizer.json` as written."""
+
+import json
+
+import numpy as np
+import pytest
+from mismatched_tokenizer import TEXTS, encode, write_tokenizer
+from tokenizers import Tokenizer, normalizers
+
+from mlscale.core.runs import open_run
+from mlscale.tokenize.encoding import run as encoding
+from mlscale.tokenize.encoding.config import EncodeConfig
+from mlscale.tokenize.encoding.work import encode_shards
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+from mlscale.tokenize.tokenizer.saving import files_of
+from mlscale.tokenize.tokenizer.variants import Variant
+from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+
+
+@pytest.mark.parametrize(
+    ("name", "split_digits", "num_notes"),
+    [("", True, 1), ("", False, 0), ("tokenizer.json", True, 0)],
+)
+def test_load_tokenizer_follows_file(name, split_digits, num_notes, tmp_path):
+    oracle, notes = write_tokenizer(tmp_path, split_digits=split_digits), []
+    tokenizer = load_tokenizer(tmp_path / name, note=notes.append)
+    ids = [encoded.ids_T.tolist() for encoded in tokenizer.encode_all(TEXTS)]
+    assert ids == encode(oracle, add_special_tokens=False)
+    assert len(notes) == num_notes
+
+
+@pytest.mark.parametrize("edit", ["add_token", "lowercase"])
+def test_load_tokenizer_follows_edits_to_mlscale_tokenizer(edit, tmp_path):
+    vocabulary = Vocabulary(model="bpe", pieces=(*SPECIALS, "a", "b"))
+    for name, content in files_of(Variant(model="bpe", spaces="prime"), vocabulary).items():
+        (tmp_path / name).write_text(content, encoding="utf-8")
+    assert load_tokenizer(tmp_path).facts
+    edited = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
+    if edit == "add_token":
+        edited.add_tokens(["ab"])
+    else:
+        edited.normalizer = normalizers.Lowercase()
+    edited.save(str(tmp_path / "tokenizer.json"))
+    assert load_tokenizer(tmp_path).encode("Aab").ids_T.tolist() == edited.encode("Aab").ids
+
+
+class InlineEngine:
+    def run(self, work, jobs, finished):
+        for job in jobs:
+            for item in encode_shards(job.payload, []):
+                if isinstance(item, dict):
+                    yield encoding.Recorded(job, item)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_encode_does_not_reuse_auto_tokenizer_ids(is_finished, tmp_path, monkeypatch):
+    oracle = write_tokenizer(tmp_path / "tokenizer")
+    (tmp_path / "text.txt").write_text(TEXTS[1])
+    config = EncodeConfig(corpus=(str(tmp_path / "text.txt"),), tokenizer=tmp_path / "tokenizer")
+    monkeypatch.setattr(encoding, "make_engine", lambda **_: InlineEngine())
+
+    def run_encode():
+        run = open_run("tokenize.encode", config, out=tmp_path / "run")
+        run.finish(encoding.run(config, run))
+        return run.notes
+
+    # Earlier versions had a plan without the suffix, and gave workers AutoTokenizer's backend.
+    write_tokenizer(tmp_path / "auto", split_digits=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(encoding.Encoding, "_reads_tokenizer_json", lambda _: False)
+        patch.setattr(encoding.Encoding, "_handed_over", lambda _: tmp_path / "auto")
+        if not is_finished:
+            patch.setattr(encoding.Encoding, "write", lambda *_: None)
+        run_encode()
+    assert any("encoding again" in note for note in run_encode())
+    ids = np.fromfile(tmp_path / "run" / "ids.bin", "<u2").tolist()
+    assert ids == encode(oracle, add_special_tokens=False)[1]
+    assert json.loads((tmp_path / "run" / "ids.json").read_text())["num_tokens"] == len(ids)
+    assert not any("encoding again" in note for note in run_encode())

@@ -1,0 +1,72 @@
+"""Folders of transformers, new and old, give the ids that transformers gives."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from mlscale.core.errors import UserError
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+
+LINES = ["The THE thed [MASK] caf\u00e9", "the  thed", ""]
+WORDPIECE = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the", "##d", "cafe"]
+BYTE_PAIRS = {one: n for n, one in enumerate(["<s>", "t", "h", "e", "\u0120", "d", "th", "the"])}
+BERT = {"vocab.txt": "\n".join(WORDPIECE)}
+GPT2 = {"vocab.json": json.dumps(BYTE_PAIRS), "merges.txt": "#version: 0.2\nt h\nth e\n"}
+CASED = {"tokenizer_config.json": '{"do_lower_case": false}'}
+
+
+def write(folder: Path, files: dict[str, str]) -> Path:
+    folder.mkdir(exist_ok=True)
+    for name, content in files.items():
+        (folder / name).write_text(content, encoding="utf-8")
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("files", "kind", "marker"),
+    [
+        (BERT | {"config.json": '{"model_type": "bert"}'}, "wordpiece", "##"),
+        (BERT | {"config.json": '{"model_type": "distilbert"}'} | CASED, "wordpiece", "##"),
+        (GPT2 | {"config.json": '{"model_type": "gpt2"}'}, "bpe", ""),
+    ],
+    ids=["lower case", "cased", "byte pairs"],
+)
+def test_ids_are_those_of_transformers(
+    files: dict[str, str], kind: str, marker: str, tmp_path: Path
+) -> None:
+    from transformers import AutoTokenizer
+
+    found = load_tokenizer(write(tmp_path, files))
+    theirs = AutoTokenizer.from_pretrained(tmp_path)
+    expected = [theirs.encode(line, add_special_tokens=False) for line in LINES]
+    assert [one.ids_T.tolist() for one in found.encode_all(LINES)] == expected
+    assert (found.name, found.kind, found.marker) == (tmp_path.name, kind, marker)
+    theirs.save_pretrained(tmp_path)  # the same as a tokenizer.json, which then comes first
+    assert [one.ids_T.tolist() for one in load_tokenizer(tmp_path).encode_all(LINES)] == expected
+
+
+def test_old_folders_without_settings_are_told_by_their_files(tmp_path: Path) -> None:
+    lower = load_tokenizer(write(tmp_path / "lower", BERT))
+    assert lower.encode("The thed [MASK]").ids_T.tolist() == [5, 5, 6, 4]
+    upper = load_tokenizer(write(tmp_path / "upper", {"vocab.txt": "[UNK]\nthe\nThe"}))
+    assert upper.encode("The the").ids_T.tolist() == [2, 1]
+    assert load_tokenizer(write(tmp_path / "bpe", GPT2)).encode("the").ids_T.tolist() == [7]
+    assert load_tokenizer(tmp_path / "bpe" / "vocab.json").name == "bpe"
+
+
+def test_code_in_a_folder_is_never_run(tmp_path: Path) -> None:
+    config = {"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}
+    settings = {"auto_map": {"AutoTokenizer": ["own.Own", None]}, "tokenizer_class": "Own"}
+    ran = tmp_path / "ran"
+    files = {
+        "config.json": json.dumps(config),
+        "tokenizer_config.json": json.dumps(settings),
+        "own.py": f"open({str(ran)!r}, 'w')",
+    }
+    folder = write(tmp_path / "own", files)
+    with pytest.raises(UserError, match=r"has no tokenizer\.json"):
+        load_tokenizer(folder)
+    write(folder, BERT)
+    assert load_tokenizer(folder).encode("The").ids_T.tolist() == [5]
+    assert not ran.exists()
