@@ -49,6 +49,10 @@ class WorkFailed(MlscaleError):
     exit_code = 1
 
 
+class DivergenceError(WorkFailed):
+    """Training produced a NaN or infinite loss or gradient (exit code 1)."""
+
+
 class Interrupted(MlscaleError):
     """The user stopped the work (Ctrl-C); what was done is on disk: exit code 130."""
 

@@ -170,10 +170,18 @@ Block: TypeAlias = SortableTable | FigureBlock | HeatMap | Snippet | Widget | Fa
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A heading and what is below it."""
+    """A titled group of report blocks.
+
+    Args:
+        title: Section heading.
+        blocks: Content, in display order.
+        export_name: File stem of the section's tables under `tables/`. Default: the title in snake
+            case.
+    """
 
     title: str
     blocks: tuple[Block, ...]
+    export_name: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

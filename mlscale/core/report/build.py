@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import importlib.resources
 import re
 from collections import Counter
 from datetime import UTC, datetime
@@ -16,6 +15,7 @@ from markupsafe import Markup
 from mlscale.core import environment
 from mlscale.core.config import to_dict
 from mlscale.core.files import to_json
+from mlscale.core.report.assets import read_asset
 from mlscale.core.report.blocks import Block, Card, Facts, Report, Section, SortableTable
 from mlscale.core.report.exports import export
 from mlscale.core.results import clean
@@ -64,7 +64,8 @@ def write_page(run: Run, report: Report) -> None:
     for section in report.sections:
         for block in section.blocks:
             if isinstance(block, SortableTable):
-                name = re.sub(r"[^a-z0-9]+", "_", section.title.lower()).strip("_") or "table"
+                slug = re.sub(r"[^a-z0-9]+", "_", section.title.lower()).strip("_")
+                name = section.export_name or slug or "table"
                 numbers[name] += 1
                 name += f"_{numbers[name]}" if numbers[name] > 1 else ""
                 for ending, text in export(block).items():
@@ -73,14 +74,14 @@ def write_page(run: Run, report: Report) -> None:
 
 def render(report: Report) -> str:
     """Return the report as one HTML document: no network, no other files."""
-    script = _shipped("report.js")
+    script = read_asset(__package__, "report.js")
     template = jinja2.Environment(
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         finalize=_shown,
         trim_blocks=True,
         lstrip_blocks=True,
-    ).from_string(_shipped("report.html.jinja"))
+    ).from_string(read_asset(__package__, "report.html.jinja"))
     template.globals.update(
         data_uri=_data_uri,
         kind_of=_kind_of,
@@ -88,7 +89,7 @@ def render(report: Report) -> str:
         script_data=_script_data,
     )
     scripts = [script, *(widget.script for widget in report.widgets)]
-    styles = [_shipped("report.css"), *(widget.style for widget in report.widgets)]
+    styles = [read_asset(__package__, "report.css"), *(widget.style for widget in report.widgets)]
     return template.render(
         report=report,
         style=Markup("\n".join(styles)),  # noqa: S704 - our own files
@@ -120,10 +121,6 @@ def _script_data(values: Mapping[str, Any]) -> Markup:
 def _hash(script: str) -> str:
     """Return the hash by which the page allows its own scripts and no others."""
     return "sha256-" + base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
-
-
-def _shipped(name: str) -> str:
-    return (importlib.resources.files(__package__) / name).read_text("utf-8")
 
 
 def _versions(made_with: dict[str, object]) -> str:

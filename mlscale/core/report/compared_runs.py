@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.core.report.curves import Line
+    from mlscale.core.report.curves import Curve
     from mlscale.core.runs import Run
     from mlscale.core.stored_runs import StoredRun
 
@@ -45,7 +45,7 @@ def compare_runs(run: Run, paths: Sequence[Path], over: str | None) -> Result:
     if axis is None and over is not None:
         logged = dict.fromkeys(name for own in records for record in own for name in record)
         raise UserError(f"these runs log no {over!r}", f"they log {', '.join(logged) or 'nothing'}")
-    curves: dict[str, list[Line]] = {}
+    curves: dict[str, list[Curve]] = {}
     if axis is None:
         run.note("these runs logged nothing over steps or epochs: there are no curves")
     else:
@@ -60,7 +60,7 @@ def compare_runs(run: Run, paths: Sequence[Path], over: str | None) -> Result:
     return result
 
 
-def _num_runs(lines: Sequence[Line], labels: Sequence[str]) -> int:
+def _num_runs(lines: Sequence[Curve], labels: Sequence[str]) -> int:
     """Return how many runs have a line; lines of a grid have more words after the run's name."""
     return sum(
         any(f"{line.label}, ".startswith(f"{label}, ") for line in lines) for label in labels
@@ -101,7 +101,7 @@ def _flat(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     return found
 
 
-def _write_report(run: Run, result: Result, curves: Mapping[str, list[Line]], axis: str) -> None:
+def _write_report(run: Run, result: Result, curves: Mapping[str, list[Curve]], axis: str) -> None:
     sections = []
     if curves:
         sections.append(Section("Curves", (curves_block(run, curves, axis),)))

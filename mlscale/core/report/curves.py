@@ -1,13 +1,15 @@
-"""Curves of what runs logged, drawn from their records alone: any study's, several runs at once."""
+"""Training curves plotted from the logged records of one or more runs of any study."""
 
 from __future__ import annotations
 
+import textwrap
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import add_legend, draw, look, short
 from mlscale.core.report.blocks import FigureBlock
 from mlscale.core.report.numbers import compact
+from mlscale.core.report.panels import resolve_panels
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -15,28 +17,32 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+    from mlscale.core.report.panels import Panel
     from mlscale.core.runs import Run
 
     Records = Sequence[Mapping[str, Any]]
 
-AXES = ("step", "epoch", "episode")
-"""What curves are drawn over: the first that records have."""
-COUNTERS = {*AXES, "seed", "chars", "tokens", "seconds"}
-"""Numbers that say where or when, not how well."""
-MOST_PANELS = 12
-MOST_POINTS = 200
-"""Of a line; longer ones show means of records in a row."""
-COLUMNS, ROW_IN = 2, 1.9
+X_AXIS_KEYS = ("step", "epoch", "episode")
+"""Candidates for the x-axis, in order of preference."""
+COUNTER_KEYS = {*X_AXIS_KEYS, "seed", "chars", "tokens", "seconds"}
+"""Logged keys that track progress or identify a run, and are not plotted by default."""
+MAX_PANELS = 12
+"""Keys without a declared panel are plotted until the figure has this many panels."""
+MAX_CURVE_POINTS = 200
+"""Longer curves are downsampled by averaging consecutive records."""
+NUM_PANEL_COLUMNS, PANEL_HEIGHT_IN = 2, 1.9
+MAX_TITLE_LINE_CHARS = 36
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
-    """One training run's curve of one number.
+class Curve:
+    """The values of one logged key over one training run.
 
     Attributes:
-        label: What it is of; lines with one label, such as seeds, look the same.
-        x: Where it was measured.
-        y: The number there.
+        label: Name of the run or configuration. Curves with the same label, such as the seeds of
+            one configuration, are plotted in the same style.
+        x: Steps, epochs or episodes at which the key was logged.
+        y: Logged values.
     """
 
     label: str
@@ -44,97 +50,151 @@ class Line:
     y: list[float]
 
 
-def axis_of(records: Records, wanted: str | None = None) -> str | None:
-    """Return what curves of these records are drawn over; None where nothing tells."""
-    for name in (wanted,) if wanted else AXES:
-        if any(_is_number(record.get(name)) for record in records):
-            return name
+def axis_of(records: Records, requested: str | None = None) -> str | None:
+    """Return the key to use as the x-axis, or None if no record has a suitable key."""
+    for key in (requested,) if requested else X_AXIS_KEYS:
+        if any(_is_number(record.get(key)) for record in records):
+            return key
     return None
 
 
 def curves_of(
-    records: Records, axis: str, *, label: str = "", first: Sequence[str] = ()
-) -> dict[str, list[Line]]:
-    """Return by name the curves of numbers that were logged more than once and vary.
+    records: Records,
+    axis: str,
+    *,
+    label: str = "",
+    first: Sequence[str] = (),
+    panels: Sequence[Panel] = (),
+) -> dict[str, list[Curve]]:
+    """Extract the curves of the numeric keys that were logged more than once and that vary.
 
-    Records of a grid, which hold several training runs, are told apart by their words (an agent, a
-    graph) and by their seed.
+    The records of a sweep come from several training runs. They are grouped by their string values
+    (such as the agent or the graph), by `n` and by `seed`.
 
     Args:
-        records: Of one run.
-        axis: Of `axis_of`.
-        label: The run's name, before those of its parts.
-        first: Numbers that come first.
+        records: Records logged by one run.
+        axis: Key of the x-axis.
+        label: Name of the run, used as the prefix of every curve label.
+        first: Keys to put before the other keys that have no declared panel.
+        panels: Declared panels. Their keys come first and are included even if they are constant.
     """
-    parts: dict[tuple[Any, ...], list[Mapping[str, Any]]] = {}
+    groups: dict[tuple[Any, ...], list[Mapping[str, Any]]] = {}
     for record in records:
         if _is_number(record.get(axis)):
-            words = [str(value) for value in record.values() if isinstance(value, str)]
-            parts.setdefault((*words, record.get("n"), record.get("seed")), []).append(record)
-    names = dict.fromkeys((*first, *(name for record in records for name in record)))
-    found: dict[str, list[Line]] = {}
-    for name in names.keys() - COUNTERS - {axis}:
-        for key, own in parts.items():
-            points = [(one[axis], one[name]) for one in own if _is_number(one.get(name))]
+            tags = [str(value) for value in record.values() if isinstance(value, str)]
+            groups.setdefault((*tags, record.get("n"), record.get("seed")), []).append(record)
+    declared = dict.fromkeys(key for panel in panels for key in panel.curves)
+    logged = dict.fromkeys((*first, *(key for record in records for key in record)))
+    others = [key for key in logged if key not in {*declared, *COUNTER_KEYS, axis}]
+    curves: dict[str, list[Curve]] = {}
+    for key in (*declared, *others):
+        for (*tags, n, _), group in groups.items():
+            points = [(row[axis], row[key]) for row in group if _is_number(row.get(key))]
             if len(points) > 1:
-                words = [*key[:-2], *([f"n = {key[-2]}"] if key[-2] is not None else [])]
-                text = ", ".join(part for part in (label, *words) if part)
-                found.setdefault(name, []).append(_thinned(text, points))
-    varying = [name for name in names if any(len(set(one.y)) > 1 for one in found.get(name, ()))]
-    return {name: found[name] for name in varying[:MOST_PANELS]}
+                parts = (label, *tags, "" if n is None else f"n = {n}")
+                curve = _downsample(", ".join(part for part in parts if part), points)
+                curves.setdefault(key, []).append(curve)
+    keys = [key for key in declared if key in curves]
+    varying = [key for key in others if any(len(set(c.y)) > 1 for c in curves.get(key, ()))]
+    keys += varying[: max(0, MAX_PANELS - len(resolve_panels(keys, panels)))]
+    return {key: curves[key] for key in keys}
 
 
 def _is_number(value: object) -> bool:
-    return isinstance(value, int | float)  # successes too: means of them are shares
+    return isinstance(value, int | float)  # Includes bool: the mean of successes is a rate.
 
 
-def _thinned(label: str, points: Sequence[tuple[float, float]]) -> Line:
-    """Return a line of at most `MOST_POINTS`, each the mean of as many records in a row."""
-    size = -(-len(points) // MOST_POINTS)
+def _downsample(label: str, points: Sequence[tuple[float, float]]) -> Curve:
+    """Average consecutive points into a curve of at most `MAX_CURVE_POINTS` points."""
+    size = -(-len(points) // MAX_CURVE_POINTS)
     groups = [points[start : start + size] for start in range(0, len(points), size)]
-    x, y = ([sum(one[k] for one in group) / len(group) for group in groups] for k in (0, 1))
-    return Line(label, x, y)
+    x, y = ([sum(point[k] for point in group) / len(group) for group in groups] for k in (0, 1))
+    return Curve(label, x, y)
 
 
 def height_in(num_panels: int) -> float:
-    """Return how high a figure of so many panels is."""
-    return 0.3 + ROW_IN * -(-num_panels // COLUMNS)
+    """Return the height in inches of a figure with `num_panels` panels."""
+    return 0.3 + PANEL_HEIGHT_IN * -(-num_panels // NUM_PANEL_COLUMNS)
 
 
-def curves_block(run: Run, curves: Mapping[str, Sequence[Line]], axis: str) -> FigureBlock:
-    """Return the figure of a page with a panel for every number."""
+def curves_block(
+    run: Run, curves: Mapping[str, Sequence[Curve]], axis: str, *, panels: Sequence[Panel] = ()
+) -> FigureBlock:
+    """Plot the training curves, save them as `figures/curves.*` and return the report block."""
+    resolved = resolve_panels(curves, panels)
     svg = draw(
         run,
         "curves",
-        lambda figure: paint_curves(figure, curves, axis),
-        height_in=height_in(len(curves)),
+        lambda figure: paint_curves(figure, curves, axis, panels=panels),
+        height_in=height_in(len(resolved)),
     )
-    names = ", ".join(name.replace("_", " ") for name in curves)
-    caption = "What was logged. Long curves show means of records in a row."
-    return FigureBlock(svg=svg, caption=caption, alt=f"Curves over {axis}: {names}")
+    titles = ", ".join(panel.title for panel in resolved)
+    caption = "Logged metrics. Long curves are smoothed by averaging consecutive records."
+    return FigureBlock(svg=svg, caption=caption, alt=f"Curves over {axis}: {titles}")
 
 
-def paint_curves(figure: Figure, curves: Mapping[str, Sequence[Line]], axis: str) -> None:
-    """Paint a panel for every number; lines of one label have one look in all panels."""
-    labels = list(dict.fromkeys(line.label for lines in curves.values() for line in lines))
-    rows = -(-len(curves) // COLUMNS)
-    handles: dict[str, Any] = {}
-    for place, (name, lines) in enumerate(curves.items(), start=1):
-        axes = figure.add_subplot(rows, COLUMNS, place)
-        for line in lines:
-            style = look(labels.index(line.label))
-            (handle,) = axes.plot(
-                line.x, line.y, color=style.color, linestyle=style.dashes, label=short(line.label)
+def paint_curves(
+    figure: Figure,
+    curves: Mapping[str, Sequence[Curve]],
+    axis: str,
+    *,
+    panels: Sequence[Panel] = (),
+) -> None:
+    """Plot the declared panels, followed by one panel for each remaining key.
+
+    With several runs, the color identifies the run in every panel, and the dash pattern identifies
+    the key within a shared panel. With a single run, both identify the key.
+    """
+    labels = list(dict.fromkeys(curve.label for group in curves.values() for curve in group))
+    resolved = resolve_panels(curves, panels)
+    num_rows = -(-len(resolved) // NUM_PANEL_COLUMNS)
+    for position, panel in enumerate(resolved, start=1):
+        axes = figure.add_subplot(num_rows, NUM_PANEL_COLUMNS, position)
+        _plot_panel(axes, panel, curves, labels)
+        if position > len(resolved) - NUM_PANEL_COLUMNS:
+            axes.set_xlabel(axis)
+    if len(labels) > 1:
+        styles = {label: look(index) for index, label in enumerate(labels)}
+        handles = [_make_handle(label, s.color, s.dashes) for label, s in styles.items()]
+        add_legend(figure, handles)
+
+
+def _plot_panel(
+    axes: Axes, panel: Panel, curves: Mapping[str, Sequence[Curve]], labels: Sequence[str]
+) -> None:
+    """Plot one panel, with its own legend if it shows several keys."""
+    is_shared, has_several_runs = len(panel.curves) > 1, len(labels) > 1
+    handles = []
+    for index, (key, key_label) in enumerate(panel.curves.items()):
+        key_style = look(index)
+        for curve in curves[key]:
+            run_style = look(labels.index(curve.label))
+            axes.plot(
+                curve.x,
+                curve.y,
+                color=(run_style if has_several_runs else key_style).color,
+                linestyle=(key_style if is_shared else run_style).dashes,
             )
-            handles.setdefault(line.label, handle)
-        _finish(axes, name, axis if place > len(curves) - COLUMNS else "")
-    if len(handles) > 1:
-        add_legend(figure, list(handles.values()))
-
-
-def _finish(axes: Axes, title: str, axis: str) -> None:
-    axes.set_title(short(title.replace("_", " ")))
+        color = "black" if has_several_runs else key_style.color
+        handles.append(_make_handle(key_label, color, key_style.dashes))
+    if is_shared:
+        axes.legend(
+            handles=handles,
+            loc="best",
+            fontsize=8,
+            labelspacing=0.25,
+            frameon=True,
+            edgecolor="none",
+            ncols=1 + (len(handles) - 1) // 5,
+        )
+    title = short(panel.title, 2 * MAX_TITLE_LINE_CHARS)
+    axes.set_title(textwrap.fill(title, MAX_TITLE_LINE_CHARS))
     axes.xaxis.set_major_formatter(lambda value, _: compact(value))
     axes.margins(x=0.01)
-    if axis:
-        axes.set_xlabel(axis)
+
+
+def _make_handle(label: str, color: str, dashes: Any) -> Any:
+    """Create a legend handle that is not attached to any axes."""
+    from matplotlib.lines import Line2D
+
+    return Line2D([], [], color=color, linestyle=dashes, label=short(label, 40))

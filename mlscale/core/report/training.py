@@ -1,7 +1,8 @@
-"""The page of a training run: headline numbers, curves of what it logged, and how to go on."""
+"""The HTML report of a training run: headline metrics, training curves and follow-up commands."""
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING
 
 from mlscale.core.config import to_dict
@@ -9,37 +10,63 @@ from mlscale.core.report.blocks import Card, Facts, Section, Snippet
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.curves import axis_of, curves_block, curves_of
 from mlscale.core.report.numbers import headline
+from mlscale.core.report.panels import format_metric_title
 from mlscale.core.safe_text import command_line
 from mlscale.core.trust import resume_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
 
+    from mlscale.core.report.panels import Panel
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
 
+RUN_PLACEHOLDER = "RUN"
+"""Stands for the run directory in a command template."""
+
 
 def write_training_page(
-    run: Run, result: Result, *, first: Sequence[str] = (), then: Sequence[str] = ()
+    run: Run,
+    result: Result,
+    *,
+    panels: Sequence[Panel] = (),
+    next_commands: Sequence[str] = (),
+    extra_sections: Sequence[Section] = (),
+    first: Sequence[str] = (),
+    then: Sequence[str] = (),
 ) -> None:
-    """Write `report.html` and its figure into the run's directory; without one, do nothing.
+    """Write `report.html` and its figure to the run directory, if the run has one.
 
     Args:
-        run: Has the records.
-        result: Of the run, also of one that was interrupted.
-        first: Logged numbers whose curves come first.
-        then: What to do with a trained model: commands, with RUN for the run's directory.
+        run: The run whose logged records are plotted.
+        result: Result of the run, which may be partial.
+        panels: Panels to plot first. Keys that were not logged are skipped, and logged keys that
+            are in no panel are plotted afterward.
+        next_commands: Commands to suggest after a complete run, in shell syntax. The argument `RUN`
+            is replaced by the run directory.
+        extra_sections: Sections to insert directly after the curves.
+        first: Keys to plot first.
+        then: Same as `next_commands`.
     """
     if run.path is None:
         return
+    sections = []
     axis = axis_of(run.records)
-    curves = curves_of(run.records, axis, first=first) if axis else {}
-    sections = [Section("Curves", (curves_block(run, curves, axis),))] if axis and curves else []
-    sections.append(Section("How to go on", _next(run, result, then)))
+    if axis and (curves := curves_of(run.records, axis, first=first, panels=panels)):
+        figure = curves_block(run, curves, axis, panels=panels)
+        sections.append(Section("Training curves", (figure,)))
+    sections.extend(extra_sections)
+    if result.status != "complete":
+        command = resume_command(run.path, to_dict(run.config))
+        sections.append(Section("Next steps", (Snippet(caption="Resume the run:", text=command),)))
+    else:
+        snippet = _build_next_commands(run.path, (*next_commands, *then))
+        sections.append(Section("Next steps", (snippet,)))
     if result.protocol:
-        sections.append(Section("Conditions", (Facts.of(result.protocol),)))
+        sections.append(Section("Protocol", (Facts.of(result.protocol),)))
     cards = tuple(
-        Card(name=name.replace("_", " "), value=headline(metric.value), unit=metric.unit)
+        Card(name=format_metric_title(name), value=headline(metric.value), unit=metric.unit)
         for name, metric in result.metrics.items()
     )
     title = f"{run.study.replace('.', ' ')}: {run.path.resolve().name}"
@@ -47,13 +74,17 @@ def write_training_page(
     write_page(run, report)
 
 
-def _next(run: Run, result: Result, then: Sequence[str]) -> tuple[Snippet, ...]:
-    """Return the commands that make sense now: resume, or use what was trained."""
-    assert run.path is not None  # noqa: S101 - checked by the caller
-    if result.status != "complete":
-        return (Snippet(caption="Resume it", text=resume_command(run.path, to_dict(run.config))),)
-    commands = [
-        command_line([run.path if word == "RUN" else word for word in one.split()]) for one in then
-    ]
-    commands.append(command_line(["mlscale", "runs", "compare", run.path]) + " OTHER_RUN")
-    return (Snippet(caption="From a shell in the same folder", text="\n".join(commands)),)
+def expand_command(template: str, run_dir: Path) -> str:
+    """Substitute the run directory for `RUN` in a command and quote every argument for a shell."""
+    arguments = shlex.split(template)
+    return command_line(run_dir if arg == RUN_PLACEHOLDER else arg for arg in arguments)
+
+
+def _build_next_commands(run_dir: Path, templates: Sequence[str]) -> Snippet:
+    """Build the snippet of follow-up commands for a complete run."""
+    commands = [expand_command(text, run_dir) for text in (*templates, "mlscale runs show RUN")]
+    caption = (
+        "Run these commands from the directory in which you started training. To compare this "
+        "run with others, pass their directories to mlscale runs compare."
+    )
+    return Snippet(caption=caption, text="\n".join(commands))

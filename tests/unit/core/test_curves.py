@@ -1,14 +1,16 @@
 """Curves from records: what is drawn over what, and which lines belong to which run."""
 
+import pytest
 from matplotlib.figure import Figure
 
 from mlscale.core.report.curves import (
-    MOST_PANELS,
-    MOST_POINTS,
+    MAX_CURVE_POINTS,
+    MAX_PANELS,
     axis_of,
     curves_of,
     paint_curves,
 )
+from mlscale.core.report.panels import Panel, format_metric_title
 
 
 def test_curves_are_over_steps_where_there_are_any() -> None:
@@ -43,9 +45,9 @@ def test_training_runs_of_a_grid_have_lines_of_their_own() -> None:
 
 
 def test_long_curves_show_means_of_records_in_a_row() -> None:
-    records = [{"step": step, "loss": -step} for step in range(2 * MOST_POINTS)]
+    records = [{"step": step, "loss": -step} for step in range(2 * MAX_CURVE_POINTS)]
     (line,) = curves_of(records, "step")["loss"]
-    assert len(line.x) == MOST_POINTS
+    assert len(line.x) == MAX_CURVE_POINTS
     assert (line.x[:2], line.y[:2]) == ([0.5, 2.5], [-0.5, -2.5])
 
 
@@ -55,10 +57,57 @@ def test_training_runs_of_other_sizes_are_told_apart_by_them() -> None:
 
 
 def test_the_first_numbers_have_panels_and_the_lowest_name_the_axis() -> None:
-    names = [f"number_{k}" for k in range(MOST_PANELS + 3)]
+    names = [f"number_{k}" for k in range(MAX_PANELS + 3)]
     records = [{"step": step} | dict.fromkeys(names, step) for step in (1, 2)]
     curves = curves_of(records, "step")
-    assert list(curves) == names[:MOST_PANELS]
+    assert list(curves) == names[:MAX_PANELS]
     figure = Figure()
     paint_curves(figure, {name: curves[name] for name in names[:3]}, "step")
     assert [axes.get_xlabel() for axes in figure.axes] == ["", "step", "step"]
+
+
+def test_declared_panels_come_first_and_skip_unlogged_keys() -> None:
+    records = [
+        {"step": step, "lr": 1 / step, "train_loss": 2 / step, "test_loss": 3.0} for step in (1, 2)
+    ]
+    panels = [
+        Panel("Never logged", {"missing": "missing"}),
+        Panel("Loss", {"train_loss": "training", "missing": "missing", "test_loss": "test"}),
+    ]
+    figure = Figure()
+    paint_curves(figure, curves_of(records, "step", panels=panels), "step", panels=panels)
+    loss, lr = figure.axes
+    assert (loss.get_title(), lr.get_title()) == ("Loss", "Learning rate")
+    assert len({line.get_color() for line in loss.lines}) == 2
+    legend = loss.get_legend()
+    assert legend is not None
+    assert [text.get_text() for text in legend.get_texts()] == ["training", "test"]
+    assert lr.get_legend() is None
+
+
+def test_shared_panel_uses_color_for_runs_and_dashes_for_keys() -> None:
+    records = [
+        {"agent": agent, "step": step, "low": step, "high": 2 * step}
+        for agent in ("a", "b")
+        for step in (1, 2)
+    ]
+    panels = [Panel("Range", {"low": "low", "high": "high"})]
+    figure = Figure()
+    paint_curves(figure, curves_of(records, "step", panels=panels), "step", panels=panels)
+    low_a, low_b, high_a, _ = figure.axes[0].lines
+    assert low_a.get_color() == high_a.get_color() != low_b.get_color()
+    assert low_a.get_linestyle() == low_b.get_linestyle() != high_a.get_linestyle()
+    assert [text.get_text() for text in figure.legends[0].get_texts()] == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("key", "title"),
+    [
+        ("iod", "Index of dispersion"),
+        ("tokens_per_s", "Tokens per second"),
+        ("update_s", "Update (s)"),
+        ("approx_kl", "Approx KL"),
+    ],
+)
+def test_format_metric_title_expands_abbreviations_and_units(key: str, title: str) -> None:
+    assert format_metric_title(key) == title

@@ -67,5 +67,5 @@ def test_runs_that_share_no_number_have_their_own_curves(tmp_path: Path) -> None
     ]
     compare_runs(open_run("runs.compare", Seeded(), out=tmp_path / "both"), paths, None)
     drawn = (tmp_path / "both" / "figures" / "curves.svg").read_text()
-    assert "loss" in drawn
-    assert "reward" in drawn
+    assert "Loss" in drawn
+    assert "Reward" in drawn

@@ -4,6 +4,8 @@ from html import unescape
 from pathlib import Path
 
 from mlscale.core.config import Seeded
+from mlscale.core.report.blocks import Section
+from mlscale.core.report.panels import Panel
 from mlscale.core.report.training import write_training_page
 from mlscale.core.results import Metric, Result
 from mlscale.core.runs import open_run
@@ -18,9 +20,17 @@ def test_a_page_begins_with_the_numbers_that_matter_and_ends_with_commands(tmp_p
         metrics={"best_reward": Metric(0.98765, "points", 1)},
         protocol={"train_examples": 60_000},
     )
-    write_training_page(run, result, first=("reward",), then=("mlscale t eval RUN",))
+    write_training_page(
+        run,
+        result,
+        panels=[Panel("Mean reward", {"reward": "reward"})],
+        next_commands=["mlscale t eval RUN", "mlscale t fill 'a [MASK]' --ckpt RUN"],
+        extra_sections=[Section("Extra section", ())],
+    )
     page = unescape((tmp_path / "run" / "report.html").read_text())
-    assert "Curves over step: reward, loss" in page
-    assert f"mlscale t eval {run.path}\nmlscale runs compare {run.path} OTHER_RUN" in page
+    assert "Curves over step: Mean reward, Loss" in page
+    assert f"mlscale t eval {run.path}\nmlscale t fill 'a [MASK]' --ckpt {run.path}\n" in page
+    assert "OTHER_RUN" not in page
+    assert page.index("Training curves") < page.index("Extra section") < page.index("Next steps")
     assert "60,000" in page
-    assert page.index("best reward") < page.index("0.9877") < page.index("points")
+    assert page.index("Best reward") < page.index("0.9877") < page.index("points")
