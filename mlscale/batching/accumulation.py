@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from mlscale.batching.noise import Measured, Norms, estimate, squared_norm
+from mlscale.batching.noise import (
+    MicroBatchSums,
+    NoiseEstimate,
+    estimate_gradient_noise,
+    squared_norm,
+)
 from mlscale.core.errors import UserError, WorkFailed
 
 if TYPE_CHECKING:
@@ -21,7 +26,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from mlscale.batching.ranks import Ranks
+    from mlscale.batching.ranks import RankReducer
 
 MAX_CONSECUTIVE_SKIPPED_STEPS = 30
 """A `GradScaler` skips several steps at the start of training to find its scale."""
@@ -44,7 +49,7 @@ class BatchGradient(NamedTuple):
     num_micro_batches: int
     norm: float
     is_finite: bool
-    measured: Measured | None
+    measured: NoiseEstimate | None
     is_last: bool
 
 
@@ -58,7 +63,7 @@ class Accumulator:
         num_micro_batches: Number of micro-batches added on this rank since the last reset.
     """
 
-    def __init__(self, ranks: Ranks | None) -> None:
+    def __init__(self, ranks: RankReducer | None) -> None:
         self._ranks = ranks
         self.reset()
 
@@ -173,8 +178,8 @@ class Accumulator:
         is_finite = norm * loss_scale < FLOAT16_MAX or has_finite_gradients(params)
         measured = None
         if measure and is_finite:
-            norms = Norms(squared_parts, samples, squared_samples, samples, samples)
-            measured = estimate(norms, squared_sum)
+            norms = MicroBatchSums(squared_parts, samples, squared_samples, samples, samples)
+            measured = estimate_gradient_noise(norms, squared_sum)
         return BatchGradient(
             samples, int(num_micro_batches), norm, is_finite, measured, not num_active
         )
@@ -198,7 +203,7 @@ class SkippedSteps:
         if self._count >= MAX_CONSECUTIVE_SKIPPED_STEPS:
             raise WorkFailed(
                 f"step {step}: the gradient has not been finite for {self._count} steps",
-                "a lower learning rate may help",
+                "lower the learning rate",
             )
 
 

@@ -1,4 +1,4 @@
-"""Settings of the `mlscale batch` commands. Standard library only: `--help` imports this."""
+"""Configs of the `mlscale batch` commands. `--help` imports this module, so keep it light."""
 
 from __future__ import annotations
 
@@ -18,135 +18,203 @@ LrRule = Literal["none", "root", "linear", "adascale"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Recipe:
-    """What is learned and how, whatever the batch: a base beside `Seeded`."""
+class TrainingRecipe:
+    """Task and optimizer settings shared by the `mlscale batch` commands."""
 
-    __slots__ = ()  # two bases cannot both have slots of their own
+    __slots__ = ()  # only one base class may define nonempty slots
 
-    task: str = opt("digits-cnn", help="What is learned: digits-cnn, fashion_mnist, text-gpt, ...")
-    data_dir: Path | None = opt(None, help="Folder with the task's data.")
-    max_train: int | None = opt(None, help="Training examples kept.", ge=1)
-    epochs: int = opt(20, help="Passes over the data.", ge=1)
-    micro_batch: int = opt(8, help="Examples that gradients are taken of at a time.", ge=1)
-    optimizer: Literal["sgd", "adamw"] = opt("sgd", help="Of torch.")
-    momentum: float = opt(0.9, help="Of sgd.", ge=0, le=1, flag=False)
-    weight_decay: float = opt(1e-4, help="Of the optimizer.", ge=0, flag=False)
+    task: str = opt("digits-cnn", help="Task to train, e.g. digits-cnn, fashion_mnist or text-gpt.")
+    data_dir: Path | None = opt(None, help="Directory that contains the task's dataset.")
+    max_train: int | None = opt(
+        None, help="Maximum number of training examples to use.", ge=1, cli_name="max-train-samples"
+    )
+    epochs: int = opt(20, help="Number of training epochs.", ge=1)
+    micro_batch: int = opt(
+        8,
+        help="Number of examples per forward and backward pass.",
+        ge=1,
+        cli_name="micro-batch-size",
+    )
+    optimizer: Literal["sgd", "adamw"] = opt("sgd", help="Optimizer to train with.")
+    momentum: float = opt(0.9, help="Momentum of the SGD optimizer.", ge=0, le=1, flag=False)
+    weight_decay: float = opt(1e-4, help="Weight decay coefficient.", ge=0, flag=False)
     schedule: Literal["cosine", "linear", "constant"] = opt(
-        "cosine", help="How the learning rate falls, by samples."
+        "cosine", help="Learning rate decay schedule, as a function of the samples processed."
     )
     warmup: float = opt(
-        0.05, help="Share of the training that the learning rate rises.", ge=0, le=1, flag=False
+        0.05, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
     )
-    lr_rule: LrRule = opt("root", help="How the learning rate follows the batch.")
-    max_grad_norm: float | None = opt(None, help="Norm that gradients are cut to.", gt=0)
-    evaluations: int = opt(20, help="Looks at the test examples.", ge=1, flag=False)
+    lr_rule: LrRule = opt(
+        "root",
+        help="Rule that scales the learning rate with the batch size (root: square-root scaling).",
+    )
+    max_grad_norm: float | None = opt(
+        None, help="Maximum global L2 norm for gradient clipping. Default: no clipping.", gt=0
+    )
+    evaluations: int = opt(
+        20, help="Number of test set evaluations during training.", ge=1, flag=False
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainConfig(Recipe, Seeded):
-    """Settings of `mlscale batch train`."""
+class TrainConfig(TrainingRecipe, Seeded):
+    """Config of `mlscale batch train`."""
 
     controller: str = opt(
         "noise-scale",
-        help="noise-scale:MULTIPLE, simigrad:COSINE, fixed, doubling:SAMPLES or seesaw.",
+        help=(
+            "Batch size controller: noise-scale[:MULTIPLE], simigrad[:COSINE], fixed, "
+            "doubling[:SAMPLES] or seesaw."
+        ),
         metavar="NAME",
     )
-    batch: int = opt(16, help="Examples of the first step.", ge=1)
-    lr: float = opt(0.05, help="Largest learning rate, for the first batch.", gt=0)
-    min_batch: int | None = opt(None, help="Least examples of a step.", ge=1)
-    max_batch: int = opt(1024, help="Most examples of a step.", ge=1)
-    keep_beta2: bool = opt(
-        False, help="Let Adam's second moments look back over as many samples.", flag=False
+    batch: int = opt(16, help="Initial batch size, in examples.", ge=1, cli_name="batch-size")
+    lr: float = opt(0.05, help="Peak learning rate at the initial batch size.", gt=0)
+    min_batch: int | None = opt(
+        None,
+        help=(
+            "Minimum batch size. Default: two micro-batches, or one if the controller does not "
+            "measure gradient noise."
+        ),
+        ge=1,
+        cli_name="min-batch-size",
     )
-    measure_every: int = opt(1, help="Steps from one measurement to the next.", ge=1, flag=False)
-    device: str = opt("auto", help="auto, cpu, cuda, cuda:N or mps.", may_change=True)
+    max_batch: int = opt(
+        1024, help="Maximum batch size, in examples.", ge=1, cli_name="max-batch-size"
+    )
+    keep_beta2: bool = opt(
+        False,
+        help="Rescale Adam's beta2 with the batch size to keep its half-life in samples constant.",
+        flag=False,
+    )
+    measure_every: int = opt(
+        1, help="Number of optimizer steps between gradient noise measurements.", ge=1, flag=False
+    )
+    device: str = opt(
+        "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
+    )
     checkpoint_every_s: float = opt(
         60.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
     )
     tensorboard: bool = opt(
-        False, help="Write records for TensorBoard too (extra tensorboard).", may_change=True
+        False,
+        help="Also write TensorBoard event files (requires the tensorboard extra).",
+        may_change=True,
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the field ranges and the device name."""
         check_fields(self)
         check_device_name(self.device)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeConfig(Recipe, Seeded):
-    """Settings of `mlscale batch probe`."""
+class ProbeConfig(TrainingRecipe, Seeded):
+    """Config of `mlscale batch probe`."""
 
-    batch: int = opt(64, help="Examples of every step.", ge=2)
-    lr: float = opt(0.05, help="Largest learning rate.", gt=0)
+    batch: int = opt(
+        64, help="Batch size of the measured training run.", ge=2, cli_name="batch-size"
+    )
+    lr: float = opt(0.05, help="Peak learning rate.", gt=0)
     branches: tuple[int, ...] = opt(
         (),
-        help="Multiples of the batch to go on with from one checkpoint, as in 2,4,8.",
+        help=(
+            "Comma-separated batch size multipliers to test by branching training from one "
+            "checkpoint, e.g. 2,4,8."
+        ),
         metavar="N,N",
         ge=2,
     )
     branch_at: float = opt(
-        0.5, help="Share of the training at which branches begin.", gt=0, le=0.99, flag=False
+        0.5, help="Fraction of training after which the branches start.", gt=0, le=0.99, flag=False
     )
-    branch_epochs: float = opt(1.0, help="Passes over the data in a branch.", gt=0)
-    branch_seeds: int = opt(5, help="Orders of the examples that each is tried with.", ge=2)
-    device: str = opt("auto", help="auto, cpu, cuda, cuda:N or mps.", may_change=True)
+    branch_epochs: float = opt(1.0, help="Number of epochs that each branch trains for.", gt=0)
+    branch_seeds: int = opt(5, help="Number of data orders (seeds) per branch.", ge=2)
+    device: str = opt(
+        "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and check that a batch has at least two micro-batches."""
         check_fields(self)
         check_device_name(self.device)
         if self.batch < 2 * self.micro_batch:
             raise UserError(
-                f"--batch {self.batch} is less than two micro-batches of {self.micro_batch}",
-                "gradients are compared between them: take a smaller --micro-batch",
+                f"--batch-size {self.batch} is less than two micro-batches of {self.micro_batch}",
+                "measuring gradient noise requires at least two micro-batches; lower "
+                "--micro-batch-size",
             )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StudyConfig(Recipe, JobSettings, Seeded):
-    """Settings of `mlscale batch study`."""
+class StudyConfig(TrainingRecipe, JobSettings, Seeded):
+    """Config of `mlscale batch study`."""
 
     fixed: tuple[int, ...] = opt(
-        (16, 64, 256), help="Batches that stay as they are, with commas.", metavar="N,N", ge=1
+        (16, 64, 256),
+        help="Comma-separated fixed batch sizes to use as baselines.",
+        cli_name="fixed-batch-sizes",
+        metavar="N,N",
+        ge=1,
     )
     controllers: tuple[str, ...] = opt(
         ("noise-scale", "simigrad", "doubling", "seesaw"),
-        help="Controllers beside them, which begin with the smallest of these.",
+        help=(
+            "Comma-separated batch size controllers to compare. Each starts at the smallest "
+            "fixed batch size."
+        ),
         metavar="NAME,NAME",
     )
     lrs: tuple[float, ...] = opt(
-        (0.02, 0.05, 0.15), help="Learning rates that each is tried with.", metavar="X,X", gt=0
+        (0.02, 0.05, 0.15),
+        help="Comma-separated peak learning rates to try for each method.",
+        metavar="X,X",
+        gt=0,
     )
-    seeds: int = opt(5, help="Training runs of each: seed, seed + 1, ...", ge=1, may_change=True)
-    max_batch: int = opt(1024, help="Most examples of a step.", ge=1)
+    seeds: int = opt(
+        5, help="Number of seeds per configuration, counting up from --seed.", ge=1, may_change=True
+    )
+    max_batch: int = opt(
+        1024,
+        help="Maximum batch size that a controller can choose.",
+        cli_name="max-batch-size",
+        ge=1,
+    )
     tolerance: float = opt(
-        0.02, help="Loss above the best fixed batch's that counts as its quality.", ge=0, flag=False
+        0.02,
+        help=(
+            "Relative margin above the best fixed batch size's final loss that defines the "
+            "target loss."
+        ),
+        ge=0,
+        flag=False,
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and reject empty or duplicate lists."""
         check_fields(self)
         check_device_name(self.device)
-        for flag, values in (("fixed", self.fixed), ("lrs", self.lrs)):
+        for flag, values in (("fixed-batch-sizes", self.fixed), ("lrs", self.lrs)):
             if not values or len(set(values)) != len(values):
-                raise UserError(f"--{flag} needs one number or more, each once")
+                raise UserError(
+                    f"--{flag} requires one or more distinct values, got {list(values)}"
+                )
         if len(set(self.controllers)) != len(self.controllers):
-            raise UserError("--controllers names one twice")
+            raise UserError(f"--controllers contains duplicates: {','.join(self.controllers)}")
 
 
-def tiny() -> TrainConfig:
-    """Return a training that ends in seconds."""
+def make_tiny_train_config() -> TrainConfig:
+    """Return the `make_tiny_train_config` preset of `batch train`, which finishes in seconds."""
     return TrainConfig(task="digits", epochs=2, max_train=400)
 
 
-def tiny_probe() -> ProbeConfig:
-    """Return a quick look."""
+def make_tiny_probe_config() -> ProbeConfig:
+    """Return the `make_tiny_train_config` preset of `batch probe`."""
     return ProbeConfig(task="digits", epochs=2, max_train=400, branch_seeds=2)
 
 
-def tiny_study() -> StudyConfig:
-    """Return a quick look."""
+def make_tiny_study_config() -> StudyConfig:
+    """Return the `make_tiny_train_config` preset of `batch study`."""
     return StudyConfig(
         task="digits",
         epochs=2,
@@ -158,6 +226,6 @@ def tiny_study() -> StudyConfig:
     )
 
 
-TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": tiny}
-PROBE_PRESETS: dict[str, Callable[[], ProbeConfig]] = {"tiny": tiny_probe}
-STUDY_PRESETS: dict[str, Callable[[], StudyConfig]] = {"tiny": tiny_study}
+TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": make_tiny_train_config}
+PROBE_PRESETS: dict[str, Callable[[], ProbeConfig]] = {"tiny": make_tiny_probe_config}
+STUDY_PRESETS: dict[str, Callable[[], StudyConfig]] = {"tiny": make_tiny_study_config}

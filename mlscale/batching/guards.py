@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
     from torch.utils.hooks import RemovableHandle
 
-    from mlscale.batching.ranks import Ranks
+    from mlscale.batching.ranks import RankReducer
 
 _GUARDS: weakref.WeakSet[LoopGuard] = weakref.WeakSet()
 
@@ -47,7 +47,7 @@ def check_optimizers(optimizers: Sequence[Any]) -> None:
         if name == "AcceleratedOptimizer":
             raise UserError(
                 "the optimizer was prepared by accelerate",
-                "use mlscale.batching.loop.accelerated(accelerator, model, optimizer)",
+                "use mlscale.batching.accelerated(accelerator, model, optimizer)",
             )
         if isinstance(optimizer, torch.optim.LBFGS):
             raise UserError(
@@ -88,7 +88,7 @@ class LoopGuard:
                 other.close()
         _GUARDS.add(self)
         self.is_closed = self.has_pending = self._is_stepping = self._has_warned = False
-        self._ranks: Ranks | None = None
+        self._ranks: RankReducer | None = None
         self._hooks = [opt.register_step_pre_hook(self._reject_step) for opt in optimizers]
         self._watched: set[Tensor] = set()
         self._versions: dict[Tensor, int] = {}
@@ -97,7 +97,7 @@ class LoopGuard:
         self._num_params = 0
         clear_gradients(params)
 
-    def own_ranks(self, ranks: Ranks) -> None:
+    def own_ranks(self, ranks: RankReducer) -> None:
         """Release `ranks` on `close`, and until then reject other optimizers of its model."""
         self._ranks = ranks
         self._hooks.append(register_optimizer_step_pre_hook(self._reject_unreduced_step))

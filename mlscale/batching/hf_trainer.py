@@ -42,8 +42,8 @@ from mlscale.batching.loss_terms import (
     find_mean_size,
     is_causal_lm,
 )
-from mlscale.batching.plan import Plan, get_lr
-from mlscale.batching.ranks import Ranks, find_ddp_modules
+from mlscale.batching.plan import BatchPlan, get_lr
+from mlscale.batching.ranks import RankReducer, find_ddp_modules
 from mlscale.batching.validation import check_positive_int, parse_samples
 from mlscale.core.errors import UserError
 
@@ -118,7 +118,7 @@ class BatchingTrainer(Trainer):
         super().__init__(*args, **kwargs)
         self._check_supported()
         self._make_plan = partial(
-            Plan,
+            BatchPlan,
             make_controller(controller) if isinstance(controller, str) else controller,
             num_ranks=self.args.world_size,
             first_batch=first_batch,
@@ -144,8 +144,8 @@ class BatchingTrainer(Trainer):
         args, accelerator = self.args, self.accelerator
         if args.gradient_accumulation_steps != 1 or accelerator.gradient_accumulation_steps != 1:
             raise UserError(
-                "gradient_accumulation_steps is what the controller decides",
-                "leave it at 1, and set the initial batch size with first_batch",
+                "gradient_accumulation_steps must be 1 because the controller sets the batch size",
+                "set the initial batch size with first_batch instead",
             )
         parallelism = getattr(args, "parallelism_config", None)
         for name, is_used in {
@@ -165,7 +165,7 @@ class BatchingTrainer(Trainer):
     def _inner_training_loop(self, batch_size: int | None = None, *args: Any, **kwargs: Any) -> Any:
         self._check_supported()
         micro_batch = batch_size or self.args.train_batch_size
-        if self.plan.steps or self.plan.round != micro_batch * self.args.world_size:
+        if self.plan.steps or self.plan.samples_per_round != micro_batch * self.args.world_size:
             self.plan = self._make_plan(micro_batch=micro_batch)
         self.decisions, self._skipped = [], SkippedSteps()
         with self._train_scope, self._batch_scope, self._step_scope:
@@ -179,7 +179,7 @@ class BatchingTrainer(Trainer):
         wrappers = find_ddp_modules(self.model_wrapped)
         if self.args.world_size > 1 and not wrappers:
             raise UserError("BatchingTrainer needs DistributedDataParallel for several processes")
-        ranks = Ranks(wrappers, self._get_params()) if wrappers else None
+        ranks = RankReducer(wrappers, self._get_params()) if wrappers else None
         if ranks is not None:
             self._train_scope.callback(ranks.release)
         self._accumulator = Accumulator(ranks)
@@ -322,14 +322,14 @@ class BatchingTrainer(Trainer):
         self._skipped.update(self.plan.steps + 1, is_finite=is_finite, warn=not scaler_skips)
         if not is_finite and not scaler_skips:
             clear_gradients(params)
-        examples, measured = self._batch.size * self.plan.round, gradient.measured
+        examples, measured = self._batch.size * self.plan.samples_per_round, gradient.measured
         if measured is not None:  # convert from loss terms to examples
             trace = measured.trace * examples / measured.samples
             measured = measured._replace(trace=trace, samples=examples)
         optimizer: Any = self.optimizer
         lr = get_lr(optimizer)
-        self._step_scope.enter_context(self.plan.scaled(optimizer))
-        self.decisions.append(self.plan.stepped(examples, measured, lr))
+        self._step_scope.enter_context(self.plan.scale_optimizer(optimizer))
+        self.decisions.append(self.plan.record_step(examples, measured, lr))
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)

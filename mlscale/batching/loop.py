@@ -22,9 +22,9 @@ from torch import nn
 from mlscale.batching.accumulation import Accumulator, SkippedSteps, clear_gradients
 from mlscale.batching.controllers.registry import make_controller
 from mlscale.batching.guards import LoopGuard, check_optimizers, get_params
-from mlscale.batching.noise import Measured
-from mlscale.batching.plan import Plan, get_lr
-from mlscale.batching.ranks import Ranks, check_not_wrapped, find_ddp_modules
+from mlscale.batching.noise import NoiseEstimate
+from mlscale.batching.plan import BatchPlan, get_lr
+from mlscale.batching.ranks import RankReducer, check_not_wrapped, find_ddp_modules
 from mlscale.batching.validation import (
     check_positive,
     check_positive_int,
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from mlscale.batching.controllers.base import Controller
 
 CLIP_EPS = 1e-6
-"""As in `torch.nn.utils.clip_grad_norm_`."""
+"""Added to the gradient norm when clipping, as in `torch.nn.utils.clip_grad_norm_`."""
 
 
 @runtime_checkable
@@ -139,7 +139,7 @@ class Batching:
         elif not wrappers:
             check_not_wrapped(params)
         self._num_ranks = wrappers[0].process_group.size() if wrappers else 1
-        self.plan = Plan(
+        self.plan = BatchPlan(
             make_controller(controller) if isinstance(controller, str) else controller,
             micro_batch=micro_batch,
             num_ranks=self._num_ranks,
@@ -155,7 +155,7 @@ class Batching:
         # The hooks do not refer to this object, so that dropping it removes them.
         self._guard = LoopGuard(model, self._optimizers)
         weakref.finalize(self, self._guard.close)
-        ranks = Ranks(wrappers, params) if wrappers else None
+        ranks = RankReducer(wrappers, params) if wrappers else None
         if ranks is not None:
             self._guard.own_ranks(ranks)
         self._accumulator, self._skipped = Accumulator(ranks), SkippedSteps()
@@ -244,7 +244,7 @@ class Batching:
             step = self.plan.steps + 1
             is_scaled = self._scaler is not None and self._scaler.is_enabled()
             self._skipped.update(step, is_finite=batch.is_finite, warn=not is_scaled)
-        record = self.plan.stepped(*self._get_statistics(batch), lr)
+        record = self.plan.record_step(*self._get_statistics(batch), lr)
         if self._log is not None:
             self._log(record)
         return batch
@@ -259,7 +259,7 @@ class Batching:
         with ExitStack() as stack:
             stack.enter_context(self._guard.stepping())
             for optimizer in self._optimizers:
-                stack.enter_context(self.plan.scaled(optimizer))
+                stack.enter_context(self.plan.scale_optimizer(optimizer))
             if self._gossip is not None:  # the neighbors wait for the exchange in any case
                 if not should_step:
                     clear_gradients(params)
@@ -271,14 +271,14 @@ class Batching:
                 for optimizer in self._optimizers:
                     optimizer.step()
 
-    def _get_statistics(self, batch: BatchGradient) -> tuple[float, Measured | None]:
+    def _get_statistics(self, batch: BatchGradient) -> tuple[float, NoiseEstimate | None]:
         """Return the controller's inputs. Gossip ranks average them to keep stepping together."""
         if self._gossip is None:
             return batch.samples, batch.measured
         samples, fraction, *means = self._gossip.mean_scalars(
             [batch.samples, batch.measured is not None, *(batch.measured or (0, 0, 0))]
         )
-        return samples, Measured(*(mean / fraction for mean in means)) if fraction else None
+        return samples, NoiseEstimate(*(mean / fraction for mean in means)) if fraction else None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the controller's state as plain numbers.

@@ -1,9 +1,9 @@
-"""How noisy a gradient is, from the norms of the parts that it is the sum of.
+"""Gradient noise scale estimation from micro-batch gradient norms.
 
-A step's gradient is a sum over N parts, ranks times micro-batches. Comparing the squared norms of
-the parts with that of the sum tells the true gradient G from the noise of single samples, without
-a copy of any gradient (after McCandlish et al. 2018, arXiv 1812.06162, appendix A, for N parts of
-any size).
+A batch gradient is a sum of N micro-batch gradients across all ranks. Comparing their squared norms
+with the squared norm of the sum separates the true gradient G from the per-sample noise, without
+copying any gradient. This generalizes McCandlish et al. 2018 (arXiv 1812.06162, appendix A) to N
+micro-batches of any size.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
 
-class Measured(NamedTuple):
-    """What one step's gradient says; single steps scatter, so average before dividing.
+class NoiseEstimate(NamedTuple):
+    """Gradient noise statistics of one step. They are noisy: average them before taking a ratio.
 
     Attributes:
-        squared_gradient: Unbiased estimate of |G|^2; below zero where noise hides the gradient.
-        trace: Unbiased estimate of the trace of the covariance of a single sample's gradient.
-        samples: Of the step, on all ranks.
+        squared_gradient: Unbiased estimate of |G|^2. Can be negative when noise dominates.
+        trace: Unbiased estimate of the trace of the per-sample gradient covariance.
+        samples: Number of samples in the batch, across all ranks.
     """
 
     squared_gradient: float
@@ -41,20 +41,22 @@ class Measured(NamedTuple):
 
     @property
     def cosine(self) -> float:
-        """Cosine between the gradients of two halves of the batch, as SimiGrad measures it."""
-        whole = self.squared_gradient + 2 * self.trace / self.samples
-        return self.squared_gradient / whole if whole > 0 else 0.0
+        """Cosine similarity between the gradients of two half-batches, as in SimiGrad."""
+        half_batch_squared_norm = self.squared_gradient + 2 * self.trace / self.samples
+        return (
+            self.squared_gradient / half_batch_squared_norm if half_batch_squared_norm > 0 else 0.0
+        )
 
 
-class Norms(NamedTuple):
-    """Sums over the parts of a step, each having entered the gradient with a weight.
+class MicroBatchSums(NamedTuple):
+    """Sums over the weighted micro-batch gradients of one step.
 
     Attributes:
-        squared: Of squared norms of the parts as they entered.
-        weights: Of weights.
-        squared_weights: Of squared weights.
-        per_sample: Of squared weights over samples.
-        samples: Of samples.
+        squared: Sum of the squared norms of the weighted gradients.
+        weights: Sum of the weights.
+        squared_weights: Sum of the squared weights.
+        per_sample: Sum of squared weight divided by sample count.
+        samples: Total number of samples.
     """
 
     squared: float
@@ -64,48 +66,49 @@ class Norms(NamedTuple):
     samples: float
 
 
-def estimate(parts: Norms, squared_sum: float) -> Measured | None:
-    """Return the estimates from norms; None of fewer than two parts or non-finite gradients.
+def estimate_gradient_noise(sums: MicroBatchSums, squared_sum: float) -> NoiseEstimate | None:
+    """Estimate gradient noise; return None for a single micro-batch or non-finite gradients.
 
-    With shares a_i = weight_i / weights and n_i samples in a part, the expected squared norm of a
-    part is a_i^2 (|G|^2 + trace / n_i), and that of the sum |G|^2 + trace sum(a_i^2 / n_i).
+    With normalized weights a_i and n_i samples in micro-batch i, the expected squared norm of its
+    weighted gradient is a_i^2 (|G|^2 + trace / n_i), and that of the sum is |G|^2 + trace sum(a_i^2
+    / n_i).
 
     Args:
-        parts: Of all ranks.
-        squared_sum: Squared norm of the sum of all parts.
+        sums: Sums over the micro-batches of all ranks.
+        squared_sum: Squared norm of the summed gradient.
     """
-    if not math.isfinite(parts.squared + squared_sum) or not parts.weights:
+    if not math.isfinite(sums.squared + squared_sum) or not sums.weights:
         return None
-    scale = 1 / parts.weights**2
-    alike = parts.squared_weights * scale  # 1 / N for equal parts
-    if alike > 1 - 1e-6:
+    scale = 1 / sums.weights**2
+    concentration = sums.squared_weights * scale  # 1 / N for equal weights
+    if concentration > 1 - 1e-6:
         return None
-    squared_gradient = scale * (squared_sum - parts.squared) / (1 - alike)
-    trace = (scale * squared_sum - squared_gradient) / (scale * parts.per_sample)
-    return Measured(squared_gradient, trace, parts.samples)
+    squared_gradient = scale * (squared_sum - sums.squared) / (1 - concentration)
+    trace = (scale * squared_sum - squared_gradient) / (scale * sums.per_sample)
+    return NoiseEstimate(squared_gradient, trace, sums.samples)
 
 
 class GradientNoise:
-    """Measures the noise of a model's gradients while it trains.
+    """Measures a model's gradient noise during training.
 
         noise = GradientNoise(model)
         for inputs, targets in micro_batches:
-            loss_of(model(inputs), targets).backward()
+            loss_fn(model(inputs), targets).backward()
             noise.add_part(len(inputs))
-        measured = noise.measure()  # before gradients are clipped or cleared
+        estimate = noise.measure()  # before gradients are clipped or cleared
 
-    Hooks on the parameters take the norm of what each `backward` adds. With
-    DistributedDataParallel the last backward averages over ranks, and `measure` is called by all.
+    Parameter hooks record the gradient norm of each `backward` call. With DistributedDataParallel,
+    the last backward pass must average across ranks, and every rank must call `measure`.
 
     Args:
-        model: Its trainable parameters count, shared ones once.
+        model: The model whose trainable parameters are measured. Tied parameters count once.
 
     Raises:
-        UserError: Nothing is trainable, or processes have only parts of the parameters.
+        UserError: The model has no trainable parameters, or its parameters are sharded.
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self.parameters = [one for one in model.parameters() if one.requires_grad]
+        self.parameters = [param for param in model.parameters() if param.requires_grad]
         if not self.parameters:
             raise UserError("the model has no trainable parameter")
         wrappers = find_ddp_modules(model)
@@ -120,7 +123,7 @@ class GradientNoise:
 
     @property
     def is_on(self) -> bool:
-        """Whether parts are measured; where they are not, they cost next to nothing."""
+        """Whether measurement is enabled. When disabled, the hooks are removed."""
         return self._is_on
 
     @is_on.setter
@@ -130,12 +133,12 @@ class GradientNoise:
             for hook in self._hooks:
                 hook.remove()
             self._hooks = [
-                param.register_hook(partial(self._take, index))  # type: ignore[no-untyped-call]
+                param.register_hook(partial(self._record_norm, index))  # type: ignore[no-untyped-call]
                 for index, param in enumerate(self.parameters)
                 if value
             ]
 
-    def _take(self, index: int, gradient: Tensor | None) -> None:
+    def _record_norm(self, index: int, gradient: Tensor | None) -> None:
         if gradient is None:
             return
         if gradient.is_sparse:
@@ -144,15 +147,15 @@ class GradientNoise:
         self._norms.append((index, torch.linalg.vector_norm(gradient, dtype=dtype)))
 
     def add_part(self, samples: float = 1.0, weight: float = 1.0) -> None:
-        """Take what the last `backward` added as a part.
+        """Record the gradient of the last `backward` call as one micro-batch.
 
         Args:
-            samples: In it. Where parts are all alike, 1 counts in parts.
-            weight: What the mean loss over them was multiplied with before `backward`.
+            samples: Number of samples in the micro-batch. With equal-sized micro-batches, 1 gives
+                estimates in units of micro-batches.
+            weight: Factor by which the mean loss was multiplied before `backward`.
 
         Raises:
-            UserError: There were several calls of `backward`, whose gradients cannot be told from
-                parts.
+            UserError: `backward` was called more than once for this micro-batch.
         """
         if not self._is_on:
             return
@@ -164,37 +167,42 @@ class GradientNoise:
                 "sum the losses and call backward() once; checkpoint with use_reentrant=False",
             )
         device = self.parameters[0].device
-        together = torch.stack(
+        stacked_norms = torch.stack(
             [norm.to(device) for _, norm in norms] or [torch.zeros(()).to(device)]
         )
-        self._parts.append((together.square().sum(), samples, weight if samples else 0.0))
+        self._parts.append((stacked_norms.square().sum(), samples, weight if samples else 0.0))
 
-    def measure(self) -> Measured | None:
-        """Return what the parts since the last call say; None where they say nothing.
+    def measure(self) -> NoiseEstimate | None:
+        """Estimate gradient noise from the micro-batches recorded since the last call.
 
-        That is where there are fewer than two parts or a gradient is not finite.
+        Returns None if there are fewer than two micro-batches or a gradient is not finite.
         """
         parts, self._parts = self._parts, []
         if not self._is_on or not parts:
             return None
-        gradients = [one.grad for one in self.parameters if one.grad is not None]
-        whole = squared_norm(gradients).to(self.parameters[0].device)
-        norms = torch.stack([norm for norm, _, _ in parts]).sum().to(whole.device)
-        own = [
+        gradients = [param.grad for param in self.parameters if param.grad is not None]
+        squared_total = squared_norm(gradients).to(self.parameters[0].device)
+        norms = torch.stack([norm for norm, _, _ in parts]).sum().to(squared_total.device)
+        local_sums = [
             sum(weight for _, _, weight in parts),
             sum(weight**2 for _, _, weight in parts),
             sum(weight**2 / samples for _, samples, weight in parts if samples),
             sum(samples for _, samples, _ in parts),
         ]
-        numbers = torch.stack([whole, norms, *torch.tensor(own, device=whole.device)])
+        totals = torch.stack(
+            [squared_total, norms, *torch.tensor(local_sums, device=squared_total.device)]
+        )
         if self._group is not None:
-            dist.all_reduce(numbers, group=self._group)
-        whole_sum, *sums = numbers.tolist()
-        # Ranks have the mean of their sums, whose squared norm was now added up over them.
-        return estimate(Norms(*sums), whole_sum * self.num_ranks)
+            dist.all_reduce(totals, group=self._group)
+        reduced_squared_total, *sums = totals.tolist()
+        # Each rank holds the mean gradient across ranks, and the all-reduce summed its squared
+        # norm.
+        return estimate_gradient_noise(
+            MicroBatchSums(*sums), reduced_squared_total * self.num_ranks
+        )
 
     def remove(self) -> None:
-        """Take the hooks off the parameters."""
+        """Remove the gradient hooks from the parameters."""
         self.is_on = False
 
 

@@ -1,7 +1,7 @@
-"""How many micro-batches a step has, and which learning rate goes with so many.
+"""Batch size bookkeeping: the number of micro-batches per step and the learning rate scaling.
 
-A batch is a number of equal micro-batches on each rank. Only that number changes, so memory, data
-loader and the statistics of batch norm stay as they are.
+A batch consists of equal micro-batches on each rank. Only their number changes, so memory use, the
+data loader and BatchNorm statistics are unaffected.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from numbers import Real
 from typing import TYPE_CHECKING, Any, get_args
 
 from mlscale.batching.config import LrRule
-from mlscale.batching.controllers.base import Controller, Seen
+from mlscale.batching.controllers.base import Controller, ControllerInput
 from mlscale.batching.validation import check_positive, check_type
 from mlscale.core.errors import UserError, unknown_name
 
@@ -21,29 +21,30 @@ if TYPE_CHECKING:
 
     from torch.optim import Optimizer
 
-    from mlscale.batching.noise import Measured
+    from mlscale.batching.noise import NoiseEstimate
 
-SMOOTHING = 0.95
-LARGEST = 64
-"""Times the first batch, where no upper bound is given."""
+NOISE_EMA_DECAY = 0.95
+DEFAULT_MAX_BATCH_GROWTH = 64
+"""Default ratio of the maximum batch size to the initial batch size."""
 
 
-class Plan:
-    """Decides on the next batch after every step.
+class BatchPlan:
+    """Tracks the batch size and gradient noise scale, and queries the controller after each step.
 
     Args:
-        controller: The rule.
-        micro_batch: Samples of a micro-batch. At 1, everything is counted in micro-batches.
-        num_ranks: Processes that share a batch out.
-        first_batch: Samples of the first step; None for the smallest that can be measured.
-        min_batch: Least samples of a step; None for as many.
-        max_batch: Most samples of a step; None for 64 times the first.
-        lr_rule: What the learning rate, which is right for the first batch, is multiplied with
-            when the batch is s times as large: 1, the root of s, s, or AdaScale's gain.
-        keep_beta2: Whether Adam's second moments look back over as many samples, not steps.
+        controller: Chooses the next batch size.
+        micro_batch: Samples per micro-batch. At 1, all batch sizes count micro-batches.
+        num_ranks: Number of data-parallel ranks.
+        first_batch: Initial batch size. Default: the minimum batch size.
+        min_batch: Minimum batch size. Default: two micro-batches, or one if the controller does not
+            measure gradient noise.
+        max_batch: Maximum batch size. Default: 64 times the initial batch size.
+        lr_rule: Learning rate multiplier when the batch is s times its initial size: 1 (none),
+            sqrt(s) (root), s (linear) or the AdaScale gain.
+        keep_beta2: Whether to rescale Adam's beta2 to keep its half-life in samples constant.
 
     Raises:
-        UserError: An argument is invalid, or the bounds admit no measurable batch.
+        UserError: An argument is invalid, or no measurable batch size lies within the bounds.
     """
 
     def __init__(
@@ -67,56 +68,59 @@ class Plan:
                 check_positive(name, bound)
         self.controller, self.keep_beta2 = controller, keep_beta2
         self.lr_rule = _parse_lr_rule(lr_rule)
-        self.round = micro_batch * num_ranks  # the samples of a micro-batch on every rank
+        self.samples_per_round = micro_batch * num_ranks  # samples in one micro-batch per rank
         self._num_ranks = num_ranks
-        least = 2 * micro_batch if controller.measures else micro_batch
-        if min_batch is not None and min_batch < least:
+        smallest_batch = 2 * micro_batch if controller.measures else micro_batch
+        if min_batch is not None and min_batch < smallest_batch:
             raise UserError(
-                f"a batch of {min_batch:g} is less than "
+                f"min_batch={min_batch:g} is less than "
                 f"{'two micro-batches' if controller.measures else 'a micro-batch'} of "
                 f"{micro_batch:g}",
-                "gradients are compared between micro-batches: take smaller ones",
+                "raise the minimum batch size or use smaller micro-batches",
             )
-        first = first_batch if first_batch is not None else min_batch or least
-        low = min_batch if min_batch is not None else least
-        high = max_batch if max_batch is not None else max(LARGEST * first, low)
+        first = first_batch if first_batch is not None else min_batch or smallest_batch
+        low = min_batch if min_batch is not None else smallest_batch
+        high = max_batch if max_batch is not None else max(DEFAULT_MAX_BATCH_GROWTH * first, low)
         if not low <= first <= high:
             raise UserError(
-                f"the batch cannot start at {first:g} and stay between {low:g} and {high:g}",
-                "the least, the first and the largest batch must come in this order",
+                f"the initial batch size {first:g} is not between the minimum {low:g} and the "
+                f"maximum {high:g}",
+                "choose batch sizes with minimum <= initial <= maximum",
             )
-        if max_batch is not None and max_batch < self.round:
+        if max_batch is not None and max_batch < self.samples_per_round:
             raise UserError(
                 f"max_batch={max_batch:g} is less than one micro-batch of {micro_batch:g} on each "
                 f"of {num_ranks} ranks"
             )
-        # On each rank, whole micro-batches
-        self._fewest = max(1, math.ceil(low / self.round - 1e-9))
-        self._most = max(self._fewest, math.floor(high / self.round + 1e-9))
+        # Bounds on the number of micro-batches per rank
+        self._min_parts = max(1, math.ceil(low / self.samples_per_round - 1e-9))
+        self._max_parts = max(self._min_parts, math.floor(high / self.samples_per_round + 1e-9))
         self.batch = self._first = float(first)
-        self._first = self.batch = float(self.parts * self.round)
+        self._first = self.batch = float(self.parts * self.samples_per_round)
         self.steps, self.samples = 0, 0.0
         self._trace = self._squared = 0.0
         self._largest_lr = 0.0
 
     @property
     def parts(self) -> int:
-        """Micro-batches of the next step on each rank."""
-        return min(max(round(self.batch / self.round), self._fewest), self._most)
+        """Number of micro-batches per rank in the next step."""
+        return min(
+            max(round(self.batch / self.samples_per_round), self._min_parts), self._max_parts
+        )
 
     @property
     def noise_scale(self) -> float | None:
-        """Samples at which noise and gradient weigh alike, from means over steps.
+        """Gradient noise scale in samples, from exponential moving averages over steps.
 
-        Infinite where noise hides the gradient; None where nothing was measured.
+        Infinite if noise dominates the gradient estimate, and None before the first measurement.
         """
         if not self._trace:
             return None
         return self._trace / self._squared if self._squared > 0 else math.inf
 
     def lr_factor(self) -> float:
-        """Return what the learning rate of the next step is multiplied with."""
-        growth = self.parts * self.round / self._first
+        """Return the learning rate multiplier for the next step."""
+        growth = self.parts * self.samples_per_round / self._first
         if self.lr_rule == "root":
             return math.sqrt(growth)
         if self.lr_rule == "linear":
@@ -128,11 +132,11 @@ class Plan:
         return 1.0
 
     @contextmanager
-    def scaled(self, optimizer: Optimizer) -> Iterator[None]:
-        """Give an optimizer the learning rate that goes with the batch, for one step."""
+    def scale_optimizer(self, optimizer: Optimizer) -> Iterator[None]:
+        """Temporarily scale the optimizer's learning rate and beta2 for the current batch size."""
         groups = optimizer.param_groups
-        before = [{name: group.get(name) for name in ("lr", "betas")} for group in groups]
-        growth = self.parts * self.round / self._first
+        original_values = [{name: group.get(name) for name in ("lr", "betas")} for group in groups]
+        growth = self.parts * self.samples_per_round / self._first
         if self.lr_rule != "none" and any(group.get("lr") is None for group in groups):
             raise UserError("the optimizer has no learning rate to scale", 'pass lr_rule="none"')
         for group in groups:
@@ -144,24 +148,26 @@ class Plan:
         try:
             yield
         finally:
-            for group, values in zip(groups, before, strict=True):
+            for group, values in zip(groups, original_values, strict=True):
                 group.update({name: value for name, value in values.items() if value is not None})
 
     def get_shared_values(self, lr: float) -> dict[str, float]:
         """Return the named values that all ranks must agree on before the next step."""
         return {
             "step count": self.steps,
-            "batch size": self.parts * self.round,
+            "batch size": self.parts * self.samples_per_round,
             "learning rate": lr * self.lr_factor(),
         }
 
-    def stepped(self, samples: float, measured: Measured | None, lr: float) -> dict[str, Any]:
-        """Take in a step, decide on the next batch, and return a record of it.
+    def record_step(
+        self, samples: float, measured: NoiseEstimate | None, lr: float
+    ) -> dict[str, Any]:
+        """Record an optimizer step, choose the next batch size and return the step's log record.
 
         Args:
-            samples: Learned from in the step, on all ranks.
-            measured: What its gradient says; None where it was not measured.
-            lr: Learning rate of the schedule, without this plan's factor.
+            samples: Number of samples in the step, across all ranks.
+            measured: The step's gradient noise estimate, or None if it was not measured.
+            lr: Scheduled learning rate, before batch size scaling.
         """
         record: dict[str, Any] = {
             "batch": samples,
@@ -172,9 +178,9 @@ class Plan:
         self.samples += samples
         self._largest_lr = max(self._largest_lr, lr)
         if measured is not None:
-            self._trace += (1 - SMOOTHING) * (measured.trace - self._trace)
-            self._squared += (1 - SMOOTHING) * (measured.squared_gradient - self._squared)
-        seen = Seen(
+            self._trace += (1 - NOISE_EMA_DECAY) * (measured.trace - self._trace)
+            self._squared += (1 - NOISE_EMA_DECAY) * (measured.squared_gradient - self._squared)
+        state = ControllerInput(
             batch=self.batch,
             first_batch=self._first,
             samples=self.samples,
@@ -182,11 +188,14 @@ class Plan:
             noise_scale=self.noise_scale,
             lr_share=lr / self._largest_lr if self._largest_lr else 1.0,
         )
-        wanted = self.controller.next_batch(seen)
-        if not isinstance(wanted, Real) or math.isnan(wanted):
+        requested = self.controller.next_batch(state)
+        if not isinstance(requested, Real) or math.isnan(requested):
             name = type(self.controller).__name__
-            raise UserError(f"{name}.next_batch() must return a number, got {wanted!r}")
-        self.batch = min(max(wanted, self._fewest * self.round), self._most * self.round)
+            raise UserError(f"{name}.next_batch() must return a number, got {requested!r}")
+        self.batch = min(
+            max(requested, self._min_parts * self.samples_per_round),
+            self._max_parts * self.samples_per_round,
+        )
         scale = self.noise_scale
         return {
             "step": self.steps,
@@ -194,23 +203,26 @@ class Plan:
             **record,
             "squared_gradient": None if measured is None else measured.squared_gradient,
             "trace": None if measured is None else measured.trace,
-            "cosine": seen.cosine,
+            "cosine": state.cosine,
             "noise_scale": scale if scale is not None and math.isfinite(scale) else None,
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a checkpoint needs, as plain numbers."""
-        return {**{name: getattr(self, name) for name in STATE}, "num_ranks": self._num_ranks}
+        """Return the checkpoint state as plain numbers."""
+        return {
+            **{name: getattr(self, name) for name in STATE_ATTRIBUTES},
+            "num_ranks": self._num_ranks,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> int:
-        """Put back what `state_dict` gave, and return the number of ranks that it was saved with.
+        """Restore a `state_dict` and return the world size that it was saved with.
 
-        With another number the batch stays, shared out anew.
+        If the world size differs, the global batch size is kept and redistributed.
         """
-        missing = [name for name in (*STATE, "num_ranks") if name not in state]
+        missing = [name for name in (*STATE_ATTRIBUTES, "num_ranks") if name not in state]
         if missing:
             raise UserError(f"invalid Batching state: missing {', '.join(missing)}")
-        for name in STATE:
+        for name in STATE_ATTRIBUTES:
             setattr(self, name, state[name])
         return int(state["num_ranks"])
 
@@ -228,4 +240,4 @@ def _parse_lr_rule(name: str) -> str:
     return "root" if name == "sqrt" else name
 
 
-STATE = ("batch", "steps", "samples", "_trace", "_squared", "_largest_lr", "_first")
+STATE_ATTRIBUTES = ("batch", "steps", "samples", "_trace", "_squared", "_largest_lr", "_first")

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 BUCKET_BYTES = 25 * 2**20
 SHARDED_PARAMETERS = ("DTensor", "FlatParameter")
 SHARDED_MODULES = ("FullyShardedDataParallel", "FSDPModule")
-DENSE = 255
+DENSE_LAYOUT_CODE = 255
 """Layout code of a dense gradient. A sparse one has its `sparse_dim`, a missing one has 0."""
 
 _NUM_USERS: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
@@ -86,7 +86,7 @@ def check_not_wrapped(params: Iterable[Tensor]) -> None:
             )
 
 
-class Ranks:
+class RankReducer:
     """Takes over gradient reduction from DDP wrappers until `release` is called.
 
     Args:
@@ -192,7 +192,7 @@ class Ranks:
             local = grads.get(param)
             dtype = torch.promote_types(param.dtype, torch.float32)
             dense = torch.zeros_like(param, dtype=dtype) if local is None else local.to_dense()
-            if layout == DENSE:
+            if layout == DENSE_LAYOUT_CODE:
                 grads[param] = dense
                 by_dtype[dense.dtype].append(dense)
             else:
@@ -258,7 +258,7 @@ def _check_options(wrappers: Sequence[Any], params: set[Tensor]) -> None:
 def _layout_code(grad: Tensor | None) -> int:
     if grad is None:
         return 0
-    return grad.sparse_dim() if grad.is_sparse else DENSE
+    return grad.sparse_dim() if grad.is_sparse else DENSE_LAYOUT_CODE
 
 
 def _checksum(param: Tensor) -> int:

@@ -9,7 +9,7 @@ pytest.importorskip("accelerate")
 import torch
 from torch import nn
 
-from mlscale.batching.controllers.base import Controller, Seen
+from mlscale.batching.controllers.base import Controller, ControllerInput
 from mlscale.batching.loop import accelerated
 from mlscale.core.errors import UserError
 
@@ -46,7 +46,7 @@ class Network(nn.Module):
 class Cycle(Controller):
     """Asks for 1 to 7 micro-batches in turn, by the samples learned from."""
 
-    def next_batch(self, seen: Seen) -> float:
+    def next_batch(self, seen: ControllerInput) -> float:
         return MICRO * (1 + seen.samples // MICRO * 5 % 7)
 
 

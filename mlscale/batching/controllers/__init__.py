@@ -1,1 +1,1 @@
-"""Rules that say how large the next batch is, each a small class."""
+"""Batch size controllers."""

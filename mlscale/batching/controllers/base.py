@@ -1,4 +1,4 @@
-"""What every controller sees and says."""
+"""The batch size controller interface."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
-    """What a controller knows after a step.
+class ControllerInput:
+    """Training state that a batch size controller receives after each optimizer step.
 
     Attributes:
-        batch: Samples that it asked for last.
-        first_batch: Samples of the first step.
-        samples: Learned from so far.
-        cosine: Of this step's halves; None where it was not measured.
-        noise_scale: In samples, from means over past steps; infinite where noise hides the
-            gradient, None where nothing was measured yet.
-        lr_share: Of the schedule's learning rate in its largest one so far.
+        batch: Most recently requested batch size.
+        first_batch: Initial batch size.
+        samples: Number of samples processed so far.
+        cosine: Cosine similarity of this step's half-batch gradients, or None if not measured.
+        noise_scale: Smoothed gradient noise scale in samples. Infinite if noise dominates the
+            gradient estimate, and None before the first measurement.
+        lr_share: Scheduled learning rate as a fraction of its peak so far.
     """
 
     batch: float
@@ -29,11 +29,11 @@ class Seen:
 
 
 class Controller(ABC):
-    """Says how large the next batch is. It has no state of its own: all it knows is in `Seen`."""
+    """Chooses the next batch size. Controllers are stateless: all state is in `ControllerInput`."""
 
     measures: bool = True
-    """Whether it goes by measured gradients."""
+    """Whether the controller needs gradient noise measurements."""
 
     @abstractmethod
-    def next_batch(self, seen: Seen) -> float:
-        """Return samples, which are then brought within bounds and to whole micro-batches."""
+    def next_batch(self, state: ControllerInput) -> float:
+        """Return the next batch size, before clamping and rounding to whole micro-batches."""

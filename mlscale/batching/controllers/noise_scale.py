@@ -1,29 +1,26 @@
-"""A batch that is a multiple of the gradient's noise scale."""
+"""A batch size controller that tracks a multiple of the gradient noise scale."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from mlscale.batching.controllers.base import Controller
-from mlscale.batching.controllers.simigrad import check_cosine
+from mlscale.batching.controllers.simigrad import check_cosine_target
 from mlscale.batching.validation import check_positive
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
-    from mlscale.batching.controllers.base import Seen
+    from mlscale.batching.controllers.base import ControllerInput
 
-MAX_CHANGE = 1.1
+MAX_BATCH_CHANGE_FACTOR = 1.1
 
 
 class NoiseScale(Controller):
-    """Keeps the batch at a multiple of the noise scale, changing it by a tenth a step at most.
+    """Tracks a multiple of the gradient noise scale, changing the batch size by up to 10% per step.
 
-    At 1 a training takes twice the fewest steps possible and twice the fewest samples, if
-    McCandlish et al. 2018 (arXiv 1812.06162) are right. Smoothing lies in the noise scale, not in
-    the batch, which therefore does not swing.
-
-    Args:
-        multiple: Of the noise scale.
+    At a multiple of 1, McCandlish et al. 2018 (arXiv 1812.06162) predict that training takes twice
+    the minimum number of steps and twice the minimum number of samples. The noise scale is
+    smoothed, so the batch size does not oscillate.
     """
 
     def __init__(self, multiple: float = 1.0) -> None:
@@ -32,23 +29,26 @@ class NoiseScale(Controller):
 
     @classmethod
     def for_cosine(cls, target: float) -> NoiseScale:
-        """Return the controller whose batches have SimiGrad's cosine between their halves."""
-        check_cosine(target)
+        """Create a controller that targets a given SimiGrad half-batch cosine similarity."""
+        check_cosine_target(target)
         return cls(2 * target / (1 - target))
 
     @classmethod
     def for_norm_test(cls, eta: float) -> NoiseScale:
-        """Return the controller that holds a norm test: noise at most `eta` times the gradient.
+        """Create a controller for the norm test: noise norm at most `eta` times the gradient norm.
 
-        Source: Bollapragada et al. 2018 (arXiv 1710.11258), whose batches only grow.
+        See Bollapragada et al. 2018 (arXiv 1710.11258), in which the batch size only grows.
         """
         if not 0 < eta < 1:
-            raise UserError(f"the norm test takes an eta between 0 and 1, not {eta:g}")
+            raise UserError(f"eta of the norm test must be between 0 and 1, got {eta:g}")
         return cls((1 - eta**2) / eta**2)
 
-    def next_batch(self, seen: Seen) -> float:
-        """Return the multiple, or as far towards it as one step goes."""
-        if seen.noise_scale is None:
-            return seen.batch
-        wanted = self.multiple * seen.noise_scale
-        return min(max(wanted, seen.batch / MAX_CHANGE), seen.batch * MAX_CHANGE)
+    def next_batch(self, state: ControllerInput) -> float:
+        """Move the batch size toward the target multiple, within the per-step limit."""
+        if state.noise_scale is None:
+            return state.batch
+        target = self.multiple * state.noise_scale
+        return min(
+            max(target, state.batch / MAX_BATCH_CHANGE_FACTOR),
+            state.batch * MAX_BATCH_CHANGE_FACTOR,
+        )

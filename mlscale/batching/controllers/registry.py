@@ -1,4 +1,4 @@
-"""Controllers by name, as settings and Python callers write them."""
+"""Lookup of batch size controllers by name."""
 
 from __future__ import annotations
 
@@ -23,21 +23,25 @@ CONTROLLERS: dict[str, Callable[..., Controller]] = {
 }
 
 
-def make_controller(text: str) -> Controller:
-    """Return a controller by its name, with its number after a colon: "noise-scale:2".
+def make_controller(spec: str) -> Controller:
+    """Create a controller from a name with an optional parameter, e.g. "noise-scale:2".
 
     Raises:
-        UserError: There is none of that name, or the number is none that it takes.
+        UserError: The name is unknown or the parameter is invalid.
     """
-    name, _, number = text.partition(":")
+    name, _, argument = spec.partition(":")
     if name not in CONTROLLERS:
         listing = f"controllers: {', '.join(CONTROLLERS)}"
         raise unknown_name("controller", name, CONTROLLERS, listing=listing)
-    if not number and name == "doubling":
-        raise UserError("doubling needs a number of samples", "as in doubling:100000")
-    if number and name in ("fixed", "seesaw"):
-        raise UserError(f"{name} takes no number", f"write {name} alone")
+    if not argument and name == "doubling":
+        raise UserError(
+            "the doubling controller requires an interval in samples", "e.g. doubling:100000"
+        )
+    if argument and name in ("fixed", "seesaw"):
+        raise UserError(f"the {name} controller takes no parameter", f"use {name} without a colon")
     try:
-        return CONTROLLERS[name](*([float(number)] if number else []))
+        return CONTROLLERS[name](*([float(argument)] if argument else []))
     except ValueError:
-        raise UserError(f"{text!r}: {number!r} is no number", f"as in {name}:0.5") from None
+        raise UserError(
+            f"invalid controller {spec!r}: {argument!r} is not a number", f"e.g. {name}:0.5"
+        ) from None

@@ -1,4 +1,4 @@
-"""Batches that follow no measurement: what measured ones have to beat."""
+"""Baseline batch size schedules that do not use gradient noise measurements."""
 
 from __future__ import annotations
 
@@ -8,36 +8,33 @@ from mlscale.batching.controllers.base import Controller
 from mlscale.batching.validation import check_positive
 
 if TYPE_CHECKING:
-    from mlscale.batching.controllers.base import Seen
+    from mlscale.batching.controllers.base import ControllerInput
 
 MAX_DOUBLINGS = 64
 """Exceeds any batch size limit, and keeps long runs from overflowing a float."""
 
 
 class Fixed(Controller):
-    """The same batch from the first step to the last.
+    """Keeps the batch size constant.
 
     Args:
-        multiple: Of the batch that the learning rate is right for.
-        measures: Whether gradients are measured all the same.
+        multiple: Batch size as a multiple of the initial batch size.
+        measures: Whether to measure gradient noise anyway.
     """
 
     def __init__(self, multiple: float = 1.0, *, measures: bool = False) -> None:
         check_positive("the multiple of the first batch", multiple)
         self.multiple, self.measures = multiple, measures
 
-    def next_batch(self, seen: Seen) -> float:
-        """Return the multiple of the first batch."""
-        return self.multiple * seen.first_batch
+    def next_batch(self, state: ControllerInput) -> float:
+        """Return the fixed multiple of the initial batch size."""
+        return self.multiple * state.first_batch
 
 
 class Doubling(Controller):
-    """Doubles the batch after every so many samples, as AdaBatch does by epochs.
+    """Doubles the batch size every `every` samples.
 
-    Source: Devarakonda et al. 2017 (arXiv 1712.02029).
-
-    Args:
-        every: Samples between two doublings.
+    This follows AdaBatch (Devarakonda et al. 2017, arXiv 1712.02029), which counts in epochs.
     """
 
     measures = False
@@ -46,20 +43,20 @@ class Doubling(Controller):
         check_positive("the doubling interval", every)
         self.every = every
 
-    def next_batch(self, seen: Seen) -> float:
-        """Return the first batch, doubled as often as it is time to."""
-        return float(seen.first_batch * 2 ** min(int(seen.samples / self.every), MAX_DOUBLINGS))
+    def next_batch(self, state: ControllerInput) -> float:
+        """Return the initial batch size, doubled once per completed interval."""
+        return float(state.first_batch * 2 ** min(int(state.samples / self.every), MAX_DOUBLINGS))
 
 
 class Seesaw(Controller):
-    """Grows the batch as the schedule lowers the learning rate, which then falls half as fast.
+    """Seesaw schedule: replaces part of the learning rate decay with batch size growth.
 
-    Where a schedule halves the rate, the batch doubles and the rate is divided by the root of 2.
-    Source: Meterez et al. 2025 (arXiv 2510.14717).
+    When the schedule halves the learning rate, the batch size doubles and the effective learning
+    rate is divided by sqrt(2). See Meterez et al. 2025 (arXiv 2510.14717).
     """
 
     measures = False
 
-    def next_batch(self, seen: Seen) -> float:
-        """Return the first batch over the share that is left of the learning rate."""
-        return seen.first_batch / max(seen.lr_share, 1e-9)
+    def next_batch(self, state: ControllerInput) -> float:
+        """Return the initial batch size divided by the learning rate's fraction of its peak."""
+        return state.first_batch / max(state.lr_share, 1e-9)

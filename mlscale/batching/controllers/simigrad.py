@@ -1,4 +1,4 @@
-"""SimiGrad's rule, as its authors released it (Qin et al. 2021)."""
+"""The SimiGrad batch size controller, following the code released by Qin et al. 2021."""
 
 from __future__ import annotations
 
@@ -9,38 +9,34 @@ from mlscale.batching.controllers.base import Controller
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
-    from mlscale.batching.controllers.base import Seen
+    from mlscale.batching.controllers.base import ControllerInput
 
-GROWTH, SHRINKAGE = 1.1, 0.9
+BATCH_GROWTH_FACTOR, BATCH_SHRINK_FACTOR = 1.1, 0.9
 
 
 class SimiGrad(Controller):
-    """A tenth more where the halves of a batch disagree more than wanted, else a tenth less.
+    """Grows the batch by 10% if half-batch gradient similarity is below target, else shrinks it.
 
-    The batch swings around its equilibrium, 2 target / (1 - target) times the noise scale.
+    The batch size oscillates around 2 * target / (1 - target) times the gradient noise scale.
 
     Args:
-        target: Cosine between the gradients of two halves of the batch.
+        target: Target cosine similarity between the gradients of two half-batches.
     """
 
     def __init__(self, target: float = 0.2) -> None:
-        check_cosine(target)
+        check_cosine_target(target)
         self.target = target
 
-    def next_batch(self, seen: Seen) -> float:
-        """Return a larger or smaller batch, by one sample at least."""
-        if seen.cosine is None or seen.cosine == self.target:
-            return seen.batch
-        if seen.cosine < self.target:
-            return max(seen.batch + 1, math.floor(GROWTH * seen.batch))
-        return max(1, min(seen.batch - 1, math.floor(SHRINKAGE * seen.batch)))
+    def next_batch(self, state: ControllerInput) -> float:
+        """Grow or shrink the batch size by 10%, and by at least one sample."""
+        if state.cosine is None or state.cosine == self.target:
+            return state.batch
+        if state.cosine < self.target:
+            return max(state.batch + 1, math.floor(BATCH_GROWTH_FACTOR * state.batch))
+        return max(1, min(state.batch - 1, math.floor(BATCH_SHRINK_FACTOR * state.batch)))
 
 
-def check_cosine(target: float) -> None:
-    """Check a target for the cosine between halves.
-
-    Raises:
-        UserError: It lies outside 0 to 1.
-    """
+def check_cosine_target(target: float) -> None:
+    """Raise a `UserError` unless the target cosine similarity is strictly between 0 and 1."""
     if not 0 < target < 1:
-        raise UserError(f"the target for the cosine must lie between 0 and 1, not at {target:g}")
+        raise UserError(f"the target cosine similarity must be between 0 and 1, got {target:g}")

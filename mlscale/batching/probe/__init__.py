@@ -1,1 +1,1 @@
-"""`mlscale batch probe`: how noisy gradients are over a training, and what that predicts."""
+"""`mlscale batch probe`: measure the gradient noise scale and predict batch size trade-offs."""

@@ -1,9 +1,10 @@
-"""What a probe comes to: the noise scale along a training, a forecast, and what branches say."""
+"""Results of `mlscale batch probe`: noise scale, batch size forecast and branch comparison."""
 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 
@@ -19,44 +20,94 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
     Records = Sequence[Mapping[str, Any]]
-    Row = dict[str, Any]
 
-STRETCHES = 8
-"""Of a training, each with a noise scale of its own."""
-FACTORS = (0.25, 0.5, 1, 2, 4, 8, 16, 32)
-HARM = 0.01
-"""Share of the loss that a larger batch may cost and still counts as harmless."""
-CAVEAT = (
-    "A forecast by the noise scale holds for one constant learning rate tuned for each batch; with "
-    "other schedules, steps and samples trade differently. --branches 2,4,8 tests it."
+NUM_TRAINING_SEGMENTS = 8
+"""Number of segments of the training run that each get a noise scale estimate."""
+FORECAST_BATCH_FACTORS = (0.25, 0.5, 1, 2, 4, 8, 16, 32)
+MAX_RELATIVE_LOSS_INCREASE = 0.01
+"""Relative test loss increase below which a larger batch size counts as no degradation."""
+FORECAST_CAVEAT = (
+    "The forecast assumes a constant learning rate tuned for each batch size. Other schedules "
+    "trade steps for samples differently. Test it with --branches 2,4,8."
 )
 
 
-def result_of(config: ProbeConfig, run: Run, data: str) -> Result:
-    """Summarize a run's records and write its page."""
+class BranchVerdict(StrEnum):
+    """Effect of a branch's batch size on the test loss. The values are stored in results."""
+
+    BASELINE = "as before"
+    NO_DEGRADATION = "no harm"
+    DEGRADATION = "harm"
+    INCONCLUSIVE = "not told"
+
+    @property
+    def label(self) -> str:
+        """Display text of the verdict."""
+        return self.name.lower().replace("_", " ")
+
+
+class NoiseScaleInterval(TypedDict):
+    """A gradient noise scale in samples, with its 95% confidence interval."""
+
+    noise_scale: float | None
+    low: float | None
+    high: float | None
+
+
+class NoiseRow(NoiseScaleInterval):
+    """The noise scale of the training segment that ends at sample `until`."""
+
+    until: int
+
+
+class ForecastRow(TypedDict):
+    """Predicted steps and samples that a batch size needs to reach the probe's loss."""
+
+    batch: int
+    steps: float
+    samples: float
+
+
+class BranchRow(TypedDict):
+    """A branch's mean test loss, and the 95% CI of its relative difference from the baseline."""
+
+    batch: int
+    test_loss: float
+    difference: list[float] | None
+    verdict: str
+
+
+def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
+    """Summarize the probe's log records and write the HTML report."""
     measured = [record for record in run.records if record.get("trace") is not None]
-    noise = along(measured)
-    whole = noise_scale(measured)
+    noise = estimate_noise_by_segment(measured)
+    overall = estimate_noise_scale(measured)
     steps = sum("steps" in record for record in run.records)
-    scale = whole["noise_scale"]
-    rows = [] if scale is None else forecast(config.batch, steps, scale)
-    branches = judged([record for record in run.records if "branch" in record], config.batch)
-    ends = (whole["low"], whole["high"]) if whole["high"] is not None else None
+    scale = overall["noise_scale"]
+    rows = [] if scale is None else forecast_batch_sizes(config.batch, steps, scale)
+    branches = compare_branches(
+        [record for record in run.records if "branch" in record], config.batch
+    )
+    ci95 = (overall["low"], overall["high"]) if overall["high"] is not None else None
     result = Result(
         study=run.study,
-        metrics={"noise_scale": Metric(scale, "samples", len(measured), ends)},
+        metrics={"noise_scale": Metric(scale, "samples", len(measured), ci95)},
         protocol={
             "batch": config.batch,
-            "data": data,
-            "noise_scale": "trace of the covariance over the squared gradient, each a mean over "
-            "steps; of plain gradients, also with adamw",
-            "interval": "95% Fieller interval over steps; branches: t-interval paired by order",
+            "data": data_name,
+            "noise_scale": (
+                "mean covariance trace divided by mean squared gradient norm over steps; "
+                "computed from raw gradients, even with AdamW"
+            ),
+            "interval": (
+                "95% Fieller interval over steps; for branches, a t-interval paired by data order"
+            ),
         },
         tables={
             "noise": noise,
             "forecast": rows,
             "branches": branches,
-            "found": sentences(scale, branches),
+            "found": describe_findings(scale, branches),
         },
     )
     if run.path is not None:
@@ -66,22 +117,31 @@ def result_of(config: ProbeConfig, run: Run, data: str) -> Result:
     return result
 
 
-def along(records: Records) -> list[Row]:
-    """Return the noise scale in each stretch of the training."""
-    parts = [part for part in np.array_split(np.arange(len(records)), STRETCHES) if len(part)]
+def estimate_noise_by_segment(records: Records) -> list[NoiseRow]:
+    """Estimate the gradient noise scale in each segment of training."""
+    segments = [
+        segment
+        for segment in np.array_split(np.arange(len(records)), NUM_TRAINING_SEGMENTS)
+        if len(segment)
+    ]
     return [
-        {"until": records[part[-1]]["step"], **noise_scale([records[k] for k in part])}
-        for part in parts
+        {
+            "until": records[segment[-1]]["step"],
+            **estimate_noise_scale([records[k] for k in segment]),
+        }
+        for segment in segments
     ]
 
 
-def noise_scale(records: Records) -> Row:
-    """Return the ratio of means over steps with its interval; None where noise hides gradients."""
-    both_N2 = np.array([(one["trace"], one["squared_gradient"]) for one in records]).reshape(-1, 2)
-    if not len(both_N2) or both_N2[:, 1].sum() <= 0:
+def estimate_noise_scale(records: Records) -> NoiseScaleInterval:
+    """Estimate the noise scale and its CI as a ratio of means; all None if noise dominates."""
+    estimates_N2 = np.array(
+        [(record["trace"], record["squared_gradient"]) for record in records]
+    ).reshape(-1, 2)
+    if not len(estimates_N2) or estimates_N2[:, 1].sum() <= 0:
         return {"noise_scale": None, "low": None, "high": None}
-    low, high = ratio_interval(*both_N2.T) or (None, math.inf)
-    trace, squared = both_N2.mean(axis=0)
+    low, high = ratio_interval(*estimates_N2.T) or (None, math.inf)
+    trace, squared = estimates_N2.mean(axis=0)
     return {
         "noise_scale": float(trace / squared),
         "low": low,
@@ -89,56 +149,77 @@ def noise_scale(records: Records) -> Row:
     }
 
 
-def forecast(batch: int, steps: int, noise: float) -> list[Row]:
-    """Return steps and samples that other batches need for the same loss.
+def forecast_batch_sizes(batch: int, steps: int, noise: float) -> list[ForecastRow]:
+    """Predict the steps and samples that other batch sizes need to reach the same loss.
 
-    Steps over the fewest possible are 1 + noise / batch, samples over the fewest 1 + batch / noise
+    Relative to their minimums, steps scale as 1 + noise / batch and samples as 1 + batch / noise
     (McCandlish et al. 2018, arXiv 1812.06162, equation 2.11).
     """
-    fewest = steps / (1 + noise / batch)
-    rows = []
-    for factor in FACTORS:
+    min_steps = steps / (1 + noise / batch)
+    rows: list[ForecastRow] = []
+    for factor in FORECAST_BATCH_FACTORS:
         size = max(1, round(batch * factor))
-        needed = fewest * (1 + noise / size)
+        needed = min_steps * (1 + noise / size)
         rows.append({"batch": size, "steps": needed, "samples": needed * size})
     return rows
 
 
-def judged(records: Records, batch: int) -> list[Row]:
-    """Return what each branch cost beside the one whose batch stayed, paired by order."""
+def compare_branches(records: Records, batch: int) -> list[BranchRow]:
+    """Compare each branch's test loss with the original batch size's, paired by data order."""
     losses: dict[int, dict[int, float]] = {}
     for record in records:
         losses.setdefault(record["branch"], {})[record["order"]] = record["test_loss"]
-    rows: list[Row] = []
-    for size, own in sorted(losses.items()):
-        row: Row = {"batch": size, "test_loss": float(np.mean([*own.values()]))}
-        found = difference(own, losses[batch]) if size != batch else None
-        ends = found["ci95"] if found else None
-        share = None if ends is None else [end / abs(rows[0]["test_loss"]) for end in ends]
-        verdict = "as before" if size == batch else _verdict(share)
-        rows.append({**row, "difference": share, "verdict": verdict})
+    rows: list[BranchRow] = []
+    for size, loss_by_order in sorted(losses.items()):
+        comparison = difference(loss_by_order, losses[batch]) if size != batch else None
+        ci95 = comparison["ci95"] if comparison else None
+        relative_ci = None if ci95 is None else [end / abs(rows[0]["test_loss"]) for end in ci95]
+        verdict = BranchVerdict.BASELINE if size == batch else _classify_branch(relative_ci)
+        rows.append(
+            {
+                "batch": size,
+                "test_loss": float(np.mean([*loss_by_order.values()])),
+                "difference": relative_ci,
+                "verdict": verdict.value,
+            }
+        )
     return rows
 
 
-def _verdict(share: Sequence[float] | None) -> str:
-    if share is None:
-        return "not told"
-    return "no harm" if share[1] < HARM else "harm" if share[0] > 0 else "not told"
+def _classify_branch(relative_ci: Sequence[float] | None) -> BranchVerdict:
+    if relative_ci is None:
+        return BranchVerdict.INCONCLUSIVE
+    if relative_ci[1] < MAX_RELATIVE_LOSS_INCREASE:
+        return BranchVerdict.NO_DEGRADATION
+    return BranchVerdict.DEGRADATION if relative_ci[0] > 0 else BranchVerdict.INCONCLUSIVE
 
 
-def sentences(noise: float | None, branches: Sequence[Row]) -> dict[str, str]:
-    """Return what was found, in words."""
+def describe_findings(noise: float | None, branches: Sequence[BranchRow]) -> dict[str, str]:
+    """Summarize the noise scale and the branch results in sentences, keyed by topic."""
     if noise is None:
-        return {"noise": "Noise hides the gradient: take a larger --batch to measure it."}
-    found = {
-        "noise": f"The noise scale is {significant(noise, 2)} samples: batches far below it cost "
-        "steps, batches far above it cost samples.",
-        "caveat": CAVEAT,
+        return {
+            "noise": (
+                "Noise dominates the gradient estimate. Increase --batch-size to measure the "
+                "noise scale."
+            )
+        }
+    findings = {
+        "noise": (
+            f"The gradient noise scale is {significant(noise, 2)} samples. Much smaller batches "
+            "need more steps, and much larger batches need more samples."
+        ),
+        "caveat": FORECAST_CAVEAT,
     }
-    harmless = [row["batch"] for row in branches if row["verdict"] == "no harm"]
+    safe_sizes = [
+        row["batch"] for row in branches if row["verdict"] == BranchVerdict.NO_DEGRADATION
+    ]
     if branches:
-        del found["caveat"]
-        sizes = " and ".join(f"{size:,}" for size in harmless)
-        summary = f"{sizes} did no harm" if harmless else "none was shown harmless"
-        found["branches"] = f"Of the larger batches tried from one checkpoint on, {summary}."
-    return found
+        del findings["caveat"]
+        sizes = " and ".join(f"{size:,}" for size in safe_sizes)
+        summary = (
+            f"{sizes} did not degrade the test loss"
+            if safe_sizes
+            else "none was shown to preserve the test loss"
+        )
+        findings["branches"] = f"Among the larger batch sizes tested, {summary}."
+    return findings

@@ -1,8 +1,8 @@
-"""`mlscale batch probe`: a training at one batch size, measured at every step.
+"""`mlscale batch probe`: train at a fixed batch size and measure gradient noise at every step.
 
-The noise scale is only a proxy for how large batches may be. Branches test it: from one checkpoint
-on, several batch sizes learn from the same number of samples (after Merrill et al. 2025, arXiv
-2505.23971).
+The noise scale is only a proxy for the critical batch size. Branches test it directly: several
+batch sizes train on the same number of samples from one checkpoint (following Merrill et al. 2025,
+arXiv 2505.23971).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import TrainConfig
 from mlscale.batching.controllers.schedules import Fixed
-from mlscale.batching.probe.results import result_of
+from mlscale.batching.probe.results import build_probe_result
 from mlscale.batching.training.trainer import Trainer
 from mlscale.core.config import to_dict
 from mlscale.core.devices import choice_in_words, resolve_device, use_threads
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
 
 
 def run(config: ProbeConfig, run: Run) -> Result:
-    """Train, measure, and go on from the middle with other batches if asked to.
+    """Train while measuring gradient noise, then run the requested batch size branches.
 
     Raises:
-        UserError: The task's data cannot be had.
-        WorkFailed: The loss became infinite.
+        UserError: The task's dataset is unavailable.
+        WorkFailed: The loss is not finite.
     """
     use_threads()
     run.device = device = resolve_device(config.device)
@@ -46,69 +46,73 @@ def run(config: ProbeConfig, run: Run) -> Result:
         config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
     )
 
-    # Learn in batches of one size
+    # Train at a fixed batch size
     def log(record: dict[str, Any]) -> None:
         run.log(record)
         noise = record["noise_scale"]
-        words = f"loss {record['loss']:.3g}"
-        words += f", noise scale {noise:,.0f}" if noise is not None else ""
-        run.reporter.progress(record["step"], trainer.last_step, words)
+        message = f"loss {record['loss']:.3g}"
+        message += f", noise scale {noise:,.0f}" if noise is not None else ""
+        run.reporter.progress(record["step"], trainer.last_step, message)
 
-    settings = train_config(config)
+    settings = make_train_config(config)
     trainer = Trainer(settings, task, device, log, Fixed(measures=True))
     run.reporter.note(choice_in_words("float32", run.device))
     train(trainer, run, trainer.last_step, every_s=60.0, unit="sample")
 
-    # Go on with several sizes from the same state
+    # Branch into several batch sizes from one checkpoint
     if config.branches:
-        for record in branch(config, task, device, run):
+        for record in run_branches(config, task, device, run):
             run.log(record)
-    return result_of(config, run, task.source.name)
+    return build_probe_result(config, run, task.source.name)
 
 
-def train_config(config: ProbeConfig) -> TrainConfig:
-    """Return the settings of the training that is measured."""
-    shared = {name: value for name, value in to_dict(config).items() if name in SHARED}
+def make_train_config(config: ProbeConfig) -> TrainConfig:
+    """Build the config of the training run that the probe measures."""
+    shared = {
+        name: value for name, value in to_dict(config).items() if name in SHARED_CONFIG_FIELDS
+    }
     return TrainConfig(
         **{**shared, "data_dir": config.data_dir},
         max_batch=config.batch * max((1, *config.branches)),
     )
 
 
-SHARED = (
+SHARED_CONFIG_FIELDS = (
     "task", "max_train", "epochs", "micro_batch", "optimizer", "momentum", "weight_decay",
     "schedule", "warmup", "lr_rule", "max_grad_norm", "evaluations", "seed", "batch", "lr",
     "device",
 )  # fmt: skip
 
 
-def branch(config: ProbeConfig, task: Task, device: str, run: Run) -> Iterator[dict[str, Any]]:
-    """Yield how the model does after the same samples in batches of each size.
+def run_branches(
+    config: ProbeConfig, task: Task, device: str, run: Run
+) -> Iterator[dict[str, Any]]:
+    """Train each batch size on the same number of samples and yield its test metrics.
 
-    The state that branches begin with is trained anew: it is the same, and then a run that was cut
-    off needs no other checkpoints.
+    The branch point is reached by retraining. This is deterministic, and an interrupted run needs
+    no extra checkpoint.
     """
-    settings = train_config(config)
+    settings = make_train_config(config)
     trunk = Trainer(settings, task, device, lambda _: None, Fixed(measures=False))
-    trunk.until = begin = _whole(config.branch_at * trunk.last_step, config)
+    trunk.until = branch_point = _round_to_micro_batches(config.branch_at * trunk.last_step, config)
     while trunk.step < trunk.until:
         trunk.advance()
-        run.reporter.progress(trunk.step, trunk.until, "to where branches begin")
+        run.reporter.progress(trunk.step, trunk.until, "training to the branch point")
     state = trunk.saved()
-    length = _whole(config.branch_epochs * len(task.train), config)
+    length = _round_to_micro_batches(config.branch_epochs * len(task.train), config)
     sizes = (1, *config.branches)
     pairs = [(size, order) for order in range(config.branch_seeds) for size in sizes]
     for number, (size, order) in enumerate(pairs, start=1):
-        one = Trainer(settings, task, device, lambda _: None, Fixed(size))
-        one.load(*state)
-        one.order = Order(len(task.train), derive_seed(config.seed, "branch", order))
-        one.batching.plan.batch = float(size * config.batch)
-        one.until = min(begin + length, one.last_step)
-        while one.step < one.until:
-            one.advance()
-        run.reporter.progress(number, len(pairs), f"branches, batch {size * config.batch}")
-        yield {"branch": size * config.batch, "order": order, **one.tested()}
+        trainer = Trainer(settings, task, device, lambda _: None, Fixed(size))
+        trainer.load(*state)
+        trainer.order = Order(len(task.train), derive_seed(config.seed, "branch", order))
+        trainer.batching.plan.batch = float(size * config.batch)
+        trainer.until = min(branch_point + length, trainer.last_step)
+        while trainer.step < trainer.until:
+            trainer.advance()
+        run.reporter.progress(number, len(pairs), f"branch with batch size {size * config.batch}")
+        yield {"branch": size * config.batch, "order": order, **trainer.evaluate_test_set()}
 
 
-def _whole(samples: float, config: ProbeConfig) -> int:
+def _round_to_micro_batches(samples: float, config: ProbeConfig) -> int:
     return max(1, int(samples / config.micro_batch)) * config.micro_batch

@@ -1,1 +1,1 @@
-"""`mlscale batch train`: a core task learned in batches that a controller sizes."""
+"""`mlscale batch train`: train a built-in task with an adaptive batch size."""

@@ -1,4 +1,4 @@
-"""`mlscale batch train`: learn a task, the batch following a controller."""
+"""Entry point of `mlscale batch train`."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 
 def run(config: TrainConfig, run: Run) -> Result:
-    """Train for all epochs, from the last checkpoint where there is one.
+    """Train with an adaptive batch size, resuming from the last checkpoint if there is one.
 
     Raises:
-        UserError: The task's data cannot be had, or batches and micro-batches do not go together.
-        WorkFailed: The loss became infinite; earlier checkpoints are kept.
+        UserError: The task's dataset is unavailable, or the batch sizes are inconsistent.
+        WorkFailed: The loss is not finite. Earlier checkpoints are kept.
     """
     use_threads()
     run.device = device = resolve_device(config.device)
@@ -33,44 +33,46 @@ def run(config: TrainConfig, run: Run) -> Result:
     def log(record: dict[str, Any]) -> None:
         run.log(record)
         noise = record["noise_scale"]
-        words = f"batch {record['batch']:,.0f}, loss {record['loss']:.3g}"
-        words += f", noise scale {noise:,.0f}" if noise is not None else ""
-        run.reporter.progress(record["step"], trainer.last_step, words)
+        message = f"batch size {record['batch']:,.0f}, loss {record['loss']:.3g}"
+        message += f", noise scale {noise:,.0f}" if noise is not None else ""
+        run.reporter.progress(record["step"], trainer.last_step, message)
 
     trainer = Trainer(config, task, device, log)
     run.reporter.note(choice_in_words("float32", run.device))
     try:
         train(trainer, run, trainer.last_step, every_s=config.checkpoint_every_s, unit="sample")
     except WorkFailed as error:
-        error.partial = result_of(run, trainer, task.source.name, "failed")
+        error.partial = build_train_result(run, trainer, task.source.name, "failed")
         raise
-    return result_of(run, trainer, task.source.name, "complete")
+    return build_train_result(run, trainer, task.source.name, "complete")
 
 
-def result_of(run: Run, trainer: Trainer, data: str, status: Status) -> Result:
-    """Return what a training came to."""
-    tested = [record for record in run.records if "accuracy" in record]
+def build_train_result(run: Run, trainer: Trainer, data_name: str, status: Status) -> Result:
+    """Collect the final test metrics, step count and projected times of a training run."""
+    evaluations = [record for record in run.records if "accuracy" in record]
     steps = trainer.batching.plan.steps
     metrics = {}
-    if tested:
-        metrics["accuracy"] = Metric(tested[-1]["accuracy"], "of the test's targets", 1)
-        metrics["test_loss"] = Metric(tested[-1]["test_loss"], "nats", 1)
+    if evaluations:
+        metrics["accuracy"] = Metric(evaluations[-1]["accuracy"], "of the test's targets", 1)
+        metrics["test_loss"] = Metric(evaluations[-1]["test_loss"], "nats", 1)
     if steps:
         metrics["steps"] = Metric(steps, "of the optimizer", 1)
         metrics["mean_batch"] = Metric(trainer.step / steps, "samples", steps)
-        for workers, seconds in projected(trainer).items():
+        for workers, seconds in project_training_times(trainer).items():
             unit = f"seconds, projected for {workers} worker{'s' if workers > 1 else ''}"
             metrics[f"time_{workers}"] = Metric(seconds, unit, 1)
     protocol = {
         "samples": trainer.step,
-        "data": data,
-        "projected_time": "micro-batches that follow one another, times the mean time of one here; "
-        "gradients cross for free. On one worker larger batches save no time",
+        "data": data_name,
+        "projected_time": (
+            "sequential micro-batches per worker times the measured mean time per micro-batch, "
+            "ignoring communication; larger batches save no time on one worker"
+        ),
     }
     return Result(study=run.study, metrics=metrics, protocol=protocol, status=status)
 
 
-def projected(trainer: Trainer) -> dict[int, float]:
-    """Return the seconds that so many workers would take, by their number."""
-    each_s = trainer.seconds / max(1, trainer.rounds[1])
-    return {workers: trainer.rounds[workers] * each_s for workers in WORKERS}
+def project_training_times(trainer: Trainer) -> dict[int, float]:
+    """Return the projected training time in seconds for each worker count."""
+    micro_batch_s = trainer.seconds / max(1, trainer.rounds[1])
+    return {workers: trainer.rounds[workers] * micro_batch_s for workers in WORKERS}

@@ -1,6 +1,6 @@
-"""A task learned in batches of changing size; its steps are counted in samples.
+"""Trainer with an adaptive batch size, which measures progress in samples.
 
-Every contender sees the same examples in the same order, whatever its batches.
+Every method sees the same examples in the same order, regardless of its batch sizes.
 """
 
 from __future__ import annotations
@@ -30,27 +30,27 @@ if TYPE_CHECKING:
     from mlscale.core.tasks.base import Task
 
 WORKERS = (1, 8, 64)
-"""For which time is projected."""
-DOUBLINGS = 3
-"""Of a training, where `doubling` names no number of samples."""
-BUFFER = "buffer"
+"""Data-parallel worker counts for which training time is projected."""
+DEFAULT_NUM_DOUBLINGS = 3
+"""Number of batch size doublings per run if `doubling` is given without an interval."""
+BUFFER_KEY_PREFIX = "buffer"
 
 
 class Trainer:
-    """A `Trainee` whose steps are samples.
+    """Trains a task with an adaptive batch size. `step` counts samples, not optimizer steps.
 
     Attributes:
-        last_step: Where the schedule ends.
-        until: Where no batch goes beyond.
-        seconds: Spent on learning.
-        rounds: Micro-batches one after another, if so many workers share each batch out.
+        last_step: Sample count at which the learning rate schedule ends.
+        until: Sample count at which training stops. No batch extends past it.
+        seconds: Training time so far.
+        rounds: Number of sequential micro-batches per worker, for each projected worker count.
 
     Args:
-        config: How it learns.
-        task: What it learns.
-        device: Where.
-        log: Takes a record of each step, with results on the test examples now and then.
-        controller: In place of the one that settings name.
+        config: Training settings.
+        task: The task to train.
+        device: The device to train on.
+        log: Called with each step's record, which periodically includes test metrics.
+        controller: Overrides the controller named in `config`.
     """
 
     def __init__(
@@ -80,10 +80,10 @@ class Trainer:
             keep_beta2=config.keep_beta2,
             max_grad_norm=config.max_grad_norm,
             measure_every=config.measure_every,
-            log=self._take,
+            log=self._store_record,
         )
         torch.manual_seed(derive_seed(config.seed, "dropout"))
-        self._changes = torch.Generator().manual_seed(derive_seed(config.seed, "augment"))
+        self._augment_rng = torch.Generator().manual_seed(derive_seed(config.seed, "augment"))
         self.order = Order(len(task.train), config.seed)
         self.step, self.until = 0, self.last_step
         self.seconds = 0.0
@@ -91,16 +91,16 @@ class Trainer:
         self._record: dict[str, Any] = {}
 
     def advance(self) -> None:
-        """Learn from one batch, and look at the test examples where it is time to.
+        """Train on one batch, and evaluate on the test set if an evaluation is due.
 
         Raises:
-            WorkFailed: The loss is no finite number.
+            WorkFailed: The loss is not finite.
         """
         config = self._config
-        began_s, before = time.perf_counter(), self.step
-        left = (self.until - before) // config.micro_batch
-        parts = min(self.batching.plan.parts, left)
-        middle = before + parts * config.micro_batch / 2
+        start_s, start_sample = time.perf_counter(), self.step
+        remaining = (self.until - start_sample) // config.micro_batch
+        num_micro_batches = min(self.batching.plan.parts, remaining)
+        middle = start_sample + num_micro_batches * config.micro_batch / 2
         lr = config.lr * rise_and_fall(
             middle / self.last_step, warmup=config.warmup, fall=config.schedule
         )
@@ -110,38 +110,44 @@ class Trainer:
         # One backward pass for each micro-batch
         self.model.train()
         losses = []
-        for index in range(parts):
+        for index in range(num_micro_batches):
             if index:
                 self.batching.step()
             x_B, y_B = self._task.train.take(self.order.take(self.step, config.micro_batch))
-            x_B, y_B = self._task.augment(x_B, self._changes).to(self._device), y_B.to(self._device)
+            x_B, y_B = (
+                self._task.augment(x_B, self._augment_rng).to(self._device),
+                y_B.to(self._device),
+            )
             loss = self._task.loss(self.model(x_B), y_B)
             loss.backward()  # type: ignore[no-untyped-call]
             losses.append(loss.detach())
             self.step += config.micro_batch
-        mean_loss = float(sum(losses)) / parts
+        mean_loss = float(sum(losses)) / num_micro_batches
         if math.isfinite(mean_loss):  # otherwise the run fails below, without a warning
             self.batching.step()
             self.batching.finish()
-        self.seconds += time.perf_counter() - began_s
+        self.seconds += time.perf_counter() - start_s
         for workers in WORKERS:
-            self.rounds[workers] += math.ceil(parts / workers)
+            self.rounds[workers] += math.ceil(num_micro_batches / workers)
         if not math.isfinite(mean_loss):
-            raise WorkFailed("the loss is no finite number any more", "try a lower --lr")
+            raise WorkFailed("the training loss is not finite", "try a lower --lr")
 
         record = {**self._record, "steps": self._record["step"], "step": self.step}
         record |= {"loss": mean_loss, "lr": lr}
         del record["samples"]
-        every = self.last_step / config.evaluations
-        if int(self.step / every) > int(before / every) or self.step == self.last_step:
-            record |= self.tested()
+        eval_interval = self.last_step / config.evaluations
+        if (
+            int(self.step / eval_interval) > int(start_sample / eval_interval)
+            or self.step == self.last_step
+        ):
+            record |= self.evaluate_test_set()
         self._log(record)
 
-    def _take(self, record: dict[str, Any]) -> None:
+    def _store_record(self, record: dict[str, Any]) -> None:
         self._record = record
 
-    def tested(self) -> dict[str, float]:
-        """Return how the model does on the test examples."""
+    def evaluate_test_set(self) -> dict[str, float]:
+        """Evaluate the test loss and accuracy."""
         import torch
 
         self.model.eval()
@@ -155,12 +161,14 @@ class Trainer:
         return {"test_loss": losses[0], "accuracy": accuracies[0]}
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return everything that going on from here needs."""
+        """Return the tensors and the JSON state needed to resume training."""
         import torch
 
         tensors = stored(self._parameters, self._optimizer)
-        tensors |= {f"{BUFFER}/{name}": one for name, one in self.model.named_buffers()}
-        tensors |= {"changes": self._changes.get_state(), "dropout": torch.get_rng_state()}
+        tensors |= {
+            f"{BUFFER_KEY_PREFIX}/{name}": buffer for name, buffer in self.model.named_buffers()
+        }
+        tensors |= {"changes": self._augment_rng.get_state(), "dropout": torch.get_rng_state()}
         state = {
             "step": self.step,
             "seconds": self.seconds,
@@ -170,13 +178,13 @@ class Trainer:
         return tensors, state
 
     def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+        """Restore the training state from a checkpoint."""
         import torch
 
         restore(self._parameters, self._optimizer, tensors)
-        for name, one in self.model.named_buffers():
-            one.copy_(tensors[f"{BUFFER}/{name}"])
-        self._changes.set_state(tensors["changes"])
+        for name, buffer in self.model.named_buffers():
+            buffer.copy_(tensors[f"{BUFFER_KEY_PREFIX}/{name}"])
+        self._augment_rng.set_state(tensors["changes"])
         torch.set_rng_state(tensors["dropout"])
         self.step, self.seconds = int(state["step"]), float(state["seconds"])
         self.rounds = dict(zip(WORKERS, state["rounds"], strict=True))
@@ -184,7 +192,7 @@ class Trainer:
 
 
 def last_sample(config: TrainConfig, task: Task) -> int:
-    """Return how many samples a training learns from: whole micro-batches.
+    """Return the total number of training samples, rounded down to whole micro-batches.
 
     Raises:
         UserError: The task has fewer examples than a micro-batch.
@@ -198,12 +206,16 @@ def last_sample(config: TrainConfig, task: Task) -> int:
 
 
 def chosen_controller(name: str, last_step: int) -> Controller:
-    """Return the controller that settings name; `doubling` alone doubles at even distances."""
-    return Doubling(last_step / (DOUBLINGS + 1)) if name == "doubling" else make_controller(name)
+    """Create the named controller. Without an interval, `doubling` spaces its doublings evenly."""
+    return (
+        Doubling(last_step / (DEFAULT_NUM_DOUBLINGS + 1))
+        if name == "doubling"
+        else make_controller(name)
+    )
 
 
 def make_optimizer(config: TrainConfig, parameters: list[Any]) -> Optimizer:
-    """Return the optimizer that settings name."""
+    """Create the SGD or AdamW optimizer that the config specifies."""
     from mlscale.core.training import eager
 
     if config.optimizer == "adamw":

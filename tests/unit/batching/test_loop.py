@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from mlscale.batching.controllers.base import Controller, Seen
+from mlscale.batching.controllers.base import Controller, ControllerInput
 from mlscale.batching.loop import Batching
 from mlscale.core.errors import WorkFailed
 
@@ -29,7 +29,7 @@ class Listed(Controller):
     def __init__(self, *batches: float) -> None:
         self.batches = list(batches)
 
-    def next_batch(self, seen: Seen) -> float:
+    def next_batch(self, seen: ControllerInput) -> float:
         return self.batches.pop(0)
 
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from mlscale.batching.noise import GradientNoise, Measured
+from mlscale.batching.noise import GradientNoise, NoiseEstimate
 from mlscale.core.errors import UserError
 
 
@@ -24,7 +24,7 @@ class Direction(nn.Module):
 
 
 @functools.cache
-def measured(noise_scale: float, parts: tuple[int, ...], repeats: int = 20) -> Measured:
+def measured(noise_scale: float, parts: tuple[int, ...], repeats: int = 20) -> NoiseEstimate:
     """Return the mean of repeated measurements, the gradient having length 1.
 
     A part of n samples has a gradient drawn around it with a variance of noise_scale / n in all,
@@ -46,7 +46,7 @@ def measured(noise_scale: float, parts: tuple[int, ...], repeats: int = 20) -> M
         found.append(noise.measure())
         model.zero_grad()
     squared, trace, batch = np.mean(found, axis=0)
-    return Measured(squared, trace, batch)
+    return NoiseEstimate(squared, trace, batch)
 
 
 @pytest.mark.parametrize("parts", [(32, 32), (21, 21, 22), (8,) * 8, (4, 8, 16, 36)])

@@ -7,7 +7,11 @@ import pytest
 import torch
 
 from mlscale.batching.config import ProbeConfig, StudyConfig, TrainConfig
-from mlscale.batching.probe.results import forecast, judged, noise_scale
+from mlscale.batching.probe.results import (
+    compare_branches,
+    estimate_noise_scale,
+    forecast_batch_sizes,
+)
 from mlscale.batching.study.results import best_rate
 from mlscale.batching.training.trainer import Trainer
 from mlscale.core.errors import UserError, WorkFailed
@@ -60,7 +64,7 @@ def test_a_loss_that_is_no_number_names_what_helps() -> None:
 
 def test_forecast_by_hand() -> None:
     """100 steps of 64 at a noise scale of 64: fewest steps 50, fewest samples 3,200."""
-    rows = {row["batch"]: row for row in forecast(64, 100, 64.0)}
+    rows = {row["batch"]: row for row in forecast_batch_sizes(64, 100, 64.0)}
     assert rows[64] == {"batch": 64, "steps": 100, "samples": 6400}
     assert rows[128] == {"batch": 128, "steps": 75, "samples": 9600}
     assert rows[16] == {"batch": 16, "steps": 250, "samples": 4000}
@@ -68,9 +72,9 @@ def test_forecast_by_hand() -> None:
 
 def test_noise_is_a_ratio_of_means() -> None:
     records = [{"trace": 10.0, "squared_gradient": 1.0}, {"trace": 30.0, "squared_gradient": 3.0}]
-    assert noise_scale(records) == {"noise_scale": 10.0, "low": 0.0, "high": None}
+    assert estimate_noise_scale(records) == {"noise_scale": 10.0, "low": 0.0, "high": None}
     hidden = [{"trace": 10.0, "squared_gradient": -1.0}]
-    assert noise_scale(hidden)["noise_scale"] is None
+    assert estimate_noise_scale(hidden)["noise_scale"] is None
 
 
 def test_branches_are_judged_by_their_interval() -> None:
@@ -80,7 +84,7 @@ def test_branches_are_judged_by_their_interval() -> None:
         for batch, own in losses.items()
         for order, loss in enumerate(own)
     ]
-    verdicts = {row["batch"]: row["verdict"] for row in judged(records, 64)}
+    verdicts = {row["batch"]: row["verdict"] for row in compare_branches(records, 64)}
     assert verdicts == {64: "as before", 128: "no harm", 256: "harm"}
 
 
