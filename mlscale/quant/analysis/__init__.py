@@ -1,1 +1,1 @@
-"""The probe's passes over a model: what its matrices are fed, and what rounding does to them."""
+"""Analysis passes that measure layer inputs and quantization error by running a model."""

@@ -1,26 +1,25 @@
-"""How much quantization changes a model's output: measured batch by batch, or predicted.
+"""End-to-end quantization error: measured batch by batch, or predicted per layer from gradients.
 
-The prediction takes one backward pass. A small change dz of the logits makes a divergence of
-dz F dz / 2 to second order, where F is the Fisher information of the words' distribution. Logits
-are multiplied by random numbers whose covariance is F, and the gradient g of the sum is taken at
-the output of each matrix. An error e there then changes the sum by g . e, and the mean square of
-that is dz F dz. So for each matrix (g_t . e_t)^2 is summed over tokens t, with the error that a
-scheme makes of that very token; errors of different tokens are taken as independent. Those of a
-matrix that a token meets several times, as in layers that share their weights, are not: there
-g_t . e_t is summed over its calls before it is squared.
+The prediction takes one backward pass. To second order, a small logit change dz causes a KL
+divergence of dz F dz / 2, where F is the Fisher information of the predicted distribution. The
+logits are projected onto a random vector with covariance F, and the gradient g of that projection
+is taken at each linear layer's output. An output error e changes the projection by g . e, whose
+mean square is dz F dz. A layer's sensitivity is therefore the sum of (g_t . e_t)^2 over tokens t,
+where e_t is the scheme's actual error on that token. Errors of different tokens are assumed to be
+independent. If a layer is called several times for one token, as with shared weights, its errors
+are not independent, so g_t . e_t is summed over the calls before squaring.
 
-The log-probability of words drawn from the model has gradients of the same covariance, but where
-the model is nearly sure of a word it is the words that are hardly ever drawn that count.
+The log-probability of tokens sampled from the model has gradients with the same covariance, but for
+confident predictions that estimate is dominated by tokens that are rarely sampled.
 
-The hidden states of a model without words to predict are multiplied by independent random numbers,
-and the same sum predicts their squared error; it is given relative to their squares. That of scores
-is given as it is. One short sequence at a time is run, since gradients need all that its layers
-computed.
+Hidden states and scores are projected onto independent Gaussian noise instead, and the same sum
+predicts their squared error: relative to the signal for hidden states, absolute for scores. Short
+sequences are run one at a time, because the backward pass stores all activations.
 
-Shape letters: R rows, as in positions; N positions; V words, classes or features; S sequences; O
+Shape letters: R rows (positions); N positions; V vocabulary, classes or features; S sequences; O
 output features.
 
-Source: for the divergence as a quadratic form of the Fisher information, Kullback 1959.
+Source: Kullback 1959, for the KL divergence as a quadratic form of the Fisher information.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ import torch
 from torch.nn import functional as F
 
 from mlscale.quant.analysis.intercept import intercepted
-from mlscale.quant.calibration.examples import IDS, NO_TARGET
+from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY
 from mlscale.quant.metrics.outputs import (
     Sqnr,
     agreement_rows,
@@ -47,7 +46,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.quant.analysis.forward import Kind, Output
+    from mlscale.quant.analysis.forward import Output, OutputKind
     from mlscale.quant.analysis.intercept import Product
     from mlscale.quant.calibration.examples import Batch, Examples, Inputs
     from mlscale.quant.linears import Linear
@@ -60,113 +59,120 @@ MEASURES = (
 
 
 class Judge(Protocol):
-    """One quantized model against the exact one, in a single number."""
+    """Accumulates a scalar error between a quantized model and the unquantized model."""
 
-    def add(self, batch: Batch, exact: Output, quantised: Output) -> None:
-        """Take in the outputs of a batch."""
+    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+        """Accumulate the unquantized and quantized outputs of one batch."""
 
     @property
     def damage(self) -> float:
-        """What quantization is judged by; 0 is none."""
+        """The scalar quantization error; 0 means identical outputs."""
 
 
-class Comparison(Judge, Protocol):
-    """The same in all measures."""
+class OutputComparison(Judge, Protocol):
+    """An error accumulator that also reports every output metric."""
 
     def row(self) -> dict[str, Any]:
-        """Return all of `MEASURES`, None where a model of this kind has none."""
+        """Return all of `OUTPUT_METRIC_NAMES`, with None for metrics that do not apply."""
 
 
-def compare(kind: Kind) -> Comparison:
-    """Return a comparison of models with that kind of output."""
-    return NUMBERS[kind]() if kind in NUMBERS else Words()
+def compare(kind: OutputKind) -> OutputComparison:
+    """Create an accumulator of all error metrics for the given kind of model output."""
+    return NON_LOGIT_COMPARISONS[kind]() if kind in NON_LOGIT_COMPARISONS else LogitsComparison()
 
 
-def judge(kind: Kind) -> Judge:
-    """Return what finds the damage and nothing else, for models with that kind of output."""
-    return NUMBERS[kind]() if kind in NUMBERS else Divergence()
+def judge(kind: OutputKind) -> Judge:
+    """Create an accumulator of only the scalar error for the given kind of model output."""
+    return (
+        NON_LOGIT_COMPARISONS[kind]()
+        if kind in NON_LOGIT_COMPARISONS
+        else KLDivergenceAccumulator()
+    )
 
 
-class Divergence:
-    """Models that predict words, or classes: their damage is the divergence in nats a position."""
+class KLDivergenceAccumulator:
+    """Accumulates the mean KL divergence of token or class predictions, in nats per position."""
 
     def __init__(self) -> None:
         self._kl: list[Tensor] = []
 
-    def add(self, batch: Batch, exact: Output, quantised: Output) -> None:
-        """Take in the outputs of a batch."""
-        for place in range(len(exact.values)):
-            self._kl.append(kl_rows(exact.of_example(place), quantised.of_example(place)))
+    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+        """Accumulate the KL divergence of one batch."""
+        for index in range(len(reference.values)):
+            self._kl.append(kl_rows(reference.of_example(index), quantized.of_example(index)))
 
     @property
     def damage(self) -> float:
-        """Mean divergence in nats a position."""
+        """Mean KL divergence in nats per position."""
         return float(torch.cat(self._kl).double().mean())
 
 
-class Words(Divergence):
-    """The same models in all measures."""
+class LogitsComparison(KLDivergenceAccumulator):
+    """Compares logits by KL divergence, top-1 agreement, perplexity and bounding-box error."""
 
     def __init__(self) -> None:
         super().__init__()
         self._agrees: list[Tensor] = []
-        self._exact_nll: list[Tensor] = []
+        self._reference_nll: list[Tensor] = []
         self._nll: list[Tensor] = []
         self._box_errors: list[Tensor] = []
 
-    def add(self, batch: Batch, exact: Output, quantised: Output) -> None:
-        """Take in the outputs of a batch."""
-        for place in range(len(exact.values)):
-            p_NV, q_NV = exact.of_example(place), quantised.of_example(place)
+    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+        """Accumulate the logit metrics of one batch."""
+        for index in range(len(reference.values)):
+            p_NV, q_NV = reference.of_example(index), quantized.of_example(index)
             self._kl.append(kl_rows(p_NV, q_NV))
             self._agrees.append(agreement_rows(p_NV, q_NV))
-            if exact.kind == "words":
-                self._exact_nll.append(nll_of(p_NV, batch, place))
-                self._nll.append(nll_of(q_NV, batch, place))
-            del q_NV  # before the next is computed
-        if exact.boxes_BQ4 is not None and quantised.boxes_BQ4 is not None:
-            is_thing_BQ = exact.values.argmax(dim=2) < exact.values.shape[2] - 1  # last: nothing
-            errors_BQ = (exact.boxes_BQ4 - quantised.boxes_BQ4).abs().mean(dim=2)
-            self._box_errors.append(errors_BQ[is_thing_BQ])
+            if reference.kind == "words":
+                self._reference_nll.append(nll_of(p_NV, batch, index))
+                self._nll.append(nll_of(q_NV, batch, index))
+            del q_NV  # free it before the next example's logits are computed
+        if reference.boxes_BQ4 is not None and quantized.boxes_BQ4 is not None:
+            # The last class is "no object".
+            is_object_BQ = reference.values.argmax(dim=2) < reference.values.shape[2] - 1
+            errors_BQ = (reference.boxes_BQ4 - quantized.boxes_BQ4).abs().mean(dim=2)
+            self._box_errors.append(errors_BQ[is_object_BQ])
 
     def row(self) -> dict[str, Any]:
-        """Return the measures."""
-        found: dict[str, Any] = dict.fromkeys(MEASURES)
-        found |= {
+        """Return the logit metrics as a row of the `model` table."""
+        metrics: dict[str, Any] = dict.fromkeys(MEASURES)
+        metrics |= {
             "kl": self.damage,
             "kl_ci95": mean_interval(self._kl, log_scale=True),
             "top1": float(torch.cat(self._agrees).double().mean()),
             "damage": self.damage,
         }
         if sum(map(len, self._nll)):
-            change = perplexity_change(self._exact_nll, self._nll)
-            found["perplexity"] = float(torch.cat(self._nll).double().mean().exp())
-            found["exact_perplexity"] = float(torch.cat(self._exact_nll).double().mean().exp())
-            found["perplexity_change"] = {"value": change.value, "ci95": change.ci95}
+            change = perplexity_change(self._reference_nll, self._nll)
+            metrics["perplexity"] = float(torch.cat(self._nll).double().mean().exp())
+            metrics["exact_perplexity"] = float(
+                torch.cat(self._reference_nll).double().mean().exp()
+            )
+            metrics["perplexity_change"] = {"value": change.value, "ci95": change.ci95}
         if sum(map(len, self._box_errors)):
-            found["box_error"] = float(torch.cat(self._box_errors).double().mean())
-        return found
+            metrics["box_error"] = float(torch.cat(self._box_errors).double().mean())
+        return metrics
 
 
-class HiddenStates:
-    """Models without a head: their damage is the squared error over the squares."""
+class HiddenStateComparison:
+    """Compares the hidden states of headless models by relative squared error."""
 
     def __init__(self) -> None:
         self._sqnr = Sqnr()
         self._cosines: list[Tensor] = []
 
-    def add(self, batch: Batch, exact: Output, quantised: Output) -> None:
-        """Take in the outputs of a batch."""
-        self._sqnr.add(exact.values, quantised.values)
-        self._cosines.append(F.cosine_similarity(exact.rows, quantised.rows, dim=1))
+    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+        """Accumulate the SQNR and cosine similarity of one batch."""
+        self._sqnr.add(reference.values, quantized.values)
+        self._cosines.append(F.cosine_similarity(reference.rows, quantized.rows, dim=1))
 
     @property
     def damage(self) -> float:
-        """Squared error of the hidden states over their squares."""
+        """Squared error of the hidden states divided by their squared norm."""
         return self._sqnr.noise / self._sqnr.signal
 
     def row(self) -> dict[str, Any]:
-        """Return the measures."""
+        """Return the hidden-state metrics as a row of the `model` table."""
         return dict.fromkeys(MEASURES) | {
             "hidden_sqnr_db": self._sqnr.db,
             "hidden_cosine": float(torch.cat(self._cosines).double().mean()),
@@ -174,27 +180,27 @@ class HiddenStates:
         }
 
 
-class Scores:
-    """Models whose outputs are no probabilities: their damage is the mean squared error."""
+class ScoreComparison:
+    """Compares regression or ranking scores by mean squared error."""
 
     def __init__(self) -> None:
-        self._exact: list[Tensor] = []
+        self._reference: list[Tensor] = []
         self._errors: list[Tensor] = []
 
-    def add(self, batch: Batch, exact: Output, quantised: Output) -> None:
-        """Take in the outputs of a batch."""
-        self._exact.append(exact.rows.double())
-        self._errors.append(quantised.rows.double() - exact.rows.double())
+    def add(self, batch: Batch, reference: Output, quantized: Output) -> None:
+        """Accumulate the score errors of one batch."""
+        self._reference.append(reference.rows.double())
+        self._errors.append(quantized.rows.double() - reference.rows.double())
 
     @property
     def damage(self) -> float:
-        """Mean squared error of a score."""
+        """Mean squared error of the scores."""
         return float(torch.cat(self._errors).square().mean())
 
     def row(self) -> dict[str, Any]:
-        """Return the measures; the spread is what the error is to be seen against."""
-        exact_RV = torch.cat(self._exact)
-        spread = exact_RV.std(dim=0).mean() if len(exact_RV) > 1 else None
+        """Return the score RMSE, and the scores' standard deviation as a scale for it."""
+        reference_RV = torch.cat(self._reference)
+        spread = reference_RV.std(dim=0).mean() if len(reference_RV) > 1 else None
         return dict.fromkeys(MEASURES) | {
             "score_error": self.damage**0.5,
             "score_spread": None if spread is None else float(spread),
@@ -202,49 +208,51 @@ class Scores:
         }
 
 
-NUMBERS: dict[Kind, type[HiddenStates | Scores]] = {
-    "hidden states": HiddenStates,
-    "scores": Scores,
+NON_LOGIT_COMPARISONS: dict[OutputKind, type[HiddenStateComparison | ScoreComparison]] = {
+    "hidden states": HiddenStateComparison,
+    "scores": ScoreComparison,
 }
-"""Kinds of output that are no logits of a distribution."""
+"""Comparison class for each kind of output that is not a distribution's logits."""
 
 
-def nll_of(logits_NV: Tensor, batch: Batch, place: int) -> Tensor:
-    """Return the nats of what an example is to predict, or of what comes next in it.
+def nll_of(logits_NV: Tensor, batch: Batch, index: int) -> Tensor:
+    """Compute one example's per-token negative log-likelihood, in nats.
+
+    Uses the batch's targets if it has any, and next-token prediction otherwise.
 
     Args:
-        logits_NV: (N, V) of the example.
-        batch: That it is from.
-        place: Its own there.
+        logits_NV: (N, V) logits of the example.
+        batch: Batch that contains the example.
+        index: Index of the example in the batch.
     """
     if batch.targets_BN is None:
-        return nll_rows(logits_NV[:-1], batch.inputs[IDS][place, 1:])
-    targets_N = batch.targets_BN[place]
-    known_N = targets_N != NO_TARGET
-    return nll_rows(logits_NV[known_N], targets_N[known_N])
+        return nll_rows(logits_NV[:-1], batch.inputs[INPUT_IDS_KEY][index, 1:])
+    targets_N = batch.targets_BN[index]
+    has_target_N = targets_N != IGNORE_INDEX
+    return nll_rows(logits_NV[has_target_N], targets_N[has_target_N])
 
 
-PREDICTED = "damage predicted by one backward pass"
-POSITIONS = 128
-"""Of a text, the first so many are run."""
-TOKENS = 512
-"""Examples are run until they have so many positions."""
+GRADIENT_RANKING = "quantization error predicted from one backward pass"
+MAX_GRADIENT_SEQ_LEN = 128
+"""Sequence length to which text is truncated for the backward pass."""
+GRADIENT_TOKEN_BUDGET = 512
+"""Examples are added to the backward pass until they total this many positions."""
 
 
 def parts_of(examples: Examples) -> list[Inputs]:
-    """Return the examples (1, ...) that are run, texts cut."""
-    return examples.parts(POSITIONS, TOKENS)
+    """Return the truncated single-example batches (1, ...) used for the backward pass."""
+    return examples.parts(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
 
 
-class Sensitivity:
-    """Sums for the predicted change of the output, by the name of a matrix.
+class SensitivityEstimator:
+    """Estimates each linear layer's sensitivity to quantization from gradients.
 
     Args:
-        model: Whose gradients are taken; its parameters are left without any.
-        linears: Its matrices.
-        forward: From its arguments (B, ...) to its output.
-        scheme: Whose errors are looked at; one that needs no calibration.
-        seed: Of the random numbers.
+        model: Model to differentiate. No parameter gradients are accumulated.
+        linears: Linear layers of the model.
+        forward: Runs the model on batched inputs (B, ...).
+        scheme: Quantization scheme to evaluate; it must not need calibration.
+        seed: Seed of the random projections.
     """
 
     def __init__(
@@ -264,72 +272,75 @@ class Sensitivity:
         self._scale = 0.0
 
     def add(self, inputs: Inputs) -> None:
-        """Run an example (1, ...) forwards and backwards."""
+        """Run the forward and backward pass on one example (1, ...)."""
         self._changes = {}
-        required = [one for one in self._model.parameters() if one.requires_grad]
-        for one in required:
-            one.requires_grad_(False)
+        trainable = [param for param in self._model.parameters() if param.requires_grad]
+        for param in trainable:
+            param.requires_grad_(False)
         try:
-            with torch.enable_grad(), intercepted(self._model, self._linears, self._watch):
+            with (
+                torch.enable_grad(),
+                intercepted(self._model, self._linears, self._register_error_hook),
+            ):
                 output = self._forward(inputs)
-                self._projected(output).backward()  # type: ignore[no-untyped-call]
+                self._project(output).backward()  # type: ignore[no-untyped-call]
         finally:
-            for one in required:
-                one.requires_grad_(True)
+            for param in trainable:
+                param.requires_grad_(True)
         for (name, _), changes_R in self._changes.items():
             self._sums[name] += float(changes_R.square().sum())
 
     def predicted(self) -> dict[str, float]:
-        """Return the predicted change of the output, were a matrix quantized alone.
+        """Return the predicted end-to-end error of quantizing each layer on its own.
 
         Returns:
-            The divergence in nats a position; the squared error of hidden states over their
-            squares; the mean squared error of scores.
+            Error by layer name: KL divergence in nats per position for logits, relative squared
+            error for hidden states, or mean squared error for scores.
         """
         return {name: total / self._scale for name, total in self._sums.items()}
 
-    def _projected(self, output: Output) -> Tensor:
-        """Return the output's values times random numbers, summed up."""
+    def _project(self, output: Output) -> Tensor:
+        """Project the output onto a random vector and return the scalar result."""
         values_RV = output.rows
-        exact_RV = values_RV.detach()
-        random_RV = torch.randn(exact_RV.shape, generator=self._rng)
+        reference_RV = values_RV.detach()
+        random_RV = torch.randn(reference_RV.shape, generator=self._rng)
         if output.kind == "hidden states":
-            self._scale += float(exact_RV.square().sum())
+            self._scale += float(reference_RV.square().sum())
         elif output.kind == "scores":
-            self._scale += exact_RV.numel()
+            self._scale += reference_RV.numel()
         else:
-            self._scale += 2 * len(exact_RV)
-            random_RV = fisher_draw(exact_RV, random_RV)
+            self._scale += 2 * len(reference_RV)
+            random_RV = fisher_draw(reference_RV, random_RV)
         return (values_RV * random_RV).sum()
 
-    def _watch(self, product: Product) -> Tensor:
+    def _register_error_hook(self, product: Product) -> Tensor:
         y = product.exact()
         if not len(product.rows):
             return y
         name = product.linear.name
         with torch.no_grad():
-            rounded = self._scheme.prepare(product.linear.weight, None)
-            error = product.shaped(rounded.output(product.rows)) - y
+            quantized = self._scheme.prepare(product.linear.weight, None)
+            error = product.shaped(quantized.output(product.rows)) - y
 
-        def take(gradient: Tensor) -> None:
+        def accumulate(gradient: Tensor) -> None:
             changes_R = (gradient * error).flatten(0, -2).sum(dim=1)
             key = (name, len(changes_R))
-            before_R = self._changes.get(key)
-            self._changes[key] = changes_R if before_R is None else before_R + changes_R
+            previous_R = self._changes.get(key)
+            self._changes[key] = changes_R if previous_R is None else previous_R + changes_R
 
-        if not y.requires_grad:  # nothing before it has a gradient: it is the first
+        if not y.requires_grad:  # first layer: nothing upstream requires gradients
             y = y.requires_grad_(True).clone()  # an in-place activation may not modify a leaf
-        y.register_hook(take)  # type: ignore[no-untyped-call]
+        y.register_hook(accumulate)  # type: ignore[no-untyped-call]
         return y
 
 
 def fisher_draw(logits_RV: Tensor, random_RV: Tensor) -> Tensor:
-    """Return random numbers (R, V) whose covariance is diag(p) - p p^T in each row.
+    """Transform white noise (R, V) to have covariance diag(p) - p p^T in each row.
 
     Args:
-        logits_RV: (R, V) of probabilities p.
-        random_RV: (R, V) independent, of mean 0 and variance 1.
+        logits_RV: (R, V) logits of the probabilities p.
+        random_RV: (R, V) independent noise with mean 0 and variance 1.
     """
     p_RV = logits_RV.softmax(dim=1)
-    drawn_RV = p_RV.sqrt().mul_(random_RV)
-    return drawn_RV.sub_(p_RV.mul_(drawn_RV.sum(dim=1, keepdim=True)))
+    noise_RV = p_RV.sqrt().mul_(random_RV)
+    return noise_RV.sub_(p_RV.mul_(noise_RV.sum(dim=1, keepdim=True)))

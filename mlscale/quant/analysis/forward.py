@@ -1,7 +1,7 @@
-"""One run of a model of any kind: from its arguments to an output that can be judged.
+"""Run a model of any modality and normalize its output for comparison.
 
-Shape letters: B examples; N positions; V words, classes or features; R rows of all examples;
-Q things that a detector may find.
+Shape letters: B examples; N positions; V vocabulary, classes or features; R rows of all examples; Q
+object queries of a detector.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from mlscale.core.errors import UserError, one_line
-from mlscale.quant.calibration.examples import ANSWER, IDS
+from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, INPUT_IDS_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,158 +25,167 @@ if TYPE_CHECKING:
 
     from mlscale.quant.calibration.examples import Inputs
 
-Kind = Literal["words", "classes", "scores", "hidden states"]
-"""Logits of a vocabulary; logits of classes of which one holds; numbers that each stand for
-themselves, as of rankers, regressors and tags that may hold together; or what a model without a
-head ends with."""
-SCORED = ("regression", "multi_label_classification")
-"""What transformers calls problems whose outputs do not compete."""
+OutputKind = Literal["words", "classes", "scores", "hidden states"]
+"""Kind of model output.
+
+"words": vocabulary logits. "classes": logits of mutually exclusive classes. "scores": independent
+values, as in ranking, regression and multi-label classification. "hidden states": the final
+activations of a headless model.
+"""
+SCORE_PROBLEM_TYPES = ("regression", "multi_label_classification")
+"""Transformers `problem_type` values whose outputs are not normalized by a softmax."""
 
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """What a model makes of a batch.
+    """A model's output for one batch.
 
     Args:
-        kind: What the values are.
-        values: (B, N, V), or (B, V) of classes of whole examples.
-        boxes_BQ4: Where a detector sees things, in shares of an image's sides; None of others.
+        kind: How to interpret the values.
+        values: (B, N, V), or (B, V) for one prediction per example.
+        boxes_BQ4: Bounding boxes relative to the image size; None unless the model is a detector.
     """
 
-    kind: Kind
+    kind: OutputKind
     values: Tensor
     boxes_BQ4: Tensor | None = None
 
     @property
     def rows(self) -> Tensor:
-        """The values by position, or by example (R, V)."""
+        """The values flattened to (R, V), with one row per position or example."""
         return self.values.flatten(0, -2)
 
-    def of_example(self, place: int) -> Tensor:
-        """Return the values (N, V) of one example; those of its one class as a row."""
-        values = self.values[place]
+    def of_example(self, index: int) -> Tensor:
+        """Return one example's values as (N, V); N is 1 for per-example predictions."""
+        values = self.values[index]
         return values[None] if values.dim() == 1 else values
 
 
 @dataclass(frozen=True, slots=True)
-class BeforeHead(Output):
-    """An output of words whose logits are computed an example at a time, by `of_example`.
+class LazyLogitsOutput(Output):
+    """Language model output whose logits are computed lazily, one example at a time.
 
-    Those of a whole batch can take as much memory as the model.
+    The logits of a whole batch can take as much memory as the model.
 
     Args:
-        head: From `values`, which are what it is fed, to logits.
+        head: Output head that maps the hidden states in `values` to logits.
     """
 
     head: Callable[[Tensor], Tensor] = field(kw_only=True)
 
-    def of_example(self, place: int) -> Tensor:
+    def of_example(self, index: int) -> Tensor:
         """Return the logits (N, V) of one example."""
         with torch.inference_mode():
-            return self.head(self.values[place])
+            return self.head(self.values[index])
 
 
-def up_to_head(
-    model: Any, forward: Callable[[Inputs], Output], few: Inputs
+def make_lazy_logits_forward(
+    model: Any, forward: Callable[[Inputs], Output], sample_inputs: Inputs
 ) -> Callable[[Inputs], Output]:
-    """Return a forward pass that stops before the head of words, or `forward` where it cannot.
+    """Wrap `forward` so that it stops before the LM head and returns lazy logits.
 
-    It cannot where the model does more to its logits after the head, as Gemma caps them.
+    Returns `forward` unchanged if the model post-processes its logits, as with Gemma's
+    soft-capping.
 
     Args:
-        model: Of transformers' kind, whose output is words.
-        forward: Its whole pass.
-        few: A short example to try it on.
+        model: Transformers model that outputs vocabulary logits.
+        forward: Full forward pass of the model.
+        sample_inputs: Short example used to verify that the lazy logits are identical.
     """
     head = getattr(model, "get_output_embeddings", lambda: None)()
     if not isinstance(head, torch.nn.Linear):
         return forward
 
     def run(inputs: Inputs, num_positions: int | None) -> tuple[Output, list[Tensor]]:
-        fed: list[Tensor] = []
+        head_inputs: list[Tensor] = []
 
-        def cut(_: nn.Module, arguments: tuple[Tensor, ...]) -> Tensor:
-            fed.append(arguments[0])
+        def truncate_input(_: nn.Module, arguments: tuple[Tensor, ...]) -> Tensor:
+            head_inputs.append(arguments[0])
             return arguments[0][:, :num_positions]
 
-        with head.register_forward_pre_hook(cut):
-            return forward(inputs), fed
+        with head.register_forward_pre_hook(truncate_input):
+            return forward(inputs), head_inputs
 
     with torch.inference_mode():
-        whole, fed = run(few, None)
-        if len(fed) != 1 or not torch.equal(head(fed[0]), whole.values):
+        full_output, head_inputs = run(sample_inputs, None)
+        if len(head_inputs) != 1 or not torch.equal(head(head_inputs[0]), full_output.values):
             return forward
-    return lambda inputs: BeforeHead("words", run(inputs, 1)[1][0], head=head)
+    return lambda inputs: LazyLogitsOutput("words", run(inputs, 1)[1][0], head=head)
 
 
 def make_forward(model: nn.Module) -> Callable[[Inputs], Output]:
     """Return a function from the arguments (B, ...) of a transformers model to its output."""
     accepted = inspect.signature(model.forward).parameters
     config = getattr(model, "config", None)
-    has_decoder = ANSWER in accepted
-    num_words = int(getattr(config, "vocab_size", None) or 0)
-    are_scores = getattr(config, "problem_type", None) in SCORED
+    has_decoder = DECODER_INPUT_IDS_KEY in accepted
+    vocab_size = int(getattr(config, "vocab_size", None) or 0)
+    are_scores = getattr(config, "problem_type", None) in SCORE_PROBLEM_TYPES
 
     def forward(inputs: Inputs) -> Output:
         options: dict[str, Any] = {"use_cache": False} if "use_cache" in accepted else {}
-        if IDS in inputs:
+        if INPUT_IDS_KEY in inputs:
             if "attention_mask" in accepted:
-                options["attention_mask"] = torch.ones_like(inputs[IDS])
+                options["attention_mask"] = torch.ones_like(inputs[INPUT_IDS_KEY])
             if has_decoder:
-                options[ANSWER] = inputs[IDS]  # unless there is an answer
+                options[DECODER_INPUT_IDS_KEY] = inputs[
+                    INPUT_IDS_KEY
+                ]  # overridden if the inputs include decoder tokens
         try:
-            with _without_padding(config):
+            with _ensure_pad_token_id(config):
                 result = model(**{**options, **inputs})
-            are_words = IDS in inputs or ANSWER in inputs
-            return _output(result, num_words if are_words else None, are_scores=are_scores)
+            is_text = INPUT_IDS_KEY in inputs or DECODER_INPUT_IDS_KEY in inputs
+            return _convert_output(result, vocab_size if is_text else None, are_scores=are_scores)
         except (IndexError, RuntimeError, TypeError, ValueError) as error:
             raise UserError(
-                f"the model does not run on {' and '.join(inputs)} alone: {one_line(error)}",
-                "models of text, of images and of sounds can be run",
+                f"the model cannot run with only {' and '.join(inputs)} as input: "
+                f"{one_line(error)}",
+                "only text, image and audio models are supported",
             ) from error
 
     return forward
 
 
 @contextlib.contextmanager
-def _without_padding(config: Any) -> Iterator[None]:
-    """Let decoders that judge sequences take several: they look for the last id before padding."""
-    needs_one = config is not None and getattr(config, "pad_token_id", 0) is None
-    if needs_one:
+def _ensure_pad_token_id(config: Any) -> Iterator[None]:
+    """Set a dummy `pad_token_id`, which decoder classifiers need for batch sizes above 1."""
+    is_missing = config is not None and getattr(config, "pad_token_id", 0) is None
+    if is_missing:
         config.pad_token_id = -1
     try:
         yield
     finally:
-        if needs_one:
+        if is_missing:
             config.pad_token_id = None
 
 
-def _output(result: Any, num_words: int | None, *, are_scores: bool) -> Output:
-    """Return what there is to judge.
+def _convert_output(result: Any, vocab_size: int | None, *, are_scores: bool) -> Output:
+    """Extract the tensor to compare from a Transformers model output.
 
     Args:
-        result: Of transformers.
-        num_words: Of the vocabulary; None where what comes out is no text.
-        are_scores: Whether logits stand for themselves.
+        result: Output of the model's forward pass.
+        vocab_size: Vocabulary size; None if the model does not output text.
+        are_scores: Whether the logits are independent scores.
     """
     logits = getattr(result, "logits", None)
     if isinstance(logits, Tensor):
-        logits = _by_position(logits)
-        if are_scores or logits.shape[-1] == 1:  # a softmax over one class is always sure of it
+        logits = _flatten_spatial(logits)
+        if are_scores or logits.shape[-1] == 1:  # a softmax over one class is constant
             return Output("scores", logits)
-        are_words = num_words is not None and logits.dim() == 3 and logits.shape[-1] >= num_words
+        is_text = vocab_size is not None and logits.dim() == 3 and logits.shape[-1] >= vocab_size
         boxes = getattr(result, "pred_boxes", None)
-        return Output("words" if are_words else "classes", logits, boxes)
-    if isinstance(getattr(result, "start_logits", None), Tensor):  # where an answer lies
+        return Output("words" if is_text else "classes", logits, boxes)
+    if isinstance(getattr(result, "start_logits", None), Tensor):  # extractive question answering
         return Output("classes", torch.stack([result.start_logits, result.end_logits], 1))
     for name in ("prediction_logits", "last_hidden_state"):
         values = getattr(result, name, None)
         if isinstance(values, Tensor):
-            kind: Kind = "hidden states" if name == "last_hidden_state" else "words"
-            return Output(kind, _by_position(values))
-    raise TypeError(f"no logits and no hidden states in a {type(result).__name__}")
+            kind: OutputKind = "hidden states" if name == "last_hidden_state" else "words"
+            return Output(kind, _flatten_spatial(values))
+    raise TypeError(
+        f"expected logits or hidden states in the model's {type(result).__name__} output"
+    )
 
 
-def _by_position(values: Tensor) -> Tensor:
-    """Return what convolutions give for each place (B, V, H, W) as positions (B, N, V)."""
+def _flatten_spatial(values: Tensor) -> Tensor:
+    """Reshape feature maps (B, V, H, W) to (B, N, V); return other tensors unchanged."""
     return values.flatten(2).transpose(1, 2) if values.dim() == 4 else values

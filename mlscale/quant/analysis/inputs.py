@@ -1,10 +1,10 @@
-"""The first pass: the inputs of each matrix, and the outputs of layers.
+"""First analysis pass: statistics of linear-layer inputs and of the residual stream.
 
-The largest magnitude of each feature is taken over all tokens; what is a mean over tokens is taken
-over a fair draw of them. Matrices that one norm feeds are fed the same and share their statistics.
+Per-feature maxima cover all tokens, while means use a uniform sample of tokens. Layers that read
+the same normalization layer share one set of statistics.
 
-Shape letters: R rows, as in tokens; S sampled rows; I features; B sequences; N positions; T tokens
-of a batch.
+Shape letters: R rows (tokens); S sampled rows; I features; B sequences; N positions; T tokens in a
+batch.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ import torch
 from torch import Tensor
 
 from mlscale.quant.metrics.values import (
-    SHARE_OF_POSITIONS,
+    OUTLIER_MIN_POSITION_FRACTION,
     OutlierFeatures,
     RoundTripError,
     at_least,
     beyond_deviations,
     crest_rows,
+    find_massive_activations,
     kurtosis_rows,
-    massive_activations,
     predicted_a8_db,
-    token_std_rows,
+    std_per_token,
 )
 from mlscale.quant.schemes.quantizers import magnitude
 
@@ -38,36 +38,36 @@ if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.quant.analysis.intercept import Product
-    from mlscale.quant.analysis.wiring import Wiring
+    from mlscale.quant.analysis.wiring import LayerConnectivity
 
 
-MOST_ROWS = 256
-"""Rows of a call whose means are taken."""
-RULES = {"6.0": at_least(6.0), "4.2": at_least(4.2), "mean + 4 std": beyond_deviations(4.0)}
-OUTLIER = 6.0
+MAX_INPUT_SAMPLE_ROWS = 256
+"""Maximum number of rows per call that are sampled for mean statistics."""
+OUTLIER_RULES = {"6.0": at_least(6.0), "4.2": at_least(4.2), "mean + 4 std": beyond_deviations(4.0)}
+OUTLIER_THRESHOLD = 6.0
 
 
 @dataclass(slots=True)
 class InputStatistics:
-    """What one matrix, or several that are fed the same, were fed.
+    """Running input statistics of a linear layer, or of several layers that share an input.
 
     Attributes:
-        maxima_I: (I,) largest magnitude of each feature over all rows.
-        outliers_I: (I,) sampled rows where a feature is an outlier by LLM.int8()'s threshold.
-        most_rows: Rows of a call whose means are taken; None for all.
-        num_rows: Rows that came.
-        num_sampled: Rows of which the means are.
-        num_calls: Times that rows came.
-        error: Of the int8 round trip.
-        crest_sum: Over sampled rows.
-        std_sum: The same.
-        kurtosis_sum: Over those that have one.
-        num_kurtosis: How many have.
+        maxima_I: (I,) maximum magnitude of each feature over all rows.
+        outliers_I: (I,) number of sampled rows in which a feature reaches the LLM.int8() threshold.
+        most_rows: Maximum number of rows sampled per call; None to use all rows.
+        num_rows: Number of rows seen.
+        num_sampled: Number of rows sampled.
+        num_calls: Number of calls seen.
+        error: Int8 quantization error of the sampled rows.
+        crest_sum: Sum of the sampled rows' crest factors.
+        std_sum: Sum of the sampled rows' standard deviations.
+        kurtosis_sum: Sum of the kurtosis of the sampled rows for which it is defined.
+        num_kurtosis: Number of rows in `kurtosis_sum`.
     """
 
     maxima_I: Tensor
     outliers_I: Tensor
-    most_rows: int | None = MOST_ROWS
+    most_rows: int | None = MAX_INPUT_SAMPLE_ROWS
     num_rows: int = 0
     num_sampled: int = 0
     num_calls: int = 0
@@ -78,30 +78,30 @@ class InputStatistics:
     num_kurtosis: int = 0
 
     def add(self, x_RI: Tensor) -> Tensor:
-        """Take in rows and return those that were sampled (S, I)."""
+        """Update the statistics with input rows and return the sampled rows (S, I)."""
         self.maxima_I = torch.maximum(self.maxima_I, magnitude(x_RI, dim=0))
         x_SI = x_RI
         if self.most_rows is not None:
-            x_SI = x_RI[draw(len(x_RI), self.most_rows, self.num_calls)]
+            x_SI = x_RI[sample_row_indices(len(x_RI), self.most_rows, self.num_calls)]
         self.num_rows += len(x_RI)
         self.num_sampled += len(x_SI)
         self.num_calls += 1
-        self.outliers_I = self.outliers_I + (x_SI.abs() >= OUTLIER).sum(dim=0)
+        self.outliers_I = self.outliers_I + (x_SI.abs() >= OUTLIER_THRESHOLD).sum(dim=0)
         self.error.add(x_SI)
         self.crest_sum += float(crest_rows(x_SI).sum())
-        self.std_sum += float(token_std_rows(x_SI).sum())
+        self.std_sum += float(std_per_token(x_SI).sum())
         kurtosis_S = kurtosis_rows(x_SI)
-        known_S = kurtosis_S[~kurtosis_S.isnan()]
-        self.kurtosis_sum += float(known_S.sum())
-        self.num_kurtosis += len(known_S)
+        defined_S = kurtosis_S[~kurtosis_S.isnan()]
+        self.kurtosis_sum += float(defined_S.sum())
+        self.num_kurtosis += len(defined_S)
         return x_SI
 
     def row(self) -> dict[str, Any]:
-        """Return the measures by name; all None where no row came."""
+        """Return the input statistics by name; all values are None if no rows were seen."""
         if not self.num_sampled:
-            return dict.fromkeys(MEASURES)
+            return dict.fromkeys(INPUT_METRIC_NAMES)
         crest = self.crest_sum / self.num_sampled
-        shares_I = self.outliers_I / self.num_sampled
+        outlier_fraction_I = self.outliers_I / self.num_sampled
         return {
             "crest": crest,
             "predicted_a8_db": predicted_a8_db(crest),
@@ -110,84 +110,86 @@ class InputStatistics:
             "token_std": self.std_sum / self.num_sampled,
             "max_abs": float(self.maxima_I.max()),
             "kurtosis": self.kurtosis_sum / self.num_kurtosis if self.num_kurtosis else math.nan,
-            "num_outlier_features": int((shares_I >= SHARE_OF_POSITIONS).sum()),
+            "num_outlier_features": int(
+                (outlier_fraction_I >= OUTLIER_MIN_POSITION_FRACTION).sum()
+            ),
         }
 
 
-MEASURES = (
+INPUT_METRIC_NAMES = (
     "crest", "predicted_a8_db", "relative_rmse", "rmse", "token_std", "max_abs", "kurtosis",
     "num_outlier_features",
 )  # fmt: skip
 
 
 class InputPass:
-    """Handles the products of the first pass.
+    """Matmul handler for the first pass, which collects the input statistics of each layer.
 
     Args:
-        wiring: Of the model.
-        features_in: By the name of a matrix, how many features it is fed.
+        wiring: Layer connectivity of the model.
+        features_in: Number of input features of each layer.
 
     Attributes:
-        by_name: Statistics by the name of a matrix; matrices fed the same have the same.
-        outliers: By rule, the outlier features at the sites.
-        sites: Matrices at whose inputs outlier features are looked for: those in layers that a
-            norm feeds, one of those fed the same.
+        by_name: Statistics by layer name. Layers that share an input share one object.
+        outliers: Outlier feature counts for each rule.
+        sites: Layers whose inputs are searched for outlier features: one layer per distinct input
+            that comes from a normalization layer inside a block.
     """
 
-    def __init__(self, wiring: Wiring, features_in: dict[str, int]) -> None:
+    def __init__(self, wiring: LayerConnectivity, features_in: dict[str, int]) -> None:
         self.by_name: dict[str, InputStatistics] = {}
-        self.outliers = {rule: OutlierFeatures(marks) for rule, marks in RULES.items()}
-        self._firsts: set[str] = set()
+        self.outliers = {rule: OutlierFeatures(mask_fn) for rule, mask_fn in OUTLIER_RULES.items()}
+        self._group_leaders: set[str] = set()
         self._calls: dict[str, int] = {}
         for first, *others in wiring.groups():
             zeros_I = torch.zeros(features_in[first])
             statistics = InputStatistics(zeros_I, zeros_I)
             self.by_name |= dict.fromkeys((first, *others), statistics)
-            self._firsts.add(first)
-        self.sites = _sites(wiring, features_in)
+            self._group_leaders.add(first)
+        self.sites = _find_outlier_sites(wiring, features_in)
 
     def begin(self) -> None:
-        """Begin a run of the model: its calls are counted from the first again."""
+        """Reset the call counters before a forward pass."""
         self._calls.clear()
 
     def __call__(self, product: Product) -> Tensor:
-        """Take in the inputs, and return the exact product."""
+        """Record the layer's inputs and return the unquantized output."""
         name = product.linear.name
-        if name in self._firsts and len(product.rows):
+        if name in self._group_leaders and len(product.rows):
             x_SI = self.by_name[name].add(product.rows)
             call = self._calls[name] = self._calls.get(name, 0) + 1
             if name in self.sites:
-                for found in self.outliers.values():
-                    found.add(f"{name} call {call}", x_SI)
+                for counter in self.outliers.values():
+                    counter.add(f"{name} call {call}", x_SI)
         return product.exact()
 
 
-def _sites(wiring: Wiring, features_in: dict[str, int]) -> tuple[str, ...]:
-    """Return the sites, all of the commonest width."""
-    inside = tuple(f"{block}." for block in wiring.blocks) or ("",)
-    firsts = [
+def _find_outlier_sites(wiring: LayerConnectivity, features_in: dict[str, int]) -> tuple[str, ...]:
+    """Return the layers to search for outlier features, all with the most common input width."""
+    prefixes = tuple(f"{block}." for block in wiring.blocks) or ("",)
+    leaders = [
         group[0]
         for group in wiring.groups()
-        if wiring.fed_by[group[0]] and group[0].startswith(inside)
+        if wiring.fed_by[group[0]] and group[0].startswith(prefixes)
     ]
-    widths = Counter(features_in[first] for first in firsts)
-    return tuple(one for one in firsts if features_in[one] == widths.most_common(1)[0][0])
+    widths = Counter(features_in[leader] for leader in leaders)
+    return tuple(name for name in leaders if features_in[name] == widths.most_common(1)[0][0])
 
 
-MOST_POSITIONS = 8
-"""So many positions of a massive activation are named."""
+MAX_REPORTED_POSITIONS = 8
+"""Maximum number of token positions listed for a massive activation."""
 
 
 @dataclass(slots=True)
-class _Found:
-    """One feature of one layer's output.
+class _MassiveFeature:
+    """Massive activations of one feature in one block's output.
 
     Attributes:
-        hits: Tokens at which it is massive.
-        value: The largest in magnitude.
-        times_median: The same over the median magnitude of its batch.
-        positions: Of the hits, in their sequences.
-        sequences: Of the hits.
+        hits: Number of tokens with a massive value.
+        value: Value with the largest magnitude.
+        times_median: Magnitude of `value` divided by the median magnitude of its batch.
+        positions: Token positions of the massive values.
+        sequences: Indices of the sequences that contain them.
     """
 
     hits: int
@@ -198,22 +200,23 @@ class _Found:
 
 
 class Residual:
-    """Watches the outputs of layers."""
+    """Records massive activations and maximum magnitudes in the output of each block."""
 
     def __init__(self, model: nn.Module, blocks: Sequence[str]) -> None:
         self._blocks = {name: model.get_submodule(name) for name in blocks}
-        self._found: dict[tuple[str, int], _Found] = {}
-        self._largest: dict[str, float] = {}
+        self._massive: dict[tuple[str, int], _MassiveFeature] = {}
+        self._maxima: dict[str, float] = {}
         self._sequences: tuple[int, ...] = ()
         self._calls: dict[str, int] = {}
 
     @contextlib.contextmanager
     def watching(self, sequences: tuple[int, ...]) -> Iterator[None]:
-        """Take in the outputs of layers while a batch of these sequences runs."""
+        """Record block outputs while a batch with the given sequence indices runs."""
         self._sequences = sequences
         self._calls = dict.fromkeys(self._blocks, 0)
         handles = [
-            block.register_forward_hook(self._hook(name)) for name, block in self._blocks.items()
+            block.register_forward_hook(self._make_hook(name))
+            for name, block in self._blocks.items()
         ]
         try:
             yield
@@ -221,7 +224,7 @@ class Residual:
             for handle in handles:
                 handle.remove()
 
-    def _hook(self, name: str) -> Any:
+    def _make_hook(self, name: str) -> Any:
         def hook(module: nn.Module, inputs: Any, output: Any) -> None:
             hidden = output[0] if isinstance(output, tuple) else output
             self._calls[name] += 1
@@ -233,89 +236,93 @@ class Residual:
     def _add(self, site: str, x_BNI: Tensor) -> None:
         num_positions = x_BNI.shape[1]
         largest = float(x_BNI.abs().max())
-        self._largest[site] = max(self._largest.get(site, 0.0), largest)
-        for hit in massive_activations(x_BNI.flatten(0, 1)):
-            place, position = divmod(hit.token, num_positions)
-            found = self._found.setdefault((site, hit.feature), _Found(0, 0.0, 0.0, set(), set()))
-            found.hits += 1
-            found.positions.add(position)
+        self._maxima[site] = max(self._maxima.get(site, 0.0), largest)
+        for hit in find_massive_activations(x_BNI.flatten(0, 1)):
+            row, position = divmod(hit.token, num_positions)
+            record = self._massive.setdefault(
+                (site, hit.feature), _MassiveFeature(0, 0.0, 0.0, set(), set())
+            )
+            record.hits += 1
+            record.positions.add(position)
             # The first dimension may also count windows of each example.
-            found.sequences.add(self._sequences[place * len(self._sequences) // len(x_BNI)])
-            if abs(hit.value) > abs(found.value):
-                found.value, found.times_median = hit.value, hit.times_median
+            record.sequences.add(self._sequences[row * len(self._sequences) // len(x_BNI)])
+            if abs(hit.value) > abs(record.value):
+                record.value, record.times_median = hit.value, hit.times_median
 
     def massive(self) -> list[dict[str, Any]]:
-        """Return the massive activations by layer and feature, layers in their order."""
+        """Return the `massive` table: one row per block and feature, in block order."""
         return [
             {
-                "site": _without_single_call(site, self._calls),
+                "site": _strip_single_call_suffix(site, self._calls),
                 "feature": feature,
-                "hits": found.hits,
-                "sequences": len(found.sequences),
-                "positions": sorted(found.positions)[:MOST_POSITIONS],
-                "value": found.value,
-                "times_median": found.times_median,
+                "hits": record.hits,
+                "sequences": len(record.sequences),
+                "positions": sorted(record.positions)[:MAX_REPORTED_POSITIONS],
+                "value": record.value,
+                "times_median": record.times_median,
             }
-            for (site, feature), found in self._found.items()
+            for (site, feature), record in self._massive.items()
         ]
 
     def largest(self) -> list[dict[str, Any]]:
-        """Return the largest magnitude in the output of each layer."""
+        """Return the `residual` table: the maximum magnitude in each block's output."""
         return [
-            {"site": _without_single_call(site, self._calls), "max_abs": value}
-            for site, value in self._largest.items()
+            {"site": _strip_single_call_suffix(site, self._calls), "max_abs": value}
+            for site, value in self._maxima.items()
         ]
 
 
-def _without_single_call(site: str, calls: dict[str, int]) -> str:
+def _strip_single_call_suffix(site: str, calls: dict[str, int]) -> str:
     name, _, _ = site.partition(" call ")
     return name if calls[name] == 1 else site
 
 
-LARGEST_SHARE = 0.25
-"""Of the sampled rows, those that are there for their size."""
+LARGEST_ROWS_FRACTION = 0.25
+"""Fraction of a stratified sample that is reserved for the rows with the largest norms."""
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
-    """Rows of a larger set.
+class WeightedSample:
+    """A weighted sample of rows.
 
     Args:
-        index_S: (S,) their numbers, ascending.
-        weight_S: (S,) how many rows each stands for.
+        index_S: (S,) row indices in ascending order.
+        weight_S: (S,) number of rows that each sampled row represents.
     """
 
     index_S: Tensor
     weight_S: Tensor
 
 
-def draw(num_rows: int, most: int, seed: int) -> Tensor:
-    """Return the numbers (S,) of so many rows at most, each as likely, in ascending order."""
-    if num_rows <= most:
+def sample_row_indices(num_rows: int, max_rows: int, seed: int) -> Tensor:
+    """Sample at most `max_rows` row indices (S,) without replacement, in ascending order."""
+    if num_rows <= max_rows:
         return torch.arange(num_rows)
     rng = torch.Generator().manual_seed(seed)
-    return torch.randperm(num_rows, generator=rng)[:most].sort().values
+    return torch.randperm(num_rows, generator=rng)[:max_rows].sort().values
 
 
-def stratified(x_RI: Tensor, most: int, seed: int) -> Sample:
-    """Return the largest rows, each for itself, and a draw that stands for the others.
+def sample_rows_stratified(x_RI: Tensor, max_rows: int, seed: int) -> WeightedSample:
+    """Sample rows in two strata: all of the largest rows, and a uniform sample of the rest.
+
+    Weighted sums over the sample are unbiased estimates of sums over all rows.
 
     Args:
-        x_RI: (R, I) all rows; their sizes are compared by their norms.
-        most: Rows to return at most.
-        seed: Of the draw.
+        x_RI: (R, I) rows, ordered into strata by L2 norm.
+        max_rows: Maximum sample size.
+        seed: Random seed.
 
-    Source: Cochran 1977 (stratified sampling); sums weighted so are right on average.
+    Source: Cochran 1977 (stratified sampling).
     """
     num_rows = len(x_RI)
-    if num_rows <= most:
-        return Sample(torch.arange(num_rows), torch.ones(num_rows))
-    num_largest = int(LARGEST_SHARE * most)
-    size_R = torch.linalg.vector_norm(x_RI, dim=1).nan_to_num_(float("inf"))
-    order_R = size_R.argsort(descending=True, stable=True)
+    if num_rows <= max_rows:
+        return WeightedSample(torch.arange(num_rows), torch.ones(num_rows))
+    num_largest = int(LARGEST_ROWS_FRACTION * max_rows)
+    norm_R = torch.linalg.vector_norm(x_RI, dim=1).nan_to_num_(float("inf"))
+    order_R = norm_R.argsort(descending=True, stable=True)
     largest, others = order_R[:num_largest], order_R[num_largest:].sort().values
-    drawn = others[draw(len(others), most - num_largest, seed)]
-    index_S, place_S = torch.cat((largest, drawn)).sort()
-    weight_S = torch.ones(most)
-    weight_S[num_largest:] = len(others) / len(drawn)
-    return Sample(index_S, weight_S[place_S])
+    sampled = others[sample_row_indices(len(others), max_rows - num_largest, seed)]
+    index_S, order_S = torch.cat((largest, sampled)).sort()
+    weight_S = torch.ones(max_rows)
+    weight_S[num_largest:] = len(others) / len(sampled)
+    return WeightedSample(index_S, weight_S[order_S])

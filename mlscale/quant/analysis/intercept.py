@@ -1,13 +1,13 @@
-"""Stepping in wherever a model multiplies by one of its matrices, whichever code does it.
+"""Intercept every multiplication by a known weight matrix, wherever it occurs in a model.
 
-Hooks on modules miss much: `nn.MultiheadAttention` multiplies by its output projection without
-calling it, and fused experts are no modules. So functions are watched instead of modules: each of
-torch's products is looked at, and one whose weight is a known matrix (by its memory) is handed to
-a handler. The fast paths that torch's encoder layers take switch themselves off meanwhile, and
-`nn.MultiheadAttention` runs with each of its products on its own.
+Module hooks miss some: `nn.MultiheadAttention` uses its output projection's weight without calling
+the module, and fused experts are not modules. A `TorchFunctionMode` therefore inspects each matmul
+and convolution, identifies known weights by their memory address, and passes the call to a handler.
+While it is active, PyTorch's fast paths for encoder layers disable themselves and
+`nn.MultiheadAttention` runs as separate matmuls.
 
-Shape letters: R rows, as in tokens; I, O input and output features; L output positions of a
-convolution; N queries; S keys; B batch or images; E features; H heads; D features of a head.
+Shape letters: R rows (tokens); I, O input and output features; L output positions of a convolution;
+N queries; S keys; B batch; E embedding size; H heads; D head size.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Product:
-    """One multiplication by a matrix, about to be done.
+    """An intercepted multiplication by a layer's weight, not yet computed.
 
     Args:
-        linear: The matrix.
-        x: (..., I) what comes in, as the model has it; (R, I) patches of a convolution.
-        exact: Returns what the model would have got.
-        shaped: From a product (R, O) without bias, which it takes over, to what the model expects.
+        linear: Layer that owns the weight.
+        x: (..., I) input in the model's own shape, or the patches of a convolution.
+        exact: Computes the original, unquantized result.
+        shaped: Adds the bias to an (R, O) result, possibly in place, and reshapes it as the model
+            expects.
     """
 
     linear: Linear
@@ -47,35 +48,36 @@ class Product:
 
     @property
     def rows(self) -> Tensor:
-        """What comes in (R, I)."""
+        """The input flattened to (R, I)."""
         return self.x.reshape(-1, self.x.shape[-1])
 
 
-class Handler(Protocol):
-    """Takes over a multiplication."""
+class MatmulHandler(Protocol):
+    """Callback that computes the result of an intercepted matmul."""
 
     def __call__(self, product: Product) -> Tensor:
-        """Return the product that the model is to use."""
+        """Return the result that the model continues with."""
 
 
 @contextlib.contextmanager
-def intercepted(model: nn.Module, linears: Sequence[Linear], handler: Handler) -> Iterator[None]:
-    """Give every multiplication by one of `linears` to a handler.
+def intercepted(
+    model: nn.Module, linears: Sequence[Linear], handler: MatmulHandler
+) -> Iterator[None]:
+    """Route every multiplication by a weight of `linears` through `handler` in this context.
 
-    Args:
-        model: The model that will run.
-        linears: Its matrices.
-        handler: Called each time; what it computes itself is not intercepted.
+    Operations that the handler itself performs are not intercepted.
     """
-    with _experts_one_by_one(model), _Interception(linears, handler):
+    with _use_eager_experts(model), _InterceptionMode(linears, handler):
         yield
 
 
 @contextlib.contextmanager
-def _experts_one_by_one(model: nn.Module) -> Iterator[None]:
-    """Let transformers multiply by each expert on its own."""
+def _use_eager_experts(model: nn.Module) -> Iterator[None]:
+    """Make Transformers run mixture-of-experts layers with one matmul per expert."""
     name = "_experts_implementation"
-    configs = {id(one.config): one.config for one in model.modules() if hasattr(one, "config")}
+    configs = {
+        id(module.config): module.config for module in model.modules() if hasattr(module, "config")
+    }
     before = [(config, getattr(config, name, None)) for config in configs.values()]
     changed = [(config, value) for config, value in before if value not in (None, "eager")]
     for config, _ in changed:
@@ -87,17 +89,17 @@ def _experts_one_by_one(model: nn.Module) -> Iterator[None]:
             setattr(config, name, value)
 
 
-class _Interception(TorchFunctionMode):
-    def __init__(self, linears: Sequence[Linear], handler: Handler) -> None:
+class _InterceptionMode(TorchFunctionMode):
+    def __init__(self, linears: Sequence[Linear], handler: MatmulHandler) -> None:
         super().__init__()
         self._handler = handler
-        self._linears = {_key(linear.tensor): linear for linear in linears}
-        self._whole_experts: dict[tuple[int, int], list[Linear]] = {}
+        self._linears = {_memory_key(linear.tensor): linear for linear in linears}
+        self._stacked_experts: dict[tuple[int, int], list[Linear]] = {}
         for linear in linears:
             if linear.kind == "expert":
-                whole = getattr(linear.module, linear.parameter)
-                self._whole_experts.setdefault(_key(whole), []).append(linear)
-        self._watched: dict[Any, Callable[..., Tensor | None]] = {
+                stacked_weight = getattr(linear.module, linear.parameter)
+                self._stacked_experts.setdefault(_memory_key(stacked_weight), []).append(linear)
+        self._interceptors: dict[Any, Callable[..., Tensor | None]] = {
             F.linear: self._linear,
             torch.addmm: self._addmm,
             torch.matmul: self._matmul,
@@ -117,19 +119,19 @@ class _Interception(TorchFunctionMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        """Look at a call of torch."""
+        """Dispatch a PyTorch call to its interceptor, or run it unchanged."""
         kwargs = kwargs or {}
         if func is F.multi_head_attention_forward:
             with self:
-                attended = attend(*args, **kwargs)
+                attended = unfused_multi_head_attention(*args, **kwargs)
             return func(*args, **kwargs) if attended is None else attended
-        watched = self._watched.get(func)
-        taken = watched(func, *args, **kwargs) if watched else None
-        return func(*args, **kwargs) if taken is None else taken
+        interceptor = self._interceptors.get(func)
+        result = interceptor(func, *args, **kwargs) if interceptor else None
+        return func(*args, **kwargs) if result is None else result
 
     def _find(self, tensor: Any, *, transposed: bool) -> Linear | None:
         """Return the layer whose weight a tensor views as (O, I), or as (I, O) if `transposed`."""
-        linear = self._linears.get(_key(tensor)) if isinstance(tensor, Tensor) else None
+        linear = self._linears.get(_memory_key(tensor)) if isinstance(tensor, Tensor) else None
         if linear is None or tensor.dim() != 2 or linear.tensor.dim() != 2:
             return None
         view_OI = tensor.T if transposed else tensor
@@ -161,7 +163,7 @@ class _Interception(TorchFunctionMode):
         linear = self._find(weight, transposed=True)
         if linear is None:
             return None
-        exact = lambda: func(*args)  # noqa: E731 - one line of the product
+        exact = lambda: func(*args)  # noqa: E731
         return self._handler(Product(linear, x_RI, exact, lambda y_RO: y_RO.add_(bias)))
 
     def _matmul(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
@@ -170,20 +172,22 @@ class _Interception(TorchFunctionMode):
             return None
         left, right = args
         if linear := self._find(right, transposed=True):
-            return self._handler(_unbiased(linear, left, lambda: func(left, right)))
+            return self._handler(_make_unbiased_call(linear, left, lambda: func(left, right)))
         if (linear := self._find(left, transposed=False)) and right.dim() > 1:
-            return self._handler(_unbiased(linear, right.mT, lambda: func(left, right).mT)).mT
+            return self._handler(
+                _make_unbiased_call(linear, right.mT, lambda: func(left, right).mT)
+            ).mT
         return None
 
     def _bmm(self, func: Any, *args: Any, **kwargs: Any) -> Tensor | None:
         if kwargs or len(args) != 2:
             return None
         x, weight = args
-        experts = self._whole_experts.get(_key(weight))
+        experts = self._stacked_experts.get(_memory_key(weight))
         if experts is None or not experts[0].transposed:
             return None
         triples = zip(experts, x, weight, strict=True)
-        return torch.stack([self._handler(_bare(*triple)) for triple in triples])
+        return torch.stack([self._handler(_make_expert_call(*triple)) for triple in triples])
 
     def _convolution(
         self,
@@ -196,13 +200,13 @@ class _Interception(TorchFunctionMode):
         dilation: Any = 1,
         groups: int = 1,
     ) -> Tensor | None:
-        linear = self._linears.get(_key(weight))
+        linear = self._linears.get(_memory_key(weight))
         is_plain = groups == 1 and not isinstance(padding, str)
         if linear is None or weight.shape != linear.tensor.shape or not is_plain:
             return None
         is_batch = input.dim() == weight.dim()
         images = input if is_batch else input[None]
-        patches = _patches(images, weight.shape[2:], stride, padding, dilation)
+        patches = _extract_patches(images, weight.shape[2:], stride, padding, dilation)
         patches_BLI, size = patches.flatten(1, -2), patches.shape[1:-1]
         exact = lambda: func(input, weight, bias, stride, padding, dilation, groups)  # noqa: E731
 
@@ -214,8 +218,8 @@ class _Interception(TorchFunctionMode):
         return self._handler(Product(linear, patches_BLI, exact, shaped))
 
 
-def _key(tensor: Tensor) -> tuple[int, int]:
-    """Return what tells a matrix from all other memory: parts begin where others do not."""
+def _memory_key(tensor: Tensor) -> tuple[int, int]:
+    """Return a key that identifies a weight by address and size, which also separates slices."""
     return tensor.data_ptr(), tensor.numel()
 
 
@@ -225,11 +229,11 @@ def _get_layout(matrix: Tensor) -> list[tuple[int, int]]:
     return [(size, stride if size > 1 else 0) for size, stride in sides]
 
 
-def _unbiased(linear: Linear, x: Tensor, exact: Callable[[], Tensor]) -> Product:
+def _make_unbiased_call(linear: Linear, x: Tensor, exact: Callable[[], Tensor]) -> Product:
     return Product(linear, x, exact, lambda y_RO: y_RO.view(*x.shape[:-1], -1))
 
 
-def _bare(linear: Linear, x_RI: Tensor, w_IO: Tensor) -> Product:
+def _make_expert_call(linear: Linear, x_RI: Tensor, w_IO: Tensor) -> Product:
     return Product(linear, x_RI, lambda: x_RI @ w_IO, lambda y_RO: y_RO)
 
 
@@ -237,21 +241,25 @@ def _with_bias(y_RO: Tensor, bias: Tensor | None) -> Tensor:
     return y_RO if bias is None else y_RO.add_(bias)
 
 
-def _patches(x: Tensor, kernel: Sequence[int], stride: Any, padding: Any, dilation: Any) -> Tensor:
-    """Return the patches (B, *sides, I) of sounds or images (B, channels, *sides)."""
-    steps, pads, spreads = (
-        np.broadcast_to(one, len(kernel)).tolist() for one in (stride, padding, dilation)
+def _extract_patches(
+    x: Tensor, kernel: Sequence[int], stride: Any, padding: Any, dilation: Any
+) -> Tensor:
+    """Unfold audio or images (B, channels, *spatial) into convolution patches (B, *spatial, I)."""
+    strides, pads, dilations = (
+        np.broadcast_to(setting, len(kernel)).tolist() for setting in (stride, padding, dilation)
     )
     x = F.pad(x, [pad for pad in reversed(pads) for _ in range(2)]).movedim(1, -1)
-    for side, (width, step, spread) in enumerate(zip(kernel, steps, spreads, strict=True), start=1):
-        x = x.unfold(side, spread * (width - 1) + 1, step)[..., ::spread]
+    for dim, (width, step, dim_dilation) in enumerate(
+        zip(kernel, strides, dilations, strict=True), start=1
+    ):
+        x = x.unfold(dim, dim_dilation * (width - 1) + 1, step)[..., ::dim_dilation]
     return x.flatten(1 + len(kernel))
 
 
-Attended = tuple["Tensor", "Tensor | None"]
+AttentionOutput = tuple["Tensor", "Tensor | None"]
 
 
-def attend(
+def unfused_multi_head_attention(
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -266,29 +274,33 @@ def attend(
     out_proj_weight: Tensor,
     out_proj_bias: Tensor | None,
     **options: Any,
-) -> Attended | None:
-    """Return what `torch.nn.functional.multi_head_attention_forward` does; it has the arguments.
+) -> AttentionOutput | None:
+    """Compute `F.multi_head_attention_forward` with a separate matmul for each projection.
 
     Returns:
-        Outputs (N, B, E) and attention weights; None for what only torch's own code does: extra
-        keys, keys given beforehand, and dropout.
+        The output (N, B, E) and the attention weights, or None for unsupported options: extra
+        key/value biases, zero attention, static keys or values, and dropout.
     """
-    drops = options.get("training", True) and dropout_p > 0
-    given = (bias_k, bias_v, options.get("static_k"), options.get("static_v"))
-    if drops or add_zero_attn or any(one is not None for one in given):
+    has_dropout = options.get("training", True) and dropout_p > 0
+    extra_tensors = (bias_k, bias_v, options.get("static_k"), options.get("static_v"))
+    if has_dropout or add_zero_attn or any(tensor is not None for tensor in extra_tensors):
         return None
     is_batched = query.dim() == 3
     if not is_batched:
-        query, key, value = (one.unsqueeze(1) for one in (query, key, value))
+        query, key, value = (tensor.unsqueeze(1) for tensor in (query, key, value))
     q_BHND, k_BHSD, v_BHSD = (
-        _by_head(F.linear(x, weight, bias), num_heads)
+        _split_heads(F.linear(x, weight, bias), num_heads)
         for x, weight, bias in zip(
-            (query, key, value), *_projections(in_proj_weight, in_proj_bias, options), strict=True
+            (query, key, value),
+            *_split_qkv_projections(in_proj_weight, in_proj_bias, options),
+            strict=True,
         )
     )
-    wants_weights = options.get("need_weights", True)
-    mask = _mask(q_BHND, options.get("attn_mask"), options.get("key_padding_mask"))
-    mixed_BHND, weights_BHNS = _mix(q_BHND, k_BHSD, v_BHSD, mask, wants_weights=wants_weights)
+    need_weights = options.get("need_weights", True)
+    mask = _build_attention_mask(q_BHND, options.get("attn_mask"), options.get("key_padding_mask"))
+    mixed_BHND, weights_BHNS = _compute_attention(
+        q_BHND, k_BHSD, v_BHSD, mask, need_weights=need_weights
+    )
     num_queries, batch = query.shape[:2]
     mixed_NBE = mixed_BHND.permute(2, 0, 1, 3).reshape(num_queries, batch, -1)
     y_NBE = F.linear(mixed_NBE, out_proj_weight, out_proj_bias)
@@ -300,10 +312,10 @@ def attend(
     return y_NBE, weights_BHNS
 
 
-def _projections(
+def _split_qkv_projections(
     weight: Tensor | None, bias: Tensor | None, options: dict[str, Any]
 ) -> tuple[list[Tensor], list[Tensor | None]]:
-    """Return the weights and biases of queries, keys and values."""
+    """Return the weights and biases of the query, key and value projections."""
     if weight is None or options.get("use_separate_proj_weight", False):
         weights = [options[f"{letter}_proj_weight"] for letter in "qkv"]
     else:
@@ -311,35 +323,37 @@ def _projections(
     return weights, [None] * 3 if bias is None else list(bias.chunk(3))
 
 
-def _by_head(x_NBE: Tensor, num_heads: int) -> Tensor:
-    """Return the features of each head (B, H, N, D)."""
+def _split_heads(x_NBE: Tensor, num_heads: int) -> Tensor:
+    """Reshape (N, B, E) to (B, H, N, D)."""
     return x_NBE.view(*x_NBE.shape[:2], num_heads, -1).permute(1, 2, 0, 3)
 
 
-def _mask(q_BHND: Tensor, attn_mask: Tensor | None, padding_BS: Tensor | None) -> Tensor | None:
-    """Return what is added to scores, (B or 1, H or 1, N or 1, S); None for nothing."""
+def _build_attention_mask(
+    q_BHND: Tensor, attn_mask: Tensor | None, padding_BS: Tensor | None
+) -> Tensor | None:
+    """Merge the masks into an additive (B or 1, H or 1, N or 1, S) mask, or return None."""
     batch, num_heads = q_BHND.shape[:2]
     parts = []
     if attn_mask is not None:
         split = (batch, num_heads) if attn_mask.dim() == 3 else (1, 1)
-        parts.append(_added(attn_mask, q_BHND).view(*split, *attn_mask.shape[-2:]))
+        parts.append(_to_additive_mask(attn_mask, q_BHND).view(*split, *attn_mask.shape[-2:]))
     if padding_BS is not None:
-        parts.append(_added(padding_BS, q_BHND).reshape(-1, 1, 1, padding_BS.shape[-1]))
+        parts.append(_to_additive_mask(padding_BS, q_BHND).reshape(-1, 1, 1, padding_BS.shape[-1]))
     return sum(parts[1:], parts[0]) if parts else None
 
 
-def _added(mask: Tensor, like: Tensor) -> Tensor:
-    """Return a mask as numbers to add; True is what must not be seen."""
+def _to_additive_mask(mask: Tensor, like: Tensor) -> Tensor:
+    """Convert a mask to additive form. True in a Boolean mask blocks attention."""
     if mask.dtype != torch.bool:
         return mask.to(like.dtype)
     return torch.zeros_like(mask, dtype=like.dtype).masked_fill_(mask, float("-inf"))
 
 
-def _mix(
-    q_BHND: Tensor, k_BHSD: Tensor, v_BHSD: Tensor, mask: Tensor | None, *, wants_weights: bool
-) -> Attended:
-    """Return the values by attention (B, H, N, D), and its weights (B, H, N, S) where wanted."""
-    if not wants_weights:
+def _compute_attention(
+    q_BHND: Tensor, k_BHSD: Tensor, v_BHSD: Tensor, mask: Tensor | None, *, need_weights: bool
+) -> AttentionOutput:
+    """Compute the attention output (B, H, N, D) and, if requested, its weights (B, H, N, S)."""
+    if not need_weights:
         return F.scaled_dot_product_attention(q_BHND, k_BHSD, v_BHSD, mask), None
     scores_BHNS = q_BHND @ k_BHSD.transpose(2, 3) / q_BHND.shape[3] ** 0.5
     weights_BHNS = (scores_BHNS if mask is None else scores_BHNS + mask).softmax(dim=3)

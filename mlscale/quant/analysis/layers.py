@@ -1,8 +1,8 @@
-"""The layers of a model, run from one to the next without those before being run again.
+"""Skip the leading blocks of a model by replaying their cached outputs.
 
-Layers hand on hidden states, and some more that each passes through. One that returns what the last
-finished one returned stands for all before it. Whether that holds is tried out: the output must be
-the very same.
+Blocks pass on hidden states, and sometimes extra values that each block forwards unchanged. The
+output of the last finished block can then replace every block before it. `can_skip_blocks` verifies
+this by checking that the model's output is bitwise identical.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ if TYPE_CHECKING:
 
 
 @contextlib.contextmanager
-def returning(given: Mapping[nn.Module, Any]) -> Iterator[None]:
-    """Let modules return what is given, without computing anything."""
-    for module, output in given.items():
+def returning(outputs: Mapping[nn.Module, Any]) -> Iterator[None]:
+    """Make each module return its given output without computing anything, in this context."""
+    for module, output in outputs.items():
         module.forward = lambda *args, output=output, **kwargs: output
     try:
         yield
     finally:
-        for module in given:
+        for module in outputs:
             del module.forward
 
 
 @contextlib.contextmanager
 def remembering(modules: Sequence[nn.Module], outputs: dict[nn.Module, Any]) -> Iterator[None]:
-    """Keep the last output of modules while a model runs."""
+    """Store each module's most recent output in `outputs`, in this context."""
 
-    def remember(module: nn.Module, inputs: Any, output: Any) -> None:
+    def store_output(module: nn.Module, inputs: Any, output: Any) -> None:
         outputs[module] = output
 
-    handles = [module.register_forward_hook(remember) for module in modules]
+    handles = [module.register_forward_hook(store_output) for module in modules]
     try:
         yield
     finally:
@@ -46,21 +46,21 @@ def remembering(modules: Sequence[nn.Module], outputs: dict[nn.Module, Any]) -> 
 
 
 def can_be_skipped(stacks: Sequence[Sequence[nn.Module]], run: Callable[[], Any]) -> bool:
-    """Return whether each stack's last output can stand for all of its layers.
+    """Return whether replaying each stack's last output leaves the model's output unchanged.
 
     Args:
-        stacks: Layers that run one after another.
-        run: Runs the model, and returns a tensor.
+        stacks: Sequences of blocks that run consecutively.
+        run: Runs the model and returns a tensor.
     """
-    lasts = [stack[-1] for stack in stacks]
+    last_blocks = [stack[-1] for stack in stacks]
     outputs: dict[nn.Module, Any] = {}
-    with remembering(lasts, outputs):
-        exact = run()
-    if len(outputs) < len(lasts):
+    with remembering(last_blocks, outputs):
+        reference = run()
+    if len(outputs) < len(last_blocks):
         return False
-    given = {one: outputs[stack[-1]] for stack in stacks for one in stack}
+    replayed = {block: outputs[stack[-1]] for stack in stacks for block in stack}
     try:
-        with returning(given):
-            return torch.equal(run(), exact)
-    except Exception:  # noqa: BLE001 - a layer may be asked for anything
+        with returning(replayed):
+            return torch.equal(run(), reference)
+    except Exception:  # noqa: BLE001 - the model may use a block's output in any way
         return False

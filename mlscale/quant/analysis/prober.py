@@ -1,10 +1,9 @@
-"""The passes over a model that measure its matrices.
+"""`Prober`, which runs the analysis passes over a model.
 
-Everything is measured in streams. Two passes go over all sequences: the first measures what
-matrices are fed, the second what comes out of them, and of the whole model, under every scheme.
-Nothing that a layer computed outlives its batch.
+Statistics are accumulated batch by batch, and no activation outlives its batch. The first pass
+measures layer inputs. The second measures per-layer and end-to-end error under each scheme.
 
-Shape letters: N positions; I features; T, C cells of a map down and across.
+Shape letters: N positions; I features; T, C rows and columns of a heatmap.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from torch.nn import functional as F
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import WorkFailed
 from mlscale.core.transformers_models import NO_LIMIT
-from mlscale.quant.analysis.damage import Sensitivity, compare, judge, parts_of
-from mlscale.quant.analysis.forward import make_forward, up_to_head
+from mlscale.quant.analysis.damage import SensitivityEstimator, compare, judge, parts_of
+from mlscale.quant.analysis.forward import make_forward, make_lazy_logits_forward
 from mlscale.quant.analysis.inputs import InputPass, Residual
 from mlscale.quant.analysis.intercept import intercepted
-from mlscale.quant.analysis.outputs import OutputPass, Swap, smoothing_scales
+from mlscale.quant.analysis.outputs import OutputPass, QuantizingHandler, compute_smoothing_scales
 from mlscale.quant.analysis.wiring import find_wiring
 from mlscale.quant.calibration.examples import shortened
 from mlscale.quant.linears import find_linears
@@ -34,42 +33,42 @@ if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.damage import Comparison
-    from mlscale.quant.analysis.forward import Kind, Output
-    from mlscale.quant.analysis.intercept import Handler, Product
+    from mlscale.quant.analysis.damage import OutputComparison
+    from mlscale.quant.analysis.forward import Output, OutputKind
+    from mlscale.quant.analysis.intercept import MatmulHandler, Product
     from mlscale.quant.calibration.examples import Batch, Examples, Inputs
 
 
-WIRED_TOKENS = 16
-"""So many tokens of a text show how a model is wired."""
+TRACE_SEQ_LEN = 16
+"""Number of tokens used to trace a model's layer connectivity."""
 JUDGED = "w8a8"
-"""The scheme whose damage is predicted, swept and kept below a target."""
+"""Scheme used for sensitivity prediction, `--sweep` and `--target-kl`."""
 
 
 class Steps:
-    """Counts steps for a run's reporter.
+    """Counts completed steps and reports progress to a run's reporter.
 
     Attributes:
-        total: How many there will be; set before the first.
+        total: Expected number of steps. Set it before the first step.
     """
 
     def __init__(self, run: Run) -> None:
         self._reporter, self._done, self.total = run.reporter, 0, 0
 
     def __call__(self, work: str) -> None:
-        """Count a step, of a kind of work."""
+        """Report one completed step, described by `work`."""
         self._done += 1
         self._reporter.progress(min(self._done, self.total), self.total, work)
 
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """What the first pass found.
+    """Statistics collected by the first analysis pass.
 
     Args:
-        inputs: What matrices are fed.
-        residual: The outputs of layers.
-        scales: What smoothing divides by (I,), by the name of a matrix.
+        inputs: Input statistics of the linear layers.
+        residual: Statistics of the block outputs.
+        scales: SmoothQuant scales (I,) by layer name.
     """
 
     inputs: InputPass
@@ -78,26 +77,26 @@ class Calibration:
 
 
 class Prober:
-    """Runs a model on examples and looks at its matrices.
+    """Runs a model on calibration data and measures the quantization error of its layers.
 
     Args:
-        model: Of transformers' kind, in evaluation mode.
-        examples: What it is run on.
-        batch_tokens: Tokens that are run together, or as much work.
-        tell: Called after each batch with the kind of work it was.
+        model: Model in evaluation mode.
+        examples: Calibration data.
+        batch_tokens: Maximum number of tokens, or their equivalent, per batch.
+        tell: Progress callback, called after each batch with a description of the work.
         forward: Runs the model on a batch. Default: call it as a Transformers model.
 
     Attributes:
-        coverage: The matrices.
-        linears: The same by name.
-        wiring: Which norm feeds which.
-        kind: What the model's output is.
-        forward: From the model's arguments to its output.
-        lean_forward: The same for an output that is judged once or not at all: logits are
-            computed when they are asked for.
+        coverage: The model's quantizable and excluded weights.
+        linears: Linear layers by name.
+        wiring: Layer connectivity, including the norm that precedes each layer.
+        kind: Kind of output that the model produces.
+        forward: Runs the model on a batch.
+        lean_forward: Like `forward`, but computes logits lazily. Use it for outputs that are read
+            at most once.
 
     Raises:
-        UserError: It has no matrices, or does not run on the examples.
+        UserError: The model has no linear layers, or fails on the calibration data.
     """
 
     def __init__(
@@ -110,52 +109,52 @@ class Prober:
         forward: Callable[[Inputs], Output] | None = None,
     ) -> None:
         self.model, self.examples, self._batch_tokens = model, examples, batch_tokens
-        self._tell = tell
+        self._on_progress = tell
         self.coverage = find_linears(model)
         self.linears = {linear.name: linear for linear in self.coverage.linears}
         self.forward = forward or make_forward(model)
-        few = shortened(examples.inputs[0], WIRED_TOKENS)
-        self.kind: Kind = "words"
+        trace_inputs = shortened(examples.inputs[0], TRACE_SEQ_LEN)
+        self.kind: OutputKind = "words"
 
-        def run_few() -> None:
-            self.kind = self.forward(few).kind
+        def run_trace() -> None:
+            self.kind = self.forward(trace_inputs).kind
 
-        self.wiring = find_wiring(model, self.coverage.linears, run_few)
+        self.wiring = find_wiring(model, self.coverage.linears, run_trace)
         self.lean_forward = self.forward
         if self.kind == "words":
-            self.lean_forward = up_to_head(model, self.forward, few)
+            self.lean_forward = make_lazy_logits_forward(model, self.forward, trace_inputs)
 
     def num_batches(self) -> int:
-        """Return in how many batches all examples are run."""
+        """Return the number of batches in one pass over the calibration data."""
         return sum(1 for _ in self.examples.batches(self._batch_tokens))
 
     def calibrate(self) -> Calibration:
-        """Return what matrices are fed: the first pass.
+        """Run the first pass and return the input statistics of every layer.
 
         Raises:
-            WorkFailed: The exact model's numbers are not finite.
+            WorkFailed: The unquantized model produces non-finite activations.
         """
-        features_in = {name: one.weight.shape[1] for name, one in self.linears.items()}
+        features_in = {name: linear.weight.shape[1] for name, linear in self.linears.items()}
         inputs = InputPass(self.wiring, features_in)
         residual = Residual(self.model, self.wiring.blocks)
         for batch in self._batches():
             inputs.begin()
             with residual.watching(batch.numbers):
                 self._run(batch, inputs)
-            self._tell("what matrices are fed")
+            self._on_progress("input statistics")
         _check_finite(inputs)
-        scales = smoothing_scales(self.linears, self.wiring, inputs.by_name)
+        scales = compute_smoothing_scales(self.linears, self.wiring, inputs.by_name)
         return Calibration(inputs, residual, scales)
 
     def measure(
         self, calibration: Calibration, *, schemes: Sequence[str], whole: Sequence[str]
-    ) -> tuple[OutputPass, dict[str, Comparison]]:
-        """Return what rounding does to matrices and to the whole model: the second pass.
+    ) -> tuple[OutputPass, dict[str, OutputComparison]]:
+        """Run the second pass and return the per-layer SQNR and the end-to-end error.
 
         Args:
-            calibration: Of the first.
-            schemes: Names of those to try on each matrix.
-            whole: Names of those to try on all matrices together.
+            calibration: Statistics from the first pass.
+            schemes: Schemes to evaluate on each layer separately.
+            whole: Schemes to evaluate with all layers quantized.
         """
         outputs = OutputPass(calibration.inputs.by_name, calibration.scales, schemes)
         comparisons = {name: compare(self.kind) for name in whole}
@@ -168,17 +167,17 @@ class Prober:
         batch: Batch,
         calibration: Calibration,
         outputs: OutputPass,
-        comparisons: Mapping[str, Comparison],
+        comparisons: Mapping[str, OutputComparison],
     ) -> None:
-        """Take in a batch, whose outputs are freed before the next one runs."""
+        """Measure one batch. Its outputs are freed on return, before the next batch runs."""
         with torch.inference_mode(), intercepted(self.model, self.coverage.linears, outputs):
-            exact = self.forward(batch.inputs)
+            reference = self.forward(batch.inputs)
         return_freed_memory()
-        self._tell("what comes out of matrices")
+        self._on_progress("per-layer error")
         for name, comparison in comparisons.items():
-            comparison.add(batch, exact, self._run(batch, self.swap(calibration, name)))
+            comparison.add(batch, reference, self._run(batch, self.swap(calibration, name)))
             return_freed_memory()
-            self._tell(f"the model under {name}")
+            self._on_progress(f"end-to-end error: {name}")
 
     def damage(
         self,
@@ -187,65 +186,69 @@ class Prober:
         scheme: str = JUDGED,
         kept: Collection[str] = (),
     ) -> float:
-        """Return the damage that quantizing all matrices but some does to the whole model."""
-        found = judge(self.kind)
+        """Measure the end-to-end error with every layer quantized except those in `kept`."""
+        accumulator = judge(self.kind)
         for batch in self._batches():
-            exact = self._run(batch, None)
-            found.add(batch, exact, self._run(batch, self.swap(calibration, scheme, kept)))
-        return found.damage
+            reference = self._run(batch, None)
+            accumulator.add(
+                batch, reference, self._run(batch, self.swap(calibration, scheme, kept))
+            )
+        return accumulator.damage
 
     def predict(self, *, scheme: str = JUDGED, seed: int = 0) -> dict[str, float]:
-        """Return the predicted damage of each matrix quantized alone, by name."""
+        """Predict each layer's sensitivity: the end-to-end error if only it is quantized."""
         return_freed_memory()
-        sensitivity = Sensitivity(
+        sensitivity = SensitivityEstimator(
             self.model, self.coverage.linears, self.forward, scheme=scheme, seed=seed
         )
         for inputs in parts_of(self.examples):
             sensitivity.add(inputs)
-            self._tell("gradients")
+            self._on_progress("gradients")
         return sensitivity.predicted()
 
     def excerpts(self, names: Collection[str]) -> dict[str, dict[str, Any]]:
-        """Return maps of what chosen matrices are fed by the first example."""
-        excerpts = Excerpts(names)
-        with torch.inference_mode(), intercepted(self.model, self.coverage.linears, excerpts):
+        """Return heatmaps of the given layers' input magnitudes on the first example."""
+        recorder = HeatmapRecorder(names)
+        with torch.inference_mode(), intercepted(self.model, self.coverage.linears, recorder):
             self.lean_forward(shortened(self.examples.inputs[0], NO_LIMIT))
-        return excerpts.by_name
+        return recorder.by_name
 
     def _batches(self) -> Sequence[Batch]:
         return list(self.examples.batches(self._batch_tokens))
 
-    def _run(self, batch: Batch, handler: Handler | None) -> Output:
+    def _run(self, batch: Batch, handler: MatmulHandler | None) -> Output:
         with torch.inference_mode():
             if handler is None:
                 return self.lean_forward(batch.inputs)
             with intercepted(self.model, self.coverage.linears, handler):
                 return self.lean_forward(batch.inputs)
 
-    def swap(self, calibration: Calibration, scheme: str, kept: Collection[str] = ()) -> Swap:
-        """Return a handler that quantizes all matrices but some."""
-        return Swap(scheme, calibration.inputs.by_name, calibration.scales, kept)
+    def swap(
+        self, calibration: Calibration, scheme: str, kept: Collection[str] = ()
+    ) -> QuantizingHandler:
+        """Create a matmul handler that quantizes every layer except those in `kept`."""
+        return QuantizingHandler(scheme, calibration.inputs.by_name, calibration.scales, kept)
 
 
 def _check_finite(inputs: InputPass) -> None:
-    for name, found in inputs.by_name.items():
-        if not bool(found.maxima_I.isfinite().all()):
+    for name, stats in inputs.by_name.items():
+        if not bool(stats.maxima_I.isfinite().all()):
             raise WorkFailed(
                 f"the input of {name} is NaN or infinite in float32",
-                "the model itself is broken on this text: no rounding was done yet",
+                "the unquantized model already produces non-finite values on this calibration data",
             )
 
 
-MOST_TOKENS = 64
-MOST_CHANNELS = 256
-DIGITS = 4
+MAX_HEATMAP_TOKEN_CELLS = 64
+MAX_HEATMAP_CHANNEL_CELLS = 256
+HEATMAP_SIGNIFICANT_DIGITS = 4
 
 
-class Excerpts:
-    """Handles products by keeping a map of what chosen matrices are fed first.
+class HeatmapRecorder:
+    """Matmul handler that records a heatmap of the first input to each selected layer.
 
     Attributes:
-        by_name: The maps.
+        by_name: Heatmaps by layer name.
     """
 
     def __init__(self, names: Collection[str]) -> None:
@@ -253,26 +256,28 @@ class Excerpts:
         self.by_name: dict[str, dict[str, Any]] = {}
 
     def __call__(self, product: Product) -> Tensor:
-        """Keep a map, and return the exact product."""
+        """Record the input heatmap if needed and return the unquantized output."""
         name = product.linear.name
         if name in self._names and name not in self.by_name and len(product.rows):
-            self.by_name[name] = excerpt(product.rows)
+            self.by_name[name] = pool_activation_heatmap(product.rows)
         return product.exact()
 
 
-def excerpt(x_NI: Tensor) -> dict[str, Any]:
-    """Return a map of magnitudes: the largest of each cell, cells as small as fit.
-
-    Args:
-        x_NI: (N, I) what comes in.
+def pool_activation_heatmap(x_NI: Tensor) -> dict[str, Any]:
+    """Max-pool the magnitudes of a layer input (N, I) into a heatmap of bounded size.
 
     Returns:
-        tokens_per_cell, channels_per_cell, and values, a list of lists (T, C).
+        A dict with `tokens_per_cell`, `channels_per_cell` and `values`, a nested (T, C) list.
     """
     tokens, channels = (
-        -(-size // most)
-        for size, most in zip(x_NI.shape, (MOST_TOKENS, MOST_CHANNELS), strict=True)
+        -(-size // max_cells)
+        for size, max_cells in zip(
+            x_NI.shape, (MAX_HEATMAP_TOKEN_CELLS, MAX_HEATMAP_CHANNEL_CELLS), strict=True
+        )
     )
     pooled_TC = F.max_pool2d(x_NI.abs()[None], (tokens, channels), ceil_mode=True)[0]
-    values = [[float(f"{value:.{DIGITS}g}") for value in row] for row in pooled_TC.tolist()]
+    values = [
+        [float(f"{value:.{HEATMAP_SIGNIFICANT_DIGITS}g}") for value in row]
+        for row in pooled_TC.tolist()
+    ]
     return {"tokens_per_cell": tokens, "channels_per_cell": channels, "values": values}

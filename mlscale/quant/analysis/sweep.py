@@ -1,8 +1,7 @@
-"""Each matrix quantized alone, and what that does to the output: resumable, one record a matrix.
+"""Measure layer sensitivity by quantizing one layer at a time, with one resumable record each.
 
-A batch is run again and again. What a model computes before the layer of a matrix does not change,
-so it is computed once: layers before it return what they returned then. That is done only where it
-gives the very same output.
+The same batch is run once per layer. The blocks before the quantized layer are unaffected, so their
+outputs are computed once and replayed, provided that this gives an identical model output.
 """
 
 from __future__ import annotations
@@ -26,73 +25,74 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.damage import Judge
     from mlscale.quant.analysis.forward import Output
-    from mlscale.quant.analysis.intercept import Handler
+    from mlscale.quant.analysis.intercept import MatmulHandler
     from mlscale.quant.analysis.prober import Calibration, Prober
     from mlscale.quant.calibration.examples import Batch, Inputs
     from mlscale.quant.linears import Linear
 
 
-def sweep(
+def run_sensitivity_sweep(
     prober: Prober,
     calibration: Calibration,
     rows: Sequence[dict[str, Any]],
     run: Run,
     num_sequences: int,
 ) -> dict[str, Any]:
-    """Measure the damage of each matrix alone on some sequences, and set it in its row as `kl`.
+    """Measure the error of quantizing each layer on its own and store it in its row as `kl`.
 
-    Matrices that the run has a record of are not measured again.
+    Layers that already have a record in the run are not measured again.
 
     Returns:
-        How additive damages are: their sum, and the damage of all matrices together.
+        The `additivity` table, which compares the sum of the single-layer errors with the error of
+        quantizing all layers.
     """
-    # What was measured before, and batches to run again and again
+    # Load earlier measurements and prepare the batches.
     done = {record["linear"]: record["damage"] for record in run.records if "linear" in record}
-    part, _ = prober.examples.split(num_sequences)
-    sweeps = [
+    subset, _ = prober.examples.split(num_sequences)
+    runners = [
         Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
-        for batch in part.batches(part.num_positions)
+        for batch in subset.batches(subset.num_positions)
     ]
     handler = prober.swap(calibration, JUDGED)
 
-    def damage(linears: Sequence[Linear]) -> float:
-        found = judge(prober.kind)
-        for one in sweeps:
-            one.add_to(found, linears, handler)
-        return found.damage
+    def measure_error(linears: Sequence[Linear]) -> float:
+        accumulator = judge(prober.kind)
+        for runner in runners:
+            runner.accumulate_error(accumulator, linears, handler)
+        return accumulator.damage
 
-    # Each matrix alone, then all together
+    # Quantize each layer on its own, then all layers together.
     for number, row in enumerate(rows, start=1):
         name = row["name"]
         if name not in done:
-            done[name] = damage([prober.linears[name]])
+            done[name] = measure_error([prober.linears[name]])
             run.log({"linear": name, "damage": done[name]})
-        run.reporter.progress(number, len(rows), f"alone: {name}")
+        run.reporter.progress(number, len(rows), f"sweep: {name}")
         row["kl"] = done[name]
-    together = damage(prober.coverage.linears)
+    together = measure_error(prober.coverage.linears)
     measured = [row for row in rows if row["calls"]]
-    scores, damages = ([row[key] for row in measured] for key in ("rank_score", "kl"))
+    scores, errors = ([row[key] for row in measured] for key in ("rank_score", "kl"))
     return {
-        "sequences": len(part.inputs),
+        "sequences": len(subset.inputs),
         "sum_alone": sum(done[row["name"]] for row in rows),
         "together": together,
-        "rank_correlation": spearman(scores, damages),
-        "reuses_layers": all(one.reuses for one in sweeps),
+        "rank_correlation": spearman(scores, errors),
+        "reuses_layers": all(runner.replays_blocks for runner in runners),
     }
 
 
 class Sweep:
-    """Runs a batch with some matrices quantized.
+    """Runs one batch repeatedly, with different layers quantized.
 
     Args:
-        model: The model.
-        blocks: The names of its layers, in their order.
-        forward: From its arguments (B, ...) to its output.
-        batch: What is run.
+        model: Model to run.
+        blocks: Names of the model's blocks, in execution order.
+        forward: Runs the model on batched inputs (B, ...).
+        batch: Batch to run.
 
     Attributes:
-        exact: The output of the exact model.
-        reuses: Whether layers before a matrix are not run again.
+        exact: Output of the unquantized model.
+        reuses: Whether the outputs of earlier blocks are replayed instead of recomputed.
     """
 
     def __init__(
@@ -105,52 +105,56 @@ class Sweep:
         self._model, self._forward, self._batch = model, forward, batch
         self._blocks = list(blocks)
         self._modules = [model.get_submodule(name) for name in blocks]
-        self._handed_on: list[Any] = []
-        self.exact = self._run_and_remember()
-        self.reuses = self._is_same_from_half_way()
+        self._block_outputs: list[Any] = []
+        self.exact = self._run_and_cache()
+        self.replays_blocks = self._verify_replay()
 
-    def add_to(self, found: Judge, linears: Sequence[Linear], handler: Handler) -> None:
-        """Compare the output while a handler takes over the products of some matrices."""
-        layers = [self._layer_of(linear.name) for linear in linears]
-        num_skipped = min(layers, default=0) if self.reuses else 0
+    def accumulate_error(
+        self, accumulator: Judge, linears: Sequence[Linear], handler: MatmulHandler
+    ) -> None:
+        """Run the batch with `linears` routed through `handler` and accumulate the error."""
+        block_indices = [self._find_block_index(linear.name) for linear in linears]
+        num_skipped = min(block_indices, default=0) if self.replays_blocks else 0
         with (
             torch.inference_mode(),
-            self._without_first(num_skipped),
+            self._skip_blocks(num_skipped),
             intercepted(self._model, linears, handler),
         ):
-            quantised = self._forward(self._batch.inputs)
-        found.add(self._batch, self.exact, quantised)
+            quantized = self._forward(self._batch.inputs)
+        accumulator.add(self._batch, self.exact, quantized)
 
-    def _run_and_remember(self) -> Output:
-        def remember(module: nn.Module, inputs: Any, output: Any) -> None:
-            self._handed_on.append(output)
+    def _run_and_cache(self) -> Output:
+        def store_output(module: nn.Module, inputs: Any, output: Any) -> None:
+            self._block_outputs.append(output)
             order.append(module)
 
         order: list[nn.Module] = []
-        handles = [module.register_forward_hook(remember) for module in self._modules]
+        handles = [module.register_forward_hook(store_output) for module in self._modules]
         try:
             with torch.inference_mode():
-                exact = self._forward(self._batch.inputs)
+                reference = self._forward(self._batch.inputs)
         finally:
             for handle in handles:
                 handle.remove()
         self._runs_in_order = order == self._modules
-        return exact
+        return reference
 
-    def _is_same_from_half_way(self) -> bool:
-        """Whether leaving out the first half of the layers changes no number of the output."""
+    def _verify_replay(self) -> bool:
+        """Return whether replaying the first half of the blocks gives an identical output."""
         if not self._runs_in_order or not self._modules:
             return False
-        with torch.inference_mode(), self._without_first(len(self._modules) // 2):
-            again = self._forward(self._batch.inputs)
-        return torch.equal(again.values, self.exact.values)
+        with torch.inference_mode(), self._skip_blocks(len(self._modules) // 2):
+            replayed = self._forward(self._batch.inputs)
+        return torch.equal(replayed.values, self.exact.values)
 
-    def _layer_of(self, name: str) -> int:
-        """Return in which layer a matrix is; 0 outside of all."""
-        inside = [index for index, one in enumerate(self._blocks) if name.startswith(f"{one}.")]
-        return inside[0] if inside else 0
+    def _find_block_index(self, name: str) -> int:
+        """Return the index of the block that contains a layer, or 0 if none does."""
+        matches = [
+            index for index, block in enumerate(self._blocks) if name.startswith(f"{block}.")
+        ]
+        return matches[0] if matches else 0
 
-    def _without_first(self, number: int) -> AbstractContextManager[None]:
-        """Let the first so many layers return what they did before, without computing it."""
-        given = zip(self._modules[:number], self._handed_on[:number], strict=True)
-        return returning(dict(given))
+    def _skip_blocks(self, num_blocks: int) -> AbstractContextManager[None]:
+        """Replay the cached outputs of the first `num_blocks` blocks instead of running them."""
+        cached = zip(self._modules[:num_blocks], self._block_outputs[:num_blocks], strict=True)
+        return returning(dict(cached))

@@ -1,1 +1,1 @@
-"""What models are run on: texts, images and sounds, as the tensors that they take."""
+"""Calibration data: text, images and audio, converted to model inputs."""

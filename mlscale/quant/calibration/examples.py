@@ -1,9 +1,9 @@
-"""Examples: what a model is run on, and what it is to predict.
+"""Containers for calibration examples and their prediction targets.
 
-An example is the model's arguments by name. Examples carry no padding, and a batch holds those of
-one shape only, so that no measure has to leave anything out.
+An example is a dict of keyword arguments for the model. Examples are not padded, and a batch
+contains only examples of one shape, so metrics need no padding mask.
 
-Shape letters: B examples of a batch; N positions of an example.
+Shape letters: B examples in a batch; N positions in an example.
 """
 
 from __future__ import annotations
@@ -23,28 +23,33 @@ if TYPE_CHECKING:
 
 
 Inputs = Mapping[str, Tensor]
-"""A model's arguments by name."""
-IDS, ANSWER = "input_ids", "decoder_input_ids"
-"""Token ids of a text, and of what is predicted from it."""
-NO_TARGET = -100
-"""The target of a position that is not predicted, as torch's losses have it."""
-POSITION = {IDS: 1, ANSWER: 1, "pixel_values": 3 * 16 * 16, "input_features": 160}
-"""Numbers that take about as much work as a token: a patch of an image, two frames of 80 bands."""
-SAMPLES = 320
-"""The same of a sound as it is."""
+"""Keyword arguments of a model's forward pass."""
+INPUT_IDS_KEY, DECODER_INPUT_IDS_KEY = "input_ids", "decoder_input_ids"
+"""Argument names of the input token IDs and the decoder's token IDs."""
+IGNORE_INDEX = -100
+"""Target value of positions that are not predicted, as in PyTorch's loss functions."""
+VALUES_PER_TOKEN = {
+    INPUT_IDS_KEY: 1,
+    DECODER_INPUT_IDS_KEY: 1,
+    "pixel_values": 3 * 16 * 16,
+    "input_features": 160,
+}
+"""Input values that cost about as much as one token: an image patch, or two 80-band frames."""
+AUDIO_SAMPLES_PER_TOKEN = 320
+"""Number of raw audio samples that cost about as much as one token."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Examples:
-    """What a model is run on.
+    """Calibration examples with their targets and provenance.
 
     Args:
-        inputs: Arguments of each example, without a dimension of examples.
-        targets: Each (N,) int64, what a position is to predict, elsewhere `NO_TARGET`; empty where
-            that is the next token, or no token at all.
-        source: What they were made of.
+        inputs: Model arguments of each example, without a batch dimension.
+        targets: Int64 targets (N,) of each example, with `IGNORE_INDEX` at unpredicted positions.
+            Empty for next-token prediction and for models that predict no tokens.
+        source: Provenance of the data.
         kind: "text", "ids", "sampled", "random", "images", "sounds", "tones" or "batches".
-        notes: What was cut or assumed.
+        notes: Messages for the user about truncation and assumptions.
     """
 
     inputs: tuple[Inputs, ...]
@@ -55,66 +60,66 @@ class Examples:
 
     @property
     def ids(self) -> tuple[Tensor, ...]:
-        """The token ids (N,) of each text."""
-        return tuple(one[IDS] for one in self.inputs)
+        """Token IDs (N,) of each text example."""
+        return tuple(example[INPUT_IDS_KEY] for example in self.inputs)
 
     @property
     def num_examples(self) -> int:
-        """Number of examples."""
+        """Number of calibration examples."""
         return len(self.inputs)
 
     @property
     def num_positions(self) -> int:
-        """Positions of all examples."""
-        return sum(map(size_of, self.inputs))
+        """Total number of tokens, or token equivalents, in all examples."""
+        return sum(map(estimate_num_tokens, self.inputs))
 
-    def batches(self, most_positions: int) -> Iterator[Batch]:
-        """Yield all examples, as many of one shape together as stay below so many positions."""
-        order = sorted(range(len(self.inputs)), key=self._shape)
-        for _, group in itertools.groupby(order, key=self._shape):
-            chosen = list(group)
-            size = max(1, most_positions // size_of(self.inputs[chosen[0]]))
-            for start in range(0, len(chosen), size):
-                yield self._batch(chosen[start : start + size])
+    def batches(self, max_positions: int) -> Iterator[Batch]:
+        """Yield batches of equally shaped examples with at most `max_positions` positions."""
+        order = sorted(range(len(self.inputs)), key=self._get_shape)
+        for _, group in itertools.groupby(order, key=self._get_shape):
+            indices = list(group)
+            size = max(1, max_positions // estimate_num_tokens(self.inputs[indices[0]]))
+            for start in range(0, len(indices), size):
+                yield self._collate(indices[start : start + size])
 
     def split(self, num_first: int) -> tuple[Examples, Examples]:
-        """Return the first so many examples, and the others."""
-        return self._some(slice(num_first)), self._some(slice(num_first, None))
+        """Split the data into the first `num_first` examples and the rest."""
+        return self._select(slice(num_first)), self._select(slice(num_first, None))
 
-    def parts(self, longest: int, enough: int) -> list[Inputs]:
-        """Return single examples to run (1, ...), texts cut, until they have enough positions."""
+    def parts(self, max_seq_len: int, token_budget: int) -> list[Inputs]:
+        """Return truncated single-example batches (1, ...) until they reach `token_budget`."""
         parts: list[Inputs] = []
-        for one in self.inputs:
-            if sum(map(size_of, parts)) >= enough:
+        for example in self.inputs:
+            if sum(map(estimate_num_tokens, parts)) >= token_budget:
                 break
-            parts.append(shortened(one, longest))
+            parts.append(shortened(example, max_seq_len))
         return parts
 
-    def _shape(self, number: int) -> tuple[int, ...]:
-        return tuple(side for one in self.inputs[number].values() for side in one.shape)
+    def _get_shape(self, index: int) -> tuple[int, ...]:
+        return tuple(size for tensor in self.inputs[index].values() for size in tensor.shape)
 
-    def _batch(self, chosen: list[int]) -> Batch:
+    def _collate(self, indices: list[int]) -> Batch:
         inputs = {
-            name: torch.stack([self.inputs[number][name] for number in chosen])
-            for name in self.inputs[chosen[0]]
+            name: torch.stack([self.inputs[index][name] for index in indices])
+            for name in self.inputs[indices[0]]
         }
         targets_BN = None
         if self.targets:
-            targets_BN = torch.stack([self.targets[number] for number in chosen])
-        return Batch(tuple(chosen), inputs, targets_BN)
+            targets_BN = torch.stack([self.targets[index] for index in indices])
+        return Batch(tuple(indices), inputs, targets_BN)
 
-    def _some(self, part: slice) -> Examples:
+    def _select(self, part: slice) -> Examples:
         return replace(self, inputs=self.inputs[part], targets=self.targets[part])
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Examples of one shape.
+    """A batch of calibration examples that have the same shape.
 
     Args:
-        numbers: Theirs.
-        inputs: The model's arguments (B, ...).
-        targets_BN: (B, N) int64; None where the next token is predicted, or none.
+        numbers: Indices of the examples in the calibration data.
+        inputs: Batched model arguments (B, ...).
+        targets_BN: (B, N) int64 targets; None for next-token prediction or no prediction.
     """
 
     numbers: tuple[int, ...]
@@ -122,18 +127,20 @@ class Batch:
     targets_BN: Tensor | None = None
 
 
-def size_of(inputs: Inputs) -> int:
-    """Return about how many tokens an example, or several, are as much work as."""
+def estimate_num_tokens(inputs: Inputs) -> int:
+    """Estimate the compute cost of model inputs as an equivalent number of tokens."""
     return sum(
-        max(1, one.numel() // POSITION.get(name, SAMPLES))
-        for name, one in inputs.items()
-        if name in POSITION or one.is_floating_point()
+        max(1, tensor.numel() // VALUES_PER_TOKEN.get(name, AUDIO_SAMPLES_PER_TOKEN))
+        for name, tensor in inputs.items()
+        if name in VALUES_PER_TOKEN or tensor.is_floating_point()
     )
 
 
-def shortened(inputs: Inputs, longest: int) -> Inputs:
-    """Return an example as a batch of one (1, ...), its texts cut to so many tokens."""
+def shortened(inputs: Inputs, max_seq_len: int) -> Inputs:
+    """Convert an example to a batch of one (1, ...), truncating tokens to `max_seq_len`."""
     return {
-        name: one[None, :longest] if name in (IDS, ANSWER) else one[None]
-        for name, one in inputs.items()
+        name: tensor[None, :max_seq_len]
+        if name in (INPUT_IDS_KEY, DECODER_INPUT_IDS_KEY)
+        else tensor[None]
+        for name, tensor in inputs.items()
     }

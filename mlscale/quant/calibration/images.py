@@ -1,6 +1,6 @@
-"""Images as a model takes them: from a folder, or views of photographs that come along.
+"""Calibration images, read from a directory or cropped from bundled sample photographs.
 
-The checkpoint's own processor scales and cuts them, each alone, so that none is padded.
+The checkpoint's image processor resizes and crops each image separately, so none is padded.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import numpy as np
 from mlscale.core.data.image_folder import SUFFIXES
 from mlscale.core.data.source import Source, hash_arrays
 from mlscale.core.errors import UserError, one_line
+from mlscale.core.report.numbers import counted
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.calibration.examples import Examples
 from mlscale.quant.loading.words import printable
@@ -22,137 +23,156 @@ if TYPE_CHECKING:
 
     from mlscale.quant.loading.checkpoint import Checkpoint
 
-    Picture = NDArray[np.uint8]
+    ImageArray = NDArray[np.uint8]
 
-PROCESSOR = "preprocessor_config.json"
-MOST_PIXELS = 50_000_000
-"""An image of more is refused before it is unpacked."""
+PREPROCESSOR_CONFIG_FILE = "preprocessor_config.json"
+MAX_IMAGE_PIXELS = 50_000_000
+"""Larger images are rejected before they are decoded."""
 
 
-def images_of(folder: Path | None, checkpoint: Checkpoint, num_wanted: int) -> Examples:
-    """Return images as the model's arguments.
+def load_calibration_images(
+    directory: Path | None, checkpoint: Checkpoint, num_examples: int
+) -> Examples:
+    """Load and preprocess calibration images.
 
     Args:
-        folder: With images, in subfolders or not; None for views of photographs.
-        checkpoint: Of a model of images, with its processor.
-        num_wanted: How many.
+        directory: Directory that is searched recursively; None to use the sample photographs.
+        checkpoint: Checkpoint of a vision model, with its image processor.
+        num_examples: Number of images to load.
 
     Raises:
-        UserError: There is no processor, or no image, or one cannot be read.
+        UserError: The image processor or the images are missing, or an image is unreadable.
     """
-    process = processor_of(checkpoint)
-    if folder is None:
-        pictures, origin = views(num_wanted), "scikit-learn and matplotlib"
-        name, notes = "views of three photographs", list[str]()
+    processor = load_processor(checkpoint)
+    if directory is None:
+        images, origin = crop_sample_photographs(num_examples), "scikit-learn and matplotlib"
+        name, notes = "crops of three sample photographs", list[str]()
     else:
-        paths = files_below(folder, SUFFIXES, "images")
-        pictures = [read_picture(path) for path in paths[:num_wanted]]
-        origin, name = str(folder), f"images of {folder.name or folder}"
-        notes = fewer(len(paths), num_wanted, "image")
+        paths = find_media_files(directory, SUFFIXES, "images")
+        images = [read_image(path) for path in paths[:num_examples]]
+        origin, name = str(directory), f"images in {directory.name or directory}"
+        notes = describe_shortfall(len(paths), num_examples, "image")
     inputs = []
-    for picture in pictures:
+    for image in images:
         with quiet_transformers():
-            processed = process(images=picture, return_tensors="pt")
+            processed = processor(images=image, return_tensors="pt")
         inputs.append({"pixel_values": processed["pixel_values"][0]})
     source = Source(
         name=name,
         origin=origin,
         version="",
         licence="",
-        sha256=hash_arrays(pictures),
+        sha256=hash_arrays(images),
         hashed="type, shape and bytes of the images",
     )
     return Examples(inputs=tuple(inputs), source=source, kind="images", notes=tuple(notes))
 
 
-def processor_of(checkpoint: Checkpoint, *, sounds: bool = False) -> Any:
-    """Return what makes a model's arguments of images, or of sounds.
+def load_processor(checkpoint: Checkpoint, *, audio: bool = False) -> Any:
+    """Load a checkpoint's image processor, or its audio feature extractor.
 
     Raises:
-        UserError: None is beside the checkpoint, or it cannot be read.
+        UserError: The preprocessor config is missing or invalid.
     """
     from transformers import AutoFeatureExtractor, AutoImageProcessor
 
-    what = "sounds" if sounds else "images"
-    hint = f"put the {PROCESSOR} of the model beside it; it says how {what} are scaled"
-    if not (checkpoint.folder / PROCESSOR).is_file():
-        raise UserError(f"{checkpoint.path} comes without a processor for {what}", hint)
-    kind: Any = AutoFeatureExtractor if sounds else AutoImageProcessor
+    modality = "audio" if audio else "images"
+    hint = (
+        f"copy the model's {PREPROCESSOR_CONFIG_FILE} next to the checkpoint; it defines how to "
+        f"preprocess {modality}"
+    )
+    if not (checkpoint.folder / PREPROCESSOR_CONFIG_FILE).is_file():
+        raise UserError(f"{checkpoint.path} has no preprocessor config for {modality}", hint)
+    auto_class: Any = AutoFeatureExtractor if audio else AutoImageProcessor
     try:
         with quiet_transformers():
-            return kind.from_pretrained(
+            return auto_class.from_pretrained(
                 checkpoint.folder, local_files_only=True, trust_remote_code=False
             )
-    except Exception as error:  # noqa: BLE001 - files of any content raise any kind
+    except Exception as error:  # noqa: BLE001 - a malformed file can raise any exception
         reason = printable(one_line(error), 160)
-        raise UserError(f"{checkpoint.folder / PROCESSOR} cannot be used: {reason}", hint) from None
+        raise UserError(
+            f"cannot load {checkpoint.folder / PREPROCESSOR_CONFIG_FILE}: {reason}", hint
+        ) from None
 
 
-def files_below(folder: Path, suffixes: frozenset[str], what: str) -> list[Path]:
-    """Return the files of some kinds in a folder and below, in the order of their paths.
+def find_media_files(directory: Path, suffixes: frozenset[str], description: str) -> list[Path]:
+    """Recursively find the files with the given suffixes, sorted by path.
 
     Raises:
-        UserError: There is no such folder, or no such file in it.
+        UserError: The directory does not exist or contains no matching file.
     """
-    if folder.is_file():
-        return [folder]
-    if not folder.is_dir():
-        raise UserError(f"{folder}: no such folder", f"name a folder with {what}")
-    found = sorted(one for one in folder.rglob("*") if one.suffix.lower() in suffixes)
-    found = [one for one in found if one.is_file() and not one.name.startswith(".")]
-    if not found:
-        raise UserError(f"{folder} has no {what}", f"they end in {', '.join(sorted(suffixes))}")
-    return found
+    if directory.is_file():
+        return [directory]
+    if not directory.is_dir():
+        raise UserError(
+            f"directory not found: {directory}", f"pass a directory that contains {description}"
+        )
+    paths = sorted(path for path in directory.rglob("*") if path.suffix.lower() in suffixes)
+    paths = [path for path in paths if path.is_file() and not path.name.startswith(".")]
+    if not paths:
+        raise UserError(
+            f"no {description} found in {directory}",
+            f"supported file extensions: {', '.join(sorted(suffixes))}",
+        )
+    return paths
 
 
-def fewer(found: int, wanted: int, what: str) -> list[str]:
-    """Return what is to be said where there are fewer examples than asked for."""
-    return [] if found >= wanted else [f"{found} {what}s in place of {wanted}: there are no more"]
+def describe_shortfall(num_available: int, num_requested: int, noun: str) -> list[str]:
+    """Return a note if fewer examples are available than requested, or an empty list."""
+    if num_available >= num_requested:
+        return []
+    return [
+        f"using {counted(num_available, noun)} instead of {num_requested}: no more are available"
+    ]
 
 
-def read_picture(path: Path) -> Picture:
-    """Return an image in colors (H, W, 3), turned as its camera was.
+def read_image(path: Path) -> ImageArray:
+    """Read an image as an RGB array (H, W, 3), applying its EXIF orientation.
 
     Raises:
-        UserError: It is none, or damaged, or too large.
+        UserError: The file is not an image, is corrupt, or is too large.
     """
     from PIL import Image, ImageOps
 
     try:
         with Image.open(path) as opened:
             width, height = opened.size
-            if width * height > MOST_PIXELS:
+            if width * height > MAX_IMAGE_PIXELS:
                 raise UserError(
-                    f"{path} has {width:,} x {height:,} pixels, more than {MOST_PIXELS:,}",
-                    "make it smaller: models see a few hundred a side",
+                    f"{path} has {width:,} x {height:,} pixels, which exceeds the limit of "
+                    f"{MAX_IMAGE_PIXELS:,}",
+                    "downscale the image; models use only a few hundred pixels per side",
                 )
             return np.asarray(ImageOps.exif_transpose(opened).convert("RGB"))
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
         raise UserError(f"{path} cannot be read as an image: {one_line(error)}") from None
 
 
-def views(number: int) -> list[Picture]:
-    """Return parts of photographs, the whole ones first, then smaller and smaller ones."""
-    photographs = _photographs()
-    found: list[Picture] = []
-    split = 1
-    while len(found) < number:
-        for row in range(split):
-            for column in range(split):
-                found += [_part(one, row, column, split) for one in photographs]
-        split += 1
-    return found[:number]
+def crop_sample_photographs(num_crops: int) -> list[ImageArray]:
+    """Return `num_crops` crops of the sample photographs, from whole images to finer tiles."""
+    photographs = _load_sample_photographs()
+    crops: list[ImageArray] = []
+    grid_size = 1
+    while len(crops) < num_crops:
+        for row in range(grid_size):
+            for column in range(grid_size):
+                crops += [
+                    _crop_tile(photograph, row, column, grid_size) for photograph in photographs
+                ]
+        grid_size += 1
+    return crops[:num_crops]
 
 
-def _photographs() -> list[Picture]:
+def _load_sample_photographs() -> list[ImageArray]:
     from matplotlib import cbook
     from sklearn.datasets import load_sample_image
 
     landscapes = [np.asarray(load_sample_image(name)) for name in ("china.jpg", "flower.jpg")]
     portrait = Path(str(cbook.get_sample_data("grace_hopper.jpg", asfileobj=False)))
-    return [*landscapes, read_picture(portrait)]
+    return [*landscapes, read_image(portrait)]
 
 
-def _part(picture: Picture, row: int, column: int, split: int) -> Picture:
-    height, width = (side // split for side in picture.shape[:2])
-    return picture[row * height : (row + 1) * height, column * width : (column + 1) * width]
+def _crop_tile(image: ImageArray, row: int, column: int, grid_size: int) -> ImageArray:
+    height, width = (side // grid_size for side in image.shape[:2])
+    return image[row * height : (row + 1) * height, column * width : (column + 1) * width]

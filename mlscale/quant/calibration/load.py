@@ -1,4 +1,4 @@
-"""What a checkpoint's model is run on, by what it takes: text, images or sounds."""
+"""Load calibration data in the modality that a model takes: text, images or audio."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.answers import gives_answers, with_answers
-from mlscale.quant.calibration.examples import IDS
-from mlscale.quant.calibration.images import images_of
+from mlscale.quant.calibration.examples import INPUT_IDS_KEY
+from mlscale.quant.calibration.images import load_calibration_images
 from mlscale.quant.calibration.pairs import pairs_of
 from mlscale.quant.calibration.sequences import sequences_of
-from mlscale.quant.calibration.sounds import sounds_of
+from mlscale.quant.calibration.sounds import load_calibration_audio
 
 if TYPE_CHECKING:
     from mlscale.core.reporter import Reporter
@@ -19,41 +19,46 @@ if TYPE_CHECKING:
     from mlscale.quant.probe.config import ProbeConfig
     from mlscale.quant.quantize.config import QuantizeConfig
 
-TAKEN = {
-    IDS: "text",
+MODALITY_BY_INPUT_NAME = {
+    INPUT_IDS_KEY: "text",
     "pixel_values": "images",
     "input_features": "audio",
     "input_values": "audio",
 }
-"""The setting that names a model's examples, by what transformers calls its main argument."""
+"""Config field that supplies the calibration data, by the model's `main_input_name`."""
 
 
 def examples_of(
     config: ProbeConfig | QuantizeConfig, checkpoint: Checkpoint, reporter: Reporter | None = None
 ) -> Examples:
-    """Return what a checkpoint's model is run on, with what it is to predict.
+    """Load the calibration inputs and targets for a checkpoint's model.
 
-    A model that answers texts, images or sounds is given answers: those of a table, else its own.
+    Encoder-decoder models use the targets in a `--text` table if there are any, and generate their
+    own otherwise.
 
     Raises:
-        UserError: They cannot be used, or the model takes something else.
+        UserError: The data is invalid, or its modality does not match the model.
     """
     model = checkpoint.model
-    assert model is not None  # noqa: S101 - the caller looked
-    wanted = TAKEN[str(getattr(model, "main_input_name", IDS))]
-    for given in ("text", "images", "audio"):
-        if getattr(config, given) and given != wanted:
+    assert model is not None  # noqa: S101 - checked by the caller
+    modality = MODALITY_BY_INPUT_NAME[str(getattr(model, "main_input_name", INPUT_IDS_KEY))]
+    for option in ("text", "images", "audio"):
+        if getattr(config, option) and option != modality:
             raise UserError(
-                f"--{given} is given, but {type(model).__name__} takes {wanted}",
-                f"name some with --{wanted}, or leave it out for the default",
+                f"--{option} does not apply to {type(model).__name__}, which takes {modality}",
+                f"use --{modality} instead, or omit --{option} to use the default calibration data",
             )
-    answers = gives_answers(model)
-    if wanted == "images":
-        examples = images_of(config.images, checkpoint, config.sequences)
-    elif wanted == "audio":
-        examples = sounds_of(config.audio, checkpoint, config.sequences, seed=config.seed)
-    elif answers and (pairs := pairs_of(config.text, checkpoint, config.length, config.sequences)):
+    needs_targets = gives_answers(model)
+    if modality == "images":
+        examples = load_calibration_images(config.images, checkpoint, config.sequences)
+    elif modality == "audio":
+        examples = load_calibration_audio(
+            config.audio, checkpoint, config.sequences, seed=config.seed
+        )
+    elif needs_targets and (
+        pairs := pairs_of(config.text, checkpoint, config.length, config.sequences)
+    ):
         return pairs
     else:
         examples = sequences_of(config, checkpoint, reporter)
-    return with_answers(examples, model) if answers else examples
+    return with_answers(examples, model) if needs_targets else examples

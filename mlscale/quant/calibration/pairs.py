@@ -1,4 +1,4 @@
-"""Texts with the answers that a model should give, from a table of two columns.
+"""Source and target text pairs for encoder-decoder models, read from a table.
 
 Shape letters: N tokens.
 """
@@ -12,61 +12,61 @@ import torch
 
 from mlscale.core.data.source import Source, hash_texts
 from mlscale.core.data.tables import open_table
-from mlscale.quant.calibration.answers import answered_with
+from mlscale.quant.calibration.answers import attach_decoder_targets
 from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.calibration.images import fewer
+from mlscale.quant.calibration.images import describe_shortfall
 from mlscale.quant.calibration.sequences import of_ids
-from mlscale.quant.calibration.text import TEXTS, is_table
+from mlscale.quant.calibration.text import TEXTS, is_table_file
 
 if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
 
-ASKED = (*TEXTS, "source", "input", "question", "prompt", "src")
+SOURCE_COLUMN_NAMES = (*TEXTS, "source", "input", "question", "prompt", "src")
 ANSWERED = ("target", "answer", "output", "summary", "highlights", "translation", "response", "tgt")
-"""What columns of answers are called, the surest first."""
+"""Recognized names of the target column, in order of preference."""
 
 
-def pairs_of(text: str, checkpoint: Checkpoint, length: int, num_wanted: int) -> Examples | None:
-    """Return texts with their answers, None where `text` is no table that has both.
+def pairs_of(text: str, checkpoint: Checkpoint, length: int, num_examples: int) -> Examples | None:
+    """Load source and target pairs, or return None if `text` is not a table with both columns.
 
     Args:
-        text: As `--text` has it.
-        checkpoint: Of a model that answers.
-        length: Tokens of a text, and of an answer, at most.
-        num_wanted: How many pairs.
+        text: Value of `--text`.
+        checkpoint: Checkpoint of an encoder-decoder model.
+        length: Maximum number of tokens in a source or a target.
+        num_examples: Number of pairs to load.
 
     Raises:
-        UserError: It cannot be read.
+        UserError: The table cannot be read.
     """
     path, tokenizer = Path(text), checkpoint.tokenizer
-    if tokenizer is None or not text or not is_table(path) or not path.is_file():
+    if tokenizer is None or not text or not is_table_file(path) or not path.is_file():
         return None
-    with open_table(path, known=(*ASKED, *ANSWERED)) as table:
-        places = table.places({"text": ASKED, "answer": ANSWERED})
+    with open_table(path, known=(*SOURCE_COLUMN_NAMES, *ANSWERED)) as table:
+        places = table.places({"text": SOURCE_COLUMN_NAMES, "answer": ANSWERED})
         if len(places) < 2:
             return None
         rows = (row for _, row in table.rows())
-        both = ((row[places["text"]], row[places["answer"]]) for row in rows)
-        full = [(str(text), str(answer)) for text, answer in both if text and answer]
+        cells = ((row[places["text"]], row[places["answer"]]) for row in rows)
+        pairs = [(str(text), str(answer)) for text, answer in cells if text and answer]
         notes = [*table.notes]
-    chosen = full[:num_wanted]
-    if not chosen:
+    selected = pairs[:num_examples]
+    if not selected:
         return None
-    texts, answers = (
+    texts, targets = (
         [
-            torch.tensor(one)
-            for one in tokenizer(list(side), truncation=True, max_length=length)["input_ids"]
+            torch.tensor(ids)
+            for ids in tokenizer(list(side), truncation=True, max_length=length)["input_ids"]
         ]
-        for side in zip(*chosen, strict=True)
+        for side in zip(*selected, strict=True)
     )
     source = Source(
         name=path.name,
         origin=str(path),
         version="",
         licence="",
-        sha256=hash_texts(one for pair in chosen for one in pair),
+        sha256=hash_texts(part for pair in selected for part in pair),
         hashed="the texts, line by line",
     )
-    notes += fewer(len(full), num_wanted, "pair")
+    notes += describe_shortfall(len(pairs), num_examples, "pair")
     examples = Examples(inputs=of_ids(texts), source=source, kind="text", notes=tuple(notes))
-    return answered_with(examples, answers, checkpoint.model)
+    return attach_decoder_targets(examples, targets, checkpoint.model)

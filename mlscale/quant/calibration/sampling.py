@@ -16,17 +16,17 @@ from transformers import GenerationConfig
 from mlscale.core.data.source import Source, hash_arrays
 from mlscale.core.reporter import Reporter, Silent
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.calibration.examples import IDS, Examples
+from mlscale.quant.calibration.examples import INPUT_IDS_KEY, Examples
 
 CAUSAL_LM_SUFFIXES = ("ForCausalLM", "LMHeadModel")
-BATCH_SIZE = 32
-NOTE = (
+SAMPLING_BATCH_SIZE = 32
+SAMPLED_TOKENS_NOTE = (
     "no tokenizer was found, so the model runs on tokens sampled from its own predictions; "
     "pass --tokenizer HUB_ID_OR_DIR to use real text"
 )
 
 
-def can_sample(model: Any) -> bool:
+def is_causal_lm(model: Any) -> bool:
     """Return whether a model is a causal language model."""
     return type(model).__name__.endswith(CAUSAL_LM_SUFFIXES) and hasattr(model, "generate")
 
@@ -48,7 +48,7 @@ def sample_sequences(
             ids_BN = torch.cat(
                 [
                     _generate(model, ids, length, reporter or Silent())
-                    for ids in torch.split(first_B1, BATCH_SIZE)
+                    for ids in torch.split(first_B1, SAMPLING_BATCH_SIZE)
                 ]
             )
     except (AttributeError, IndexError, RuntimeError, TypeError, ValueError):
@@ -63,8 +63,8 @@ def sample_sequences(
         sha256=hash_arrays([ids_BN.numpy()]),
         hashed="type, shape and bytes of the array",
     )
-    inputs = tuple({IDS: ids_N} for ids_N in ids_BN)
-    return Examples(inputs=inputs, source=source, kind="sampled", notes=(NOTE,))
+    inputs = tuple({INPUT_IDS_KEY: ids_N} for ids_N in ids_BN)
+    return Examples(inputs=inputs, source=source, kind="sampled", notes=(SAMPLED_TOKENS_NOTE,))
 
 
 def _generate(model: Any, first_B1: torch.Tensor, length: int, reporter: Reporter) -> torch.Tensor:

@@ -1,9 +1,9 @@
-"""The sequences of token ids that a model is calibrated and measured on.
+"""Token sequences for calibrating and evaluating text models.
 
-They are split from a text or read from a file of token IDs, without its padding. If there is no
-tokenizer, they are sampled from the model itself, or uniformly at random as a last resort.
+Sequences are split from a text, or read from a file of token IDs with the padding removed. Without
+a tokenizer, they are sampled from the model itself, or uniformly at random as a last resort.
 
-Shape letters: B sequences of a batch; N positions of a sequence.
+Shape letters: B sequences in a batch; N positions in a sequence.
 """
 
 from __future__ import annotations
@@ -19,9 +19,14 @@ from mlscale.core.data.source import Source, hash_arrays
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import counted
 from mlscale.core.transformers_models import NO_LIMIT, most_positions
-from mlscale.quant.calibration.examples import IDS, NO_TARGET, Examples
-from mlscale.quant.calibration.sampling import can_sample, sample_sequences
-from mlscale.quant.calibration.text import first_ids, name_of, read_text, special_tokens
+from mlscale.quant.calibration.examples import IGNORE_INDEX, INPUT_IDS_KEY, Examples
+from mlscale.quant.calibration.sampling import is_causal_lm, sample_sequences
+from mlscale.quant.calibration.text import (
+    describe_text_option,
+    first_ids,
+    get_special_token_ids,
+    read_text,
+)
 from mlscale.quant.loading.checkpoint import vocabulary_size
 from mlscale.quant.loading.tokenizers import read_special_ids
 
@@ -36,30 +41,30 @@ if TYPE_CHECKING:
     from mlscale.quant.probe.config import ProbeConfig
     from mlscale.quant.quantize.config import QuantizeConfig
 
-    Row = NDArray[np.int64]
+    TokenArray = NDArray[np.int64]
 
 
-FEWEST_TOKENS = 16
-"""Shorter sequences say nothing of a model."""
-MASKED_SHARE = 0.15
-FILL_IN = ("ForMaskedLM", "ForPreTraining")
-"""How classes end whose models fill in masked words."""
+MIN_SEQUENCE_TOKENS = 16
+"""Minimum sequence length that gives meaningful measurements."""
+MASK_PROBABILITY = 0.15
+MASKED_LM_SUFFIXES = ("ForMaskedLM", "ForPreTraining")
+"""Class name suffixes of masked language models."""
 
 
 def sequences_of(
     config: ProbeConfig | QuantizeConfig, checkpoint: Checkpoint, reporter: Reporter | None = None
 ) -> Examples:
-    """Return what a checkpoint's model is run on; masked where that is what it fills in.
+    """Load the calibration sequences for a text model, masked if it is a masked language model.
 
     Raises:
-        UserError: The text cannot be used.
+        UserError: The calibration text is invalid.
     """
     tokenizer, settings = checkpoint.tokenizer, checkpoint.config or {}
-    own = getattr(tokenizer, "model_max_length", NO_LIMIT)
-    most = int(min(most_positions(checkpoint.model, settings), own))
-    length = min(config.length, most)
+    tokenizer_limit = getattr(tokenizer, "model_max_length", NO_LIMIT)
+    max_length = int(min(most_positions(checkpoint.model, settings), tokenizer_limit))
+    length = min(config.length, max_length)
     sequences = None
-    if tokenizer is None and not config.text and can_sample(checkpoint.model):
+    if tokenizer is None and not config.text and is_causal_lm(checkpoint.model):
         sequences = sample_sequences(
             checkpoint.model, config.sequences, length, seed=config.seed, reporter=reporter
         )
@@ -72,17 +77,21 @@ def sequences_of(
         pad_id=settings.get("pad_token_id"),
         seed=config.seed,
     )
-    if most < config.length:
-        note = f"the model takes {most:,} tokens at most: sequences are no longer than that"
+    if max_length < config.length:
+        note = f"sequences are limited to {max_length:,} tokens, the model's maximum length"
         sequences = replace(sequences, notes=(*sequences.notes, note))
-    if not type(checkpoint.model).__name__.endswith(FILL_IN):
+    if not type(checkpoint.model).__name__.endswith(MASKED_LM_SUFFIXES):
         return sequences
     if sequences.kind == "random":
-        return without_targets(sequences, "random tokens have no masked words to predict")
+        return clear_targets(
+            sequences, "masked-token prediction is skipped because the tokens are random"
+        )
     special = tokenizer or read_special_ids(checkpoint.folder)
     if getattr(special, "mask_token_id", None) is None:
-        return without_targets(sequences, "no mask token is known: masked words are not predicted")
-    return mask(sequences, special, seed=config.seed)
+        return clear_targets(
+            sequences, "masked-token prediction is skipped because no mask token is known"
+        )
+    return mask_tokens(sequences, special, seed=config.seed)
 
 
 def load_sequences(
@@ -95,25 +104,25 @@ def load_sequences(
     pad_id: int | None = None,
     seed: int = 0,
 ) -> Examples:
-    """Return the sequences that a `--text` stands for.
+    """Load the token sequences that a `--text` value refers to.
 
     Args:
-        text: A file of text, `hf:NAME` or `hf:NAME:CONFIG` for a set of the hub, a `.npy` file of
-            ids; "" for the default prose, or for random ids where there is no tokenizer.
-        tokenizer: The checkpoint's own, of transformers.
-        vocabulary: How many ids the model knows; None where that is not known.
-        length: Positions of a sequence, special tokens among them.
-        num_sequences: How many are wanted.
-        pad_id: The id that rows of a `.npy` file are filled up with, beside negative ones.
-        seed: Of random ids.
+        text: A text file, a Hub dataset as `hf:NAME` or `hf:NAME:CONFIG`, or a `.npy` file of token
+            IDs. "" selects the default text, or random IDs if there is no tokenizer.
+        tokenizer: The checkpoint's Transformers tokenizer.
+        vocabulary: Vocabulary size of the model; None if unknown.
+        length: Sequence length, including special tokens.
+        num_sequences: Number of sequences to load.
+        pad_id: Padding ID in a `.npy` file. Negative IDs always count as padding.
+        seed: Seed for random IDs.
 
     Raises:
-        UserError: The text cannot be read, is too short, or has ids beyond the vocabulary.
+        UserError: The text is unreadable or too short, or has IDs outside the vocabulary.
     """
     if text.endswith(".npy"):
         sequences = _from_ids(Path(text), length, num_sequences, pad_id)
     elif tokenizer is None:
-        sequences = _at_random(text, vocabulary, length, num_sequences, seed)
+        sequences = _sample_random_tokens(text, vocabulary, length, num_sequences, seed)
     else:
         sequences = _from_text(text, tokenizer, length, num_sequences)
     _check_ids(sequences, vocabulary)
@@ -121,59 +130,65 @@ def load_sequences(
 
 
 def of_ids(ids: Iterable[Tensor]) -> tuple[dict[str, Tensor], ...]:
-    """Return the arguments of a model that takes token ids (N,) alone."""
-    return tuple({IDS: ids_N} for ids_N in ids)
+    """Wrap each token ID tensor (N,) in a dict of model arguments."""
+    return tuple({INPUT_IDS_KEY: ids_N} for ids_N in ids)
 
 
-def mask(sequences: Examples, tokenizer: Any, *, seed: int = 0) -> Examples:
-    """Return the sequences with some positions masked, for a model that fills them in.
+def mask_tokens(sequences: Examples, tokenizer: Any, *, seed: int = 0) -> Examples:
+    """Mask random positions for masked language modeling and set them as the targets.
 
     Args:
-        sequences: Without masks.
-        tokenizer: Of transformers, with a mask token; its special tokens are never masked.
-        seed: Of which positions.
+        sequences: Unmasked sequences.
+        tokenizer: Tokenizer with a mask token. Its special tokens are never masked.
+        seed: Seed for the masked positions.
     """
     rng = torch.Generator().manual_seed(seed)
     special = torch.tensor(sorted(tokenizer.all_special_ids))
     masked, targets = [], []
     for ids_N in sequences.ids:
-        hides_N = torch.rand(len(ids_N), generator=rng) < MASKED_SHARE
-        hides_N &= ~torch.isin(ids_N, special)
-        masked.append(ids_N.masked_fill(hides_N, tokenizer.mask_token_id))
-        targets.append(ids_N.masked_fill(~hides_N, NO_TARGET))
+        is_masked_N = torch.rand(len(ids_N), generator=rng) < MASK_PROBABILITY
+        is_masked_N &= ~torch.isin(ids_N, special)
+        masked.append(ids_N.masked_fill(is_masked_N, tokenizer.mask_token_id))
+        targets.append(ids_N.masked_fill(~is_masked_N, IGNORE_INDEX))
     return replace(sequences, inputs=of_ids(masked), targets=tuple(targets))
 
 
-def without_targets(sequences: Examples, note: str) -> Examples:
-    """Return the sequences with nothing to predict, for a model that fills in masks."""
-    targets = tuple(torch.full_like(ids_N, NO_TARGET) for ids_N in sequences.ids)
+def clear_targets(sequences: Examples, note: str) -> Examples:
+    """Mark every position as unpredicted, for a masked language model without masks."""
+    targets = tuple(torch.full_like(ids_N, IGNORE_INDEX) for ids_N in sequences.ids)
     return replace(sequences, targets=targets, notes=(*sequences.notes, note))
 
 
 def _from_text(text: str, tokenizer: Any, length: int, num_sequences: int) -> Examples:
-    characters, source, said = read_text(text)
-    before, after = special_tokens(tokenizer)
-    own = length - len(before) - len(after)
-    if own < 1:
+    characters, source, source_notes = read_text(text)
+    prefix, suffix = get_special_token_ids(tokenizer)
+    content_length = length - len(prefix) - len(suffix)
+    if content_length < 1:
         raise UserError(
-            f"--length {length} leaves no room beside {len(before + after)} special tokens"
+            f"--seq-len {length} leaves no room for text after {len(prefix + suffix)} special "
+            "tokens"
         )
-    ids = first_ids(characters, tokenizer, own * num_sequences)
-    notes = [*said]
-    if len(ids) < FEWEST_TOKENS:
+    ids = first_ids(characters, tokenizer, content_length * num_sequences)
+    notes = [*source_notes]
+    if len(ids) < MIN_SEQUENCE_TOKENS:
         raise UserError(
-            f"{name_of(text)} has {len(ids)} tokens, too few to measure anything",
-            f"give one of {FEWEST_TOKENS} tokens or more, better {own * num_sequences}",
+            f"{describe_text_option(text)} has only {len(ids)} tokens, too few for calibration",
+            f"provide at least {MIN_SEQUENCE_TOKENS} tokens, and preferably "
+            f"{content_length * num_sequences}",
         )
-    if len(ids) < own:
+    if len(ids) < content_length:
         notes.append(
-            f"{name_of(text)} has {len(ids)} tokens: one sequence of that length, not {length}"
+            f"{describe_text_option(text)} has only {len(ids)} tokens: using one sequence of that "
+            f"length instead of {length}"
         )
-        own = len(ids)
-    pieces = [ids[start : start + own] for start in range(0, len(ids) - own + 1, own)]
-    notes += _fewer(len(pieces), num_sequences)
+        content_length = len(ids)
+    chunks = [
+        ids[start : start + content_length]
+        for start in range(0, len(ids) - content_length + 1, content_length)
+    ]
+    notes += _describe_shortfall(len(chunks), num_sequences)
     return Examples(
-        inputs=of_ids(torch.tensor([*before, *piece, *after]) for piece in pieces[:num_sequences]),
+        inputs=of_ids(torch.tensor([*prefix, *chunk, *suffix]) for chunk in chunks[:num_sequences]),
         source=source,
         kind="text",
         notes=tuple(notes),
@@ -181,45 +196,51 @@ def _from_text(text: str, tokenizer: Any, length: int, num_sequences: int) -> Ex
 
 
 def _from_ids(path: Path, length: int, num_sequences: int, pad_id: int | None) -> Examples:
-    rows, source = read_ids(path, length, pad_id)
-    rows = [row_N for row_N in rows if len(row_N) >= min(FEWEST_TOKENS, length)]
+    rows, source = read_token_ids(path, length, pad_id)
+    rows = [row_N for row_N in rows if len(row_N) >= min(MIN_SEQUENCE_TOKENS, length)]
     if not rows:
         raise UserError(
-            f"{path} has no sequence of {min(FEWEST_TOKENS, length)} tokens or more",
-            "rows are sequences, filled up with a negative number where they are shorter",
+            f"{path} has no sequence of {min(MIN_SEQUENCE_TOKENS, length)} tokens or more",
+            "each row must be a sequence of token IDs, padded with negative values if necessary",
         )
     return Examples(
         inputs=of_ids(torch.from_numpy(row_N) for row_N in rows[:num_sequences]),
         source=source,
         kind="ids",
-        notes=tuple(_fewer(len(rows), num_sequences)),
+        notes=tuple(_describe_shortfall(len(rows), num_sequences)),
     )
 
 
-def _fewer(found: int, wanted: int) -> list[str]:
-    if found >= wanted:
+def _describe_shortfall(num_available: int, num_requested: int) -> list[str]:
+    if num_available >= num_requested:
         return []
-    return [f"{counted(found, 'sequence')} in place of {wanted}: the text has no more"]
+    return [
+        (
+            f"using {counted(num_available, 'sequence')} instead of {num_requested}: the text is "
+            "too short"
+        )
+    ]
 
 
-def _at_random(
+def _sample_random_tokens(
     text: str, vocabulary: int | None, length: int, num_sequences: int, seed: int
 ) -> Examples:
     if text:
         raise UserError(
-            f"the checkpoint has no tokenizer to read {text} with",
+            f"cannot tokenize {text}: the checkpoint has no tokenizer",
             "pass --tokenizer HUB_ID_OR_DIR, pass token IDs with --text ids.npy, or omit --text",
         )
     if vocabulary is None:
         raise UserError(
-            "neither a tokenizer nor the size of the vocabulary is known",
-            "give token ids with --text ids.npy",
+            "cannot create calibration data: there is no tokenizer and the vocabulary size is "
+            "unknown",
+            "pass token IDs with --text ids.npy",
         )
     rng = torch.Generator().manual_seed(seed)
     ids_BN = torch.randint(vocabulary, (num_sequences, length), generator=rng)
     source = Source(
         name="random tokens",
-        origin=f"a uniform draw of {vocabulary:,} ids, seed {seed}",
+        origin=f"sampled uniformly from {vocabulary:,} token IDs, seed {seed}",
         version="",
         licence="",
         sha256=hash_arrays([ids_BN.numpy()]),
@@ -236,38 +257,41 @@ def _check_ids(sequences: Examples, vocabulary: int | None) -> None:
     largest = max(int(ids_N.max()) for ids_N in sequences.ids)
     smallest = min(int(ids_N.min()) for ids_N in sequences.ids)
     if smallest < 0:
-        raise UserError(f"{sequences.source.origin} has the token id {smallest}", "ids begin at 0")
+        raise UserError(
+            f"{sequences.source.origin} contains the invalid token ID {smallest}",
+            "token IDs must be non-negative",
+        )
     if vocabulary is not None and largest >= vocabulary:
         raise UserError(
-            f"{sequences.source.origin} has the token id {largest}, but the model knows "
-            f"{vocabulary:,} only",
-            "is it the tokenizer, or the ids, of another model?",
+            f"{sequences.source.origin} contains the token ID {largest}, but the model's "
+            f"vocabulary size is {vocabulary:,}",
+            "check that the tokenizer or the token IDs belong to this model",
         )
 
 
-def read_ids(path: Path, length: int, pad_id: int | None) -> tuple[list[Row], Source]:
-    """Return the sequences of a `.npy` file, and where they are from.
+def read_token_ids(path: Path, length: int, pad_id: int | None) -> tuple[list[TokenArray], Source]:
+    """Read token sequences and their provenance from a `.npy` file.
 
-    One long row is cut into sequences. Rows of a table are sequences: cut at `length`, without
-    the padding at their ends.
+    A 1-D array is split into sequences. Each row of a 2-D array is one sequence, stripped of
+    leading and trailing padding and truncated to `length`.
 
     Args:
-        path: The file, (N,) or (B, N) whole numbers.
-        length: Positions of a sequence, at most.
-        pad_id: What rows are filled up with, beside negative numbers.
+        path: File with an integer array of shape (N,) or (B, N).
+        length: Maximum sequence length.
+        pad_id: Padding ID. Negative IDs always count as padding.
 
     Returns:
-        Sequences (N,), whose lengths may differ and be 0.
+        Sequences (N,), which may be empty or differ in length, and their source.
 
     Raises:
-        UserError: It cannot be read, or does not hold ids.
+        UserError: The file is unreadable or does not contain token IDs.
     """
-    array = _read(path)
+    array = _load_id_array(path)
     if array.ndim == 1:
         size = max(1, min(length, len(array)))
         rows = list(array[: len(array) // size * size].reshape(-1, size))
     else:
-        rows = [_unpadded(row_N, pad_id)[:length] for row_N in array]
+        rows = [_strip_padding(row_N, pad_id)[:length] for row_N in array]
     source = Source(
         name=path.name,
         origin=str(path),
@@ -279,7 +303,7 @@ def read_ids(path: Path, length: int, pad_id: int | None) -> tuple[list[Row], So
     return [row_N.astype(np.int64) for row_N in rows], source
 
 
-def _read(path: Path) -> NDArray[Any]:
+def _load_id_array(path: Path) -> NDArray[Any]:
     try:
         array: NDArray[Any] = np.load(path, allow_pickle=False)
     except OSError as error:
@@ -288,15 +312,17 @@ def _read(path: Path) -> NDArray[Any]:
         raise UserError(f"{path} is not a NumPy array: {error}") from None
     is_array = isinstance(array, np.ndarray) and array.ndim in (1, 2)
     if not is_array or not np.issubdtype(array.dtype, np.integer):
-        what = f"{array.dtype} {array.shape}" if isinstance(array, np.ndarray) else "several arrays"
+        contents = (
+            f"{array.dtype} {array.shape}" if isinstance(array, np.ndarray) else "several arrays"
+        )
         raise UserError(
-            f"{path} holds {what}, not token ids",
-            "save whole numbers: one long row, or sequences by positions",
+            f"{path} contains {contents}, not token IDs",
+            "save an integer array of shape (tokens,) or (sequences, positions)",
         )
     return array
 
 
-def _unpadded(row_N: NDArray[Any], pad_id: int | None) -> NDArray[Any]:
-    """Return a row without the padding at its ends."""
+def _strip_padding(row_N: NDArray[Any], pad_id: int | None) -> NDArray[Any]:
+    """Remove leading and trailing padding from a row of token IDs."""
     (kept,) = np.nonzero((row_N >= 0) & (row_N != (-1 if pad_id is None else pad_id)))
     return row_N[kept[0] : kept[-1] + 1] if len(kept) else row_N[:0]

@@ -1,4 +1,4 @@
-"""Sounds as a model takes them: from WAV files, or tones made up where there are none.
+"""Calibration audio, read from WAV files or synthesized as tones.
 
 Shape letters: S samples; C channels.
 """
@@ -14,7 +14,7 @@ import numpy as np
 from mlscale.core.data.source import Source, hash_arrays
 from mlscale.core.errors import UserError, one_line
 from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.calibration.images import fewer, files_below, processor_of
+from mlscale.quant.calibration.images import describe_shortfall, find_media_files, load_processor
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,100 +23,116 @@ if TYPE_CHECKING:
 
     from mlscale.quant.loading.checkpoint import Checkpoint
 
-    Sound = NDArray[np.float32]
+    Waveform = NDArray[np.float32]
 
-LONGEST_S = 10
-"""Seconds of a sound that are heard; a model of spectra hears silence after them."""
-TONE_S = 5
-SUFFIXES = frozenset({".wav", ".wave"})
-OTHERS = frozenset({".mp3", ".flac", ".ogg", ".opus", ".m4a", ".aac", ".wma", ".aiff", ".aif"})
-CONVERT = "ffmpeg -i FILE file.wav makes it one"
-TONES = "the model is run on TONES, which say little of speech; --audio DIR takes real sounds"
+MAX_AUDIO_SECONDS = 10
+"""Audio is truncated to this duration. Spectrogram models pad the remainder with silence."""
+TONE_SECONDS = 5
+WAV_SUFFIXES = frozenset({".wav", ".wave"})
+UNSUPPORTED_AUDIO_SUFFIXES = frozenset(
+    {".mp3", ".flac", ".ogg", ".opus", ".m4a", ".aac", ".wma", ".aiff", ".aif"}
+)
+CONVERT_TO_WAV_HINT = "convert the audio to WAV, e.g. with: ffmpeg -i FILE file.wav"
+SYNTHETIC_AUDIO_NOTE = (
+    "the model runs on synthetic TONES, which are not representative of speech; pass --audio DIR "
+    "to use real audio"
+)
 
 
-def sounds_of(
-    folder: Path | None, checkpoint: Checkpoint, num_wanted: int, *, seed: int = 0
+def load_calibration_audio(
+    directory: Path | None, checkpoint: Checkpoint, num_examples: int, *, seed: int = 0
 ) -> Examples:
-    """Return sounds as the model's arguments.
+    """Load and preprocess calibration audio.
 
     Args:
-        folder: With WAV files, in subfolders or not; None for tones.
-        checkpoint: Of a model of sounds, with its processor.
-        num_wanted: How many.
-        seed: Of the tones.
+        directory: Directory that is searched recursively for WAV files; None to synthesize tones.
+        checkpoint: Checkpoint of an audio model, with its feature extractor.
+        num_examples: Number of clips to load.
+        seed: Seed for the synthetic tones.
 
     Raises:
-        UserError: There is no processor, or no sound, or one cannot be read.
+        UserError: The feature extractor or the audio files are missing, or a file is unreadable.
     """
-    process = processor_of(checkpoint, sounds=True)
-    rate = int(process.sampling_rate)
-    if folder is None:
+    extractor = load_processor(checkpoint, audio=True)
+    rate = int(extractor.sampling_rate)
+    if directory is None:
         rng = np.random.default_rng(seed)
-        sounds, notes = [tone(rate, rng) for _ in range(num_wanted)], [TONES]
-        name, origin, kind = "tones", f"harmonics of a gliding voice, seed {seed}", "tones"
+        waveforms, notes = (
+            [synthesize_tone(rate, rng) for _ in range(num_examples)],
+            [SYNTHETIC_AUDIO_NOTE],
+        )
+        name, origin, kind = "tones", f"synthetic voice-like harmonics, seed {seed}", "tones"
     else:
-        paths = _files(folder)
-        read = [read_sound(path, rate) for path in paths[:num_wanted]]
-        sounds = [sound_S for sound_S, _ in read]
-        rates = sorted({one for _, one in read if one != rate})
-        notes = fewer(len(paths), num_wanted, "sound")
+        paths = _find_wav_files(directory)
+        clips = [read_wav(path, rate) for path in paths[:num_examples]]
+        waveforms = [waveform_S for waveform_S, _ in clips]
+        rates = sorted({file_rate for _, file_rate in clips if file_rate != rate})
+        notes = describe_shortfall(len(paths), num_examples, "audio file")
         if rates:
-            said = ", ".join(f"{one:,}" for one in rates)
-            notes.append(f"resampled from {said} to {rate:,} samples a second")
-        name, origin, kind = f"sounds of {folder.name or folder}", str(folder), "sounds"
+            rate_list = ", ".join(f"{file_rate:,}" for file_rate in rates)
+            notes.append(f"resampled from {rate_list} to {rate:,} Hz")
+        name, origin, kind = f"audio in {directory.name or directory}", str(directory), "sounds"
     inputs = []
-    for sound_S in sounds:
-        heard = process(sound_S[: LONGEST_S * rate], sampling_rate=rate, return_tensors="pt")
-        main = "input_features" if "input_features" in heard else "input_values"
-        inputs.append({main: heard[main][0].float()})
+    for waveform_S in waveforms:
+        features = extractor(
+            waveform_S[: MAX_AUDIO_SECONDS * rate], sampling_rate=rate, return_tensors="pt"
+        )
+        main = "input_features" if "input_features" in features else "input_values"
+        inputs.append({main: features[main][0].float()})
     source = Source(
         name=name,
         origin=origin,
         version="",
         licence="",
-        sha256=hash_arrays(sounds),
+        sha256=hash_arrays(waveforms),
         hashed="type, shape and bytes of the sounds",
     )
     return Examples(inputs=tuple(inputs), source=source, kind=kind, notes=tuple(notes))
 
 
-def _files(folder: Path) -> list[Path]:
-    """Return the WAV files, or say what to do with the others."""
+def _find_wav_files(directory: Path) -> list[Path]:
+    """Find the WAV files in a directory, with a conversion hint if it has only other formats."""
     try:
-        return files_below(folder, SUFFIXES, "sounds")
+        return find_media_files(directory, WAV_SUFFIXES, "audio files")
     except UserError:
-        if folder.is_dir() and any(one.suffix.lower() in OTHERS for one in folder.rglob("*")):
-            raise UserError(f"{folder} has sounds, but none as WAV", CONVERT) from None
+        if directory.is_dir() and any(
+            path.suffix.lower() in UNSUPPORTED_AUDIO_SUFFIXES for path in directory.rglob("*")
+        ):
+            raise UserError(
+                f"{directory} contains audio files, but none in WAV format", CONVERT_TO_WAV_HINT
+            ) from None
         raise
 
 
-def read_sound(path: Path, rate: int) -> tuple[Sound, int]:
-    """Return a sound (S,) at a rate, its channels as one, and the rate that it had.
+def read_wav(path: Path, rate: int) -> tuple[Waveform, int]:
+    """Read a WAV file as a mono waveform (S,) resampled to `rate`; also return its original rate.
 
     Raises:
-        UserError: It is no WAV file, or an empty one.
+        UserError: The file is not a valid WAV file, or is empty.
     """
     from scipy.io import wavfile
     from scipy.signal import resample_poly
 
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of chunks that hold no sound
-            own, samples = wavfile.read(path)
-    except Exception as error:  # noqa: BLE001 - files of any content raise any kind
-        raise UserError(f"{path} cannot be read as WAV: {one_line(error)}", CONVERT) from None
-    sound_S = _floats(np.asarray(samples))
-    if not len(sound_S) or not own:
-        raise UserError(f"{path} has no sound in it")
-    if own != rate:
-        ratio = Fraction(rate, int(own))
-        sound_S = resample_poly(sound_S, ratio.numerator, ratio.denominator)
-    return np.ascontiguousarray(sound_S, np.float32), int(own)
+            warnings.simplefilter("ignore")  # about non-audio chunks
+            file_rate, samples = wavfile.read(path)
+    except Exception as error:  # noqa: BLE001 - a malformed file can raise any exception
+        raise UserError(
+            f"{path} cannot be read as WAV: {one_line(error)}", CONVERT_TO_WAV_HINT
+        ) from None
+    waveform_S = _to_mono_float(np.asarray(samples))
+    if not len(waveform_S) or not file_rate:
+        raise UserError(f"{path} contains no audio samples")
+    if file_rate != rate:
+        ratio = Fraction(rate, int(file_rate))
+        waveform_S = resample_poly(waveform_S, ratio.numerator, ratio.denominator)
+    return np.ascontiguousarray(waveform_S, np.float32), int(file_rate)
 
 
-def _floats(samples: NDArray[Any]) -> Sound:
-    """Return samples (S,) or (S, C) as one channel between -1 and 1."""
-    values: Sound = samples.astype(np.float32)
+def _to_mono_float(samples: NDArray[Any]) -> Waveform:
+    """Convert samples (S,) or (S, C) to a mono float waveform in [-1, 1]."""
+    values: Waveform = samples.astype(np.float32)
     if samples.dtype == np.uint8:
         values = (values - np.float32(128)) / np.float32(128)
     elif np.issubdtype(samples.dtype, np.integer):
@@ -124,16 +140,16 @@ def _floats(samples: NDArray[Any]) -> Sound:
     return values.mean(axis=1) if values.ndim == 2 else values
 
 
-def tone(rate: int, rng: np.random.Generator) -> Sound:
-    """Return a few seconds (S,) of harmonics that glide and swell, as those of a voice do."""
-    time_S = np.arange(TONE_S * rate) / rate
+def synthesize_tone(rate: int, rng: np.random.Generator) -> Waveform:
+    """Synthesize a voice-like waveform (S,): harmonics with varying pitch and amplitude."""
+    time_S = np.arange(TONE_SECONDS * rate) / rate
     pitch_S = 140 + 40 * np.sin(2 * np.pi * (rng.uniform(0.2, 1) * time_S + rng.uniform()))
     phase_S = 2 * np.pi * np.cumsum(pitch_S) / rate
-    loud_S = np.clip(np.sin(2 * np.pi * rng.uniform(1, 3) * time_S), 0, None)
-    centre = rng.uniform(300, 900)  # of the formant, in hertz
-    sound_S = np.zeros_like(time_S)
+    envelope_S = np.clip(np.sin(2 * np.pi * rng.uniform(1, 3) * time_S), 0, None)
+    formant_hz = rng.uniform(300, 900)
+    waveform_S = np.zeros_like(time_S)
     for harmonic in range(1, 20):
-        strength = np.exp(-(((harmonic * 140 - centre) / 400) ** 2))
-        sound_S += strength * np.sin(harmonic * phase_S)
-    sound_S = sound_S * loud_S + 0.01 * rng.standard_normal(len(time_S))
-    return np.asarray(0.5 * sound_S / np.abs(sound_S).max(), np.float32)
+        strength = np.exp(-(((harmonic * 140 - formant_hz) / 400) ** 2))
+        waveform_S += strength * np.sin(harmonic * phase_S)
+    waveform_S = waveform_S * envelope_S + 0.01 * rng.standard_normal(len(time_S))
+    return np.asarray(0.5 * waveform_S / np.abs(waveform_S).max(), np.float32)

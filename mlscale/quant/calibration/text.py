@@ -1,4 +1,4 @@
-"""Texts, from a file, the hub or the default prose, and how a tokenizer takes them in."""
+"""Read calibration text from a file, the Hugging Face Hub or the built-in default."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
 
-HINT = "--text takes a file, hf:NAME or ids.npy"
+TEXT_OPTION_HINT = "--text takes a file, hf:NAME or ids.npy"
 TEXTS = ("text", "content", "sentence", "document", "passage", "article", "body")
-"""What columns of texts are called, the surest first."""
-FIRST_ROWS = 100
-"""So many rows tell which column has the texts where none is called so."""
-HUB_ROWS = 20_000
-"""So many rows of a set of the hub are taken, from the first on."""
-FIRST_CHARACTERS = 8
-"""So many characters a token are taken of a long text at first; more where that is too few."""
-SPARE_TOKENS = 16
-"""Tokens beyond those wanted, without which the last ones may be those of a word that was cut."""
+"""Recognized names of the text column, in order of preference."""
+COLUMN_DETECTION_ROWS = 100
+"""Number of rows inspected to find the text column if none has a recognized name."""
+MAX_HUB_ROWS = 20_000
+"""Number of leading rows read from a Hugging Face Hub dataset."""
+INITIAL_CHARS_PER_TOKEN = 8
+"""Initial guess of characters per token, used to tokenize only the start of a long text."""
+EXTRA_TOKENS = 16
+"""Extra tokens to encode so that the last requested token is not from a truncated word."""
 
 
 def read_text(text: str) -> tuple[str, Source, tuple[str, ...]]:
-    """Return the characters that a `--text` stands for, where they are from, and notes.
+    """Read the text that a `--text` value refers to, and return it with its source and notes.
 
-    Of a table that is its column of texts.
+    For a table, this is the content of its text column.
 
     Raises:
-        UserError: It cannot be read, is not text, or is empty.
+        UserError: The text is unreadable, binary or empty.
     """
     if not text:
         return *prose(), ()
@@ -48,87 +48,92 @@ def read_text(text: str) -> tuple[str, Source, tuple[str, ...]]:
         return *_from_hub(text), ()
     path = Path(text)
     try:
-        characters, notes = _of_file(path)
+        characters, notes = _read_file(path)
     except UserError as error:
-        raise UserError(error.message, error.hint or HINT) from error
+        raise UserError(error.message, error.hint or TEXT_OPTION_HINT) from error
     except UnicodeDecodeError:
-        raise UserError(f"{path} is not text", HINT) from None
+        raise UserError(f"{path} is not text (invalid encoding)", TEXT_OPTION_HINT) from None
     if not characters.strip():
-        raise UserError(f"{path} is empty", "give a file with some thousand words")
-    return characters, _source(path.name, str(path), characters.encode()), notes
+        raise UserError(f"{path} is empty", "provide a text file with a few thousand words")
+    return characters, _make_source(path.name, str(path), characters.encode()), notes
 
 
-def _of_file(path: Path) -> tuple[str, tuple[str, ...]]:
-    """Return a file's text, and what was assumed."""
-    if not is_table(path):
+def _read_file(path: Path) -> tuple[str, tuple[str, ...]]:
+    """Return the text of a plain or tabular file, and notes on any assumptions."""
+    if not is_table_file(path):
         return read_text_file(path)
     try:
-        return _column_of_texts(path)
+        return _read_text_column(path)
     except UserError:
         if ".json" not in path.suffixes:
             raise
-        characters, notes = read_text_file(path)  # for models of code, it is a text itself
-        return characters, (*notes, f"{path} holds no table of texts: it is read as it stands")
+        characters, notes = read_text_file(path)  # JSON is valid text for code models
+        return characters, (
+            *notes,
+            f"{path} is not a table with a text column, so it is read as plain text",
+        )
 
 
-def is_table(path: Path) -> bool:
-    """Say whether a file's name is that of a table; plain text may have any other."""
-    endings = [ending.lower() for ending in path.suffixes if ending.lower() not in PACKED]
-    return bool(endings) and endings[-1] in SUFFIXES - {".txt"}
+def is_table_file(path: Path) -> bool:
+    """Return whether a file's extension indicates a table. Any other file is plain text."""
+    suffixes = [suffix.lower() for suffix in path.suffixes if suffix.lower() not in PACKED]
+    return bool(suffixes) and suffixes[-1] in SUFFIXES - {".txt"}
 
 
-def _column_of_texts(path: Path) -> tuple[str, tuple[str, ...]]:
-    """Return a table's texts, apart by an empty line, and which column they are from."""
+def _read_text_column(path: Path) -> tuple[str, tuple[str, ...]]:
+    """Return a table's text column joined by blank lines, and notes that name the column."""
     with open_table(path, known=TEXTS) as table:
-        place = table.places({"text": TEXTS}).get("text")
-        if place is None:
-            place = _wordiest(row for _, row in itertools.islice(table.rows(), FIRST_ROWS))
-        if place is None:
-            raise table.error("no column of text", f"call it {TEXTS[0]}")
-        texts = (str(row[place] or "") for _, row in table.rows())
-        characters = "\n\n".join(one for one in texts if one.strip())
-        return characters, (*table.notes, f"texts from the column {table.names[place]!r}")
+        column = table.places({"text": TEXTS}).get("text")
+        if column is None:
+            column = _find_wordiest_column(
+                row for _, row in itertools.islice(table.rows(), COLUMN_DETECTION_ROWS)
+            )
+        if column is None:
+            raise table.error("no text column found", f"name the column {TEXTS[0]!r}")
+        texts = (str(row[column] or "") for _, row in table.rows())
+        characters = "\n\n".join(text for text in texts if text.strip())
+        return characters, (*table.notes, f"reading text from column {table.names[column]!r}")
 
 
-def _wordiest(rows: Iterable[Sequence[Any]]) -> int | None:
-    """Return the place of the column with the most words, None where none has several."""
+def _find_wordiest_column(rows: Iterable[Sequence[Any]]) -> int | None:
+    """Return the index of the column with the most words, or None if no cell has several."""
     words: Counter[int] = Counter()
     for row in rows:
-        for place, cell in enumerate(row):
-            words[place] += len(cell.split()) - 1 if isinstance(cell, str) and cell.strip() else 0
-    place, number = words.most_common(1)[0] if words else (0, 0)
-    return place if number else None
+        for column, cell in enumerate(row):
+            words[column] += len(cell.split()) - 1 if isinstance(cell, str) and cell.strip() else 0
+    column, num_words = words.most_common(1)[0] if words else (0, 0)
+    return column if num_words else None
 
 
 def _from_hub(text: str) -> tuple[str, Source]:
-    named = parse_set(text)
-    name = named.repository
+    dataset = parse_set(text)
+    name = dataset.repository
     try:
-        split = load_split(name, named.config, named.split or "train")
+        split = load_split(name, dataset.config, dataset.split or "train")
     except UserError as error:
-        raise UserError(error.message, "give a text with --text FILE") from error
-    rows = itertools.islice(split, HUB_ROWS)
-    lines = [_text_of(row, named.column) for row in rows]
+        raise UserError(error.message, "pass a local file with --text FILE") from error
+    rows = itertools.islice(split, MAX_HUB_ROWS)
+    lines = [_get_row_text(row, dataset.column) for row in rows]
     characters = "\n\n".join(line for line in lines if line.strip())
     if not characters:
-        raise UserError(f"{name} has no text", "its rows have no column of text")
-    return characters, _source(name, f"hub {text.removeprefix('hf:')}", characters.encode())
+        raise UserError(f"dataset {name} contains no text", "choose a dataset with a text column")
+    return characters, _make_source(name, f"hub {text.removeprefix('hf:')}", characters.encode())
 
 
-def _text_of(row: Mapping[str, Any], column: str | None) -> str:
-    """Return the text of a row: that of the column named, else of `text`, else the first.
+def _get_row_text(row: Mapping[str, Any], column: str | None) -> str:
+    """Return a row's text from `column`, or else from "text" or the first string field.
 
     Raises:
-        UserError: The column named is not there, or has no text.
+        UserError: The requested column is missing or does not contain text.
     """
     if column is not None and not isinstance(row.get(column, 0), str | None):
-        raise UserError(f"no text in column {column!r}", f"columns: {', '.join(row)}")
-    own = [value for value in row.values() if isinstance(value, str)]
+        raise UserError(f"no text in column {column!r}", f"available columns: {', '.join(row)}")
+    strings = [value for value in row.values() if isinstance(value, str)]
     text = row.get(column or "text")
-    return text if isinstance(text, str) else "" if column else next(iter(own), "")
+    return text if isinstance(text, str) else "" if column else next(iter(strings), "")
 
 
-def _source(name: str, origin: str, data: bytes) -> Source:
+def _make_source(name: str, origin: str, data: bytes) -> Source:
     return Source(
         name=name,
         origin=origin,
@@ -139,54 +144,57 @@ def _source(name: str, origin: str, data: bytes) -> Source:
     )
 
 
-def name_of(text: str) -> str:
-    """Return what messages call a text."""
+def describe_text_option(text: str) -> str:
+    """Return the name of a `--text` value for use in messages."""
     return text or "the default text"
 
 
-def first_ids(characters: str, tokenizer: Any, num_wanted: int) -> list[int]:
-    """Return the first so many ids of a text, or all there are, without reading on for nothing."""
-    end = FIRST_CHARACTERS * num_wanted
+def first_ids(characters: str, tokenizer: Any, num_tokens: int) -> list[int]:
+    """Return up to `num_tokens` leading token IDs of a text, without tokenizing all of it."""
+    end = INITIAL_CHARS_PER_TOKEN * num_tokens
     while True:
         encoded = tokenizer(characters[:end], add_special_tokens=False, verbose=False)
         ids: list[int] = encoded["input_ids"]
-        if end >= len(characters) or len(ids) >= num_wanted + SPARE_TOKENS:
-            return ids[:num_wanted]
+        if end >= len(characters) or len(ids) >= num_tokens + EXTRA_TOKENS:
+            return ids[:num_tokens]
         end *= 2
 
 
-def special_tokens(tokenizer: Any) -> tuple[list[int], list[int]]:
-    """Return the ids that a tokenizer puts before and after a text."""
-    bare = tokenizer("a", add_special_tokens=False)["input_ids"]
-    dressed = tokenizer("a")["input_ids"]
-    for start in range(len(dressed) - len(bare) + 1):
-        if dressed[start : start + len(bare)] == bare:
-            return dressed[:start], dressed[start + len(bare) :]
+def get_special_token_ids(tokenizer: Any) -> tuple[list[int], list[int]]:
+    """Return the special token IDs that a tokenizer adds before and after a text."""
+    plain_ids = tokenizer("a", add_special_tokens=False)["input_ids"]
+    full_ids = tokenizer("a")["input_ids"]
+    for start in range(len(full_ids) - len(plain_ids) + 1):
+        if full_ids[start : start + len(plain_ids)] == plain_ids:
+            return full_ids[:start], full_ids[start + len(plain_ids) :]
     return [], []
 
 
-FEWEST_WORDS = 30
-LEAST_LETTERS = 0.93
-"""Share of letters and spaces below which a paragraph is no prose."""
+MIN_PARAGRAPH_WORDS = 30
+MIN_LETTER_FRACTION = 0.93
+"""Minimum fraction of letters and spaces for a paragraph to count as prose."""
 
 
 def prose() -> tuple[str, Source]:
-    """Return the text, paragraphs apart by an empty line, and where it is from.
+    """Return the default calibration text, prose from the Python reference, and its source.
 
     Raises:
-        UserError: This Python came without its reference.
+        UserError: This Python installation does not include `pydoc_data`.
     """
     try:
         from pydoc_data.topics import topics
     except ImportError:
         raise UserError(
-            "this Python came without pydoc_data, whose prose is the default text",
-            "give a text with --text FILE",
+            "the default calibration text is unavailable: this Python installation has no "
+            "pydoc_data",
+            "pass a text file with --text FILE",
         ) from None
-    found = {text for page in topics.values() for text in paragraphs(page)}
-    text = "\n\n".join(sorted(found, key=_hash))
+    unique_paragraphs = {
+        text for page in topics.values() for text in extract_prose_paragraphs(page)
+    }
+    text = "\n\n".join(sorted(unique_paragraphs, key=_hash))
     source = Source(
-        name="prose of Python's own reference",
+        name="prose from the Python language reference",
         origin="standard library, pydoc_data",
         version=platform.python_version(),
         licence="PSF-2.0",
@@ -196,13 +204,13 @@ def prose() -> tuple[str, Source]:
     return text, source
 
 
-def paragraphs(page: str) -> list[str]:
-    """Return the paragraphs of a page that are prose, each on one line without its markup."""
+def extract_prose_paragraphs(page: str) -> list[str]:
+    """Extract the prose paragraphs of a help page, each on one line and without markup."""
     blocks = (" ".join(block.split()) for block in re.split(r"\n\s*\n", page))
-    return [text for text in map(_without_marks, blocks) if _is_prose(text)]
+    return [text for text in map(_strip_markup, blocks) if _is_prose(text)]
 
 
-def _without_marks(text: str) -> str:
+def _strip_markup(text: str) -> str:
     text = re.sub(r'"([^"]*)"', r"\1", text)
     return re.sub(r"\*(\w[^*]*)\*", r"\1", text)
 
@@ -210,8 +218,8 @@ def _without_marks(text: str) -> str:
 def _is_prose(text: str) -> bool:
     if not text or not text[0].isupper() or not text.endswith("."):
         return False
-    letters = sum(one.isalpha() or one == " " for one in text)
-    return len(text.split()) >= FEWEST_WORDS and letters >= LEAST_LETTERS * len(text)
+    letters = sum(char.isalpha() or char == " " for char in text)
+    return len(text.split()) >= MIN_PARAGRAPH_WORDS and letters >= MIN_LETTER_FRACTION * len(text)
 
 
 def _hash(text: str) -> str:

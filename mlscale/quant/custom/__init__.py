@@ -1,1 +1,1 @@
-"""Probing any `nn.Module`, which the user's `--model-factory` builds along with its batches."""
+"""Probe any `nn.Module` that a `--model-factory` function returns along with its batches."""

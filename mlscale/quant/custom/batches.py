@@ -28,13 +28,16 @@ if TYPE_CHECKING:
 
     from mlscale.quant.calibration.examples import Inputs
 
-INDEX = "batch_index"
+BATCH_INDEX_KEY = "batch_index"
 MAX_GRADIENT_BATCHES = 2
-POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+POSITIONAL_PARAMETER_KINDS = (
+    inspect.Parameter.POSITIONAL_ONLY,
+    inspect.Parameter.POSITIONAL_OR_KEYWORD,
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class ForwardArguments:
     """The arguments of one forward pass."""
 
     args: tuple[Any, ...]
@@ -55,13 +58,13 @@ class Call:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UserBatches(Examples):
-    """Examples in which each entry of `inputs` is the index of one of the user's batches.
+    """Calibration data in which each entry of `inputs` is the index of a user-supplied batch.
 
     Args:
         calls: The batches, by index.
     """
 
-    calls: tuple[Call, ...]
+    calls: tuple[ForwardArguments, ...]
 
     @property
     def num_examples(self) -> int:
@@ -73,25 +76,25 @@ class UserBatches(Examples):
         """Number of examples, since positions within them are unknown."""
         return self.num_examples
 
-    def get_call(self, inputs: Inputs) -> Call:
+    def get_call(self, inputs: Inputs) -> ForwardArguments:
         """Return the batch that an entry of `inputs` refers to."""
-        return self.calls[int(inputs[INDEX])]
+        return self.calls[int(inputs[BATCH_INDEX_KEY])]
 
-    def batches(self, most_positions: int) -> Iterator[Batch]:
-        """Yield the user's batches, whatever their size."""
+    def batches(self, max_positions: int) -> Iterator[Batch]:
+        """Yield the user's batches unchanged, ignoring the size limit."""
         start = 0
         for inputs in self.inputs:
             size = self.get_call(inputs).size
             yield Batch(tuple(range(start, start + size)), inputs)
             start += size
 
-    def parts(self, longest: int, enough: int) -> list[Inputs]:
+    def parts(self, max_seq_len: int, token_budget: int) -> list[Inputs]:
         """Return the batches on which gradients are computed."""
         return list(self.inputs[:MAX_GRADIENT_BATCHES])
 
 
 def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: str) -> UserBatches:
-    """Read the first batches that a factory returned.
+    """Read the first batches that a `--model-factory` function returned.
 
     Args:
         batches: An iterable of batches, or a single tensor or dict. A batch is a tensor, a dict
@@ -132,7 +135,7 @@ def read_batches(batches: Any, model: nn.Module, max_batches: int, reference: st
         hashed="type, shape and bytes of the tensors",
     )
     return UserBatches(
-        inputs=tuple({INDEX: torch.tensor(index)} for index in range(len(calls))),
+        inputs=tuple({BATCH_INDEX_KEY: torch.tensor(index)} for index in range(len(calls))),
         calls=calls,
         source=source,
         kind="batches",
@@ -157,22 +160,22 @@ def _to_float32(tensor: Tensor) -> Tensor:
     return tensor.float() if tensor.is_floating_point() else tensor
 
 
-def _to_call(batch: Any, model: nn.Module, notes: list[str]) -> Call:
+def _to_call(batch: Any, model: nn.Module, notes: list[str]) -> ForwardArguments:
     """Turn a batch into arguments, dropping the labels that `forward` does not take."""
     params = inspect.signature(model.forward).parameters
     kinds = {param.kind for param in params.values()}
-    positional = [param for param in params.values() if param.kind in POSITIONAL]
+    positional = [param for param in params.values() if param.kind in POSITIONAL_PARAMETER_KINDS]
     if isinstance(batch, Mapping):
         if inspect.Parameter.VAR_KEYWORD in kinds:
-            return Call((), batch)
+            return ForwardArguments((), batch)
         kwargs = {key: value for key, value in batch.items() if key in params}
         if not kwargs:  # forward takes the dict itself
-            return Call((batch,), {})
+            return ForwardArguments((batch,), {})
         if ignored := [str(key) for key in batch if key not in params]:
             notes.append(f"batch keys that forward() does not accept are ignored: {ignored}")
-        return Call((), kwargs)
+        return ForwardArguments((), kwargs)
     if not isinstance(batch, tuple | list):
-        return Call((batch,), {})
+        return ForwardArguments((batch,), {})
     num_inputs = len(batch) if inspect.Parameter.VAR_POSITIONAL in kinds else len(positional)
     if isinstance(batch, list):  # a DataLoader yields [inputs, labels]
         num_inputs = max(1, sum(param.default is param.empty for param in positional))
@@ -181,4 +184,4 @@ def _to_call(batch: Any, model: nn.Module, notes: list[str]) -> Call:
             f"only the first {num_inputs} of the {len(batch)} items in each batch are passed to "
             "forward(); use a dict of keyword arguments to choose them"
         )
-    return Call(tuple(batch[:num_inputs]), {})
+    return ForwardArguments(tuple(batch[:num_inputs]), {})

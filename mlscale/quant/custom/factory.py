@@ -1,4 +1,4 @@
-"""Calling `--model-factory` and loading a checkpoint's weights into the module it returns."""
+"""Call the `--model-factory` function and load a checkpoint into the module that it returns."""
 
 from __future__ import annotations
 
@@ -26,8 +26,10 @@ if TYPE_CHECKING:
     from mlscale.quant.custom.batches import UserBatches
     from mlscale.quant.probe.config import ProbeConfig
 
-FLAG = "--model-factory"
-CONTRACT = "it must return (module, batches), e.g. (model, [torch.rand(8, 3, 224, 224)])"
+MODEL_FACTORY_FLAG = "--model-factory"
+FACTORY_RETURN_HINT = (
+    "the factory must return (module, batches), e.g. (model, [torch.rand(8, 3, 224, 224)])"
+)
 
 
 def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBatches]:
@@ -36,13 +38,16 @@ def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBa
     Raises:
         UserError: The factory fails or returns something else, or the weights do not fit.
     """
-    factory = load_function(config.model_factory, FLAG)
+    factory = load_function(config.model_factory, MODEL_FACTORY_FLAG)
     source = locate_checkpoint(config.ckpt, run)
     if source.format == "gguf":
-        raise UserError(f"{FLAG} cannot load the GGUF file {source.file}", f"omit {FLAG}")
+        raise UserError(
+            f"{MODEL_FACTORY_FLAG} cannot load the GGUF file {source.file}",
+            f"omit {MODEL_FACTORY_FLAG}",
+        )
     weights = read_weights(source, trust=config.trust)
 
-    label = f"{FLAG} {config.model_factory}"
+    label = f"{MODEL_FACTORY_FLAG} {config.model_factory}"
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(config.seed)  # random or shuffled batches follow --seed
         with user_errors(label):
@@ -78,10 +83,14 @@ def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBa
 def _unpack(returned: Any, label: str) -> tuple[nn.Module, Any]:
     """Validate the factory's return value; the module is returned in float32 on the CPU."""
     if not isinstance(returned, tuple | list) or len(returned) != 2:
-        raise UserError(f"{label} returned {type(returned).__name__}, not a pair", CONTRACT)
+        raise UserError(
+            f"{label} returned {type(returned).__name__}, not a pair", FACTORY_RETURN_HINT
+        )
     model, batches = returned
     if not isinstance(model, nn.Module):
-        raise UserError(f"{label} returned {type(model).__name__} as its module", CONTRACT)
+        raise UserError(
+            f"{label} returned {type(model).__name__} as its module", FACTORY_RETURN_HINT
+        )
     model = getattr(model, "_orig_mod", model)  # torch.compile
     if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
         model = model.module
@@ -101,45 +110,49 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
     Raises:
         UserError: A tensor is missing, unexpected, or has another shape.
     """
-    own = {
+    model_state = {
         name: tensor
         for name, tensor in model.state_dict(keep_vars=True).items()
         if isinstance(tensor, Tensor)
     }
-    names = dict(zip(without_wrappers(own)[0], own, strict=True))
+    names = dict(zip(without_wrappers(model_state)[0], model_state, strict=True))
     prefix = _find_prefix(state, names)
-    inside = {
+    renamed_state = {
         names.get(name.removeprefix(prefix), name.removeprefix(prefix)): tensor
         for name, tensor in state.items()
         if name.startswith(prefix)
     }
-    problem = f"{path} does not fit the {type(model).__name__} of {FLAG}"
+    problem = f"{path} does not match the {type(model).__name__} of {MODEL_FACTORY_FLAG}"
     hint = "the factory must build the architecture that the checkpoint was saved from"
-    for name, tensor in inside.items():
-        if name not in own or nn.parameter.is_lazy(own[name]):
+    for name, tensor in renamed_state.items():
+        if name not in model_state or nn.parameter.is_lazy(model_state[name]):
             continue
-        if own[name].shape != tensor.shape:
+        if model_state[name].shape != tensor.shape:
             raise UserError(
-                f"{problem}: {shapes_differ(name, tensor.shape, own[name].shape)}", hint
+                f"{problem}: {shapes_differ(name, tensor.shape, model_state[name].shape)}", hint
             )
-        if own[name].is_floating_point() and not tensor.is_floating_point():
+        if model_state[name].is_floating_point() and not tensor.is_floating_point():
             raise UserError(f"{path} stores {name} as {tensor.dtype}", "pass unquantized weights")
     with user_errors(f"loading {path} into {type(model).__name__}"):
-        report = model.load_state_dict(inside, strict=False)
-    loaded = {id(own[name]) for name in inside if name in own}  # tied weights may be saved once
+        report = model.load_state_dict(renamed_state, strict=False)
+    loaded = {
+        id(model_state[name]) for name in renamed_state if name in model_state
+    }  # tied weights may be saved once
     missing = [
         name
         for name in report.missing_keys
-        if name in own and id(own[name]) not in loaded and not _is_constant(name, own[name])
+        if name in model_state
+        and id(model_state[name]) not in loaded
+        and not _is_constant(name, model_state[name])
     ]
     if missing:
-        raise UserError(f"{problem}: the file lacks {listed(missing, 3)}", hint)
+        raise UserError(f"{problem}: missing keys: {listed(missing, 3)}", hint)
     if unexpected := [name for name in report.unexpected_keys if not BUFFER.fullmatch(name)]:
-        raise UserError(f"{problem}: the module has no {listed(unexpected, 3)}", hint)
+        raise UserError(f"{problem}: unexpected keys: {listed(unexpected, 3)}", hint)
     if not prefix:
         return []
-    outside = [name for name in state if not name.startswith(prefix)]
-    ignored = f"; ignored {listed(outside, 3)}" if outside else ""
+    ignored_names = [name for name in state if not name.startswith(prefix)]
+    ignored = f"; ignored {listed(ignored_names, 3)}" if ignored_names else ""
     return [f"loaded the tensors under the prefix {listed([prefix])}{ignored}"]
 
 

@@ -1,4 +1,4 @@
-"""Running a custom module and interpreting what it returns.
+"""Run a custom module and interpret its output.
 
 Shape letters: B examples; C classes or features.
 """
@@ -21,20 +21,24 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.forward import Kind
+    from mlscale.quant.analysis.forward import OutputKind
     from mlscale.quant.calibration.examples import Inputs
     from mlscale.quant.custom.batches import UserBatches
     from mlscale.quant.probe.config import ModelOutput
 
-KINDS: dict[str, Kind] = {"logits": "classes", "scores": "scores", "features": "hidden states"}
-METRICS = {
+OUTPUT_KINDS: dict[str, OutputKind] = {
+    "logits": "classes",
+    "scores": "scores",
+    "features": "hidden states",
+}
+OUTPUT_METRIC_DESCRIPTIONS = {
     "logits": "KL divergence and top-1 agreement",
     "scores": "root mean square error",
     "features": "signal-to-noise ratio",
 }
 CLASSIFIER_NAMES = frozenset({"fc", "classifier", "head", "heads", "lm_head"})
 """Top-level modules that produce logits in torchvision, timm and most language models."""
-MAIN_KEYS = ("logits", "out", "output", "last_hidden_state")
+PREFERRED_OUTPUT_KEYS = ("logits", "out", "output", "last_hidden_state")
 
 
 def make_custom_forward(
@@ -72,7 +76,8 @@ def make_custom_forward(
     if output == "auto":
         output = "logits" if key == "logits" or _is_classifier(model, first) else "features"
         run.note(
-            f"the output of {name} is treated as {output} and compared by {METRICS[output]}; "
+            f"the output of {name} is treated as {output} and compared by "
+            f"{OUTPUT_METRIC_DESCRIPTIONS[output]}; "
             "--model-output changes this"
         )
     if output == "logits" and _flatten(first).shape[-1] == 1:
@@ -83,7 +88,7 @@ def make_custom_forward(
         values = _flatten(_select_tensor(call(inputs), name)[1])
         if are_probabilities:
             values = values.clamp_min(torch.finfo(values.dtype).tiny).log()
-        return Output(KINDS[output], values)
+        return Output(OUTPUT_KINDS[output], values)
 
     return forward
 
@@ -102,7 +107,7 @@ def _find_tensor(value: Any, *, allow_scalar: bool = True) -> tuple[str, Tensor]
     items: list[tuple[Any, Any]] = []
     if isinstance(value, Mapping) or is_dataclass(value):
         fields = value if isinstance(value, Mapping) else vars(value)
-        items = sorted(fields.items(), key=lambda item: item[0] not in MAIN_KEYS)
+        items = sorted(fields.items(), key=lambda item: item[0] not in PREFERRED_OUTPUT_KEYS)
     elif isinstance(value, tuple | list):
         items = list(enumerate(value))
     for key, item in items:

@@ -1,1 +1,1 @@
-"""What is measured of activations, weights and whole models: pure functions and small sums."""
+"""Quantization metrics for activations, weights and model outputs."""

@@ -1,6 +1,6 @@
-"""What quantization does to outputs: the signal to noise ratio, divergence, perplexity.
+"""Output error metrics: SQNR, KL divergence, top-1 agreement and perplexity change.
 
-Shape letters: T positions; V words of the vocabulary; S sequences; N positions of a sequence.
+Shape letters: T positions; V vocabulary; S sequences; N positions in a sequence.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
     from mlscale.core.intervals import Interval
 
-MIN_SEQUENCES = 3
-"""Sequences needed for an interval; with two, its half-width is 12.7 standard errors."""
+MIN_SEQUENCES_FOR_CI = 3
+"""Sequences needed for a confidence interval; with two, its half-width is 12.7 standard errors."""
 
 
 class Sqnr:
-    """10 log10(sum y^2 / sum (y - y')^2), over all that was added.
+    """Running signal-to-quantization-noise ratio, 10 log10(sum y^2 / sum (y - y')^2).
 
     Attributes:
-        signal: Sum of the squares of the exact values.
-        noise: Sum of the squares of the errors.
+        signal: Sum of squares of the reference values.
+        noise: Sum of squared errors.
     """
 
     def __init__(self) -> None:
@@ -39,28 +39,28 @@ class Sqnr:
         self.noise = 0.0
 
     def add(self, y: Tensor, y_hat: Tensor) -> None:
-        """Take in exact values and those of the same shape that are judged."""
+        """Accumulate reference values `y` and their approximation `y_hat`."""
         self.signal += sum_of_squares(y)
         self.noise += sum_of_squares(y - y_hat)
 
     @property
     def db(self) -> float:
-        """Decibels; infinite without any error, NaN where a value was NaN or infinite."""
+        """SQNR in dB; infinite if there is no error, and NaN if any value was not finite."""
         return decibels(self.signal, self.noise)
 
 
 def sqnr_db(y: Tensor, y_hat: Tensor) -> float:
-    """Return the ratio in decibels of values and those of the same shape that are judged."""
+    """Compute the SQNR in dB of the approximation `y_hat` to `y`."""
     return decibels(sum_of_squares(y), sum_of_squares(y - y_hat))
 
 
 def sum_of_squares(x: Tensor) -> float:
-    """Return the sum of the squares of all values, the rows' sums added up in float64."""
-    return float(x.square().sum(dim=-1).cpu().sum(dtype=torch.float64))  # not all GPUs have it
+    """Compute the sum of squares of a tensor, accumulating the row sums in float64."""
+    return float(x.square().sum(dim=-1).cpu().sum(dtype=torch.float64))  # some GPUs lack float64
 
 
 def decibels(signal: float, noise: float) -> float:
-    """Return 10 log10(signal / noise): infinite without noise, NaN where one is not finite."""
+    """Compute 10 log10(signal / noise); infinite if noise is 0, NaN if either is not finite."""
     if not (math.isfinite(signal) and math.isfinite(noise)):
         return math.nan
     if noise == 0:
@@ -68,22 +68,22 @@ def decibels(signal: float, noise: float) -> float:
     return 10 * math.log10(signal / noise) if signal > 0 else -math.inf
 
 
-def unless_exact(db: float) -> float | None:
-    """Return decibels, but None where nothing was lost: in a metric, infinity means failure."""
+def none_if_lossless(db: float) -> float | None:
+    """Map an infinite SQNR to None, because a non-finite metric would signal a failed run."""
     return None if db == math.inf else db
 
 
-CHUNK_VALUES = 1 << 18
-"""Logits whose probabilities are held at once: they stay in a processor's cache."""
+MAX_LOGITS_PER_CHUNK = 1 << 18
+"""Number of logits processed at once, small enough to stay in the CPU cache."""
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
-    """A relative change and what it would be on other sequences.
+class RelativeChange:
+    """A relative change with its confidence interval.
 
     Args:
-        value: Such that 0.02 is 2 % more.
-        ci95: Ends of the 95 % interval; None with too few sequences for one.
+        value: The change; 0.02 means an increase of 2%.
+        ci95: 95% confidence interval; None if there are too few sequences.
     """
 
     value: float
@@ -91,62 +91,67 @@ class Change:
 
 
 def kl_rows(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
-    """Return the divergence sum p log(p / q) at each position (T,), in nats.
+    """Compute the KL divergence sum p log(p / q) at each position (T,), in nats.
 
     Args:
-        reference_TV: (T, V) logits of p, the exact model.
-        logits_TV: (T, V) logits of q.
+        reference_TV: (T, V) logits of p, the unquantized model.
+        logits_TV: (T, V) logits of q, the quantized model.
     """
-    chunk = max(1, CHUNK_VALUES // reference_TV.shape[1])
+    chunk = max(1, MAX_LOGITS_PER_CHUNK // reference_TV.shape[1])
     pairs = zip(torch.split(reference_TV, chunk), torch.split(logits_TV, chunk), strict=True)
-    return torch.cat([_kl_rows(p_TV, q_TV) for p_TV, q_TV in pairs])
+    return torch.cat([_kl_divergence_chunk(p_TV, q_TV) for p_TV, q_TV in pairs])
 
 
-def _kl_rows(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
+def _kl_divergence_chunk(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
     log_p_TV = F.log_softmax(reference_TV.float(), dim=1)
     log_q_TV = F.log_softmax(logits_TV.float(), dim=1)
     p_TV = log_p_TV.exp()
     terms_TV = log_p_TV.sub_(log_q_TV).mul_(p_TV)
     kl_T = terms_TV.sum(dim=1)
-    if kl_T.isnan().any():  # seldom, and the mask costs as much as all else
+    if kl_T.isnan().any():  # rare, and masking would double the cost
         return terms_TV.masked_fill_(p_TV == 0, 0.0).sum(dim=1)  # 0 log 0 is 0
     return kl_T
 
 
 def agreement_rows(reference_TV: Tensor, logits_TV: Tensor) -> Tensor:
-    """Return at which positions (T,) both have the same most likely word."""
+    """Return a mask (T,) of the positions at which both logit tensors have the same argmax."""
     # NumPy's argmax is vectorized, and seven times as fast as torch's
-    p_T, q_T = (one.float().numpy(force=True).argmax(axis=1) for one in (reference_TV, logits_TV))
+    p_T, q_T = (
+        logits.float().numpy(force=True).argmax(axis=1) for logits in (reference_TV, logits_TV)
+    )
     return torch.from_numpy(p_T == q_T)
 
 
 def nll_rows(logits_TV: Tensor, targets_T: Tensor) -> Tensor:
-    """Return the negative log-likelihood of the words that came (T,), in nats."""
-    chunk = max(1, CHUNK_VALUES // logits_TV.shape[1])
+    """Compute the negative log-likelihood of each target token (T,), in nats."""
+    chunk = max(1, MAX_LOGITS_PER_CHUNK // logits_TV.shape[1])
     pairs = zip(torch.split(logits_TV, chunk), torch.split(targets_T, chunk), strict=True)
     return torch.cat([F.cross_entropy(z_TV.float(), t_T, reduction="none") for z_TV, t_T in pairs])
 
 
-def perplexity_change(reference: Sequence[Tensor], quantised: Sequence[Tensor]) -> Change:
-    """Return exp(mean NLL quantized - mean NLL reference) - 1, paired position by position.
+def perplexity_change(reference: Sequence[Tensor], quantized: Sequence[Tensor]) -> RelativeChange:
+    """Compute the relative perplexity change, exp(mean NLL difference) - 1, paired by position.
 
     Args:
-        reference: One (N,) of each sequence, nats, of the exact model; lengths may differ.
-        quantised: The same positions' nats, of the quantized model.
+        reference: Per-token NLL (N,) of each sequence under the unquantized model, in nats. Lengths
+            may differ between sequences.
+        quantized: Per-token NLL of the same positions under the quantized model.
 
     Raises:
-        ValueError: The two do not have the same positions, or there are none.
+        ValueError: The sequence lengths of the two models differ, or there are no positions.
     """
-    if [len(nll_N) for nll_N in reference] != [len(nll_N) for nll_N in quantised]:
-        raise ValueError("expected the same positions of both models")
-    pairs = zip(reference, quantised, strict=True)
+    if [len(nll_N) for nll_N in reference] != [len(nll_N) for nll_N in quantized]:
+        raise ValueError("expected the same positions in the reference and quantized NLL sequences")
+    pairs = zip(reference, quantized, strict=True)
     changes = [q_N.double() - p_N.double() for p_N, q_N in pairs]
     if not sum(map(len, changes)):
-        raise ValueError("expected at least one position, got none")
-    ends = mean_interval(changes)
-    return Change(
+        raise ValueError(
+            "expected at least one position to compute the perplexity change, got none"
+        )
+    bounds = mean_interval(changes)
+    return RelativeChange(
         float(np.expm1(float(torch.cat(changes).mean()))),
-        None if ends is None else (float(np.expm1(ends[0])), float(np.expm1(ends[1]))),
+        None if bounds is None else (float(np.expm1(bounds[0])), float(np.expm1(bounds[1]))),
     )
 
 
@@ -161,10 +166,10 @@ def mean_interval(values: Sequence[Tensor], *, log_scale: bool = False) -> Inter
             the bounds of a positive, right-skewed metric such as KL divergence above zero.
 
     Returns:
-        None for fewer than `MIN_SEQUENCES` sequences or for non-finite values.
+        None for fewer than `MIN_SEQUENCES_FOR_CI` sequences or for non-finite values.
     """
     sequences = [values_N.double() for values_N in values if len(values_N)]
-    if len(sequences) < MIN_SEQUENCES:
+    if len(sequences) < MIN_SEQUENCES_FOR_CI:
         return None
     means_S = [float(values_N.mean()) for values_N in sequences]
     ci95 = intervals.mean_interval(means_S, [len(values_N) for values_N in sequences])

@@ -1,19 +1,19 @@
-"""What values look like, as int8 sees them: tokens, gains, weights, outliers.
+"""Statistics of activations and weights that predict int8 quantization error.
 
-The four measures of Ahmadian et al. 2023 are the error of the int8 round trip and the standard
-deviation of tokens, that of gains, and the spectral norm of weights.
+Ahmadian et al. 2023 use four: the RMSE of int8 quantization, the standard deviation of token
+activations, the standard deviation of normalization gains, and the spectral norm of weights.
 
-Kurtosis is 3 for Gaussian values. Papers have other conventions, not interchangeable: print the
-one used. Values that are all equal have none: such tokens are left out of means, and NaN is what is
-left when there are no others. NaN and infinite values give NaN.
+Kurtosis is 3 for Gaussian values. Papers use incompatible conventions, so reports state this one.
+It is undefined for constant tokens, which are excluded from means; the mean is NaN if no token
+remains. Non-finite values give NaN.
 
-Outlier features are large in many layers, at many positions: in at least 25 % of the sites and at
-6 % of the positions. The papers do not say how positions are pooled over layers; here a feature's
-share of positions is the mean of its shares at all sites. The other reading, any one site, is given
-beside it. The sites are the inputs of attention projections and of the first matrix of the
-feed-forward block; what else is added is not what the rule was made for.
+Outlier features are large in at least 25% of the sites and at 6% of the positions. The papers do
+not specify how positions are pooled over layers. Here, a feature's fraction of positions is
+averaged over all sites, and the alternative reading (any single site) is also reported. The rule
+was designed for the inputs of the attention projections and of the first feed-forward layer, and
+may not suit other sites.
 
-Shape letters: T tokens; I input and O output features; S sites; B columns iterated on at once.
+Shape letters: T tokens; I input and O output features; S sites; B vectors iterated together.
 """
 
 from __future__ import annotations
@@ -32,53 +32,52 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    Marks = Callable[[Tensor], Tensor]
-
-    """From tokens (T, I) to which of their values are large (T, I)."""
+    OutlierMaskFn = Callable[[Tensor], Tensor]
+    """Maps activations (T, I) to a Boolean mask (T, I) of their outliers."""
 
 
 def crest_rows(x_TI: Tensor) -> Tensor:
-    """Return max|x| / rms(x) of each token (T,); 1, the least there is, for a token of zeros."""
+    """Compute the crest factor max|x| / rms(x) of each token (T,); 1 for an all-zero token."""
     peak_T = magnitude(x_TI, dim=1)
     rms_T = x_TI.square().mean(dim=1).sqrt_()
     return torch.where(peak_T == 0, 1.0, peak_T / rms_T)
 
 
 def predicted_a8_db(crest: float) -> float:
-    """Return the SQNR in decibels that int8 activations of a crest would have.
+    """Predict the SQNR in dB of int8 activations from their crest factor.
 
-    Rounding errors are taken as uniform within a step of max|x| / 127, so that the noise is a
-    twelfth of the step's square.
+    Assumes rounding errors that are uniform within a step of max|x| / 127, so the noise power is
+    step^2 / 12.
     """
     return 10 * math.log10(12 * 127**2) - 20 * math.log10(crest)
 
 
-EACH_ROW = "per token: E[(x - mean)^4] / std^4 over features, mean over tokens"
+KURTOSIS_DEFINITION = "per token: E[(x - mean)^4] / std^4 over features, mean over tokens"
 
-FLAT = 1e-6
-"""A standard deviation below this share of the root mean square is rounding, not spread."""
+CONSTANT_TOKEN_TOLERANCE = 1e-6
+"""A token counts as constant if its standard deviation is below this fraction of its RMS."""
 
 
 def kurtosis_rows(x_TI: Tensor) -> Tensor:
-    """Return E[(x - mean)^4] / std^4 over the features of each token (T,).
+    """Compute the kurtosis E[(x - mean)^4] / std^4 across the features of each token (T,).
 
-    NaN for tokens whose values are all equal, or not all finite.
+    The result is NaN for tokens that are constant or contain non-finite values.
     """
-    centred_TI = x_TI - x_TI.mean(dim=1, keepdim=True)
-    std_T1 = centred_TI.square().mean(dim=1, keepdim=True).sqrt_()
+    centered_TI = x_TI - x_TI.mean(dim=1, keepdim=True)
+    std_T1 = centered_TI.square().mean(dim=1, keepdim=True).sqrt_()
     rms_T1 = x_TI.square().mean(dim=1, keepdim=True).sqrt_()
-    std_T1 = torch.where(std_T1 <= FLAT * rms_T1, math.nan, std_T1)
-    return (centred_TI / std_T1).square_().square_().mean(dim=1)
+    std_T1 = torch.where(std_T1 <= CONSTANT_TOKEN_TOLERANCE * rms_T1, math.nan, std_T1)
+    return (centered_TI / std_T1).square_().square_().mean(dim=1)
 
 
 @dataclass(slots=True)
 class RoundTripError:
-    """The error of the int8 round trip of tokens, over all that was added.
+    """Running error of per-token int8 quantization followed by dequantization.
 
     Attributes:
-        squares: Sum of the squares of the values.
-        errors: Sum of the squares of what the round trip changed.
-        count: Values.
+        squares: Sum of squares of the values.
+        errors: Sum of squared quantization errors.
+        count: Number of values.
     """
 
     squares: float = 0.0
@@ -86,96 +85,100 @@ class RoundTripError:
     count: int = 0
 
     def add(self, x_TI: Tensor) -> None:
-        """Take in tokens."""
+        """Accumulate the quantization error of activations (T, I)."""
         self.squares += sum_of_squares(x_TI)
         self.errors += sum_of_squares(x_TI - round_trip_rows(x_TI))
         self.count += x_TI.numel()
 
     @property
     def rmse(self) -> float:
-        """Root mean square error, in the unit of the values; the paper's."""
+        """Root mean square quantization error in the units of the values (Ahmadian et al. 2023)."""
         return float((self.errors / self.count) ** 0.5) if self.count else 0.0
 
     @property
     def relative(self) -> float:
-        """The same over the root mean square of the values; 0 for zeros."""
+        """RMSE divided by the RMS of the values; 0 if all values are zero."""
         return float((self.errors / self.squares) ** 0.5) if self.squares != 0 else 0.0
 
 
-def token_std_rows(x_TI: Tensor) -> Tensor:
-    """Return the standard deviation (T,) of each token's features, that of the population.
+def std_per_token(x_TI: Tensor) -> Tensor:
+    """Compute the population standard deviation of each token's features (T,).
 
-    Source: Ahmadian et al. 2023, who take the mean over tokens.
+    Source: Ahmadian et al. 2023, who average it over tokens.
     """
-    # Two vectorized passes: torch.std goes value by value and takes twenty times as long.
+    # Two vectorized passes: torch.std is not vectorized and is twenty times slower.
     return (x_TI - x_TI.mean(dim=1, keepdim=True)).square_().mean(dim=1).sqrt_()
 
 
 def gain_std(gains_I: Tensor) -> float:
-    """Return the standard deviation of a norm's gains (I,), that of the population.
+    """Compute the population standard deviation of a normalization layer's gains (I,).
 
-    Zero where gains were never trained; a norm without any has no such number.
+    It is zero for untrained gains.
 
     Source: Ahmadian et al. 2023.
     """
     return float(gains_I.float().std(correction=0))
 
 
-COLUMNS = 8
-MOST_ROUNDS = 100
-TOLERANCE = 1e-5
+NUM_SUBSPACE_VECTORS = 8
+MAX_POWER_ITERATIONS = 100
+POWER_ITERATION_TOLERANCE = 1e-5
 
 
 def spectral_norm(
-    w_OI: Tensor, *, tolerance: float = TOLERANCE, most_rounds: int = MOST_ROUNDS, seed: int = 0
+    w_OI: Tensor,
+    *,
+    tolerance: float = POWER_ITERATION_TOLERANCE,
+    max_iterations: int = MAX_POWER_ITERATIONS,
+    seed: int = 0,
 ) -> float:
-    """Return the largest singular value, by power iteration on a few columns at once.
+    """Estimate a matrix's largest singular value by subspace iteration.
 
-    It is approached from below. Several columns tell apart values that a single one would take
-    long to.
+    The estimate converges from below. Iterating on several vectors converges faster than on one
+    when the top singular values are close.
 
     Args:
-        w_OI: (O, I) the weight.
-        tolerance: The iteration ends when the value grows by no more than this share of itself.
-        most_rounds: Rounds after which it ends anyway.
-        seed: Of the columns that it starts from.
+        w_OI: (O, I) weight.
+        tolerance: Relative increase of the estimate below which the iteration stops.
+        max_iterations: Maximum number of iterations.
+        seed: Seed of the initial vectors.
 
     Returns:
-        The value; NaN where a weight is not finite.
+        The spectral norm, or NaN if any weight is not finite.
 
-    Source: Halko, Martinsson and Tropp 2011 (subspace iteration).
+    Source: Halko, Martinsson and Tropp 2011.
     """
     if not bool(w_OI.isfinite().all()):
         return float("nan")
-    num_columns = min(COLUMNS, *w_OI.shape)
+    num_columns = min(NUM_SUBSPACE_VECTORS, *w_OI.shape)
     if num_columns == 0:
         return 0.0
     rng = torch.Generator().manual_seed(seed)
     v_IB = torch.randn(w_OI.shape[1], num_columns, generator=rng)
     largest = 0.0
-    for _ in range(most_rounds):
+    for _ in range(max_iterations):
         v_IB = torch.linalg.qr(v_IB).Q
         u_OB = (v_IB.T @ w_OI.T).T  # with the thin factor first: up to ten times as fast
-        before, largest = largest, float(torch.linalg.matrix_norm(u_OB, ord=2))
-        if largest - before <= tolerance * largest:
+        previous, largest = largest, float(torch.linalg.matrix_norm(u_OB, ord=2))
+        if largest - previous <= tolerance * largest:
             break
         v_IB = (u_OB.T @ w_OI).T
     return largest
 
 
-SMALLEST = 100.0
-TIMES_MEDIAN = 1_000.0
+MASSIVE_ACTIVATION_THRESHOLD = 100.0
+MASSIVE_ACTIVATION_MEDIAN_RATIO = 1_000.0
 
 
 @dataclass(frozen=True, slots=True)
-class Massive:
-    """One of them.
+class MassiveActivation:
+    """A single massive activation in a block's output.
 
     Args:
-        token: Its row.
-        feature: Its column.
-        value: What it is.
-        times_median: Its magnitude over the median magnitude of the hidden states.
+        token: Token index.
+        feature: Feature index.
+        value: Activation value.
+        times_median: Magnitude divided by the median magnitude of the hidden states.
     """
 
     token: int
@@ -184,59 +187,66 @@ class Massive:
     times_median: float
 
 
-def massive_activations(x_TI: Tensor) -> list[Massive]:
-    """Return the values beyond 100 and beyond 1,000 medians in magnitude, the largest first.
+def find_massive_activations(x_TI: Tensor) -> list[MassiveActivation]:
+    """Find activations whose magnitude exceeds both 100 and 1,000 times the median.
 
     Args:
-        x_TI: (T, I) hidden states, the output of a block.
+        x_TI: (T, I) hidden states at the output of a block.
+
+    Returns:
+        The massive activations in order of decreasing magnitude.
 
     Source: Sun et al. 2024, with the thresholds of a later study's code.
     """
     magnitude_TI = x_TI.abs()
-    if not x_TI.numel() or float(magnitude_TI.max()) <= SMALLEST:
+    if not x_TI.numel() or float(magnitude_TI.max()) <= MASSIVE_ACTIVATION_THRESHOLD:
         return []
     median = float(magnitude_TI.median())
-    hits = (magnitude_TI > max(SMALLEST, TIMES_MEDIAN * median)).nonzero().tolist()
-    found = [
-        Massive(token, feature, value, abs(value) / median if median else float("inf"))
+    hits = (
+        (magnitude_TI > max(MASSIVE_ACTIVATION_THRESHOLD, MASSIVE_ACTIVATION_MEDIAN_RATIO * median))
+        .nonzero()
+        .tolist()
+    )
+    activations = [
+        MassiveActivation(token, feature, value, abs(value) / median if median else float("inf"))
         for token, feature in hits
         for value in [float(x_TI[token, feature])]
     ]
-    return sorted(found, key=lambda hit: -abs(hit.value))
+    return sorted(activations, key=lambda hit: -abs(hit.value))
 
 
-SHARE_OF_SITES = 0.25
-SHARE_OF_POSITIONS = 0.06
-POOLING = "mean share over sites"
+OUTLIER_MIN_SITE_FRACTION = 0.25
+OUTLIER_MIN_POSITION_FRACTION = 0.06
+OUTLIER_POOLING_DESCRIPTION = "averaged over sites"
 
 
-def at_least(threshold: float = 6.0) -> Marks:
-    """Return the mark of values of at least a magnitude: 6.0 in LLM.int8(), 4.2 tried beside it."""
+def at_least(threshold: float = 6.0) -> OutlierMaskFn:
+    """Create an outlier rule that flags |x| >= `threshold`. LLM.int8() uses 6.0."""
     return lambda x_TI: x_TI.abs() >= threshold
 
 
-def beyond_deviations(number: float = 4.0) -> Marks:
-    """Return the mark of values beyond the mean of their token by so many standard deviations.
+def beyond_deviations(num_stds: float = 4.0) -> OutlierMaskFn:
+    """Create an outlier rule that flags values over `num_stds` deviations above the token mean.
 
-    Source: Ahmadian et al. 2023, who look at large positive values only.
+    Source: Ahmadian et al. 2023, who consider only large positive values.
     """
 
-    def marks(x_TI: Tensor) -> Tensor:
-        centred_TI = x_TI - x_TI.mean(dim=1, keepdim=True)
-        return centred_TI > number * token_std_rows(x_TI)[:, None]
+    def flag_outliers(x_TI: Tensor) -> Tensor:
+        centered_TI = x_TI - x_TI.mean(dim=1, keepdim=True)
+        return centered_TI > num_stds * std_per_token(x_TI)[:, None]
 
-    return marks
+    return flag_outliers
 
 
 @dataclass(frozen=True, slots=True)
 class OutlierFeature:
-    """A feature that qualifies.
+    """A feature that qualifies as an outlier feature.
 
     Args:
-        feature: Its number.
-        share_of_sites: Of all sites, those where it is marked at any position.
-        share_of_positions: Of positions, those where it is marked, as the rule pools them.
-        largest_share: The same at the site where it is largest.
+        feature: Feature index.
+        share_of_sites: Fraction of sites at which it is an outlier in any position.
+        share_of_positions: Fraction of positions in which it is an outlier, pooled over sites.
+        largest_share: Highest fraction of positions at any single site.
     """
 
     feature: int
@@ -246,49 +256,53 @@ class OutlierFeature:
 
 
 class OutlierFeatures:
-    """Counts of marked values by site and feature."""
+    """Counts outlier activations by site and feature."""
 
-    def __init__(self, marks: Marks | None = None) -> None:
-        self._marks = marks or at_least()
+    def __init__(self, mask_fn: OutlierMaskFn | None = None) -> None:
+        self._mask_fn = mask_fn or at_least()
         self._counts: dict[str, Tensor] = {}
         self._tokens: dict[str, int] = {}
 
     def add(self, site: str, x_TI: Tensor) -> None:
-        """Take in tokens at a site; all sites have the same features."""
-        counts_I = self._marks(x_TI).sum(dim=0)
+        """Count the outliers in activations (T, I) at one site. All sites must have equal width."""
+        counts_I = self._mask_fn(x_TI).sum(dim=0)
         self._counts[site] = self._counts[site] + counts_I if site in self._counts else counts_I
         self._tokens[site] = self._tokens.get(site, 0) + len(x_TI)
 
-    def shares(self) -> Tensor:
-        """Return the share of positions at which each feature is marked (S, I), site by site.
+    def outlier_fractions(self) -> Tensor:
+        """Return the fraction of positions (S, I) in which each feature is an outlier, per site.
 
         Raises:
             ValueError: Sites have different numbers of features.
         """
         sizes = {len(counts_I) for counts_I in self._counts.values()}
         if len(sizes) > 1:
-            raise ValueError(f"expected sites of one width, got {sorted(sizes)}")
+            raise ValueError(
+                f"expected all outlier sites to have one width, got widths {sorted(sizes)}"
+            )
         if not sizes:
             return torch.zeros(0, 0)
         rows = [counts_I / max(1, self._tokens[site]) for site, counts_I in self._counts.items()]
         return torch.stack(rows)
 
     def pooled(self) -> list[OutlierFeature]:
-        """Return what qualifies by the mean share over sites, the largest share first."""
-        return self._qualifying(lambda shares_SI: shares_SI.mean(dim=0))
+        """Return the outlier features by their mean frequency over sites, most frequent first."""
+        return self._find_qualifying(lambda fractions_SI: fractions_SI.mean(dim=0))
 
     def any_site(self) -> list[OutlierFeature]:
-        """Return what qualifies by the share at its largest site, the largest share first."""
-        return self._qualifying(lambda shares_SI: shares_SI.amax(dim=0))
+        """Return the outlier features by their peak frequency at any site, in descending order."""
+        return self._find_qualifying(lambda fractions_SI: fractions_SI.amax(dim=0))
 
-    def _qualifying(self, pool: Callable[[Tensor], Tensor]) -> list[OutlierFeature]:
-        shares_SI = self.shares()
-        if not shares_SI.numel():
+    def _find_qualifying(self, pool: Callable[[Tensor], Tensor]) -> list[OutlierFeature]:
+        fractions_SI = self.outlier_fractions()
+        if not fractions_SI.numel():
             return []
-        sites_I, positions_I = (shares_SI > 0).float().mean(dim=0), pool(shares_SI)
-        largest_I = shares_SI.amax(dim=0)
-        qualifies_I = (sites_I >= SHARE_OF_SITES) & (positions_I >= SHARE_OF_POSITIONS)
-        found = [
+        sites_I, positions_I = (fractions_SI > 0).float().mean(dim=0), pool(fractions_SI)
+        largest_I = fractions_SI.amax(dim=0)
+        qualifies_I = (sites_I >= OUTLIER_MIN_SITE_FRACTION) & (
+            positions_I >= OUTLIER_MIN_POSITION_FRACTION
+        )
+        features = [
             OutlierFeature(
                 feature,
                 float(sites_I[feature]),
@@ -297,4 +311,4 @@ class OutlierFeatures:
             )
             for feature in qualifies_I.nonzero().flatten().tolist()
         ]
-        return sorted(found, key=lambda one: (-one.share_of_positions, one.feature))
+        return sorted(features, key=lambda entry: (-entry.share_of_positions, entry.feature))

@@ -1,1 +1,1 @@
-"""`mlscale quant probe`: what int8 and int4 would do to a model, and what helps."""
+"""`mlscale quant probe`: analyze a model's quantization error and recommend remedies."""

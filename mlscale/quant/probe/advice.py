@@ -1,7 +1,7 @@
-"""The advice of a probe: what to keep in 16 bit, and settings for the tools that do so.
+"""Recommend layers to keep in 16-bit precision and write settings for quantization tools.
 
-Source for the names of settings: the documentation of transformers (`BitsAndBytesConfig`,
-`TorchAoConfig`), torchao (`quantize_`) and llm-compressor (`QuantizationModifier`).
+Setting names follow the documentation of Transformers (`BitsAndBytesConfig`, `TorchAoConfig`),
+torchao (`quantize_`) and llm-compressor (`QuantizationModifier`).
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 
 
 Row = dict[str, Any]
-IN_PLACE_OF_KL = {
-    "hidden states": "the squared error of its hidden states over their squares",
-    "scores": "the mean squared error of its scores",
+KL_SUBSTITUTES = {
+    "hidden states": "the relative squared error of the hidden states",
+    "scores": "the mean squared error of the scores",
 }
-"""What damage is where there are no probabilities, by the kind of output."""
+"""Error metric that replaces KL divergence for outputs that are not probabilities."""
 
 
-def advise(
+def write_advice(
     prober: Prober,
     calibration: Calibration,
     rows: Sequence[Row],
@@ -44,52 +44,59 @@ def advise(
     target: float | None,
     floor_db: float,
 ) -> dict[str, Any]:
-    """Decide which matrices to keep in 16 bit, mark their rows, and write settings for tools.
+    """Select the layers to keep in 16-bit precision, flag their rows and write tool settings.
 
-    With a target those are the fewest that bring the whole model's damage below it, for all tools.
-    Without one they are those that no cheaper remedy helps; but tools have no other remedy than to
-    leave a matrix, so that each is given all that its own scheme leaves below the floor. Every list
-    consists of whole fused groups (q/k/v, gate/up), because vLLM needs one scheme per group.
+    With a target, all tools get the smallest set found that brings the end-to-end error below it.
+    Without one, the kept layers are those that no cheaper remedy fixes. External tools can only
+    skip a layer, so each tool's skip list has every layer that its own scheme leaves below
+    `floor_db`. Every list consists of whole fused groups (q/k/v, gate/up), because vLLM needs one
+    scheme per group.
 
     Returns:
-        The names to keep, the modules that tools for w8a8 are to leave, the settings of each tool,
-        and what was measured on the way.
+        The `advice` table: layers to keep, modules for W8A8 tools to skip, each tool's settings,
+        and the measurements of the search.
     """
-    # What to keep in 16 bit
+    # Select the layers to keep in 16-bit precision.
     by_rank = sorted((row for row in rows if row["calls"]), key=lambda row: row["rank"])
-    found: dict[str, Any] = {"target": target}
+    advice: dict[str, Any] = {"target": target}
     groups = prober.wiring.fused
     if target is None:
         keep = expand_to_groups((row["name"] for row in by_rank if row["remedy"] == "keep"), groups)
     else:
-        keep, measured = _below(target, prober, calibration, [row["name"] for row in by_rank], run)
-        found |= measured
+        keep, measured = _search_for_target(
+            target, prober, calibration, [row["name"] for row in by_rank], run
+        )
+        advice |= measured
     for row in rows:
         row["keep"] = row["name"] in keep
 
-    # What each tool is to skip: it has no cheaper remedies
-    def left(scheme: str) -> list[str]:
+    # Build each tool's skip list. The tools do not offer the cheaper remedies.
+    def select_skipped(scheme: str) -> list[str]:
         if target is not None:
             return keep
-        names = below_floor(by_rank, scheme, floor_db)
+        names = find_layers_below_sqnr(by_rank, scheme, floor_db)
         expanded = expand_to_groups(names, groups)
         if len(expanded) > len(names):
-            run.note("the advice keeps fused layers (q/k/v, gate/up) together, as vLLM requires")
+            run.note(
+                "the recommendation keeps fused layers (q/k/v, gate/up) together, as vLLM requires"
+            )
         return expanded
 
     _note_unrotated(prober, rows, run)
     settings = {}
     for name, tool in TOOLS.items():
-        note = note_for(name, prober.coverage)
+        note = describe_unsupported_layers(name, prober.coverage)
         if note:
             run.note(note)
-        settings[name] = settings_of(name, skip_names(left(tool.scheme), prober.coverage), note)
-    kept = list(dict.fromkeys([*left(JUDGED), *prober.coverage.task_heads]))
+        settings[name] = settings_of(
+            name, get_skip_modules(select_skipped(tool.scheme), prober.coverage), note
+        )
+    kept = list(dict.fromkeys([*select_skipped(JUDGED), *prober.coverage.task_heads]))
     for name, content in {"keep": {"keep": kept}, **settings}.items():
         run.write(f"advice/{name}.json", to_json(content) + "\n")
-    return found | {
+    return advice | {
         "keep": keep,
-        "skip_modules": skip_names(left(JUDGED), prober.coverage),
+        "skip_modules": get_skip_modules(select_skipped(JUDGED), prober.coverage),
         "settings": settings,
         "remedies": dict(Counter(row["remedy"] for row in rows if row["remedy"])),
     }
@@ -100,64 +107,70 @@ def _note_unrotated(prober: Prober, rows: Sequence[Row], run: Run) -> None:
     scheme = Rotated()
     measured = (row["name"] for row in rows if scheme.name in (row["sqnr_db"] or ()))
     if names := [name for name in measured if scheme.rotate(prober.linears[name].weight) is None]:
-        run.note(f"measured without rotation because it changes their output: {listed(names, 2)}")
+        run.note(
+            "measured without Hadamard rotation, which would change their output: "
+            f"{listed(names, 2)}"
+        )
 
 
-def _below(
+def _search_for_target(
     target: float, prober: Prober, calibration: Calibration, ranked: list[str], run: Run
 ) -> tuple[list[str], dict[str, Any]]:
-    if prober.kind in IN_PLACE_OF_KL:
-        run.note(f"the model predicts no words: --target-kl is of {IN_PLACE_OF_KL[prober.kind]}")
-    tried = 0
+    if prober.kind in KL_SUBSTITUTES:
+        run.note(
+            "the model does not predict tokens, so --target-kl applies to "
+            f"{KL_SUBSTITUTES[prober.kind]}"
+        )
+    num_evaluations = 0
     # The search sees one name per fused group, at the rank of the group's worst layer
     units = {unit[0]: unit for unit in split_into_units(ranked, prober.wiring.fused)}
 
     def expand(leaders: Sequence[str]) -> list[str]:
         return [name for leader in leaders for name in units[leader]]
 
-    def damage(leaders: Sequence[str]) -> float:
-        nonlocal tried
-        tried += 1
+    def measure_error(leaders: Sequence[str]) -> float:
+        nonlocal num_evaluations
+        num_evaluations += 1
         kept = expand(leaders)
         value = prober.damage(calibration, kept=kept)
-        run.reporter.progress(tried, None, f"{len(kept)} kept: damage {value:.3g}")
+        run.reporter.progress(num_evaluations, None, f"{len(kept)} layers kept: error {value:.3g}")
         return value
 
-    found = smallest_kept(list(units), damage, target)
-    if not found.damage < target:
-        run.note(f"no set of matrices brings the damage below {target:g}")
+    selection = find_smallest_kept_set(list(units), measure_error, target)
+    if not selection.error < target:
+        run.note(f"no set of kept layers brings the quantization error below {target:g}")
     measured = {
-        "damage": found.damage,
-        "is_below": found.damage < target,
-        "num_measured": found.num_measured,
+        "damage": selection.error,
+        "is_below": selection.error < target,
+        "num_measured": selection.num_measured,
     }
-    return expand(found.kept), measured
+    return expand(selection.kept), measured
 
 
 Remedy = Literal["none", "smoothquant", "llm-int8", "keep"]
-CHEAPEST_FIRST: tuple[tuple[Remedy, str], ...] = (
+REMEDIES_BY_COST: tuple[tuple[Remedy, str], ...] = (
     ("none", "w8a8"),
     ("smoothquant", "smoothquant"),
     ("llm-int8", "llm-int8"),
 )
-"""Remedies and the schemes that they come to, those that cost least at run time first."""
+"""(remedy, scheme) pairs in order of increasing inference cost."""
 
 
-def remedy(sqnr_db: Mapping[str, float | None], floor_db: float) -> Remedy:
-    """Return the cheapest remedy that brings a matrix's output up to a ratio; else keep it."""
-    for name, scheme in CHEAPEST_FIRST:
-        if _is_enough(sqnr_db.get(scheme), floor_db):
+def choose_remedy(sqnr_db: Mapping[str, float | None], floor_db: float) -> Remedy:
+    """Return the cheapest remedy that raises a layer's output SQNR to `floor_db`, or "keep"."""
+    for name, scheme in REMEDIES_BY_COST:
+        if _meets_threshold(sqnr_db.get(scheme), floor_db):
             return name
     return "keep"
 
 
 @dataclass(frozen=True, slots=True)
-class Tool:
-    """A tool that quantizes models.
+class QuantizationTool:
+    """An external quantization library.
 
     Args:
-        scheme: What it does to a matrix that is not on its list to skip.
-        kinds: Of matrices that it finds, as `Linear` has them.
+        scheme: Scheme that the tool applies to layers that are not on its skip list.
+        kinds: Layer kinds that the tool can quantize, as in `Linear.kind`.
     """
 
     scheme: str
@@ -165,45 +178,47 @@ class Tool:
 
 
 TOOLS = {
-    "bitsandbytes": Tool(BITSANDBYTES, ("linear", "conv1d")),
-    "torchao": Tool("w8a8", ("linear",)),
-    "llm_compressor": Tool("w8a8", ("linear",)),
+    "bitsandbytes": QuantizationTool(BITSANDBYTES, ("linear", "conv1d")),
+    "torchao": QuantizationTool("w8a8", ("linear",)),
+    "llm_compressor": QuantizationTool("w8a8", ("linear",)),
 }
 
 
-def below_floor(rows: Sequence[Mapping[str, Any]], scheme: str, floor_db: float) -> list[str]:
-    """Return the matrices whose output a scheme leaves below a ratio, by name."""
+def find_layers_below_sqnr(
+    rows: Sequence[Mapping[str, Any]], scheme: str, floor_db: float
+) -> list[str]:
+    """Return the names of the layers whose output SQNR under `scheme` is below `floor_db`."""
     return [
         row["name"]
         for row in rows
-        if row["sqnr_db"] and not _is_enough(ratio_of(row, scheme), floor_db)
+        if row["sqnr_db"] and not _meets_threshold(get_layer_sqnr(row, scheme), floor_db)
     ]
 
 
-def ratio_of(row: Mapping[str, Any], scheme: str) -> float | None:
-    """Return a matrix's ratio of signal to noise under a scheme, or under bitsandbytes."""
+def get_layer_sqnr(row: Mapping[str, Any], scheme: str) -> float | None:
+    """Return a layer's output SQNR in dB under a quantization scheme or bitsandbytes."""
     ratios: Mapping[str, float | None] = row["sqnr_db"] | {BITSANDBYTES: row["bitsandbytes_db"]}
     return ratios[scheme]
 
 
-def _is_enough(ratio: float | None, floor_db: float) -> bool:
-    return ratio is not None and not math.isnan(ratio) and ratio >= floor_db
+def _meets_threshold(sqnr_db: float | None, floor_db: float) -> bool:
+    return sqnr_db is not None and not math.isnan(sqnr_db) and sqnr_db >= floor_db
 
 
-def skip_names(names: Sequence[str], coverage: Coverage) -> list[str]:
-    """Return the modules that hold matrices, and the heads, which tools skip by default."""
+def get_skip_modules(names: Sequence[str], coverage: Coverage) -> list[str]:
+    """Return the module names of the given layers, plus the heads that tools skip by default."""
     wanted = {*names, *coverage.task_heads}
-    modules = [one.module_name for one in coverage.linears if one.name in wanted]
+    modules = [linear.module_name for linear in coverage.linears if linear.name in wanted]
     return list(dict.fromkeys(filter(None, [*modules, *coverage.heads])))
 
 
 def settings_of(tool: str, skipped: Sequence[str], note: str = "") -> dict[str, Any]:
-    """Return settings that leave modules in 16 bit.
+    """Build a quantization tool's settings that leave the given modules in 16-bit precision.
 
     Args:
-        tool: One of `TOOLS`.
-        skipped: Names of modules.
-        note: What is to be known of them; the tools take no notice of it.
+        tool: A key of `QUANTIZATION_TOOLS`.
+        skipped: Names of the modules to skip.
+        note: Remark for the reader, stored under a key that the tools ignore.
     """
     settings: dict[str, dict[str, Any]] = {
         "bitsandbytes": {
@@ -223,30 +238,30 @@ def settings_of(tool: str, skipped: Sequence[str], note: str = "") -> dict[str, 
     return settings[tool] | ({"note": note} if note else {})
 
 
-def note_for(tool: str, coverage: Coverage) -> str:
-    """Return which matrices a tool does not find, "" where it finds all."""
-    missed = [one for one in coverage.linears if one.kind not in TOOLS[tool].kinds]
-    if not missed:
+def describe_unsupported_layers(tool: str, coverage: Coverage) -> str:
+    """Describe the layers that a tool cannot quantize, or return "" if it supports them all."""
+    unsupported = [linear for linear in coverage.linears if linear.kind not in TOOLS[tool].kinds]
+    if not unsupported:
         return ""
-    classes = ", ".join(dict.fromkeys(type(one.module).__name__ for one in missed))
+    classes = ", ".join(dict.fromkeys(type(linear.module).__name__ for linear in unsupported))
     return (
-        f"{tool.replace('_', '-')} does not find {len(missed)} of {len(coverage.linears)} "
-        f"matrices, which are kept in {classes}: they stay as they are, whatever is named here"
+        f"{tool.replace('_', '-')} does not support {len(unsupported)} of {len(coverage.linears)} "
+        f"layers ({classes}): they stay unquantized regardless of the skip list"
     )
 
 
-MOST_TRIES = 24
-"""Measurements that giving up parts may take."""
+MAX_PRUNING_EVALUATIONS = 24
+"""Maximum number of model evaluations spent on pruning the set of kept layers."""
 
 
 @dataclass(frozen=True, slots=True)
-class Smallest:
-    """What was found.
+class KeptLayerSelection:
+    """Result of the search for the fewest layers to keep unquantized.
 
     Args:
-        kept: Matrices to leave as they are, in the order of their ranks.
-        damage: Measured with just these left.
-        num_measured: Sets that were measured.
+        kept: Layers to keep unquantized, in rank order.
+        damage: End-to-end quantization error with these layers kept.
+        num_measured: Number of candidate sets evaluated.
     """
 
     kept: tuple[str, ...]
@@ -254,61 +269,61 @@ class Smallest:
     num_measured: int
 
 
-def smallest_kept(
-    ranked: Sequence[str], damage: Callable[[Sequence[str]], float], target: float
-) -> Smallest:
-    """Return the fewest matrices to leave as they are.
+def find_smallest_kept_set(
+    ranked: Sequence[str], measure_error: Callable[[Sequence[str]], float], target: float
+) -> KeptLayerSelection:
+    """Find a small set of layers to keep unquantized so that the error is below `target`.
 
     Args:
-        ranked: All matrices, the worst first.
-        damage: Measures the damage with those named left as they are.
-        target: Damage to stay below.
+        ranked: All layer names, most sensitive first.
+        measure_error: Measures the end-to-end error with the given layers kept unquantized.
+        target: Upper bound on the error.
 
     Returns:
-        Its damage is not below the target only where even all matrices left do not reach it.
+        The selection. It misses the target only if keeping every layer also misses it.
     """
-    search = _Search(damage, target)
-    prefix = search.shortest_prefix(ranked)
-    return search.pruned(prefix)
+    search = _KeptSetSearch(measure_error, target)
+    prefix = search.find_shortest_prefix(ranked)
+    return search.prune(prefix)
 
 
-class _Search:
-    def __init__(self, damage: Callable[[Sequence[str]], float], target: float) -> None:
-        self._damage, self._target = damage, target
-        self._known: dict[tuple[str, ...], float] = {}
+class _KeptSetSearch:
+    def __init__(self, measure_error: Callable[[Sequence[str]], float], target: float) -> None:
+        self._measure_error, self._target = measure_error, target
+        self._error_cache: dict[tuple[str, ...], float] = {}
 
-    def _enough(self, kept: Sequence[str]) -> bool:
+    def _meets_target(self, kept: Sequence[str]) -> bool:
         key = tuple(kept)
-        if key not in self._known:
-            self._known[key] = self._damage(key)
-        return self._known[key] < self._target
+        if key not in self._error_cache:
+            self._error_cache[key] = self._measure_error(key)
+        return self._error_cache[key] < self._target
 
-    def shortest_prefix(self, ranked: Sequence[str]) -> tuple[str, ...]:
-        """Return a prefix that is enough, with one shorter by one that is not."""
-        if self._enough(()):
+    def find_shortest_prefix(self, ranked: Sequence[str]) -> tuple[str, ...]:
+        """Bisect for a prefix that meets the target but misses it with one layer fewer."""
+        if self._meets_target(()):
             return ()
         too_few, enough = 0, len(ranked)
         while enough - too_few > 1:
             middle = (too_few + enough) // 2
-            if self._enough(ranked[:middle]):
+            if self._meets_target(ranked[:middle]):
                 enough = middle
             else:
                 too_few = middle
         return tuple(ranked[:enough])
 
-    def pruned(self, kept: tuple[str, ...]) -> Smallest:
-        """Return what is left when parts that are not needed are given up."""
-        self._enough(kept)
-        most = len(self._known) + MOST_TRIES
+    def prune(self, kept: tuple[str, ...]) -> KeptLayerSelection:
+        """Drop chunks of decreasing size from `kept` for as long as the target is still met."""
+        self._meets_target(kept)
+        max_evaluations = len(self._error_cache) + MAX_PRUNING_EVALUATIONS
         size = len(kept) // 2
-        while size and len(self._known) < most:
+        while size and len(self._error_cache) < max_evaluations:
             start = max(0, len(kept) - size)
-            while len(self._known) < most:
+            while len(self._error_cache) < max_evaluations:
                 shorter = kept[:start] + kept[start + size :]
-                if self._enough(shorter):
+                if self._meets_target(shorter):
                     kept = shorter
                 if start == 0:
                     break
                 start = max(0, start - size)
             size //= 2
-        return Smallest(kept, self._known[kept], len(self._known))
+        return KeptLayerSelection(kept, self._error_cache[kept], len(self._error_cache))

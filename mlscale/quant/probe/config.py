@@ -1,4 +1,4 @@
-"""Settings of `mlscale quant probe`. Standard library only: `--help` imports this."""
+"""Configuration of `mlscale quant probe`. `--help` imports this module, so keep it light."""
 
 from __future__ import annotations
 
@@ -11,64 +11,145 @@ from mlscale.core.errors import UserError
 
 ModelOutput = Literal["auto", "logits", "scores", "features"]
 TRANSFORMERS_OPTIONS = ("text", "images", "audio", "like", "tokenizer", "model_config", "heads")
+MODEL_SECTION = "Model"
+DATA_SECTION = "Calibration data"
+ANALYSIS_SECTION = "Analysis"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeConfig(Seeded):
-    """Settings of `mlscale quant probe`."""
+    """Configuration of `mlscale quant probe`."""
 
-    ckpt: Path = opt(help="Checkpoint file, directory, LoRA adapter or Hub ID.", metavar="PATH")
+    ckpt: Path = opt(
+        help="Checkpoint file, model directory, LoRA adapter or Hugging Face Hub model ID.",
+        metavar="PATH",
+        section=MODEL_SECTION,
+    )
     text: str = opt(
-        "", help="Text to run it on: FILE, hf:NAME or ids.npy; else prose.", metavar="TEXT"
+        "",
+        help=(
+            "Calibration text: a text file, hf:DATASET, or token IDs in a .npy file. Default: "
+            "built-in English prose."
+        ),
+        metavar="TEXT",
+        section=DATA_SECTION,
     )
     images: Path | None = opt(
-        None, help="Images for models that see: a folder; else photographs.", metavar="DIR"
+        None,
+        help="Directory of calibration images for vision models. Default: sample photographs.",
+        metavar="DIR",
+        section=DATA_SECTION,
     )
     audio: Path | None = opt(
-        None, help="WAV files for models that hear: a folder; else tones.", metavar="DIR"
+        None,
+        help="Directory of calibration WAV files for audio models. Default: synthetic tones.",
+        metavar="DIR",
+        section=DATA_SECTION,
     )
-    sequences: int = opt(8, help="Number of sequences, images, or --model-factory batches.", ge=1)
-    length: int = opt(256, help="Sequence length in tokens.", ge=2)
-    batch_tokens: int = opt(1024, help="Tokens that are run together.", ge=1)
-    full: bool = opt(False, help="Also per-tensor, rotated, fp8 and 4-bit schemes.")
-    sweep: bool = opt(False, help="Measure the damage of each matrix alone: slow.")
-    sweep_sequences: int = opt(2, help="Sequences that --sweep runs.", ge=1)
+    sequences: int = opt(
+        8,
+        help="Number of calibration sequences, images or --model-factory batches.",
+        ge=1,
+        cli_name="num-sequences",
+        section=DATA_SECTION,
+    )
+    length: int = opt(
+        256,
+        help="Length of each calibration sequence, in tokens.",
+        ge=2,
+        cli_name="seq-len",
+        section=DATA_SECTION,
+    )
+    batch_tokens: int = opt(
+        1024, help="Maximum number of tokens per forward pass.", ge=1, section=DATA_SECTION
+    )
+    full: bool = opt(
+        False,
+        help="Also evaluate the per-tensor, Hadamard, FP8 and 4-bit schemes.",
+        section=ANALYSIS_SECTION,
+    )
+    sweep: bool = opt(
+        False,
+        help="Measure layer sensitivity by quantizing one layer at a time (slow).",
+        section=ANALYSIS_SECTION,
+    )
+    sweep_sequences: int = opt(
+        2, help="Number of calibration sequences that --sweep uses.", ge=1, section=ANALYSIS_SECTION
+    )
     target_kl: float | None = opt(
         None,
-        help="Find the fewest matrices to keep in 16 bit for a KL below it.",
+        help=(
+            "Find the fewest layers to keep in 16-bit precision so that the KL divergence from "
+            "the unquantized model is below this value."
+        ),
         gt=0,
         metavar="NATS",
+        section=ANALYSIS_SECTION,
     )
-    floor_db: float = opt(25.0, help="SQNR below which a matrix needs a remedy.", metavar="DB")
+    floor_db: float = opt(
+        25.0,
+        help=(
+            "Minimum acceptable output SQNR of a layer, in dB. Layers below it get a recommended "
+            "remedy."
+        ),
+        metavar="DB",
+        cli_name="min-sqnr-db",
+        section=ANALYSIS_SECTION,
+    )
     like: str = opt(
         "",
         help="Base model whose config and tokenizer to use. Default: inferred from the weights.",
         metavar="HUB_ID_OR_DIR",
+        cli_name="base-model",
+        section=MODEL_SECTION,
     )
     tokenizer: str = opt(
-        "", help="Tokenizer to use: a Hub ID, a directory or a tokenizer.json.", metavar="NAME"
+        "",
+        help="Tokenizer to use: a Hub ID, a directory or a tokenizer.json.",
+        metavar="NAME",
+        section=MODEL_SECTION,
     )
     model_config: Path | None = opt(
-        None, help="config.json of the architecture (--config is for settings).", metavar="FILE"
+        None,
+        help="Transformers config.json that describes the model architecture.",
+        metavar="FILE",
+        section=MODEL_SECTION,
     )
-    heads: int | None = opt(None, help="Number of attention heads. Default: inferred.", ge=1)
+    heads: int | None = opt(
+        None,
+        help="Number of attention heads. Default: inferred.",
+        ge=1,
+        cli_name="num-heads",
+        section=MODEL_SECTION,
+    )
     model_factory: str = opt(
         "",
         help="Function that returns (module, batches), to probe any nn.Module.",
         metavar="FILE.py:FUNCTION",
+        section=MODEL_SECTION,
     )
-    model_output: ModelOutput = opt("auto", help="How to compare outputs with --model-factory.")
-    weights_only: bool = opt(False, help="Measure only the weights, without running the model.")
-    trust: bool = opt(False, help="Run code that a pickle names: only your own files.")
-    report: bool = opt(True, help="Draw figures and report.html.", flag=False)
+    model_output: ModelOutput = opt(
+        "auto",
+        help="Output type of the --model-factory model, which selects the error metric.",
+        section=MODEL_SECTION,
+    )
+    weights_only: bool = opt(
+        False, help="Analyze only the weights, without running the model.", section=ANALYSIS_SECTION
+    )
+    trust: bool = opt(
+        False,
+        help="Allow a pickled checkpoint to execute arbitrary code. Use only with trusted files.",
+        section=MODEL_SECTION,
+    )
+    report: bool = opt(True, help="Write report.html and its figures.", flag=False)
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the field values and reject incompatible options."""
         check_fields(self)
         if self.sweep and self.sweep_sequences > self.sequences:
             raise UserError(
-                f"--sweep-sequences is {self.sweep_sequences}, more than the {self.sequences} of "
-                "--sequences"
+                f"--sweep-sequences ({self.sweep_sequences}) must not exceed --num-sequences "
+                f"({self.sequences})"
             )
         if self.model_output != "auto" and not self.model_factory:
             raise UserError("--model-output requires --model-factory")
@@ -84,7 +165,7 @@ class ProbeConfig(Seeded):
 
 
 def tiny() -> ProbeConfig:
-    """Return settings for seconds, on `model.pt` unless another checkpoint is named."""
+    """Return a smoke-test preset that runs in seconds. The checkpoint defaults to `model.pt`."""
     return ProbeConfig(
         ckpt=Path("model.pt"), sequences=2, length=64, batch_tokens=128, sweep_sequences=1
     )

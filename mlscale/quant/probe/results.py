@@ -1,4 +1,4 @@
-"""From what a probe's passes found to its result: tables, and what their numbers mean."""
+"""Build the result tables, metrics and protocol of `mlscale quant probe`."""
 
 from __future__ import annotations
 
@@ -8,25 +8,30 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.numbers import counted
 from mlscale.core.results import Metric
-from mlscale.quant.analysis.damage import POSITIONS, PREDICTED, TOKENS, parts_of
-from mlscale.quant.analysis.inputs import LARGEST_SHARE
-from mlscale.quant.analysis.inputs import MOST_ROWS as MOST_INPUT_ROWS
+from mlscale.quant.analysis.damage import (
+    GRADIENT_RANKING,
+    GRADIENT_TOKEN_BUDGET,
+    MAX_GRADIENT_SEQ_LEN,
+    parts_of,
+)
+from mlscale.quant.analysis.inputs import LARGEST_ROWS_FRACTION
+from mlscale.quant.analysis.inputs import MAX_INPUT_SAMPLE_ROWS as MOST_INPUT_ROWS
 from mlscale.quant.analysis.outputs import BITSANDBYTES
-from mlscale.quant.analysis.outputs import MOST_ROWS as MOST_OUTPUT_ROWS
+from mlscale.quant.analysis.outputs import MAX_OUTPUT_SAMPLE_ROWS as MOST_OUTPUT_ROWS
 from mlscale.quant.analysis.prober import JUDGED
-from mlscale.quant.calibration.examples import ANSWER, size_of
-from mlscale.quant.metrics.outputs import unless_exact
+from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, estimate_num_tokens
+from mlscale.quant.metrics.outputs import none_if_lossless
 from mlscale.quant.metrics.values import (
-    EACH_ROW,
-    POOLING,
-    SHARE_OF_POSITIONS,
-    SHARE_OF_SITES,
-    SMALLEST,
-    TIMES_MEDIAN,
+    KURTOSIS_DEFINITION,
+    MASSIVE_ACTIVATION_MEDIAN_RATIO,
+    MASSIVE_ACTIVATION_THRESHOLD,
+    OUTLIER_MIN_POSITION_FRACTION,
+    OUTLIER_MIN_SITE_FRACTION,
+    OUTLIER_POOLING_DESCRIPTION,
     gain_std,
     spectral_norm,
 )
-from mlscale.quant.probe.advice import remedy
+from mlscale.quant.probe.advice import choose_remedy
 from mlscale.quant.probe.weights import SPECTRAL_TOLERANCE
 from mlscale.quant.schemes.llm_int8 import THRESHOLD
 from mlscale.quant.schemes.plain import GROUP
@@ -44,10 +49,10 @@ if TYPE_CHECKING:
 
 
 Row = dict[str, Any]
-WORST_SITES = 3
+NUM_HEATMAP_SITES = 3
 
 
-def layer_rows(
+def build_layer_rows(
     prober: Prober,
     calibration: Calibration,
     outputs: OutputPass,
@@ -55,26 +60,26 @@ def layer_rows(
     *,
     floor_db: float,
 ) -> list[Row]:
-    """Return a row for each matrix, in the order of the model.
+    """Build the `layers` table: one row per linear layer, in model order.
 
     Args:
-        prober: Of the model.
-        calibration: Of the first pass.
-        outputs: Of the second.
-        scores: By name, what matrices are ranked by; the largest is the worst.
-        floor_db: Ratio below which a matrix needs a remedy.
+        prober: Prober of the model.
+        calibration: Input statistics from the first pass.
+        outputs: Output SQNR from the second pass.
+        scores: Sensitivity score of each layer; higher is more sensitive.
+        floor_db: SQNR threshold below which a layer needs a remedy.
     """
-    ranks = {name: place for place, name in enumerate(ranked(scores), start=1)}
+    ranks = {name: rank for rank, name in enumerate(ranked(scores), start=1)}
     rows = []
     for name, linear in prober.linears.items():
-        found, sqnr_db = calibration.inputs.by_name[name], outputs.by_name[name].db()
+        input_stats, sqnr_db = calibration.inputs.by_name[name], outputs.by_name[name].db()
         bitsandbytes_db = sqnr_db.pop(BITSANDBYTES, None)
         norm = prober.wiring.fed_by[name]
         gains_I = prober.wiring.gains.get(norm)
         row = {
             "name": name,
             "kind": linear.kind,
-            "rows_in": found.num_rows,
+            "rows_in": input_stats.num_rows,
             "rows_sampled": outputs.by_name[name].num_sampled,
             "features_in": linear.weight.shape[1],
             "features_out": linear.weight.shape[0],
@@ -82,13 +87,13 @@ def layer_rows(
             "fed_by": norm,
             "sqnr_db": sqnr_db,
             "bitsandbytes_db": bitsandbytes_db,
-            **found.row(),
+            **input_stats.row(),
             "gain_std": None if gains_I is None else gain_std(gains_I),
             "spectral_norm": spectral_norm(linear.weight, tolerance=SPECTRAL_TOLERANCE),
             "rank_score": scores[name],
             "rank": ranks[name],
             "kl": None,
-            "remedy": remedy(sqnr_db, floor_db) if sqnr_db else None,
+            "remedy": choose_remedy(sqnr_db, floor_db) if sqnr_db else None,
             "keep": False,
         }
         rows.append(row)
@@ -96,34 +101,34 @@ def layer_rows(
 
 
 def ranked(scores: Mapping[str, float]) -> list[str]:
-    """Return names by their scores, the largest first; those without a number are the worst."""
+    """Sort layer names by descending sensitivity score, with NaN scores first."""
     return sorted(scores, key=lambda name: -math.inf if math.isnan(scores[name]) else -scores[name])
 
 
-def outlier_rows(inputs: InputPass) -> list[Row]:
-    """Return what each rule finds at the sites, pooled in both ways."""
+def build_outlier_rows(inputs: InputPass) -> list[Row]:
+    """Build the `outliers` table: each rule's outlier features, pooled and per site."""
     return [
         {
             "rule": rule,
             "sites": len(inputs.sites),
-            "pooled": [asdict(one) for one in found.pooled()],
-            "any_site": [asdict(one) for one in found.any_site()],
+            "pooled": [asdict(feature) for feature in counts.pooled()],
+            "any_site": [asdict(feature) for feature in counts.any_site()],
         }
-        for rule, found in inputs.outliers.items()
+        for rule, counts in inputs.outliers.items()
     ]
 
 
-def site_rows(
+def select_heatmap_rows(
     rows: Sequence[Row], groups: Sequence[Collection[str]], scheme: str, num_sequences: int
 ) -> list[Row]:
-    """Return the rows of the worst matrices, one of those that are fed the same.
+    """Select the lowest-SQNR layers for activation heatmaps, at most one per shared input.
 
     Args:
-        rows: Of all matrices.
-        groups: Names of matrices that are fed the same.
-        scheme: By whose ratio they are the worst.
-        num_sequences: How many were run; what is fed one token of each, as poolers are, has no
-            positions to show.
+        rows: Rows of the `layers` table.
+        groups: Groups of layers that share an input.
+        scheme: Scheme whose SQNR orders the layers.
+        num_sequences: Number of calibration sequences. Layers that see one token per sequence, such
+            as poolers, have no positions to plot and are skipped.
     """
     group_of = {name: index for index, group in enumerate(groups) for name in group}
     worst: dict[int, Row] = {}
@@ -131,28 +136,28 @@ def site_rows(
     measured = [row for row in measured if row["rows_in"] > num_sequences]
     for row in sorted(measured, key=lambda row: row["sqnr_db"][scheme]):
         worst.setdefault(group_of[row["name"]], row)
-    return list(worst.values())[:WORST_SITES]
+    return list(worst.values())[:NUM_HEATMAP_SITES]
 
 
-def coverage_table(coverage: Coverage, rows: Sequence[Row]) -> dict[str, Any]:
-    """Return what share of a model its matrices are, and what was left out."""
-    left: dict[str, int] = {}
-    for one in coverage.left_out:
-        left[one.why] = left.get(one.why, 0) + one.num_weights
+def build_coverage_table(coverage: Coverage, rows: Sequence[Row]) -> dict[str, Any]:
+    """Build the `coverage` table: the fraction of weights analyzed, and the excluded weights."""
+    excluded: dict[str, int] = {}
+    for exclusion in coverage.left_out:
+        excluded[exclusion.why] = excluded.get(exclusion.why, 0) + exclusion.num_weights
     unseen = [row for row in rows if not row["calls"]]
     return {
         "linears": len(coverage.linears),
         "covered_weights": coverage.covered_weights,
         "missed_weights": coverage.missed_weights,
         "share": coverage.share,
-        "left_out": left,
+        "left_out": excluded,
         "unseen": [row["name"] for row in unseen],
         "unseen_weights": sum(row["features_in"] * row["features_out"] for row in unseen),
     }
 
 
-def metrics_of(tables: dict[str, Any], num_sequences: int) -> dict[str, Metric]:
-    """Return the headline numbers: the whole model's, and the mean and worst matrix's."""
+def compute_probe_metrics(tables: dict[str, Any], num_sequences: int) -> dict[str, Metric]:
+    """Compute the headline metrics: end-to-end error, mean and minimum layer SQNR, coverage."""
     metrics = {}
     for row in tables["model"]:
         if row["scheme"] != JUDGED:
@@ -171,7 +176,7 @@ def metrics_of(tables: dict[str, Any], num_sequences: int) -> dict[str, Metric]:
         if row["hidden_sqnr_db"] is not None:
             metrics["hidden_sqnr"] = Metric(row["hidden_sqnr_db"], "dB", num_sequences)
     ratios = [row["sqnr_db"][JUDGED] for row in tables["layers"] if JUDGED in row["sqnr_db"]]
-    inexact = [ratio for ratio in ratios if unless_exact(ratio) is not None]
+    inexact = [ratio for ratio in ratios if none_if_lossless(ratio) is not None]
     if inexact:
         metrics["mean_sqnr"] = Metric(sum(inexact) / len(inexact), "dB", len(inexact))
         metrics["worst_sqnr"] = Metric(min(inexact), "dB", len(ratios))
@@ -179,7 +184,7 @@ def metrics_of(tables: dict[str, Any], num_sequences: int) -> dict[str, Metric]:
     return metrics
 
 
-def protocol_of(
+def build_probe_protocol(
     checkpoint: Checkpoint,
     examples: Examples,
     prober: Prober,
@@ -187,15 +192,18 @@ def protocol_of(
     ranking: str,
     schemes: Sequence[str],
 ) -> dict[str, Any]:
-    """Return the conditions and conventions that a probe's numbers hold under."""
-    ranked_on = f"the first {POSITIONS} positions of sequences until {TOKENS} are run"
+    """Build the result's protocol: the measurement conditions and metric definitions."""
+    ranked_on = (
+        f"the first {MAX_GRADIENT_SEQ_LEN} positions of each sequence, up to "
+        f"{GRADIENT_TOKEN_BUDGET} tokens in total"
+    )
     if examples.kind == "batches":
         ranked_on = f"the first {counted(len(parts_of(examples)), 'batch', 'batches')}"
     return {
         "checkpoint": checkpoint.kind,
         "family": checkpoint.family,
         "model": type(checkpoint.model).__name__,
-        "weights": checkpoint.weights_note or "as they are in the file",
+        "weights": checkpoint.weights_note or "as stored in the checkpoint",
         "weights_only": None,
         "identification": asdict(checkpoint.identification),
         "output": prober.kind,
@@ -203,29 +211,37 @@ def protocol_of(
         "tokens": {
             "kind": examples.kind,
             "sequences": examples.num_examples,
-            "length": max(1, *map(size_of, examples.inputs)),
+            "length": max(1, *map(estimate_num_tokens, examples.inputs)),
             "num_tokens": examples.num_positions,
-            "masked": bool(examples.targets) and ANSWER not in examples.inputs[0],
+            "masked": bool(examples.targets) and DECODER_INPUT_IDS_KEY not in examples.inputs[0],
         },
         "schemes": list(schemes),
         "judged": JUDGED,
         "ranking": ranking,
         "ranking_warning": _get_ranking_warning(checkpoint, examples),
-        "ranking_predicted": PREDICTED,
+        "ranking_predicted": GRADIENT_RANKING,
         "ranked_on": f"{ranked_on}, w8a8 errors",
         "sqnr": "10 log10(sum y^2 / sum (y - y')^2) of outputs without bias",
         "sqnr_rows": (
-            f"at most {MOST_OUTPUT_ROWS} a call: the largest {LARGEST_SHARE:.0%} of them as they "
-            "are, the others drawn and weighted"
+            f"at most {MOST_OUTPUT_ROWS} rows per call: {LARGEST_ROWS_FRACTION:.0%} are the "
+            "largest rows, "
+            "and the rest are a weighted random sample"
         ),
-        "input_rows": f"means over at most {MOST_INPUT_ROWS} drawn rows a call; maxima over all",
-        "kurtosis": EACH_ROW,
+        "input_rows": (
+            f"means over at most {MOST_INPUT_ROWS} sampled rows per call; maxima over all rows"
+        ),
+        "kurtosis": KURTOSIS_DEFINITION,
         "outlier_rule": (
-            f"{SHARE_OF_SITES:.0%} of sites and {SHARE_OF_POSITIONS:.0%} of positions, {POOLING}; "
-            "sites: inputs of layers that a norm feeds, one of those fed the same"
+            f"at least {OUTLIER_MIN_SITE_FRACTION:.0%} of sites and "
+            f"{OUTLIER_MIN_POSITION_FRACTION:.0%} of positions, "
+            f"{OUTLIER_POOLING_DESCRIPTION}; a site is a distinct linear-layer input that comes "
+            "from a normalization "
+            "layer"
         ),
         "massive_rule": (
-            f"beyond {SMALLEST:g} and {TIMES_MEDIAN:g} medians, in the outputs of layers"
+            f"block outputs with a magnitude above {MASSIVE_ACTIVATION_THRESHOLD:g} and above "
+            f"{MASSIVE_ACTIVATION_MEDIAN_RATIO:g} times "
+            "the median"
         ),
         "llm_int8_threshold": THRESHOLD,
         "smoothquant_alpha": ALPHA,

@@ -1,4 +1,4 @@
-"""`mlscale quant probe`: which matrices of a checkpoint int8 would hurt, why, and what to do."""
+"""`mlscale quant probe`: find the layers that are sensitive to quantization, and why."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from mlscale.core.devices import choice_in_words
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.results import Result
-from mlscale.quant.analysis.damage import PREDICTED, parts_of
+from mlscale.quant.analysis.damage import GRADIENT_RANKING, parts_of
 from mlscale.quant.analysis.outputs import BITSANDBYTES
 from mlscale.quant.analysis.prober import JUDGED, Prober, Steps
-from mlscale.quant.analysis.sweep import sweep
+from mlscale.quant.analysis.sweep import run_sensitivity_sweep
 from mlscale.quant.calibration.load import examples_of
 from mlscale.quant.custom.batches import UserBatches
 from mlscale.quant.custom.factory import load_custom_model
 from mlscale.quant.custom.forward import make_custom_forward
 from mlscale.quant.loading.load import read_checkpoint
-from mlscale.quant.probe.advice import advise
+from mlscale.quant.probe.advice import write_advice
 from mlscale.quant.probe.results import (
-    coverage_table,
-    layer_rows,
-    metrics_of,
-    outlier_rows,
-    protocol_of,
-    site_rows,
+    build_coverage_table,
+    build_layer_rows,
+    build_outlier_rows,
+    build_probe_protocol,
+    compute_probe_metrics,
+    select_heatmap_rows,
 )
-from mlscale.quant.probe.weights import probe_weights, weight_metrics, weight_tables
+from mlscale.quant.probe.weights import build_weight_tables, compute_weight_metrics, probe_weights
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 
 if TYPE_CHECKING:
@@ -36,26 +36,26 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.probe.config import ProbeConfig
 
-WHOLE_MODEL = ("w8a8", "llm-int8", "smoothquant")
-WHOLE_MODEL_FULL = (
+END_TO_END_SCHEMES = ("w8a8", "llm-int8", "smoothquant")
+FULL_END_TO_END_SCHEMES = (
     "w8",
     "a8",
-    *WHOLE_MODEL,
+    *END_TO_END_SCHEMES,
     "per-tensor",
     "hadamard",
     "fp8",
     "w4-column",
     "w4-group",
 )
-BY_RATIO = "output SQNR under w8a8"
+SQNR_RANKING = "output SQNR under w8a8"
 
 
 def run(config: ProbeConfig, run: Run) -> Result:
-    """Probe a checkpoint, or its weights alone where its model is not known.
+    """Analyze a checkpoint's quantization error, using only its weights if it cannot be run.
 
     Raises:
-        UserError: The checkpoint or the text cannot be used, or no matrix is covered.
-        WorkFailed: The exact model's numbers are not finite.
+        UserError: The checkpoint or calibration data is invalid, or no layer can be analyzed.
+        WorkFailed: The unquantized model produces non-finite values.
     """
     track_inputs([config.text, config.images, config.audio, config.model_config])
     examples: Examples | None = None
@@ -83,13 +83,13 @@ def run(config: ProbeConfig, run: Run) -> Result:
 def probe_model(
     config: ProbeConfig, run: Run, checkpoint: Checkpoint, examples: Examples
 ) -> Result:
-    """Probe the model of a checkpoint on examples.
+    """Analyze the quantization error of a checkpoint's model on calibration data.
 
     Raises:
-        UserError: No matrix is covered, or the model does not run on the examples.
-        WorkFailed: The exact model's numbers are not finite.
+        UserError: No layer can be analyzed, or the model fails on the calibration data.
+        WorkFailed: The unquantized model produces non-finite values.
     """
-    assert checkpoint.model is not None  # noqa: S101 - the caller looked
+    assert checkpoint.model is not None  # noqa: S101 - checked by the caller
     steps = Steps(run)
     forward = None
     if isinstance(examples, UserBatches):
@@ -104,45 +104,46 @@ def probe_model(
             "layers must be applied by F.linear, F.conv1d, F.conv2d or a matrix product",
         )
     schemes = FULL_SCHEMES if config.full else DEFAULT_SCHEMES
-    whole = WHOLE_MODEL_FULL if config.full else WHOLE_MODEL
-    steps.total = (2 + len(whole)) * prober.num_batches() + len(parts_of(examples)) + 1
-    weights = weight_tables(checkpoint)
+    end_to_end_schemes = FULL_END_TO_END_SCHEMES if config.full else END_TO_END_SCHEMES
+    steps.total = (2 + len(end_to_end_schemes)) * prober.num_batches() + len(parts_of(examples)) + 1
+    weights = build_weight_tables(checkpoint)
     steps("weight statistics")
 
-    # What matrices are fed; then what comes out of them, and of the model, when they are rounded
+    # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
     calibration = prober.calibrate()
     outputs, comparisons = prober.measure(
-        calibration, schemes=(*schemes, BITSANDBYTES), whole=whole
+        calibration, schemes=(*schemes, BITSANDBYTES), whole=end_to_end_schemes
     )
 
-    # Matrices by the damage that rounding each alone does: predicted, and measured if asked for
-    scores, ranking = _scores(prober, outputs, run, config.seed)
-    rows = layer_rows(prober, calibration, outputs, scores, floor_db=config.floor_db)
+    # Rank layers by predicted sensitivity, and measure it directly with --sweep.
+    scores, ranking = _compute_sensitivity_scores(prober, outputs, run, config.seed)
+    rows = build_layer_rows(prober, calibration, outputs, scores, floor_db=config.floor_db)
     additivity = None
     if config.sweep:
-        additivity = sweep(prober, calibration, rows, run, config.sweep_sequences)
+        additivity = run_sensitivity_sweep(prober, calibration, rows, run, config.sweep_sequences)
 
-    # What to do about the worst, and what those are fed
-    advice = advise(
+    # Recommend remedies and record the input activations of the lowest-SQNR layers.
+    advice = write_advice(
         prober, calibration, rows, run, target=config.target_kl, floor_db=config.floor_db
     )
-    worst = site_rows(rows, prober.wiring.groups(), JUDGED, examples.num_examples)
-    maps = prober.excerpts([row["name"] for row in worst])
+    worst = select_heatmap_rows(rows, prober.wiring.groups(), JUDGED, examples.num_examples)
+    heatmaps = prober.excerpts([row["name"] for row in worst])
 
-    coverage = coverage_table(prober.coverage, rows)
+    coverage = build_coverage_table(prober.coverage, rows)
     if unseen := coverage["unseen"]:
         share = coverage["unseen_weights"] / coverage["covered_weights"]
         run.note(
-            f"{len(unseen)} matrices ({100 * share:.1f} % of covered weights) were never used, "
-            f"{unseen[0]} among them: nothing is known of their inputs"
+            f"{len(unseen)} layers ({100 * share:.1f}% of the covered weights), including "
+            f"{unseen[0]}, were never called on the calibration data and have no activation "
+            "statistics"
         )
     tables = {
         "layers": rows,
-        "model": [{"scheme": name, **one.row()} for name, one in comparisons.items()],
-        "outliers": outlier_rows(calibration.inputs),
+        "model": [{"scheme": name, **comparison.row()} for name, comparison in comparisons.items()],
+        "outliers": build_outlier_rows(calibration.inputs),
         "massive": calibration.residual.massive(),
         "residual": calibration.residual.largest(),
-        "sites": [{"name": name, **one} for name, one in maps.items()],
+        "sites": [{"name": name, **heatmap} for name, heatmap in heatmaps.items()],
         "advice": advice,
         "coverage": coverage,
         "additivity": additivity,
@@ -150,19 +151,24 @@ def probe_model(
     }
     return Result(
         study=run.study,
-        metrics=metrics_of(tables, examples.num_examples) | weight_metrics(prober.coverage),
-        protocol=protocol_of(checkpoint, examples, prober, ranking=ranking, schemes=schemes),
+        metrics=compute_probe_metrics(tables, examples.num_examples)
+        | compute_weight_metrics(prober.coverage),
+        protocol=build_probe_protocol(
+            checkpoint, examples, prober, ranking=ranking, schemes=schemes
+        ),
         tables=tables,
     )
 
 
-def _scores(
+def _compute_sensitivity_scores(
     prober: Prober, outputs: OutputPass, run: Run, seed: int
 ) -> tuple[dict[str, float], str]:
-    """Return what matrices are ranked by, by name, and what that is."""
+    """Return each layer's sensitivity score and a description of the ranking method."""
     try:
-        return prober.predict(seed=seed), PREDICTED
+        return prober.predict(seed=seed), GRADIENT_RANKING
     except (RuntimeError, UserError) as error:
-        run.note(f"no gradients, so matrices are ranked by {BY_RATIO}: {error}")
-        ratios = {name: one.db() for name, one in outputs.by_name.items()}
-        return {name: -one.get(JUDGED, float("inf")) for name, one in ratios.items()}, BY_RATIO
+        run.note(f"gradients are unavailable, so layers are ranked by {SQNR_RANKING}: {error}")
+        sqnr_by_layer = {name: sqnr.db() for name, sqnr in outputs.by_name.items()}
+        return {
+            name: -sqnr.get(JUDGED, float("inf")) for name, sqnr in sqnr_by_layer.items()
+        }, SQNR_RANKING

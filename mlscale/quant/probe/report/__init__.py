@@ -1,1 +1,1 @@
-"""The page of a probe."""
+"""HTML report of `mlscale quant probe`."""

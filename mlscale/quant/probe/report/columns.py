@@ -1,4 +1,4 @@
-"""Tables of a probe's page: every column beside what its cells are taken from."""
+"""Table helpers for the probe report. A column spec pairs a header with a cell getter."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any, TypeAlias
 from mlscale.core.report.blocks import Cell, Column, SortableTable
 
 Row = dict[str, Any]
-Spec: TypeAlias = tuple[Column, Callable[[Row], Cell]]
+ColumnSpec: TypeAlias = tuple[Column, Callable[[Row], Cell]]
 
 
-def table_of(caption: str, rows: Sequence[Row], specs: Sequence[Spec]) -> SortableTable:
-    """Return a table of rows of a result."""
+def build_table(caption: str, rows: Sequence[Row], specs: Sequence[ColumnSpec]) -> SortableTable:
+    """Build a sortable table from result rows and column specs."""
     return SortableTable(
         caption=caption,
         columns=tuple(column for column, _ in specs),
@@ -20,21 +20,21 @@ def table_of(caption: str, rows: Sequence[Row], specs: Sequence[Spec]) -> Sortab
     )
 
 
-def get(key: str) -> Callable[[Row], Cell]:
-    """Return what takes a row's value as a cell."""
+def cell_getter(key: str) -> Callable[[Row], Cell]:
+    """Return a function that reads `key` from a result row."""
     return lambda row: row[key]
 
 
-def count(name: str, key: str, help: str = "") -> Spec:  # noqa: A002 - as Column's own
-    """Return a column of whole numbers."""
-    return Column(name, "number", 0, help), get(key)
+def integer_column(name: str, key: str, help: str = "") -> ColumnSpec:  # noqa: A002 - matches Column.help
+    """Return a column spec for an integer field."""
+    return Column(name, "number", 0, help), cell_getter(key)
 
 
-def number(name: str, key: str, help: str = "", short: str = "") -> Spec:  # noqa: A002 - the same
-    """Return a column of numbers of any size."""
-    return Column(name, "magnitude", 3, help, short), get(key)
+def float_column(name: str, key: str, help: str = "", short: str = "") -> ColumnSpec:  # noqa: A002
+    """Return a column spec for a float field, shown with three significant digits."""
+    return Column(name, "magnitude", 3, help, short), cell_getter(key)
 
 
-def ratio(scheme: str, key: str, help: str = "", short: str = "") -> Spec:  # noqa: A002 - the same
-    """Return a column of the ratios that rows have under `key` for a scheme."""
+def sqnr_column(scheme: str, key: str, help: str = "", short: str = "") -> ColumnSpec:  # noqa: A002
+    """Return a column spec for the SQNR of one scheme, read from `row[key][scheme]`."""
     return Column(f"{scheme}, dB", "number", 1, help, short), lambda row: row[key].get(scheme)

@@ -1,4 +1,4 @@
-"""Describing where a checkpoint's config and tokenizer came from, for the terminal and report."""
+"""Describe where a checkpoint's config and tokenizer came from, for the terminal and report."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from mlscale.core.report.blocks import Facts, Section
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-HEADS_METHODS = {
+HEAD_COUNT_METHOD_LABELS = {
     "loss": "inferred from the lowest loss",
     "weights": "inferred from the block structure of the weights",
     "assumed": "ASSUMED, since the weights do not reveal it",
 }
-LOCAL_CONFIGS = (None, "config.json", "the GGUF file")
-LOCAL_TOKENIZERS = (None, "the files next to the checkpoint", "the GGUF file")
+LOCAL_CONFIG_SOURCES = (None, "config.json", "the GGUF file")
+LOCAL_TOKENIZER_SOURCES = (None, "the files next to the checkpoint", "the GGUF file")
 
 
 def describe_identification(identification: Mapping[str, Any]) -> list[str]:
-    """Return one line per inferred fact; none if the checkpoint came with everything."""
+    """Return one line per inferred model property; empty if nothing had to be inferred."""
     return [f"{name}: {value}" for name, value in _collect_facts(identification).items()]
 
 
-def identification_section(protocol: Mapping[str, Any]) -> list[Section]:
-    """Return the report section on what was inferred, if anything was."""
+def build_identification_section(protocol: Mapping[str, Any]) -> list[Section]:
+    """Build the report section on inferred model properties, if there are any."""
     facts = _collect_facts(protocol.get("identification") or {})
     return [Section("Model identification", (Facts(facts),))] if facts else []
 
@@ -34,12 +34,14 @@ def _collect_facts(identification: Mapping[str, Any]) -> dict[str, str]:
     base_model, config = identification.get("base_model"), identification.get("config_source")
     if base_model:
         facts["base model"] = f"{base_model}, {identification['base_model_method']}"
-    if config not in LOCAL_CONFIGS:
+    if config not in LOCAL_CONFIG_SOURCES:
         facts["architecture"] = f"from {config}"
     if method := identification.get("heads_method"):
-        facts["attention heads"] = f"{identification['num_heads']}, {HEADS_METHODS[method]}"
+        facts["attention heads"] = (
+            f"{identification['num_heads']}, {HEAD_COUNT_METHOD_LABELS[method]}"
+        )
     source = identification.get("tokenizer_source")
-    if source not in LOCAL_TOKENIZERS or identification.get("confirmed_by"):
+    if source not in LOCAL_TOKENIZER_SOURCES or identification.get("confirmed_by"):
         facts["preprocessing"] = f"from {source}, {_describe_evidence(identification)}"
     return facts
 

@@ -1,4 +1,4 @@
-"""Matrices by rank, and what to do about the worst of them."""
+"""Report sections on layer sensitivity and recommended remedies."""
 
 from __future__ import annotations
 
@@ -17,10 +17,24 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.numbers import counted, fixed, magnitude
-from mlscale.quant.probe.report.columns import Row, Spec, count, get, number, ratio, table_of
-from mlscale.quant.probe.report.figures import paint_predictions
-from mlscale.quant.probe.report.maps import inside, place_of
-from mlscale.quant.probe.report.schemes import DAMAGES, REMEDIES, db, is_predicted, schemes_of
+from mlscale.quant.probe.report.columns import (
+    ColumnSpec,
+    Row,
+    build_table,
+    cell_getter,
+    float_column,
+    integer_column,
+    sqnr_column,
+)
+from mlscale.quant.probe.report.figures import plot_predicted_vs_measured
+from mlscale.quant.probe.report.maps import abbreviate_block_prefix, split_layer_name
+from mlscale.quant.probe.report.schemes import (
+    ERROR_METRIC_LABELS,
+    REMEDY_DESCRIPTIONS,
+    format_db,
+    has_predicted_ranking,
+    list_measured_schemes,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -28,216 +42,229 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 
-WORST = 10
-REMEDIAL = {"w8a8": "w8a8, dB", "llm-int8": "llm-int8", "smoothquant": "smooth"}
-"""Schemes that decide on a remedy, with what a terminal calls them."""
+NUM_TOP_LAYERS = 10
+REMEDY_SCHEME_HEADERS = {"w8a8": "w8a8, dB", "llm-int8": "llm-int8", "smoothquant": "smooth"}
+"""Terminal column headers of the schemes that determine a layer's remedy."""
 
 
-def by_rank(rows: Sequence[Row]) -> list[Row]:
-    """Return matrices from the worst on."""
+def sort_by_rank(rows: Sequence[Row]) -> list[Row]:
+    """Sort layer rows from most to least sensitive."""
     return sorted(rows, key=lambda row: row["rank"])
 
 
 def worst_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTable:
-    """Return the ten worst matrices, of those that the text used."""
-    worst = [row for row in by_rank(rows) if row["calls"] and row["sqnr_db"]][:WORST]
-    specs: list[Spec] = [
-        (Column("matrix", short="worst matrices"), get("name")),
-        (Column("remedy", help="cheapest that helps", short="remedy"), _remedy),
-        *_ratios(rows, REMEDIAL),
-        *_damage(rows, protocol),
-        number("crest", "crest", "largest over root mean square"),
-        (Column("fed by", "long", help="…: within the same layer"), _norm),
+    """Build the table of the ten most sensitive layers that the calibration data reached."""
+    worst = [row for row in sort_by_rank(rows) if row["calls"] and row["sqnr_db"]][:NUM_TOP_LAYERS]
+    specs: list[ColumnSpec] = [
+        (Column("layer", short="most sensitive layers"), cell_getter("name")),
+        (Column("remedy", help="cheapest sufficient option", short="remedy"), _format_remedy),
+        *_build_sqnr_columns(rows, REMEDY_SCHEME_HEADERS),
+        *_build_error_columns(rows, protocol),
+        float_column("crest factor", "crest", "max |x| / RMS of the input"),
+        (Column("input from", "long", help="… marks the same block"), _format_input_source),
     ]
     caption = f"Ranked by {protocol.get('ranking', '')}."
     if warning := protocol.get("ranking_warning"):
         caption += f" Warning: {warning}."
-    return table_of(caption, worst, specs)
+    return build_table(caption, worst, specs)
 
 
-def ranked_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTable:
-    """Return all matrices by rank, with all that was measured of them."""
-    specs: list[Spec] = [
-        (Column("matrix"), get("name")),
-        count("rank", "rank"),
-        (Column("remedy", help="cheapest that helps"), _remedy),
-        *_ratios(rows, schemes_of(rows)),
-        *_damage(rows, protocol),
-        *_MEASURES,
-        (Column("kind"), get("kind")),
-        count("features in", "features_in"),
-        count("features out", "features_out"),
-        count("calls", "calls", "a sequence"),
-        count("rows", "rows_in", "tokens that came in"),
-        count("rows compared", "rows_sampled", "behind the SQNR"),
-        (Column("fed by", "long"), get("fed_by")),
+def build_all_layers_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTable:
+    """Build the table of all layers and their statistics, in rank order."""
+    specs: list[ColumnSpec] = [
+        (Column("layer"), cell_getter("name")),
+        integer_column("rank", "rank"),
+        (Column("remedy", help="cheapest sufficient option"), _format_remedy),
+        *_build_sqnr_columns(rows, list_measured_schemes(rows)),
+        *_build_error_columns(rows, protocol),
+        *_STATISTIC_COLUMNS,
+        (Column("kind"), cell_getter("kind")),
+        integer_column("input features", "features_in"),
+        integer_column("output features", "features_out"),
+        integer_column("calls", "calls", "per forward pass"),
+        integer_column("input rows", "rows_in", "tokens seen"),
+        integer_column("sampled rows", "rows_sampled", "used to estimate the SQNR"),
+        (Column("input from", "long"), cell_getter("fed_by")),
     ]
     caption = (
-        f"All {len(rows)} matrices, ranked by {protocol.get('ranking', '')}. SQNR in dB by scheme; "
-        "a dash: exact, or not measured."
+        f"All {len(rows)} linear layers, ranked by {protocol.get('ranking', '')}. SQNR is in dB. "
+        "A dash means no error or not measured."
     )
-    return table_of(caption, by_rank(rows), specs)
+    return build_table(caption, sort_by_rank(rows), specs)
 
 
-def ranking(
+def build_ranking_section(
     run: Run,
     rows: Sequence[Row],
     additivity: Mapping[str, Any] | None,
     protocol: Mapping[str, Any],
 ) -> list[Section]:
-    """Return how good the ranking is, where the damage of each matrix alone was measured."""
+    """Build the section that compares the ranking with the sensitivity measured by `--sweep`."""
     if not additivity:
         return []
-    damage = DAMAGES.get(protocol.get("output", ""), "damage")
+    metric_name = ERROR_METRIC_LABELS.get(protocol.get("output", ""), "quantization error")
     facts = Facts(
         {
-            "rank correlation": f"{fixed(additivity['rank_correlation'])} (Spearman) of the "
-            "ranking with what each matrix does alone",
-            "sum of all alone": f"{magnitude(additivity['sum_alone'])} ({damage})",
-            "all together": magnitude(additivity["together"]),
-            "measured on": f"{additivity['sequences']} of the sequences",
+            "rank correlation": (
+                f"{fixed(additivity['rank_correlation'])} (Spearman) between the ranking and the "
+                "measured sensitivity"
+            ),
+            "sum of single-layer errors": f"{magnitude(additivity['sum_alone'])} ({metric_name})",
+            "error with all layers quantized": magnitude(additivity["together"]),
+            "sequences used": str(additivity["sequences"]),
         }
     )
     points = [row for row in rows if (row["kl"] or 0) > 0 and (row["rank_score"] or 0) > 0]
-    if not is_predicted(protocol) or not points:
-        return [Section("How good the ranking is", (facts,))]
+    if not has_predicted_ranking(protocol) or not points:
+        return [Section("Ranking accuracy", (facts,))]
     svg = draw(
         run,
         "predictions",
-        functools.partial(paint_predictions, rows=points, title=damage),
+        functools.partial(plot_predicted_vs_measured, rows=points, title=metric_name),
         height_in=3.8,
     )
     figure = FigureBlock(
         svg=svg,
-        caption="Each matrix: the damage that was predicted against that of rounding it alone. "
-        "Dotted: where they are equal.",
-        alt="Predicted against measured damage",
+        caption=(
+            "Predicted and measured error when one layer is quantized at a time. Each point is a "
+            "layer, and the dotted line marks equality."
+        ),
+        alt="Predicted versus measured layer sensitivity",
     )
-    return [Section("How good the ranking is", (figure, facts))]
+    return [Section("Ranking accuracy", (figure, facts))]
 
 
-def _ratios(rows: Sequence[Row], schemes: Iterable[str]) -> list[Spec]:
-    known = schemes_of(rows)
+def _build_sqnr_columns(rows: Sequence[Row], schemes: Iterable[str]) -> list[ColumnSpec]:
+    known = list_measured_schemes(rows)
     return [
-        ratio(scheme, "sqnr_db", "SQNR of the output", REMEDIAL.get(scheme, ""))
+        sqnr_column(scheme, "sqnr_db", "output SQNR", REMEDY_SCHEME_HEADERS.get(scheme, ""))
         for scheme in schemes
         if scheme in known
     ]
 
 
-def _damage(rows: Sequence[Row], protocol: Mapping[str, Any]) -> list[Spec]:
-    unit = DAMAGES.get(protocol.get("output", ""), "")
-    specs: list[Spec] = []
-    if is_predicted(protocol):
-        specs.append(number("predicted damage", "rank_score", unit, "damage"))
+def _build_error_columns(rows: Sequence[Row], protocol: Mapping[str, Any]) -> list[ColumnSpec]:
+    unit = ERROR_METRIC_LABELS.get(protocol.get("output", ""), "")
+    specs: list[ColumnSpec] = []
+    if has_predicted_ranking(protocol):
+        specs.append(float_column("predicted error", "rank_score", unit, "pred. error"))
     if any(row["kl"] is not None for row in rows):
-        specs.append(number("damage alone", "kl", f"measured: {unit}", "alone"))
+        specs.append(
+            float_column("measured error", "kl", f"only this layer quantized: {unit}", "measured")
+        )
     return specs
 
 
-def _remedy(row: Row) -> Cell:
+def _format_remedy(row: Row) -> Cell:
     return "keep" if row["keep"] else row["remedy"]
 
 
-def _norm(row: Row) -> Cell:
-    layer, _ = place_of(row["name"])
-    return inside(row["fed_by"], layer)
+def _format_input_source(row: Row) -> Cell:
+    layer, _ = split_layer_name(row["name"])
+    return abbreviate_block_prefix(row["fed_by"], layer)
 
 
-_MEASURES: tuple[Spec, ...] = (
-    number("crest", "crest", "largest over root mean square of a token, mean"),
-    (Column("a8 by crest, dB", "number", 1, "predicted from crest"), get("predicted_a8_db")),
-    number("kurtosis", "kurtosis", "of a token's features, mean over tokens"),
-    number("relative RMSE", "relative_rmse", "of the int8 round trip of inputs"),
-    number("RMSE", "rmse", "of the int8 round trip of inputs"),
-    number("token std", "token_std", "over a token's features, mean over tokens"),
-    number("max |x|", "max_abs", "over all tokens"),
-    count("outlier features", "num_outlier_features", "6.0, this input alone"),
-    number("gain std", "gain_std", "of the norm that feeds it"),
-    number("spectral norm", "spectral_norm"),
+_STATISTIC_COLUMNS: tuple[ColumnSpec, ...] = (
+    float_column("crest factor", "crest", "max |x| / RMS per token, averaged"),
+    (
+        Column("predicted a8, dB", "number", 1, "from the crest factor"),
+        cell_getter("predicted_a8_db"),
+    ),
+    float_column("kurtosis", "kurtosis", "across features, averaged over tokens"),
+    float_column("relative RMSE", "relative_rmse", "of int8-quantized inputs"),
+    float_column("RMSE", "rmse", "of int8-quantized inputs"),
+    float_column("token std", "token_std", "across features, averaged over tokens"),
+    float_column("max |x|", "max_abs", "over all tokens"),
+    integer_column("outlier features", "num_outlier_features", "threshold 6.0, in this input only"),
+    float_column("gain std", "gain_std", "of the preceding normalization layer"),
+    float_column("spectral norm", "spectral_norm"),
 )
 
 
-TOOLS = {
-    "bitsandbytes": "bitsandbytes: arguments of transformers' BitsAndBytesConfig",
-    "torchao": "torchao: arguments of transformers' TorchAoConfig, beside its quant_type",
-    "llm_compressor": "llm-compressor: arguments of its QuantizationModifier",
+TOOL_CAPTIONS = {
+    "bitsandbytes": "bitsandbytes: arguments for BitsAndBytesConfig in Transformers",
+    "torchao": "torchao: arguments for TorchAoConfig in Transformers, in addition to quant_type",
+    "llm_compressor": "llm-compressor: arguments for QuantizationModifier",
 }
 
 
-def what_to_do(
+def build_recommendations_section(
     advice: Mapping[str, Any] | None,
     rows: Sequence[Row],
     protocol: Mapping[str, Any],
     *,
     floor_db: float | None,
 ) -> list[Section]:
-    """Return the advice."""
+    """Build the section with the recommended remedies and the settings for each tool."""
     if not advice:
         return []
-    blocks: list[Any] = [Facts(_verdict(advice, protocol))]
+    blocks: list[Any] = [Facts(_summarize_advice(advice, protocol))]
     if advice["remedies"]:
-        blocks.append(_remedies(advice["remedies"], floor_db))
-    kept = [row for row in by_rank(rows) if row["keep"]]
+        blocks.append(_build_remedies_table(advice["remedies"], floor_db))
+    kept = [row for row in sort_by_rank(rows) if row["keep"]]
     if kept:
-        blocks.append(_kept(kept))
+        blocks.append(_build_kept_layers_table(kept))
     blocks += [
         Snippet(caption=f"{caption} (advice/{name}.json)", text=to_json(advice["settings"][name]))
-        for name, caption in TOOLS.items()
+        for name, caption in TOOL_CAPTIONS.items()
     ]
-    return [Section("What to do", tuple(blocks))]
+    return [Section("Recommendations", tuple(blocks))]
 
 
-def _verdict(advice: Mapping[str, Any], protocol: Mapping[str, Any]) -> dict[str, str]:
+def _summarize_advice(advice: Mapping[str, Any], protocol: Mapping[str, Any]) -> dict[str, str]:
     skipped = advice["skip_modules"]
-    matrices = counted(len(advice["keep"]), "matrix", "matrices")
-    facts = {"to keep in 16 bit": matrices}
+    num_kept = counted(len(advice["keep"]), "layer")
+    facts = {"keep in 16-bit precision": num_kept}
     if skipped:
-        facts["to leave in tools for w8a8"] = (
-            f"{counted(len(skipped), 'module')}: all that w8a8 alone leaves below the "
-            "floor or that the target needs, and heads"
+        facts["skip in W8A8 tools"] = (
+            f"{counted(len(skipped), 'module')}: the heads, and the layers that w8a8 leaves below "
+            "the SQNR threshold or that the error target requires"
         )
     if advice["target"] is None:
         return facts
-    damage = DAMAGES.get(protocol.get("output", ""), "damage")
+    metric_name = ERROR_METRIC_LABELS.get(protocol.get("output", ""), "quantization error")
     verb = "brings" if advice["is_below"] else "does not bring"
-    facts["fewest for the target"] = (
-        f"keeping {matrices} {verb} the whole model below {magnitude(advice['target'])} "
-        f"({damage}): {magnitude(advice['damage'])} measured, "
-        f"{counted(advice['num_measured'], 'set')} tried"
+    facts["error target"] = (
+        f"keeping {num_kept} {verb} the end-to-end error below {magnitude(advice['target'])} "
+        f"({metric_name}): measured {magnitude(advice['damage'])}, "
+        f"{counted(advice['num_measured'], 'candidate set')} evaluated"
     )
     return facts
 
 
-def _remedies(counts: Mapping[str, int], floor_db: float | None) -> SortableTable:
-    goal = "" if floor_db is None else f" to {floor_db:g} dB"
+def _build_remedies_table(counts: Mapping[str, int], floor_db: float | None) -> SortableTable:
+    goal = "the threshold" if floor_db is None else f"{floor_db:g} dB"
     return SortableTable(
-        caption=f"The cheapest remedy that brings the output of a matrix up{goal}.",
-        columns=(Column("remedy"), Column("matrices", "number", 0), Column("what it is", "long")),
-        rows=tuple((name, counts[name], REMEDIES[name]) for name in REMEDIES if name in counts),
+        caption=f"The cheapest remedy that raises each layer's output SQNR to {goal}.",
+        columns=(Column("remedy"), Column("layers", "number", 0), Column("description", "long")),
+        rows=tuple(
+            (name, counts[name], REMEDY_DESCRIPTIONS[name])
+            for name in REMEDY_DESCRIPTIONS
+            if name in counts
+        ),
     )
 
 
-def _kept(rows: Sequence[Row]) -> SortableTable:
-    specs: list[Spec] = [
-        (Column("matrix"), get("name")),
-        count("rank", "rank"),
-        *_ratios(rows, ("w8a8",)),
-        (Column("best remedy, dB"), _best),
-        number("crest", "crest"),
-        (Column("fed by", "long"), get("fed_by")),
+def _build_kept_layers_table(rows: Sequence[Row]) -> SortableTable:
+    specs: list[ColumnSpec] = [
+        (Column("layer"), cell_getter("name")),
+        integer_column("rank", "rank"),
+        *_build_sqnr_columns(rows, ("w8a8",)),
+        (Column("best remedy, dB"), _format_best_remedy),
+        float_column("crest factor", "crest"),
+        (Column("input from", "long"), cell_getter("fed_by")),
     ]
-    return table_of("Matrices to keep in 16 bit, the worst first.", rows, specs)
+    return build_table("Layers to keep in 16-bit precision, most sensitive first.", rows, specs)
 
 
-def _best(row: Row) -> Cell:
-    """Return the scheme, other than 16 bit, that brings a matrix furthest."""
-    tried = {
+def _format_best_remedy(row: Row) -> Cell:
+    """Format the name and SQNR of the 8-bit remedy that gives a layer the highest SQNR."""
+    sqnr_by_remedy = {
         name: value
         for name in ("smoothquant", "llm-int8")
         if (value := row["sqnr_db"].get(name)) is not None
     }
-    if not tried:
+    if not sqnr_by_remedy:
         return None
-    name = max(tried, key=lambda name: tried[name])
-    return f"{name} {db(tried[name])}"
+    name = max(sqnr_by_remedy, key=lambda name: sqnr_by_remedy[name])
+    return f"{name} {format_db(sqnr_by_remedy[name])}"

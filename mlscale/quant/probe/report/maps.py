@@ -1,8 +1,8 @@
-"""Heat maps of layers by their matrices, in the page and as figures.
+"""Heatmaps of per-layer values, as HTML blocks and as figures.
 
-The place of a matrix follows from its name alone: the part with the layer's number ends the row,
-what follows is the column. In `model.layers.3.mlp.down_proj` they are `model.layers.3` and
-`mlp.down_proj`. Colors are the same for a ratio and for the crest that would cause it.
+A layer's cell follows from its name: the prefix up to the block number is the row, and the rest is
+the column. `model.layers.3.mlp.down_proj` is in row `model.layers.3`, column `mlp.down_proj`. A
+crest factor has the same color as the SQNR that it predicts.
 """
 
 from __future__ import annotations
@@ -28,43 +28,48 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 
-EXACT = "exact"
-MOST_ROWS = 160
-"""Of more rows, those with the darkest cells are shown."""
+ZERO_ERROR_LABEL = "exact"
+MAX_HEATMAP_ROWS = 160
+"""Row limit of a heatmap. Above it, only the rows with the darkest cells are shown."""
 
 
-class Values:
-    """A number for each matrix, to color and to write into its cell.
+class HeatmapValues:
+    """Per-layer values of a heatmap, with their color scale and cell text.
 
     Args:
-        by_name: The numbers; None for an output that is exact.
-        scale: What colors stand for.
-        show: From a number to its text.
-        details: What is known of each matrix, in lines.
+        by_name: Value of each layer; None if the layer has no quantization error.
+        scale: Color scale.
+        show: Formats a value for its cell.
+        details: Multiline tooltip of each layer.
     """
 
     def __init__(
         self,
         by_name: Mapping[str, float | None],
-        scale: Scale,
-        show: Callable[[float], str],
+        scale: ColorScale,
+        format_value: Callable[[float], str],
         details: Mapping[str, str],
     ) -> None:
-        self.by_name, self.scale, self.show, self.details = by_name, scale, show, details
+        self.by_name, self.scale, self.format_value, self.details = (
+            by_name,
+            scale,
+            format_value,
+            details,
+        )
 
     def level(self, name: str) -> float | None:
-        """Return how dark a matrix is; None where nothing is known of it."""
+        """Return a layer's color level in [0, 1], or None if the layer was not measured."""
         if name not in self.by_name:
             return None
         value = self.by_name[name]
         return 0.0 if value is None else self.scale.level(value)
 
     def worst(self, names: Sequence[str]) -> str:
-        """Return which of the matrices that share a cell is the darkest."""
+        """Return the name of the darkest layer among those that share a cell."""
         return max(names, key=lambda name: -1.0 if (x := self.level(name)) is None else x)
 
     def cell(self, names: Sequence[str] | None) -> HeatCell | None:
-        """Return the cell of some matrices."""
+        """Build the heatmap cell shared by the given layers."""
         if not names:
             return None
         name = self.worst(names)
@@ -74,145 +79,153 @@ class Values:
         return HeatCell(self.text(name), self.level(name), details)
 
     def text(self, name: str) -> str:
-        """Return what a matrix's cell says."""
+        """Return the text of a layer's cell."""
         if name not in self.by_name:
             return ""
         value = self.by_name[name]
-        return EXACT if value is None else self.show(value)
+        return ZERO_ERROR_LABEL if value is None else self.format_value(value)
 
 
-def heat_map(
-    run: Run, file_name: str, names: Sequence[str], values: Values, *, caption: str
+def render_heatmap(
+    run: Run, file_name: str, names: Sequence[str], values: HeatmapValues, *, caption: str
 ) -> HeatMap:
-    """Draw a map as a figure and return it as a block."""
-    places = grid(names)
-    if len(places.rows) > MOST_ROWS:
-        caption += f" Of {len(places.rows):,} rows the {MOST_ROWS} darkest are shown."
-        places = _worst_rows(places, values)
-    if any(len(shared) > 1 for shared in places.names.values()):
-        caption += " Matrices that differ in a further number, as experts do, share a cell: it "
-        caption += "shows the worst."
-    levels, texts = _figure_cells(places, values)
-    width_in, height_in = map_size_in(places)
+    """Save a heatmap as a figure and return it as a report block."""
+    layout = build_heatmap_layout(names)
+    if len(layout.rows) > MAX_HEATMAP_ROWS:
+        caption += f" Showing the {MAX_HEATMAP_ROWS} darkest of {len(layout.rows):,} rows."
+        layout = _select_darkest_rows(layout, values)
+    if any(len(shared) > 1 for shared in layout.names.values()):
+        caption += (
+            " Layers that differ only in a second index, such as experts, share a cell, which "
+            "shows the worst value."
+        )
+    levels, texts = _collect_cell_values(layout, values)
+    width_in, height_in = get_heatmap_size(layout)
     draw(
         run,
         file_name,
-        functools.partial(paint_map, places=places, levels=levels, texts=texts, scale=values.scale),
+        functools.partial(
+            plot_heatmap, layout=layout, levels=levels, texts=texts, scale=values.scale
+        ),
         height_in=height_in,
         width_in=width_in,
     )
     return HeatMap(
         caption=caption,
-        corner="layer",
-        columns=places.columns,
+        corner="block",
+        columns=layout.columns,
         rows=tuple(
-            (row, tuple(values.cell(places.names.get((row, column))) for column in places.columns))
-            for row in places.rows
+            (row, tuple(values.cell(layout.names.get((row, column))) for column in layout.columns))
+            for row in layout.rows
         ),
         scale=values.scale.legend(),
         scale_title=values.scale.title,
     )
 
 
-def _worst_rows(places: Grid, values: Values) -> Grid:
-    """Return the rows that have the darkest cells, in their order."""
-    darkest = dict.fromkeys(places.rows, -1.0)
-    for (row, _), names in places.names.items():
+def _select_darkest_rows(layout: HeatmapLayout, values: HeatmapValues) -> HeatmapLayout:
+    """Restrict a heatmap layout to its darkest rows, preserving their order."""
+    darkest = dict.fromkeys(layout.rows, -1.0)
+    for (row, _), names in layout.names.items():
         level = values.level(values.worst(names))
         darkest[row] = max(darkest[row], -1.0 if level is None else level)
-    chosen = set(sorted(places.rows, key=lambda row: -darkest[row])[:MOST_ROWS])
-    found = {place: names for place, names in places.names.items() if place[0] in chosen}
-    columns = {column for _, column in found}
-    return Grid(
-        tuple(row for row in places.rows if row in chosen),
-        tuple(column for column in places.columns if column in columns),
-        found,
+    chosen = set(sorted(layout.rows, key=lambda row: -darkest[row])[:MAX_HEATMAP_ROWS])
+    cells = {cell: names for cell, names in layout.names.items() if cell[0] in chosen}
+    columns = {column for _, column in cells}
+    return HeatmapLayout(
+        tuple(row for row in layout.rows if row in chosen),
+        tuple(column for column in layout.columns if column in columns),
+        cells,
     )
 
 
-def _figure_cells(places: Grid, values: Values) -> tuple[list[list[float | None]], list[list[str]]]:
+def _collect_cell_values(
+    layout: HeatmapLayout, values: HeatmapValues
+) -> tuple[list[list[float | None]], list[list[str]]]:
     """Return the levels and texts of all cells, row by row."""
     cells = [
-        [values.cell(places.names.get((row, column))) for column in places.columns]
-        for row in places.rows
+        [values.cell(layout.names.get((row, column))) for column in layout.columns]
+        for row in layout.rows
     ]
     levels = [[None if cell is None else cell.level for cell in row] for row in cells]
     texts = [["" if cell is None else cell.text for cell in row] for row in cells]
     return levels, texts
 
 
-def ratio_values(
+def collect_sqnr_values(
     rows: Sequence[Mapping[str, Any]], key: str, scheme: str
 ) -> dict[str, float | None]:
-    """Return the ratios of matrices under a scheme, of those that were measured."""
+    """Return the SQNR under `scheme` of every layer for which it was measured."""
     return {row["name"]: row[key][scheme] for row in rows if scheme in row[key]}
 
 
-ROW_IN, COLUMN_IN, AROUND_IN, NAMES_IN = 0.2, 0.42, 1.1, 2.6
-LETTER_IN = 0.075
-LABEL_LETTERS = 34
-MISSING = "#f0f0f0"
+ROW_HEIGHT_IN, COLUMN_WIDTH_IN, MARGIN_HEIGHT_IN, LABEL_WIDTH_IN = 0.2, 0.42, 1.1, 2.6
+CHAR_WIDTH_IN = 0.075
+MAX_LABEL_CHARS = 34
+MISSING_CELL_COLOR = "#f0f0f0"
 
 
-def map_size_in(places: Grid) -> tuple[float, float]:
-    """Return how wide and high the figure of a map is."""
-    longest = max(len(label(name)) for name in places.columns)
+def get_heatmap_size(layout: HeatmapLayout) -> tuple[float, float]:
+    """Return the (width, height) of a heatmap figure in inches."""
+    longest = max(len(shorten_label(name)) for name in layout.columns)
     return (
-        max(WIDTH_IN, NAMES_IN + COLUMN_IN * len(places.columns)),
-        AROUND_IN + LETTER_IN * longest + ROW_IN * len(places.rows),
+        max(WIDTH_IN, LABEL_WIDTH_IN + COLUMN_WIDTH_IN * len(layout.columns)),
+        MARGIN_HEIGHT_IN + CHAR_WIDTH_IN * longest + ROW_HEIGHT_IN * len(layout.rows),
     )
 
 
-def label(name: str) -> str:
-    """Return a name as a label: of long ones the end, which tells them apart."""
-    cut = name if len(name) <= LABEL_LETTERS else "…" + name[1 - LABEL_LETTERS :]
-    return short(cut, LABEL_LETTERS)
+def shorten_label(name: str) -> str:
+    """Shorten a layer name for an axis label, keeping its distinctive end."""
+    suffix = name if len(name) <= MAX_LABEL_CHARS else "…" + name[1 - MAX_LABEL_CHARS :]
+    return short(suffix, MAX_LABEL_CHARS)
 
 
-def harm() -> Colormap:
-    """Return the scale of colors as matplotlib's."""
+def make_error_colormap() -> Colormap:
+    """Return the report's error color scale as a Matplotlib colormap."""
     from matplotlib.colors import LinearSegmentedColormap
 
     return LinearSegmentedColormap.from_list("harm", colors.ANCHORS)
 
 
-def paint_map(
+def plot_heatmap(
     figure: Figure,
     *,
-    places: Grid,
+    layout: HeatmapLayout,
     levels: Sequence[Sequence[float | None]],
     texts: Sequence[Sequence[str]],
-    scale: Scale,
+    scale: ColorScale,
 ) -> None:
-    """Paint a map.
+    """Plot a heatmap of per-layer values.
 
     Args:
-        figure: Empty.
-        places: Rows and columns.
-        levels: (rows, columns) how dark cells are; None where there is nothing.
-        texts: (rows, columns) what they say.
-        scale: For the legend.
+        figure: Empty figure to plot on.
+        layout: Row and column layout.
+        levels: (rows, columns) color levels; None for empty cells.
+        texts: (rows, columns) cell labels.
+        scale: Color scale for the legend.
     """
     axes = figure.subplots()
-    axes.set_facecolor(MISSING)
+    axes.set_facecolor(MISSING_CELL_COLOR)
     values = [[math.nan if level is None else level for level in row] for row in levels]
-    picture = axes.pcolormesh(
-        values, cmap=harm(), vmin=0, vmax=1, edgecolors="white", linewidth=0.6
+    mesh = axes.pcolormesh(
+        values, cmap=make_error_colormap(), vmin=0, vmax=1, edgecolors="white", linewidth=0.6
     )
     axes.invert_yaxis()
-    _write(axes, levels, texts)
-    axes.set_yticks([k + 0.5 for k in range(len(places.rows))], [label(r) for r in places.rows])
-    axes.set_xticks([k + 0.5 for k in range(len(places.columns))])
-    axes.set_xticklabels([label(name) for name in places.columns], rotation=90)
+    _annotate_cells(axes, levels, texts)
+    axes.set_yticks(
+        [k + 0.5 for k in range(len(layout.rows))], [shorten_label(r) for r in layout.rows]
+    )
+    axes.set_xticks([k + 0.5 for k in range(len(layout.columns))])
+    axes.set_xticklabels([shorten_label(name) for name in layout.columns], rotation=90)
     axes.xaxis.tick_top()
     bare(axes)
-    bar = figure.colorbar(picture, ax=axes, location="bottom", aspect=40, fraction=0.05, pad=0.02)
+    bar = figure.colorbar(mesh, ax=axes, location="bottom", aspect=40, fraction=0.05, pad=0.02)
     bar.set_ticks([level for level, _ in scale.legend()], labels=[t for _, t in scale.legend()])
     bar.set_label(scale.title)
     bar.outline.set_visible(False)
 
 
-def _write(
+def _annotate_cells(
     axes: Axes, levels: Sequence[Sequence[float | None]], texts: Sequence[Sequence[str]]
 ) -> None:
     for y, row in enumerate(levels):
@@ -223,22 +236,22 @@ def _write(
             )
 
 
-OUTSIDE = "outside layers"
-"""The column of matrices outside of numbered layers."""
-MOST_COLUMNS = 24
-"""With more than these, matrices that differ in a further number, as experts do, share a cell."""
+OUTSIDE_BLOCKS_COLUMN = "outside blocks"
+"""Heatmap column for layers that are not inside a numbered block."""
+MAX_HEATMAP_COLUMNS = 24
+"""Column limit above which layers that differ only in a second index (experts) share a cell."""
 _NUMBER = re.compile(r"[0-9]+")
 _NUMBERED = re.compile(r"[A-Za-z_]+[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
-class Grid:
-    """Names by row and column, all in the order in which they came.
+class HeatmapLayout:
+    """Assignment of layers to heatmap cells, in order of first appearance.
 
     Args:
-        rows: Layers, and matrices outside of them.
-        columns: Matrices of a layer.
-        names: By row and column, those that share the cell; most cells hold one.
+        rows: Blocks, and layers that are outside any block.
+        columns: Layer names within a block.
+        names: Layers in each (row, column) cell; usually one.
     """
 
     rows: tuple[str, ...]
@@ -246,33 +259,37 @@ class Grid:
     names: dict[tuple[str, str], list[str]]
 
 
-def place_of(name: str) -> tuple[str, str]:
-    """Return the row and the column of a matrix."""
+def split_layer_name(name: str) -> tuple[str, str]:
+    """Split a layer name into its heatmap row (block) and column (name within the block)."""
     parts = name.split(".")
     for pattern in (_NUMBER, _NUMBERED):
-        for place, part in enumerate(parts[:-1], start=1):
+        for index, part in enumerate(parts[:-1], start=1):
             if pattern.fullmatch(part):
-                return ".".join(parts[:place]), ".".join(parts[place:])
-    return name, OUTSIDE
+                return ".".join(parts[:index]), ".".join(parts[index:])
+    return name, OUTSIDE_BLOCKS_COLUMN
 
 
-def grid(names: Sequence[str]) -> Grid:
-    """Return where matrices stand."""
-    places = {name: place_of(name) for name in names}
-    if len({column for _, column in places.values()}) > MOST_COLUMNS:
-        places = {name: (row, _without_numbers(column)) for name, (row, column) in places.items()}
-    found: dict[tuple[str, str], list[str]] = {}
-    for name, place in places.items():
-        found.setdefault(place, []).append(name)
-    return Grid(
-        tuple(dict.fromkeys(row for row, _ in found)),
-        tuple(sorted(dict.fromkeys(column for _, column in found), key=OUTSIDE.__eq__)),
-        found,
+def build_heatmap_layout(names: Sequence[str]) -> HeatmapLayout:
+    """Assign layers to heatmap cells by name."""
+    cell_by_name = {name: split_layer_name(name) for name in names}
+    if len({column for _, column in cell_by_name.values()}) > MAX_HEATMAP_COLUMNS:
+        cell_by_name = {
+            name: (row, _mask_indices(column)) for name, (row, column) in cell_by_name.items()
+        }
+    cells: dict[tuple[str, str], list[str]] = {}
+    for name, cell in cell_by_name.items():
+        cells.setdefault(cell, []).append(name)
+    return HeatmapLayout(
+        tuple(dict.fromkeys(row for row, _ in cells)),
+        tuple(
+            sorted(dict.fromkeys(column for _, column in cells), key=OUTSIDE_BLOCKS_COLUMN.__eq__)
+        ),
+        cells,
     )
 
 
-def by_number(name: str) -> list[tuple[int, str]]:
-    """Return what names are sorted by so that layer 10 comes after layer 9."""
+def natural_sort_key(name: str) -> list[tuple[int, str]]:
+    """Return a sort key that orders layer 10 after layer 9."""
     return [
         (int(part), "") if _NUMBER.fullmatch(part) else (-1, part)
         for part in re.split(r"([0-9]+)", name)
@@ -280,34 +297,34 @@ def by_number(name: str) -> list[tuple[int, str]]:
     ]
 
 
-def inside(name: str, layer: str) -> str:
-    """Return a name without the layer that it is in, which others are in too."""
+def abbreviate_block_prefix(name: str, layer: str) -> str:
+    """Replace the block prefix `layer` of a module name with an ellipsis."""
     return f"….{name.removeprefix(f'{layer}.')}" if name.startswith(f"{layer}.") else name
 
 
-def _without_numbers(column: str) -> str:
+def _mask_indices(column: str) -> str:
     return ".".join("*" if _NUMBER.fullmatch(part) else part for part in column.split("."))
 
 
-def without_suffix(names: Sequence[str], suffix: str) -> Callable[[str], str]:
-    """Return what takes an ending off names, or nothing where not all have it."""
+def make_suffix_stripper(names: Sequence[str], suffix: str) -> Callable[[str], str]:
+    """Return a function that strips `suffix` if all names have it, or the identity otherwise."""
     if all(name.endswith(suffix) for name in names):
         return lambda name: name.removesuffix(suffix)
     return lambda name: name
 
 
-HARMLESS_DB, HARMFUL_DB = 45.0, 10.0
-"""The pale and the dark end, the same in all reports so that they can be compared."""
+LIGHTEST_SQNR_DB, DARKEST_SQNR_DB = 45.0, 10.0
+"""Ends of the SQNR color scale, fixed so that reports are comparable."""
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
-    """A scale.
+class ColorScale:
+    """Color scale of a heatmap.
 
     Args:
-        title: What is shown, with its unit.
-        level: From a value to its color's level, 0 pale to 1 dark.
-        ticks: Values that a legend names, with their texts.
+        title: Legend title, with the unit.
+        level: Maps a value to a color level from 0 (light) to 1 (dark).
+        ticks: Legend ticks as (value, label) pairs.
     """
 
     title: str
@@ -315,31 +332,31 @@ class Scale:
     ticks: tuple[tuple[float, str], ...]
 
     def legend(self) -> tuple[tuple[float, str], ...]:
-        """Return the levels that a legend names, with their texts."""
+        """Return the legend ticks as (color level, label) pairs."""
         return tuple((self.level(value), text) for value, text in self.ticks)
 
 
-def ratio_level(db: float) -> float:
-    """Return the level of a ratio of signal to noise, from 0 at 45 dB to 1 at 10 dB."""
+def sqnr_to_color_level(db: float) -> float:
+    """Map an SQNR to a color level, from 0 at 45 dB to 1 at 10 dB."""
     if math.isnan(db):
         return 1.0
-    return min(max((HARMLESS_DB - db) / (HARMLESS_DB - HARMFUL_DB), 0.0), 1.0)
+    return min(max((LIGHTEST_SQNR_DB - db) / (LIGHTEST_SQNR_DB - DARKEST_SQNR_DB), 0.0), 1.0)
 
 
-def crest_level(crest: float) -> float:
-    """Return the level of the ratio that a crest predicts for activations in 8 bit."""
-    from mlscale.quant.metrics.values import predicted_a8_db  # it loads torch
+def crest_to_color_level(crest: float) -> float:
+    """Map a crest factor to the color level of its predicted int8 activation SQNR."""
+    from mlscale.quant.metrics.values import predicted_a8_db  # imports torch
 
-    return ratio_level(predicted_a8_db(crest))
+    return sqnr_to_color_level(predicted_a8_db(crest))
 
 
-RATIO = Scale(
+SQNR_COLOR_SCALE = ColorScale(
     "SQNR, dB",
-    ratio_level,
+    sqnr_to_color_level,
     ((45.0, "≥ 45"), (35.0, "35"), (25.0, "25"), (15.0, "15"), (10.0, "≤ 10")),
 )
-CREST = Scale(
-    "crest, in the colour of the SQNR that it predicts for 8-bit activations",
-    crest_level,
+CREST_COLOR_SCALE = ColorScale(
+    "crest factor, colored by its predicted int8 activation SQNR",
+    crest_to_color_level,
     ((2.5, "≤ 2.5"), (5.0, "5"), (10.0, "10"), (20.0, "20"), (50.0, "50"), (140.0, "≥ 140")),
 )

@@ -1,4 +1,4 @@
-"""The page of a probe: `report.html` and its figures."""
+"""Assemble the probe's `report.html` and its figures."""
 
 from __future__ import annotations
 
@@ -12,18 +12,33 @@ from mlscale.core.report.numbers import compact, in_words, percent, significant
 from mlscale.core.results import clean
 from mlscale.quant.loading.words import listed
 from mlscale.quant.probe.report import weights
-from mlscale.quant.probe.report.identification import identification_section
-from mlscale.quant.probe.report.layers import ranked_table, ranking, what_to_do, worst_table
-from mlscale.quant.probe.report.maps import CREST, RATIO, Values, heat_map, ratio_values
-from mlscale.quant.probe.report.schemes import (
-    cards,
-    db,
-    details,
-    dispersion,
-    schemes_of,
-    whole_model,
+from mlscale.quant.probe.report.identification import build_identification_section
+from mlscale.quant.probe.report.layers import (
+    build_all_layers_table,
+    build_ranking_section,
+    build_recommendations_section,
+    worst_table,
 )
-from mlscale.quant.probe.report.sites import activations, massive, outliers
+from mlscale.quant.probe.report.maps import (
+    CREST_COLOR_SCALE,
+    SQNR_COLOR_SCALE,
+    HeatmapValues,
+    collect_sqnr_values,
+    render_heatmap,
+)
+from mlscale.quant.probe.report.schemes import (
+    build_end_to_end_section,
+    build_metric_cards,
+    build_sqnr_distribution_section,
+    format_db,
+    format_layer_tooltip,
+    list_measured_schemes,
+)
+from mlscale.quant.probe.report.sites import (
+    build_activations_section,
+    build_massive_activations_section,
+    build_outliers_section,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -37,169 +52,193 @@ Row = dict[str, Any]
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Draw the figures and write `report.html` into the run's directory.
-
-    Args:
-        run: Where to write; a run without a directory gets nothing.
-        result: Of a probe.
-    """
+    """Write the probe's figures and `report.html` to the run directory, if there is one."""
     tables: Mapping[str, Any] = clean(result.tables)
     if run.path is None or not (tables.get("layers") or tables.get("weights")):
         return
     protocol: Mapping[str, Any] = clean(result.protocol)
     has_model = bool(tables.get("layers"))
-    own = _of_model(run, tables, protocol) if has_model else weights.sections(run, tables)
+    sections = (
+        _build_model_sections(run, tables, protocol)
+        if has_model
+        else weights.build_weight_sections(run, tables)
+    )
     metrics = dict(result.metrics)
     if has_model:
-        metrics.pop("worst_weight_sqnr", None)  # a headline only if nothing else is known
+        metrics.pop("worst_weight_sqnr", None)  # a headline only in weights-only reports
     report = report_on(
         run,
         result,
-        title=_title(getattr(run.config, "ckpt", None), has_model=has_model),
-        cards=cards(metrics, str(protocol.get("judged", ""))),
+        title=_format_title(getattr(run.config, "ckpt", None), has_model=has_model),
+        cards=build_metric_cards(metrics, str(protocol.get("judged", ""))),
         sections=(
-            *own,
-            conventions(protocol, has_model=has_model),
-            how_to_reproduce(run, protocol),
+            *sections,
+            build_definitions_section(protocol, has_model=has_model),
+            build_reproduction_section(run, protocol),
         ),
     )
     write_page(run, report)
 
 
-def _title(ckpt: PurePath | None, *, has_model: bool) -> str:
+def _format_title(ckpt: PurePath | None, *, has_model: bool) -> str:
     parts = [part for part in ckpt.parts if part not in (ckpt.anchor, "..")] if ckpt else []
     name = "/".join(parts[-2:]) or "this checkpoint"
-    return f"What int8 does to {'' if has_model else 'the weights of '}{name}"
+    return f"{'Quantization' if has_model else 'Weight quantization'} analysis of {name}"
 
 
-def _of_model(run: Run, tables: Mapping[str, Any], protocol: Mapping[str, Any]) -> list[Section]:
+def _build_model_sections(
+    run: Run, tables: Mapping[str, Any], protocol: Mapping[str, Any]
+) -> list[Section]:
     rows: list[Row] = tables["layers"]
     floor_db: float | None = to_dict(run.config).get("floor_db")
     return [
-        *identification_section(protocol),
-        *whole_model(run, tables.get("model") or [], schemes_of(rows)),
-        Section("The ten worst matrices", (worst_table(rows, protocol),)),
-        *what_to_do(tables.get("advice"), rows, protocol, floor_db=floor_db),
-        *_maps(run, rows, protocol),
-        *dispersion(run, rows, key="sqnr_db", floor_db=floor_db),
-        *activations(run, tables.get("sites") or []),
-        outliers(tables.get("outliers") or [], rows, protocol),
-        *massive(run, tables.get("massive") or [], tables.get("residual") or [], protocol),
-        Section("All matrices", (ranked_table(rows, protocol),)),
-        *ranking(run, rows, tables.get("additivity"), protocol),
-        *coverage(tables.get("coverage")),
+        *_build_heatmap_section(run, rows, protocol),
+        *build_identification_section(protocol),
+        *build_end_to_end_section(run, tables.get("model") or [], list_measured_schemes(rows)),
+        Section("Most sensitive layers", (worst_table(rows, protocol),)),
+        *build_recommendations_section(tables.get("advice"), rows, protocol, floor_db=floor_db),
+        *build_sqnr_distribution_section(run, rows, key="sqnr_db", floor_db=floor_db),
+        *build_activations_section(run, tables.get("sites") or []),
+        build_outliers_section(tables.get("outliers") or [], rows, protocol),
+        *build_massive_activations_section(
+            run, tables.get("massive") or [], tables.get("residual") or [], protocol
+        ),
+        Section("All linear layers", (build_all_layers_table(rows, protocol),)),
+        *build_ranking_section(run, rows, tables.get("additivity"), protocol),
+        *build_coverage_section(tables.get("coverage")),
     ]
 
 
-def _maps(run: Run, rows: Sequence[Row], protocol: Mapping[str, Any]) -> list[Section]:
-    judged, names = str(protocol.get("judged", "w8a8")), [row["name"] for row in rows]
-    known = {row["name"]: details(row, num_rows=len(rows), protocol=protocol) for row in rows}
-    ratio = Values(ratio_values(rows, "sqnr_db", judged), RATIO, db, known)
-    crest = Values(
-        {row["name"]: row["crest"] for row in rows if row["crest"] is not None},
-        CREST,
-        lambda value: significant(value, 2),
-        known,
+def _build_heatmap_section(
+    run: Run, rows: Sequence[Row], protocol: Mapping[str, Any]
+) -> list[Section]:
+    scheme, names = str(protocol.get("judged", "w8a8")), [row["name"] for row in rows]
+    tooltips = {
+        row["name"]: format_layer_tooltip(row, num_rows=len(rows), protocol=protocol)
+        for row in rows
+    }
+    sqnr = HeatmapValues(
+        collect_sqnr_values(rows, "sqnr_db", scheme), SQNR_COLOR_SCALE, format_db, tooltips
     )
-    if not ratio.by_name and not crest.by_name:
+    crest = HeatmapValues(
+        {row["name"]: row["crest"] for row in rows if row["crest"] is not None},
+        CREST_COLOR_SCALE,
+        lambda value: significant(value, 2),
+        tooltips,
+    )
+    if not sqnr.by_name and not crest.by_name:
         return []
     return [
         Section(
-            "Where it hurts, and why",
+            "Layer sensitivity",
             (
-                heat_map(
+                render_heatmap(
                     run,
                     "sqnr_map",
                     names,
-                    ratio,
-                    caption=f"SQNR of the output under {judged}, in dB: the darker, the worse. "
-                    "Point at a cell, or touch it, for its numbers.",
+                    sqnr,
+                    caption=(
+                        f"Output SQNR of each linear layer under {scheme}, in dB. Darker cells "
+                        "have more quantization error. Hover over or tap a cell for details."
+                    ),
                 ),
-                heat_map(
+                render_heatmap(
                     run,
                     "crest_map",
                     names,
                     crest,
-                    caption="Crest of the input: the largest magnitude of a token over its root "
-                    "mean square, mean over tokens. Where both maps are dark, outliers are why.",
+                    caption=(
+                        "Crest factor of each layer's input: max |x| / RMS per token, averaged "
+                        "over tokens. Where both heatmaps are dark, activation outliers cause "
+                        "the error."
+                    ),
                 ),
             ),
         )
     ]
 
 
-TITLES = {
+PROTOCOL_LABELS = {
     "sqnr": "SQNR",
-    "sqnr_rows": "rows behind the SQNR",
-    "input_rows": "rows behind inputs' measures",
-    "judged": "scheme judged by",
+    "sqnr_rows": "SQNR sampling",
+    "input_rows": "input statistics sampling",
+    "judged": "headline scheme",
     "ranking": "ranked by",
     "outlier_rule": "outlier features",
     "massive_rule": "massive activations",
-    "llm_int8_threshold": "threshold of llm-int8",
-    "smoothquant_alpha": "alpha of smoothquant",
-    "w4_group": "group of w4-group",
-    "weights_only": "why weights only",
+    "llm_int8_threshold": "LLM.int8() threshold",
+    "smoothquant_alpha": "SmoothQuant alpha",
+    "w4_group": "w4-group group size",
+    "weights_only": "reason for weights-only analysis",
 }
-LEFT_OUT = frozenset({"ranking_predicted", "identification"})
-EXPLAINED = {
-    "crest": "largest magnitude of a token over its root mean square, mean over tokens",
-    "a8 by crest": "10 log10(12 127^2) - 20 log10(crest): what crest predicts for 8-bit "
-    "activations",
-    "relative RMSE": "root mean square error of the int8 round trip of inputs over their root "
-    "mean square",
-    "change of perplexity": "perplexity under the scheme over the exact one, less 1; paired by "
-    "token, with a t-interval over sequences",
-    "KL": "mean over positions of sum p log(p / q), p exact, q under the scheme",
+HIDDEN_PROTOCOL_KEYS = frozenset({"ranking_predicted", "identification"})
+METRIC_DEFINITIONS = {
+    "crest factor": "max |x| / RMS of a token's features, averaged over tokens",
+    "predicted a8": (
+        "10 log10(12 * 127^2) - 20 log10(crest factor): the expected SQNR of int8 activations"
+    ),
+    "relative RMSE": "RMSE of the int8-quantized inputs divided by the RMS of the inputs",
+    "perplexity change": (
+        "quantized perplexity / unquantized perplexity - 1, paired by token, with a t-interval "
+        "over sequences"
+    ),
+    "KL divergence": (
+        "mean over positions of sum p log(p / q), where p is the unquantized and q the quantized "
+        "model's distribution"
+    ),
 }
-PACKAGES = ("torch", "transformers", "numpy")
-MOST_NAMED = 20
+REPORTED_PACKAGES = ("torch", "transformers", "numpy")
+MAX_LISTED_LAYERS = 20
 
 
-def conventions(protocol: Mapping[str, Any], *, has_model: bool) -> Section:
-    """Return what the numbers of a result mean."""
+def build_definitions_section(protocol: Mapping[str, Any], *, has_model: bool) -> Section:
+    """Build the section that lists the protocol and defines the metrics."""
     facts = {
-        TITLES.get(name, name.replace("_", " ")): in_words(value)
+        PROTOCOL_LABELS.get(name, name.replace("_", " ")): in_words(value)
         for name, value in protocol.items()
-        if name not in LEFT_OUT and value is not None
+        if name not in HIDDEN_PROTOCOL_KEYS and value is not None
     }
-    return Section("Conventions", (Facts(facts | (EXPLAINED if has_model else {})),))
+    return Section(
+        "Definitions and protocol", (Facts(facts | (METRIC_DEFINITIONS if has_model else {})),)
+    )
 
 
-def coverage(table: Mapping[str, Any] | None) -> list[Section]:
-    """Return what share of the model was looked at."""
+def build_coverage_section(table: Mapping[str, Any] | None) -> list[Section]:
+    """Build the section on the fraction of the model's weights that was analyzed."""
     if not table:
         return []
     facts = {
-        "covered": f"{table['linears']} matrices, {compact(table['covered_weights'])} weights: "
-        f"{percent(table['share'])} of all that tokens are multiplied by, output head apart",
-        "not covered": compact(table["missed_weights"]) if table["missed_weights"] else "nothing",
+        "covered": (
+            f"{table['linears']} layers, {compact(table['covered_weights'])} weights: "
+            f"{percent(table['share'])} of all matmul weights, excluding the output head"
+        ),
+        "not covered": compact(table["missed_weights"]) if table["missed_weights"] else "none",
     }
     if table["left_out"]:
-        facts["left as they are"] = ", ".join(
+        facts["not quantized"] = ", ".join(
             f"{why}: {compact(size)}" for why, size in table["left_out"].items()
         )
     if table["unseen"]:
-        facts["never used by this text"] = listed(table["unseen"], MOST_NAMED)
+        facts["not called on the calibration data"] = listed(table["unseen"], MAX_LISTED_LAYERS)
     return [Section("Coverage", (Facts(facts),))]
 
 
-def how_to_reproduce(run: Run, protocol: Mapping[str, Any]) -> Section:
-    """Return the command, the settings, the text and the versions behind a result."""
-    config, made_with = to_dict(run.config), environment.describe()
+def build_reproduction_section(run: Run, protocol: Mapping[str, Any]) -> Section:
+    """Build the section with the command, calibration data and versions behind a result."""
+    config, env = to_dict(run.config), environment.describe()
     text = protocol.get("text")
-    known = {
-        "command": made_with["command"],
-        "run in": made_with["folder"],
-        "from its settings": "mlscale quant probe --config config.json, the file beside this page",
+    facts = {
+        "command": env["command"],
+        "working directory": env["folder"],
+        "rerun from this directory": "mlscale quant probe --config config.json",
         "checkpoint": str(config.get("ckpt", "")),
         "text": f"{text['name']}, sha256 {text['sha256']}" if text else "",
         "seed": str(config.get("seed", "")),
         "versions": ", ".join(
             f"{name} {version}"
-            for name in PACKAGES
-            if (version := made_with["packages"].get(name)) is not None
+            for name in REPORTED_PACKAGES
+            if (version := env["packages"].get(name)) is not None
         ),
-        "machine": f"{made_with['platform']}, {made_with['threads']} threads",
+        "machine": f"{env['platform']}, {env['threads']} threads",
     }
-    return Section("How to reproduce", (Facts({k: v for k, v in known.items() if v}),))
+    return Section("How to reproduce", (Facts({k: v for k, v in facts.items() if v}),))

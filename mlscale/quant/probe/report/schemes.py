@@ -1,4 +1,4 @@
-"""Schemes in a probe's page: what they are, what each does to the whole model and to matrices."""
+"""Report sections on quantization schemes: descriptions, end-to-end error and layer SQNR."""
 
 from __future__ import annotations
 
@@ -17,12 +17,18 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.numbers import fixed, interval, magnitude, percent
-from mlscale.quant.probe.report.columns import Row, Spec, get, number, table_of
+from mlscale.quant.probe.report.columns import (
+    ColumnSpec,
+    Row,
+    build_table,
+    cell_getter,
+    float_column,
+)
 from mlscale.quant.probe.report.figures import (
-    paint_model,
-    paint_schemes,
-    panels_of,
-    schemes_height_in,
+    get_scheme_figure_height,
+    plot_end_to_end_error,
+    plot_sqnr_by_scheme,
+    select_metric_panels,
 )
 
 if TYPE_CHECKING:
@@ -32,221 +38,252 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 
-SCHEMES = {
-    "w8": "weights in 8 bit, a scale for each output channel",
-    "a8": "activations in 8 bit, a scale for each token",
-    "w8a8": "weights and activations in 8 bit, scales by output channel and by token",
-    "llm-int8": "w8a8, but input features with a large value stay in 16 bit",
-    "smoothquant": "w8a8 after large input features were scaled down and their weights up",
-    "per-tensor": "w8a8 with one calibrated scale for the activations of all tokens",
-    "hadamard": "w8a8 after a rotation that spreads features over one another",
-    "fp8": "weights and activations as 8-bit floating point (e4m3), scales as w8a8 has them",
-    "w4-column": "weights in 4 bit, a scale for each output channel",
-    "w4-group": "weights in 4 bit, a scale for every few inputs of an output channel",
+SCHEME_DESCRIPTIONS = {
+    "w8": "int8 weights with per-channel scales",
+    "a8": "int8 activations with per-token scales",
+    "w8a8": "int8 weights (per-channel scales) and int8 activations (per-token scales)",
+    "llm-int8": "LLM.int8(): w8a8 with outlier input features kept in 16-bit precision",
+    "smoothquant": "SmoothQuant: w8a8 after migrating activation outliers into the weights",
+    "per-tensor": "w8a8 with one static, calibrated scale per activation tensor",
+    "hadamard": "w8a8 after a Hadamard rotation that spreads outliers across features",
+    "fp8": "FP8 (e4m3) weights and activations, with the same scale granularity as w8a8",
+    "w4-column": "int4 weights with per-channel scales",
+    "w4-group": "int4 weights with one scale per group of input features",
 }
-REMEDIES = {
-    "none": "int8 as it is (w8a8) is good enough",
-    "smoothquant": "divide inputs by SmoothQuant's scales, which a norm before takes up for free",
-    "llm-int8": "LLM.int8(): outlier features in 16 bit while it runs, which takes time",
-    "keep": "keep the matrix in 16 bit",
+REMEDY_DESCRIPTIONS = {
+    "none": "plain w8a8 is sufficient",
+    "smoothquant": "apply SmoothQuant; its scales fold into a preceding norm at no inference cost",
+    "llm-int8": "use LLM.int8(), which computes outlier features in 16-bit precision and is slower",
+    "keep": "keep the layer in 16-bit precision",
 }
-DAMAGES = {
-    "words": "KL, nats a position",
+ERROR_METRIC_LABELS = {
+    "words": "KL, nats per position",
     "classes": "KL, nats",
     "scores": "mean squared error of scores",
-    "hidden states": "squared error of hidden states over their squares",
+    "hidden states": "relative squared error of hidden states",
 }
 
 
-def schemes_of(rows: Sequence[Row], key: str = "sqnr_db") -> list[str]:
-    """Return the schemes that matrices were tried under, in their order."""
+def list_measured_schemes(rows: Sequence[Row], key: str = "sqnr_db") -> list[str]:
+    """Return the schemes that appear in the rows, in order of first appearance."""
     return list(dict.fromkeys(scheme for row in rows for scheme in row[key]))
 
 
-def explained(schemes: Sequence[str]) -> Facts:
-    """Return what schemes are."""
-    return Facts({name: SCHEMES[name] for name in schemes if name in SCHEMES})
+def describe_schemes(schemes: Sequence[str]) -> Facts:
+    """Return a report block that describes each quantization scheme."""
+    return Facts(
+        {name: SCHEME_DESCRIPTIONS[name] for name in schemes if name in SCHEME_DESCRIPTIONS}
+    )
 
 
-def db(value: float | None) -> str:
-    """Return decibels, without the unit."""
+def format_db(value: float | None) -> str:
+    """Format a decibel value with one decimal and no unit."""
     return fixed(value, 1)
 
 
-def is_predicted(protocol: Mapping[str, Any]) -> bool:
-    """Whether matrices are ranked by the damage predicted for each."""
+def has_predicted_ranking(protocol: Mapping[str, Any]) -> bool:
+    """Return whether layers are ranked by predicted error rather than by SQNR."""
     return bool(protocol.get("ranking") == protocol.get("ranking_predicted"))
 
 
-def ratios(row: Row, key: str = "sqnr_db") -> str:
-    """Return a matrix's ratios in one line."""
-    return ", ".join(f"{name} {db(value)}" for name, value in row[key].items())
+def format_sqnr_by_scheme(row: Row, key: str = "sqnr_db") -> str:
+    """Format a layer's SQNR under every scheme on one line."""
+    return ", ".join(f"{name} {format_db(value)}" for name, value in row[key].items())
 
 
-def details(row: Row, *, num_rows: int, protocol: Mapping[str, Any]) -> str:
-    """Return what is known of a matrix, in lines."""
+def format_layer_tooltip(row: Row, *, num_rows: int, protocol: Mapping[str, Any]) -> str:
+    """Format a layer's statistics as a multiline heatmap tooltip."""
     lines = [str(row["name"])]
     if row["sqnr_db"]:
-        lines.append(f"SQNR, dB: {ratios(row)}")
+        lines.append(f"SQNR, dB: {format_sqnr_by_scheme(row)}")
         lines.append(
-            f"crest {magnitude(row['crest'])} (predicts {db(row['predicted_a8_db'])} dB under a8), "
+            f"crest factor {magnitude(row['crest'])} (predicts "
+            f"{format_db(row['predicted_a8_db'])} dB under a8), "
             f"kurtosis {magnitude(row['kurtosis'])}, max |x| {magnitude(row['max_abs'])}"
         )
     else:
-        lines.append("never used by this text")
-    damage = f", predicted damage {magnitude(row['rank_score'])}" if is_predicted(protocol) else ""
-    advice = "keep in 16 bit" if row["keep"] else f"remedy: {row['remedy']}"
-    lines.append(f"rank {row['rank']} of {num_rows}{damage}; {advice}")
+        lines.append("not called on the calibration data")
+    predicted = (
+        f", predicted error {magnitude(row['rank_score'])}"
+        if has_predicted_ranking(protocol)
+        else ""
+    )
+    advice = "keep in 16-bit precision" if row["keep"] else f"remedy: {row['remedy']}"
+    lines.append(f"rank {row['rank']} of {num_rows}{predicted}; {advice}")
     if row["fed_by"]:
-        lines.append(f"fed by {row['fed_by']}")
+        lines.append(f"input from {row['fed_by']}")
     return "\n".join(lines)
 
 
-CARDS: dict[str, tuple[str, Callable[[float | None], str], str]] = {
-    "kl": ("KL", magnitude, "nats a position"),
-    "top1": ("same first choice", percent, "of positions"),
-    "perplexity_change": ("change of perplexity", percent, ""),
-    "score_error": ("error of scores", magnitude, "root mean square"),
-    "hidden_sqnr": ("SQNR of hidden states", db, "dB"),
-    "mean_sqnr": ("mean SQNR of matrices", db, "dB"),
-    "worst_sqnr": ("worst SQNR of a matrix", db, "dB"),
-    "coverage": ("matrix weights covered", percent, ""),
-    "worst_weight_sqnr": ("worst SQNR of a weight, w8", db, "dB"),
+METRIC_CARDS: dict[str, tuple[str, Callable[[float | None], str], str]] = {
+    "kl": ("KL divergence", magnitude, "nats per position"),
+    "top1": ("top-1 agreement", percent, "of positions"),
+    "perplexity_change": ("perplexity change", percent, ""),
+    "score_error": ("score RMSE", magnitude, ""),
+    "hidden_sqnr": ("hidden-state SQNR", format_db, "dB"),
+    "mean_sqnr": ("mean layer SQNR", format_db, "dB"),
+    "worst_sqnr": ("lowest layer SQNR", format_db, "dB"),
+    "coverage": ("weights covered", percent, ""),
+    "worst_weight_sqnr": ("lowest weight SQNR, w8", format_db, "dB"),
 }
-COUNTED = {"mean_sqnr": "matrices", "worst_sqnr": "matrices", "worst_weight_sqnr": "matrices"}
+PER_LAYER_METRICS = ("mean_sqnr", "worst_sqnr", "worst_weight_sqnr")
 
 
-def cards(metrics: Mapping[str, Metric], judged: str) -> tuple[Card, ...]:
-    """Return the headline numbers."""
-    return tuple(_card(name, metrics[name], judged) for name in CARDS if name in metrics)
+def build_metric_cards(metrics: Mapping[str, Metric], scheme: str) -> tuple[Card, ...]:
+    """Build the headline metric cards of the probe report."""
+    return tuple(
+        _build_metric_card(name, metrics[name], scheme) for name in METRIC_CARDS if name in metrics
+    )
 
 
-def _card(name: str, metric: Metric, judged: str) -> Card:
-    title, show, unit = CARDS[name]
-    of_all = name in ("coverage", "worst_weight_sqnr")
-    counted = COUNTED.get(name, "examples")
+def _build_metric_card(name: str, metric: Metric, scheme: str) -> Card:
+    title, format_value, unit = METRIC_CARDS[name]
+    omit_scheme = name in ("coverage", "worst_weight_sqnr")
+    sample_unit = "layers" if name in PER_LAYER_METRICS else "examples"
     return Card(
-        name=title if of_all or not judged else f"{title}, {judged}",
-        value=show(metric.value),
-        interval=interval(metric.ci95, show),
-        n="" if name == "coverage" else f"{metric.n} {counted}",
+        name=title if omit_scheme or not scheme else f"{title}, {scheme}",
+        value=format_value(metric.value),
+        interval=interval(metric.ci95, format_value),
+        n="" if name == "coverage" else f"{metric.n} {sample_unit}",
         unit=unit,
     )
 
 
-def whole_model(run: Run, rows: Sequence[Row], schemes: Sequence[str]) -> list[Section]:
-    """Return what schemes do to the whole model."""
+def build_end_to_end_section(
+    run: Run, rows: Sequence[Row], schemes: Sequence[str]
+) -> list[Section]:
+    """Build the section on each scheme's end-to-end quantization error."""
     if not rows:
         return []
     blocks: list[FigureBlock | SortableTable] = []
-    if panels_of(rows):
+    if select_metric_panels(rows):
         svg = draw(
             run,
             "whole_model",
-            functools.partial(paint_model, rows=rows),
-            height_in=schemes_height_in(len(rows)),
+            functools.partial(plot_end_to_end_error, rows=rows),
+            height_in=get_scheme_figure_height(len(rows)),
         )
-        caption = "The whole model under each scheme, against the exact one."
+        caption = (
+            "Error of the fully quantized model under each scheme, relative to the unquantized "
+            "model."
+        )
         if any(row["kl_ci95"] for row in rows):
-            caption += " Lines: 95% t-intervals over sequences."
-        blocks.append(FigureBlock(svg=svg, caption=caption, alt="Damage by scheme"))
-    return [Section("The whole model", (*blocks, model_table(rows), explained(schemes)))]
+            caption += " Lines show 95% t-intervals over sequences."
+        blocks.append(FigureBlock(svg=svg, caption=caption, alt="Quantization error by scheme"))
+    return [
+        Section(
+            "End-to-end quantization error", (*blocks, model_table(rows), describe_schemes(schemes))
+        )
+    ]
 
 
 def model_table(rows: Sequence[Row]) -> SortableTable:
-    """Return what each scheme does to the whole model, by the measures that it has."""
-    exact = next((row["exact_perplexity"] for row in rows if row["exact_perplexity"]), None)
-    caption = "All matrices rounded, by scheme."
-    if exact is not None:
-        caption += f" Perplexity of the exact model: {magnitude(exact, 4)}."
+    """Build the table of end-to-end error by scheme, omitting metrics without values."""
+    baseline_perplexity = next(
+        (row["exact_perplexity"] for row in rows if row["exact_perplexity"]), None
+    )
+    caption = "End-to-end error with all linear layers quantized."
+    if baseline_perplexity is not None:
+        caption += f" Perplexity of the unquantized model: {magnitude(baseline_perplexity, 4)}."
     spread = rows[0].get("score_spread")
     if spread is not None:
-        caption += f" Standard deviation of the exact scores: {magnitude(spread)}."
-    known = [spec for spec in _COLUMNS if any(spec[1](row) not in (None, "") for row in rows)]
-    return table_of(caption, rows, known)
+        caption += f" Standard deviation of the unquantized scores: {magnitude(spread)}."
+    specs = [
+        spec for spec in _END_TO_END_COLUMNS if any(spec[1](row) not in (None, "") for row in rows)
+    ]
+    return build_table(caption, rows, specs)
 
 
-def _change(row: Row) -> Cell:
-    found: Row | None = row["perplexity_change"]
-    return None if found is None else found["value"]
+def _get_perplexity_change(row: Row) -> Cell:
+    change: Row | None = row["perplexity_change"]
+    return None if change is None else change["value"]
 
 
-def _interval_of_change(row: Row) -> Cell:
-    found: Row | None = row["perplexity_change"]
-    return None if found is None else interval(found["ci95"], percent)
+def _format_perplexity_change_ci(row: Row) -> Cell:
+    change: Row | None = row["perplexity_change"]
+    return None if change is None else interval(change["ci95"], percent)
 
 
-_COLUMNS: tuple[Spec, ...] = (
-    (Column("scheme", short="whole model"), get("scheme")),
-    number("KL, nats a position", "kl", short="KL, nats"),
-    (Column("95 % interval of KL"), lambda row: interval(row["kl_ci95"], magnitude)),
+_END_TO_END_COLUMNS: tuple[ColumnSpec, ...] = (
+    (Column("scheme", short="scheme"), cell_getter("scheme")),
+    float_column("KL, nats per position", "kl", short="KL, nats"),
+    (Column("KL, 95% CI"), lambda row: interval(row["kl_ci95"], magnitude)),
     (
-        Column("same first choice, %", "percent", 1, help="share of positions", short="top-1, %"),
-        get("top1"),
+        Column("top-1 agreement, %", "percent", 1, help="fraction of positions", short="top-1, %"),
+        cell_getter("top1"),
     ),
-    (Column("perplexity", "magnitude", 4), get("perplexity")),
+    (Column("perplexity", "magnitude", 4), cell_getter("perplexity")),
     (
         Column(
-            "change of perplexity, %", "percent", 2, "paired by token", short="perplexity change, %"
+            "perplexity change, %", "percent", 2, "paired by token", short="perplexity change, %"
         ),
-        _change,
+        _get_perplexity_change,
     ),
-    (Column("95 % interval of the change", short="95 %"), _interval_of_change),
+    (Column("perplexity change, 95% CI", short="95% CI"), _format_perplexity_change_ci),
     (
-        Column("error of scores", "magnitude", 3, "root mean square", short="RMS error of scores"),
+        Column("score RMSE", "magnitude", 3, short="score RMSE"),
         lambda row: row.get("score_error"),
     ),
     (
-        Column("error of boxes, %", "percent", 2, help="mean, of an image's sides"),
+        Column("bounding-box error, %", "percent", 2, help="mean, relative to image size"),
         lambda row: row.get("box_error"),
     ),
     (
-        Column("SQNR of hidden states, dB", "number", 1, short="hidden SQNR, dB"),
-        get("hidden_sqnr_db"),
+        Column("hidden-state SQNR, dB", "number", 1, short="hidden SQNR, dB"),
+        cell_getter("hidden_sqnr_db"),
     ),
-    (Column("cosine of hidden states", "number", 4, short="cosine"), get("hidden_cosine")),
+    (
+        Column("hidden-state cosine similarity", "number", 4, short="cosine"),
+        cell_getter("hidden_cosine"),
+    ),
 )
 
 
-def dispersion(run: Run, rows: Sequence[Row], *, key: str, floor_db: float | None) -> list[Section]:
-    """Return how ratios spread over matrices by scheme."""
-    schemes = schemes_of(rows, key)
+def build_sqnr_distribution_section(
+    run: Run, rows: Sequence[Row], *, key: str, floor_db: float | None
+) -> list[Section]:
+    """Build the section on the distribution of layer SQNR under each scheme."""
+    schemes = list_measured_schemes(rows, key)
     if not schemes:
         return []
     svg = draw(
         run,
         "schemes",
-        functools.partial(paint_schemes, rows=rows, schemes=schemes, key=key, floor_db=floor_db),
-        height_in=schemes_height_in(len(schemes)),
+        functools.partial(
+            plot_sqnr_by_scheme, rows=rows, schemes=schemes, key=key, floor_db=floor_db
+        ),
+        height_in=get_scheme_figure_height(len(schemes)),
     )
-    caption = "The SQNR of every matrix by scheme: a point each; ticks: medians."
+    caption = (
+        "SQNR of each layer under each scheme. Each point is a layer, and ticks mark the medians."
+    )
     if floor_db is not None:
-        caption += f" Dashed: {floor_db:g} dB, below which a remedy is asked for."
+        caption += f" Layers below the dashed line ({floor_db:g} dB) need a remedy."
     return [
         Section(
-            "Schemes",
+            "SQNR by scheme",
             (
-                FigureBlock(svg=svg, caption=caption, alt="SQNR of matrices by scheme"),
+                FigureBlock(svg=svg, caption=caption, alt="Layer SQNR by scheme"),
                 SortableTable(
-                    caption="SQNR over matrices, in dB.",
+                    caption="SQNR statistics across layers, in dB.",
                     columns=(
                         Column("scheme"),
-                        Column("worst", "number", 1),
+                        Column("min", "number", 1),
                         Column("median", "number", 1),
                         Column("mean", "number", 1),
-                        Column("best", "number", 1),
-                        Column("matrices", "number", 0),
+                        Column("max", "number", 1),
+                        Column("layers", "number", 0),
                     ),
-                    rows=tuple(_summary(rows, scheme, key) for scheme in schemes),
+                    rows=tuple(_summarize_scheme(rows, scheme, key) for scheme in schemes),
                 ),
             ),
         )
     ]
 
 
-def _summary(rows: Sequence[Row], scheme: str, key: str) -> tuple[Cell, ...]:
+def _summarize_scheme(rows: Sequence[Row], scheme: str, key: str) -> tuple[Cell, ...]:
     values = [value for row in rows if (value := row[key].get(scheme)) is not None]
     if not values:
         return (scheme, None, None, None, None, 0)
-    middle, mean = statistics.median(values), statistics.fmean(values)
-    return (scheme, min(values), middle, mean, max(values), len(values))
+    median, mean = statistics.median(values), statistics.fmean(values)
+    return (scheme, min(values), median, mean, max(values), len(values))

@@ -1,4 +1,4 @@
-"""What the worst matrices are fed: maps of magnitudes, outlier features, massive activations."""
+"""Report sections on activations: heatmaps, outlier features and massive activations."""
 
 from __future__ import annotations
 
@@ -7,146 +7,166 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import draw
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
-from mlscale.quant.probe.report.columns import Row, count, get, number, table_of
-from mlscale.quant.probe.report.figures import paint_residual, paint_sites, sites_height_in
+from mlscale.quant.probe.report.columns import (
+    Row,
+    build_table,
+    cell_getter,
+    float_column,
+    integer_column,
+)
+from mlscale.quant.probe.report.figures import (
+    get_activation_figure_height,
+    plot_activation_heatmaps,
+    plot_residual_maxima,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.runs import Run
 
-NO_OUTLIERS = "none qualifies"
+NO_OUTLIERS_LABEL = "no outlier features"
 
 
-def activations(run: Run, sites: Sequence[Row]) -> list[Section]:
-    """Return maps of what the worst matrices are fed."""
+def build_activations_section(run: Run, sites: Sequence[Row]) -> list[Section]:
+    """Build the section with input activation heatmaps of the lowest-SQNR layers."""
     shown = [site for site in sites if site["values"] and site["values"][0]]
     if not shown:
         return []
     svg = draw(
         run,
         "activations",
-        functools.partial(paint_sites, sites=shown),
-        height_in=sites_height_in(len(shown)),
+        functools.partial(plot_activation_heatmaps, sites=shown),
+        height_in=get_activation_figure_height(len(shown)),
     )
     caption = (
-        "Magnitudes of the inputs of the matrices with the lowest SQNR, one of those that are fed "
-        "the same, over the first sequence. A cell shows its largest value. A dark column is an "
-        "outlier feature, a dark row a token."
+        "Input magnitudes of the layers with the lowest SQNR on the first sequence. Layers that "
+        "share an input appear once, and each cell shows its maximum. A dark column is an "
+        "outlier feature; a dark row is an outlier token."
     )
     return [
         Section(
-            "What the worst matrices are fed",
+            "Input activations of the lowest-SQNR layers",
             (FigureBlock(svg=svg, caption=caption, alt="Magnitudes by position and feature"),),
         )
     ]
 
 
-def outliers(rows: Sequence[Row], layers: Sequence[Row], protocol: Mapping[str, Any]) -> Section:
-    """Return the outlier features by each rule, and the sites that have some."""
-    facts = {f"rule {_rule(row)}": _found(row) for row in rows}
+def build_outliers_section(
+    rows: Sequence[Row], layers: Sequence[Row], protocol: Mapping[str, Any]
+) -> Section:
+    """Build the section on each rule's outlier features and the layers that have them."""
+    facts = {f"rule {_format_rule(row)}": _summarize_outliers(row) for row in rows}
     blocks: list[Facts | SortableTable] = [Facts(facts)] if facts else []
     if any(row["any_site"] for row in rows):
-        blocks.append(_features(rows, protocol))
+        blocks.append(_build_features_table(rows, protocol))
     sites = [row for row in layers if row["num_outlier_features"]]
     if sites:
-        blocks.append(_sites(sites))
+        blocks.append(_build_outlier_layers_table(sites))
     return Section("Outlier features", tuple(blocks))
 
 
-def _rule(row: Row) -> str:
+def _format_rule(row: Row) -> str:
     rule = str(row["rule"])
     return f"x > {rule}" if rule.startswith("mean") else f"|x| ≥ {rule}"
 
 
-def _found(row: Row) -> str:
-    features = ", ".join(str(one["feature"]) for one in row["pooled"])
-    count = len(row["pooled"])
-    found = f"{count} over {row['sites']} sites: feature {features}" if count else NO_OUTLIERS
-    others = len(row["any_site"]) - count
-    return found + (f"; {others} more if one site were enough" if others > 0 else "")
+def _summarize_outliers(row: Row) -> str:
+    features = ", ".join(str(entry["feature"]) for entry in row["pooled"])
+    num_pooled = len(row["pooled"])
+    summary = (
+        f"{num_pooled} across {row['sites']} sites: feature {features}"
+        if num_pooled
+        else NO_OUTLIERS_LABEL
+    )
+    others = len(row["any_site"]) - num_pooled
+    return summary + (f"; {others} more at individual sites" if others > 0 else "")
 
 
-def _features(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTable:
+def _build_features_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTable:
     cells = []
     for row in rows:
-        pooled = {one["feature"]: one["share_of_positions"] for one in row["pooled"]}
+        pooled = {entry["feature"]: entry["share_of_positions"] for entry in row["pooled"]}
         cells += [
             (
-                f"{one['feature']}",
-                _rule(row),
-                one["feature"] in pooled,
-                one["share_of_sites"],
-                pooled.get(one["feature"]),
-                one["largest_share"],
+                f"{entry['feature']}",
+                _format_rule(row),
+                entry["feature"] in pooled,
+                entry["share_of_sites"],
+                pooled.get(entry["feature"]),
+                entry["largest_share"],
             )
-            for one in row["any_site"]
+            for entry in row["any_site"]
         ]
     return SortableTable(
-        caption="Features that a rule finds at its largest site; those that qualify by the mean "
-        f"over sites are outlier features. Rule: {protocol.get('outlier_rule', '')}.",
+        caption=(
+            "Features that meet a rule at one or more sites. Those that also meet it on average "
+            f"across sites qualify as outlier features. Rule: {protocol.get('outlier_rule', '')}."
+        ),
         columns=(
             Column("feature"),
             Column("threshold"),
             Column("qualifies", "yes_no"),
-            Column("sites, %", "percent", 1, help="where any position passes the threshold"),
-            Column("positions, %", "percent", 1, help="that pass it, mean over sites"),
-            Column("at the largest site, %", "percent", 1, help="positions that pass it there"),
+            Column("sites, %", "percent", 1, help="with any position above the threshold"),
+            Column("positions, %", "percent", 1, help="above the threshold, averaged over sites"),
+            Column("max positions, %", "percent", 1, help="above the threshold at any one site"),
         ),
         rows=tuple(cells),
     )
 
 
-def _sites(rows: Sequence[Row]) -> SortableTable:
-    return table_of(
-        "Matrices whose own inputs reach 6.0 in a feature at 6 % of positions or more, of those "
-        "looked at.",
+def _build_outlier_layers_table(rows: Sequence[Row]) -> SortableTable:
+    return build_table(
+        "Layers with an input feature whose magnitude reaches 6.0 in at least 6% of the sampled "
+        "positions.",
         sorted(rows, key=lambda row: -row["num_outlier_features"]),
         [
-            (Column("matrix"), get("name")),
-            count("features", "num_outlier_features"),
-            number("max |x|", "max_abs"),
-            (Column("fed by", "long"), get("fed_by")),
+            (Column("layer"), cell_getter("name")),
+            integer_column("features", "num_outlier_features"),
+            float_column("max |x|", "max_abs"),
+            (Column("input from", "long"), cell_getter("fed_by")),
         ],
     )
 
 
-def massive(
+def build_massive_activations_section(
     run: Run, rows: Sequence[Row], residual: Sequence[Row], protocol: Mapping[str, Any]
 ) -> list[Section]:
-    """Return the massive activations, and how large the outputs of layers get."""
+    """Build the section on massive activations and the maximum activation of each block."""
     rule = protocol.get("massive_rule", "")
     blocks: list[Any] = []
     if rows:
-        blocks.append(_massive_table(rows, rule))
+        blocks.append(_build_massive_table(rows, rule))
     else:
         blocks.append(Facts({"massive activations": f"none ({rule})"}))
-    known = [row for row in residual if row["max_abs"] is not None]
-    if len(known) > 1:
-        svg = draw(run, "residual", functools.partial(paint_residual, rows=known), height_in=2.8)
+    measured = [row for row in residual if row["max_abs"] is not None]
+    if len(measured) > 1:
+        svg = draw(
+            run, "residual", functools.partial(plot_residual_maxima, rows=measured), height_in=2.8
+        )
         blocks.append(
             FigureBlock(
                 svg=svg,
-                caption="The largest magnitude in the output of each layer.",
-                alt="Largest magnitude by layer",
+                caption="Maximum absolute activation in the output of each block.",
+                alt="Maximum activation by block",
             )
         )
-    return [Section("Massive activations", tuple(blocks))] if rows or known else []
+    return [Section("Massive activations", tuple(blocks))] if rows or measured else []
 
 
-def _massive_table(rows: Sequence[Row], rule: str) -> SortableTable:
-    return table_of(
-        f"Values in the outputs of layers, {rule}.",
+def _build_massive_table(rows: Sequence[Row], rule: str) -> SortableTable:
+    return build_table(
+        f"Massive activations: {rule}.",
         rows,
         [
-            (Column("layer"), get("site")),
-            count("feature", "feature"),
-            number("largest value", "value"),
-            number("medians", "times_median", "of the layer's magnitudes"),
-            count("hits", "hits", "tokens where it is massive"),
-            count("sequences", "sequences"),
+            (Column("block"), cell_getter("site")),
+            integer_column("feature", "feature"),
+            float_column("largest value", "value"),
+            float_column("ratio to median", "times_median", "median |x| of the block output"),
+            integer_column("tokens", "hits", "with a massive value"),
+            integer_column("sequences", "sequences"),
             (
-                Column("positions", help="the first of them"),
+                Column("positions", help="first occurrences"),
                 lambda row: ", ".join(map(str, row["positions"])),
             ),
         ],

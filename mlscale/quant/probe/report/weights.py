@@ -1,4 +1,4 @@
-"""The page of a checkpoint whose model is not known: what rounding does to weights alone."""
+"""Report sections for a weights-only analysis."""
 
 from __future__ import annotations
 
@@ -6,99 +6,133 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.blocks import Column, Section, SortableTable
 from mlscale.core.report.numbers import magnitude
-from mlscale.quant.probe.report.columns import Row, Spec, count, get, number, ratio, table_of
-from mlscale.quant.probe.report.maps import (
-    RATIO,
-    Values,
-    by_number,
-    heat_map,
-    ratio_values,
-    without_suffix,
+from mlscale.quant.probe.report.columns import (
+    ColumnSpec,
+    Row,
+    build_table,
+    cell_getter,
+    float_column,
+    integer_column,
+    sqnr_column,
 )
-from mlscale.quant.probe.report.schemes import db, dispersion, explained, ratios, schemes_of
+from mlscale.quant.probe.report.maps import (
+    SQNR_COLOR_SCALE,
+    HeatmapValues,
+    collect_sqnr_values,
+    make_suffix_stripper,
+    natural_sort_key,
+    render_heatmap,
+)
+from mlscale.quant.probe.report.schemes import (
+    build_sqnr_distribution_section,
+    describe_schemes,
+    format_db,
+    format_sqnr_by_scheme,
+    list_measured_schemes,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.runs import Run
 
-KEY = "weight_sqnr_db"
-FIRST = "w8"
-WORST = 10
+WEIGHT_SQNR_KEY = "weight_sqnr_db"
+RANKING_SCHEME = "w8"
+NUM_TOP_LAYERS = 10
 
 
-def sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
-    """Return the sections of a probe of weights alone."""
-    rows, gains = _named(tables["weights"]), tables.get("gains") or []
-    everything = _table(rows, f"All {len(rows)} matrices. A dash: exact.")
-    found = [
-        Section("The ten worst weights", (worst_weights(tables["weights"]),)),
-        _maps(run, rows),
-        *dispersion(run, rows, key=KEY, floor_db=None),
-        Section("All weights", (explained(schemes_of(rows, KEY)), everything)),
+def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
+    """Build the sections of a weights-only probe report."""
+    rows, gains = _sort_and_shorten(tables["weights"]), tables.get("gains") or []
+    full_table = _build_weights_table(
+        rows, f"All {len(rows)} weight matrices. A dash means no error."
+    )
+    report_sections = [
+        _build_heatmap_section(run, rows),
+        Section("Lowest-SQNR layers", (worst_weights(tables["weights"]),)),
+        *build_sqnr_distribution_section(run, rows, key=WEIGHT_SQNR_KEY, floor_db=None),
+        Section(
+            "All weights",
+            (describe_schemes(list_measured_schemes(rows, WEIGHT_SQNR_KEY)), full_table),
+        ),
     ]
-    return [*found, Section("Gains of norms", (_gains(gains),))] if gains else found
+    return (
+        [*report_sections, Section("Normalization gains", (_build_gains_table(gains),))]
+        if gains
+        else report_sections
+    )
 
 
 def worst_weights(rows: Sequence[Row]) -> SortableTable:
-    """Return the ten worst weights."""
-    return _table(_named(rows)[:WORST], "By w8.")
+    """Build the table of the ten weights with the lowest int8 SQNR."""
+    return _build_weights_table(_sort_and_shorten(rows)[:NUM_TOP_LAYERS], "Ranked by w8 SQNR.")
 
 
-def _named(rows: Sequence[Row]) -> list[Row]:
-    """Return rows from the worst on, their names without the ending that says what they are."""
-    short = without_suffix([row["name"] for row in rows], ".weight")
-    return [row | {"name": short(row["name"])} for row in sorted(rows, key=_worst_first)]
+def _sort_and_shorten(rows: Sequence[Row]) -> list[Row]:
+    """Sort weight rows by ascending SQNR and strip the ".weight" suffix from their names."""
+    strip_suffix = make_suffix_stripper([row["name"] for row in rows], ".weight")
+    return [row | {"name": strip_suffix(row["name"])} for row in sorted(rows, key=_sqnr_sort_key)]
 
 
-def _worst_first(row: Row) -> float:
-    value = row[KEY].get(FIRST)
+def _sqnr_sort_key(row: Row) -> float:
+    value = row[WEIGHT_SQNR_KEY].get(RANKING_SCHEME)
     return float("inf") if value is None else float(value)
 
 
-def _maps(run: Run, rows: Sequence[Row]) -> Section:
-    details = {row["name"]: _details(row) for row in rows}
+def _build_heatmap_section(run: Run, rows: Sequence[Row]) -> Section:
+    details = {row["name"]: _format_tooltip(row) for row in rows}
     blocks = []
-    for scheme in [name for name in (FIRST, "w4-group") if name in schemes_of(rows, KEY)]:
-        values = Values(ratio_values(rows, KEY, scheme), RATIO, db, details)
-        caption = f"SQNR of weights under {scheme}, in dB: the darker, the worse."
+    for scheme in [
+        name
+        for name in (RANKING_SCHEME, "w4-group")
+        if name in list_measured_schemes(rows, WEIGHT_SQNR_KEY)
+    ]:
+        values = HeatmapValues(
+            collect_sqnr_values(rows, WEIGHT_SQNR_KEY, scheme), SQNR_COLOR_SCALE, format_db, details
+        )
+        caption = f"Weight SQNR under {scheme}, in dB. Darker cells have more quantization error."
         file_name = f"{scheme.replace('-', '_')}_map"
         blocks.append(
-            heat_map(run, file_name, sorted(details, key=by_number), values, caption=caption)
+            render_heatmap(
+                run, file_name, sorted(details, key=natural_sort_key), values, caption=caption
+            )
         )
-    return Section("Where it hurts", tuple(blocks))
+    return Section("Weight SQNR by layer", tuple(blocks))
 
 
-def _details(row: Row) -> str:
+def _format_tooltip(row: Row) -> str:
     return "\n".join(
         (
             row["name"],
-            f"SQNR of the weight, dB: {ratios(row, KEY)}",
+            f"weight SQNR, dB: {format_sqnr_by_scheme(row, WEIGHT_SQNR_KEY)}",
             f"spectral norm {magnitude(row['spectral_norm'])}, max |w| "
             f"{magnitude(row['max_abs'])}; {row['features_out']} by {row['features_in']}",
         )
     )
 
 
-def _table(rows: Sequence[Row], caption: str) -> SortableTable:
-    specs: list[Spec] = [
-        (Column("matrix", short="worst matrices"), get("name")),
-        *(ratio(scheme, KEY, short=scheme) for scheme in schemes_of(rows, KEY)),
-        number("spectral norm", "spectral_norm", short="spectral norm"),
-        number("max |w|", "max_abs"),
-        count("features in", "features_in"),
-        count("features out", "features_out"),
+def _build_weights_table(rows: Sequence[Row], caption: str) -> SortableTable:
+    specs: list[ColumnSpec] = [
+        (Column("layer", short="lowest-SQNR layers"), cell_getter("name")),
+        *(
+            sqnr_column(scheme, WEIGHT_SQNR_KEY, short=scheme)
+            for scheme in list_measured_schemes(rows, WEIGHT_SQNR_KEY)
+        ),
+        float_column("spectral norm", "spectral_norm", short="spectral norm"),
+        float_column("max |w|", "max_abs"),
+        integer_column("input features", "features_in"),
+        integer_column("output features", "features_out"),
     ]
-    return table_of(f"{caption} SQNR in dB of weights themselves, by scheme.", rows, specs)
+    return build_table(f"{caption} Weight SQNR by scheme, in dB.", rows, specs)
 
 
-def _gains(rows: Sequence[Row]) -> SortableTable:
-    return table_of(
-        "Standard deviation of the gains of each norm.",
+def _build_gains_table(rows: Sequence[Row]) -> SortableTable:
+    return build_table(
+        "Standard deviation of each normalization layer's gains.",
         rows,
         [
-            (Column("norm"), get("name")),
-            number("gain std", "gain_std"),
-            count("features", "features"),
+            (Column("normalization layer"), cell_getter("name")),
+            float_column("gain std", "gain_std"),
+            integer_column("features", "features"),
         ],
     )

@@ -15,12 +15,18 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.comparison import spearman
-from mlscale.quant.analysis.damage import MEASURES, Sensitivity, compare, fisher_draw, parts_of
+from mlscale.quant.analysis.damage import (
+    MEASURES,
+    SensitivityEstimator,
+    compare,
+    fisher_draw,
+    parts_of,
+)
 from mlscale.quant.analysis.forward import Output, make_forward
 from mlscale.quant.analysis.intercept import intercepted
-from mlscale.quant.analysis.outputs import Swap
+from mlscale.quant.analysis.outputs import QuantizingHandler
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.calibration.examples import NO_TARGET, Batch, Examples
+from mlscale.quant.calibration.examples import IGNORE_INDEX, Batch, Examples
 from mlscale.quant.linears import find_linears
 from mlscale.quant.metrics.outputs import kl_rows, mean_interval
 from mlscale.quant.schemes.quantizers import round_trip_rows
@@ -65,7 +71,7 @@ def test_words_that_come_next() -> None:
 
 def test_words_that_were_masked() -> None:
     comparison = compare("words")
-    targets = [[NO_TARGET, 1, NO_TARGET]]
+    targets = [[IGNORE_INDEX, 1, IGNORE_INDEX]]
     comparison.add(batch([[0, 0, 0]], targets), EXACT, QUANTISED)
     row = comparison.row()
     assert row["exact_perplexity"] == pytest.approx(1 / 0.8, rel=1e-5)
@@ -74,7 +80,7 @@ def test_words_that_were_masked() -> None:
 
 def test_without_a_mask_there_is_no_perplexity() -> None:
     comparison = compare("words")
-    comparison.add(batch([[0, 0, 0]], [[NO_TARGET] * 3]), EXACT, QUANTISED)
+    comparison.add(batch([[0, 0, 0]], [[IGNORE_INDEX] * 3]), EXACT, QUANTISED)
     row = comparison.row()
     assert row["kl"] == pytest.approx(sum(KL) / 3, rel=1e-5)
     assert row["perplexity_change"] is None
@@ -154,7 +160,9 @@ class OneMatrix(nn.Module):
 
 
 def predicted(model: nn.Module, ids_BN: Tensor, *, seed: int = 0) -> dict[str, float]:
-    sensitivity = Sensitivity(model, find_linears(model).linears, make_forward(model), seed=seed)
+    sensitivity = SensitivityEstimator(
+        model, find_linears(model).linears, make_forward(model), seed=seed
+    )
     for ids_N in ids_BN:
         sensitivity.add({"input_ids": ids_N[None]})
     return sensitivity.predicted()
@@ -256,7 +264,7 @@ def test_it_ranks_matrices_as_their_measured_damage_does(
     with torch.inference_mode():
         exact = prober.forward({"input_ids": ids_BN}).rows
         for name, linear in prober.linears.items():
-            swap = Swap("w8a8", calibration.inputs.by_name, calibration.scales)
+            swap = QuantizingHandler("w8a8", calibration.inputs.by_name, calibration.scales)
             with intercepted(prober.model, [linear], swap):
                 rounded = prober.forward({"input_ids": ids_BN}).rows
                 measured[name] = float(kl_rows(exact, rounded).mean())

@@ -13,18 +13,18 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.quant.analysis.inputs import (
-    MEASURES,
-    MOST_ROWS,
+    INPUT_METRIC_NAMES,
+    MAX_INPUT_SAMPLE_ROWS,
     InputPass,
     InputStatistics,
     Residual,
-    draw,
-    stratified,
+    sample_row_indices,
+    sample_rows_stratified,
 )
 from mlscale.quant.analysis.intercept import Product, intercepted
 from mlscale.quant.analysis.wiring import find_wiring
 from mlscale.quant.linears import find_linears
-from mlscale.quant.metrics.values import crest_rows, kurtosis_rows, predicted_a8_db, token_std_rows
+from mlscale.quant.metrics.values import crest_rows, kurtosis_rows, predicted_a8_db, std_per_token
 from mlscale.quant.schemes.quantizers import round_trip_rows
 
 MakeModel = Callable[[str], nn.Module]
@@ -50,7 +50,7 @@ def test_measures_are_those_of_all_rows_that_came() -> None:
     assert row["predicted_a8_db"] == pytest.approx(predicted_a8_db(crest), rel=1e-5)
     assert row["rmse"] == pytest.approx(float(error.square().mean().sqrt()), rel=1e-5)
     assert row["relative_rmse"] == pytest.approx(float(error.norm() / x_RI.norm()), rel=1e-5)
-    assert row["token_std"] == pytest.approx(float(token_std_rows(x_RI).mean()), rel=1e-5)
+    assert row["token_std"] == pytest.approx(float(std_per_token(x_RI).mean()), rel=1e-5)
     assert row["kurtosis"] == pytest.approx(float(kurtosis_rows(x_RI).nanmean()), rel=1e-5)
     assert row["max_abs"] == float(x_RI.abs().max())
     assert row["num_outlier_features"] == 1
@@ -59,16 +59,16 @@ def test_measures_are_those_of_all_rows_that_came() -> None:
 
 
 def test_maxima_miss_no_row_and_means_are_of_a_draw() -> None:
-    x_RI = torch.ones(MOST_ROWS * 4, 3)
+    x_RI = torch.ones(MAX_INPUT_SAMPLE_ROWS * 4, 3)
     x_RI[:, 0] = torch.arange(len(x_RI))
     found = statistics(3)
     found.add(x_RI)
     assert found.maxima_I.tolist() == [len(x_RI) - 1, 1, 1]
-    assert (found.num_rows, found.num_sampled) == (len(x_RI), MOST_ROWS)
+    assert (found.num_rows, found.num_sampled) == (len(x_RI), MAX_INPUT_SAMPLE_ROWS)
 
 
 def test_without_a_row_nothing_is_known() -> None:
-    assert statistics(3).row() == dict.fromkeys(MEASURES)
+    assert statistics(3).row() == dict.fromkeys(INPUT_METRIC_NAMES)
 
 
 def test_tokens_without_spread_have_no_kurtosis() -> None:
@@ -137,7 +137,7 @@ def test_each_call_of_a_shared_layer_is_a_site(make_model: MakeModel) -> None:
     inputs, _ = probe(make_model("albert"))
     layer = "encoder.albert_layer_groups.0.albert_layers.0"
     assert inputs.sites == (f"{layer}.attention.query", f"{layer}.ffn")
-    assert len(inputs.outliers["6.0"].shares()) == 2 * 3
+    assert len(inputs.outliers["6.0"].outlier_fractions()) == 2 * 3
 
 
 class Layer(nn.Module):
@@ -224,16 +224,16 @@ def test_what_layers_hand_on_is_seen_in_models_of_all_kinds(
 
 
 def test_few_rows_are_all_taken() -> None:
-    assert draw(5, 8, seed=0).tolist() == [0, 1, 2, 3, 4]
-    sample = stratified(torch.randn(5, 3), 8, seed=0)
+    assert sample_row_indices(5, 8, seed=0).tolist() == [0, 1, 2, 3, 4]
+    sample = sample_rows_stratified(torch.randn(5, 3), 8, seed=0)
     assert sample.index_S.tolist() == [0, 1, 2, 3, 4]
     assert sample.weight_S.tolist() == [1.0] * 5
 
 
 def test_a_draw_repeats_and_depends_on_its_seed() -> None:
-    first = draw(1000, 50, seed=3)
-    assert torch.equal(first, draw(1000, 50, seed=3))
-    assert not torch.equal(first, draw(1000, 50, seed=4))
+    first = sample_row_indices(1000, 50, seed=3)
+    assert torch.equal(first, sample_row_indices(1000, 50, seed=3))
+    assert not torch.equal(first, sample_row_indices(1000, 50, seed=4))
     assert len(first.unique()) == 50
     assert torch.equal(first, first.sort().values)
 
@@ -241,7 +241,7 @@ def test_a_draw_repeats_and_depends_on_its_seed() -> None:
 def test_each_row_is_as_likely() -> None:
     counts_R = torch.zeros(20)
     for seed in range(2000):
-        counts_R[draw(20, 5, seed)] += 1
+        counts_R[sample_row_indices(20, 5, seed)] += 1
     # Binomial(2000, 1/4): five standard deviations are 97.
     assert (counts_R - 500).abs().max() < 97
 
@@ -249,7 +249,7 @@ def test_each_row_is_as_likely() -> None:
 def test_the_largest_rows_are_there_for_themselves() -> None:
     x_RI = torch.ones(100, 2)
     x_RI[[7, 42, 99]] = 50.0
-    sample = stratified(x_RI, 12, seed=0)
+    sample = sample_rows_stratified(x_RI, 12, seed=0)
     weights = dict(zip(sample.index_S.tolist(), sample.weight_S.tolist(), strict=True))
     assert [weights[row] for row in (7, 42, 99)] == [1.0] * 3
     others = [weight for row, weight in weights.items() if row not in (7, 42, 99)]
@@ -261,7 +261,7 @@ def test_weighted_sums_are_right_on_average() -> None:
     torch.manual_seed(0)
     x_RI = torch.randn(300, 4) * torch.rand(300, 1) ** 3
     squares_R = x_RI.square().sum(dim=1)
-    samples = [stratified(x_RI, 40, seed) for seed in range(400)]
+    samples = [sample_rows_stratified(x_RI, 40, seed) for seed in range(400)]
     estimates = torch.stack([one.weight_S @ squares_R[one.index_S] for one in samples])
     standard_error = float(estimates.std()) / 400**0.5
     assert standard_error < 0.02 * float(squares_R.sum())
@@ -271,4 +271,4 @@ def test_weighted_sums_are_right_on_average() -> None:
 def test_rows_that_are_not_finite_are_looked_at() -> None:
     x_RI = torch.ones(100, 2)
     x_RI[50, 1] = float("nan")
-    assert 50 in stratified(x_RI, 8, seed=0).index_S.tolist()
+    assert 50 in sample_rows_stratified(x_RI, 8, seed=0).index_S.tolist()

@@ -16,12 +16,12 @@ from torch import Tensor, nn
 from mlscale.quant.analysis.inputs import InputStatistics
 from mlscale.quant.analysis.intercept import intercepted
 from mlscale.quant.analysis.outputs import (
-    BY_INTEGERS,
-    MOST_ROWS,
+    INTEGER_KERNEL_SCHEMES,
+    MAX_OUTPUT_SAMPLE_ROWS,
     OutputPass,
-    integer_product,
-    products,
-    smoothing_scales,
+    compute_smoothing_scales,
+    integer_matmul,
+    iter_quantized_outputs,
 )
 from mlscale.quant.analysis.prober import Calibration, Prober
 from mlscale.quant.calibration.examples import Examples
@@ -69,7 +69,7 @@ def test_ratios_of_a_sample_are_close_though_few_rows_rule_them() -> None:
     y_RO = x_RI @ weight.T
     db = found.by_name[""].db()["w8a8"]
     expected = sqnr_db(y_RO, SCHEMES["w8a8"].prepare(weight, None).output(x_RI))
-    assert found.by_name[""].num_sampled == MOST_ROWS
+    assert found.by_name[""].num_sampled == MAX_OUTPUT_SAMPLE_ROWS
     assert db == pytest.approx(expected, abs=0.1)
 
 
@@ -87,7 +87,7 @@ def test_matrices_that_a_norm_feeds_share_what_smoothing_divides_by(
 ) -> None:
     prober = Prober(make_model("llama"), make_sequences(2, 16))
     calibration = prober.calibrate()
-    scales = smoothing_scales(prober.linears, prober.wiring, calibration.inputs.by_name)
+    scales = compute_smoothing_scales(prober.linears, prober.wiring, calibration.inputs.by_name)
     names = [f"model.layers.1.self_attn.{part}_proj" for part in "qkv"]
     for name in names[1:]:
         assert torch.equal(scales[name], scales[names[0]])
@@ -110,7 +110,7 @@ def setting(largest: float) -> tuple[dict[str, Any], Tensor, Tensor]:
 def test_every_scheme(largest: float) -> None:
     options, x_SI, w_OI = setting(largest)
     maxima_I = options["maxima_I"]
-    found = dict(products(x_SI, maxima_I, w_OI, schemes=FULL_SCHEMES, **options))
+    found = dict(iter_quantized_outputs(x_SI, maxima_I, w_OI, schemes=FULL_SCHEMES, **options))
     assert tuple(found) == FULL_SCHEMES
     for name, y_SO in found.items():
         expected_SO = SCHEMES[name].prepare(w_OI, maxima_I).output(x_SI)
@@ -122,7 +122,9 @@ def test_outliers_of_rows_that_were_not_sampled_are_kept_apart_too() -> None:
     options, x_SI, w_OI = setting(50.0)
     few_SI = x_SI[x_SI[:, 3].abs() < 6]
     assert 0 < len(few_SI) < len(x_SI)
-    ((_, y_SO),) = products(few_SI, options["maxima_I"], w_OI, schemes=("llm-int8",), **options)
+    ((_, y_SO),) = iter_quantized_outputs(
+        few_SI, options["maxima_I"], w_OI, schemes=("llm-int8",), **options
+    )
     expected_SO = SCHEMES["llm-int8"].prepare(w_OI, None).output(x_SI)
     torch.testing.assert_close(y_SO, expected_SO[x_SI[:, 3].abs() < 6])
 
@@ -130,7 +132,9 @@ def test_outliers_of_rows_that_were_not_sampled_are_kept_apart_too() -> None:
 def test_smoothing_divides_by_the_shared_scale() -> None:
     options, x_SI, w_OI = setting(50.0)
     options["scale_I"] = torch.full((16,), 2.0)
-    ((_, y_SO),) = products(x_SI, options["maxima_I"], w_OI, schemes=("smoothquant",), **options)
+    ((_, y_SO),) = iter_quantized_outputs(
+        x_SI, options["maxima_I"], w_OI, schemes=("smoothquant",), **options
+    )
     expected_SO = Smoothquant(options["scale_I"]).prepare(w_OI, None).output(x_SI)
     torch.testing.assert_close(y_SO, expected_SO)
 
@@ -209,7 +213,7 @@ def test_no_tokens_at_all_as_an_expert_may_get(probed: Any, scheme: str) -> None
         assert layer(torch.empty(0, 32)).shape == (0, 48)
 
 
-@pytest.mark.parametrize("scheme", BY_INTEGERS)
+@pytest.mark.parametrize("scheme", INTEGER_KERNEL_SCHEMES)
 @pytest.mark.parametrize("largest", [2.0, 80.0])
 @pytest.mark.parametrize("num_tokens", [1, 40])
 def test_integer_products_of_every_scheme(scheme: str, largest: float, num_tokens: int) -> None:
@@ -219,13 +223,13 @@ def test_integer_products_of_every_scheme(scheme: str, largest: float, num_token
     scale_I = smoothing_scale(x_TI.abs().amax(dim=0), [w_OI])
     fake = Smoothquant(scale_I) if scheme == "smoothquant" else registry.SCHEMES[scheme]
     expected_TO = fake.prepare(w_OI, None).output(x_TI)
-    y_TO = integer_product(scheme, x_TI, w_OI, scale_I)
+    y_TO = integer_matmul(scheme, x_TI, w_OI, scale_I)
     torch.testing.assert_close(y_TO, expected_TO, rtol=1e-4, atol=1e-4)
 
 
 def test_weights_of_gpt2_are_turned_views() -> None:
     torch.manual_seed(0)
     x_TI, w_OI = torch.randn(5, 24), torch.randn(24, 10).T
-    y_TO = integer_product("w8a8", x_TI, w_OI, torch.ones(24))
+    y_TO = integer_matmul("w8a8", x_TI, w_OI, torch.ones(24))
     expected_TO = registry.SCHEMES["w8a8"].prepare(w_OI, None).output(x_TI)
     torch.testing.assert_close(y_TO, expected_TO, rtol=1e-4, atol=1e-4)

@@ -24,9 +24,9 @@ from transformers import (
 
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.analysis.prober import Prober, excerpt
+from mlscale.quant.analysis.prober import Prober, pool_activation_heatmap
 from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.probe.results import layer_rows, ranked
+from mlscale.quant.probe.results import build_layer_rows, ranked
 
 MakeModel = Callable[[str], nn.Module]
 MakeSequences = Callable[..., Examples]
@@ -88,7 +88,7 @@ def test_injected_outliers_break_w8a8_alone_and_are_named(
     injected = {matrix for matrices in fed.values() for matrix in matrices}
     scores = prober.predict()
     assert set(ranked(scores)[: len(injected)]) == injected
-    rows = layer_rows(prober, calibration, outputs, scores, floor_db=25.0)
+    rows = build_layer_rows(prober, calibration, outputs, scores, floor_db=25.0)
     assert {row["name"] for row in rows if row["remedy"] != "none"} == injected
     for row in rows:
         if row["name"] in injected:
@@ -246,7 +246,7 @@ def test_models_of_other_things_are_refused(result: Any) -> None:
 
 
 def test_a_small_input_is_shown_as_it_is() -> None:
-    found = excerpt(torch.tensor([[1.0, -2.0], [0.5, 3.14159]]))
+    found = pool_activation_heatmap(torch.tensor([[1.0, -2.0], [0.5, 3.14159]]))
     assert found == {
         "tokens_per_cell": 1,
         "channels_per_cell": 1,
@@ -258,7 +258,7 @@ def test_a_large_input_is_pooled_by_its_maxima() -> None:
     x_NI = torch.full((130, 600), 0.5)
     x_NI[129, 599] = -70.0
     x_NI[4, 7] = 3.0
-    found = excerpt(x_NI)
+    found = pool_activation_heatmap(x_NI)
     assert (found["tokens_per_cell"], found["channels_per_cell"]) == (3, 3)
     values = torch.tensor(found["values"])
     assert values.shape == (44, 200)

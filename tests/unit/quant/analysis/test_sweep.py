@@ -13,7 +13,7 @@ from mlscale.core.config import Seeded
 from mlscale.core.runs import Run
 from mlscale.quant.analysis.damage import compare
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.analysis.sweep import Sweep, sweep
+from mlscale.quant.analysis.sweep import Sweep, run_sensitivity_sweep
 from mlscale.quant.calibration.examples import Examples
 
 MakeModel = Callable[[str], nn.Module]
@@ -22,7 +22,7 @@ MakeSequences = Callable[..., Examples]
 
 def damage(one: Sweep, prober: Prober, name: str, handler: Any) -> float:
     comparison = compare(prober.kind)
-    one.add_to(comparison, [prober.linears[name]], handler)
+    one.accumulate_error(comparison, [prober.linears[name]], handler)
     return comparison.damage
 
 
@@ -37,7 +37,7 @@ def test_damage_is_that_of_the_whole_model_run(
     calibration = prober.calibrate()
     (batch,) = prober.examples.batches(1000)
     one = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
-    assert one.reuses == reuses
+    assert one.replays_blocks == reuses
     handler = prober.swap(calibration, "w8a8")
     for linear in list(prober.linears)[::3]:
         kept = set(prober.linears) - {linear}
@@ -77,7 +77,7 @@ class Skips(nn.Module):
 def test_layers_out_of_order_are_all_run(make_sequences: MakeSequences) -> None:
     prober = Prober(Skips(), make_sequences(2, 16))
     (batch,) = prober.examples.batches(1000)
-    assert not Sweep(prober.model, prober.wiring.blocks, prober.forward, batch).reuses
+    assert not Sweep(prober.model, prober.wiring.blocks, prober.forward, batch).replays_blocks
 
 
 def rows_of(prober: Prober) -> list[dict[str, Any]]:
@@ -94,7 +94,7 @@ def test_a_sweep_measures_each_matrix_once_and_says_how_additive_it_is(
     prober = Prober(make_model("gpt2"), make_sequences(3, 16))
     calibration = prober.calibrate()
     rows, run = rows_of(prober), Run("quant.probe", Seeded())
-    found = sweep(prober, calibration, rows, run, 2)
+    found = run_sensitivity_sweep(prober, calibration, rows, run, 2)
     assert found["sequences"] == 2
     assert found["sum_alone"] == pytest.approx(sum(row["kl"] for row in rows))
     assert found["rank_correlation"] == spearman(
@@ -106,11 +106,11 @@ def test_a_sweep_measures_each_matrix_once_and_says_how_additive_it_is(
 
     again, measured = Run("quant.probe", Seeded()), []
     again.records = run.records[:-2]
-    add_to = Sweep.add_to
+    add_to = Sweep.accumulate_error
     monkeypatch.setattr(
         Sweep, "add_to", lambda self, *args: (measured.append(args[1]), add_to(self, *args))
     )
     resumed = rows_of(prober)
-    assert sweep(prober, calibration, resumed, again, 2) == found
+    assert run_sensitivity_sweep(prober, calibration, resumed, again, 2) == found
     assert [row["kl"] for row in resumed] == [row["kl"] for row in rows]
     assert [len(linears) for linears in measured] == [1, 1, len(rows)]

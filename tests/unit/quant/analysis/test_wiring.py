@@ -8,14 +8,14 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from mlscale.quant.analysis.wiring import Wiring, find_wiring
+from mlscale.quant.analysis.wiring import LayerConnectivity, find_wiring
 from mlscale.quant.linears import find_linears
 
 MakeModel = Callable[[str], nn.Module]
 IDS = torch.arange(40).view(2, 20)
 
 
-def wiring(model: nn.Module) -> Wiring:
+def wiring(model: nn.Module) -> LayerConnectivity:
     return find_wiring(model, find_linears(model).linears, lambda: model(IDS))
 
 
@@ -102,7 +102,7 @@ def test_looking_leaves_no_hook(make_model: MakeModel, name: str) -> None:
 def test_matrices_that_one_norm_feeds_more_or_less_often_are_not_fed_the_same() -> None:
     fed_by = {"q": "norm", "k": "norm", "shared": "norm", "out": "", "head": ""}
     calls = {"q": 1, "k": 1, "shared": 2, "out": 1, "head": 1}
-    groups = Wiring(fed_by, calls, {}, (), ()).groups()
+    groups = LayerConnectivity(fed_by, calls, {}, (), ()).groups()
     assert groups == [["q", "k"], ["shared"], ["out"], ["head"]]
 
 

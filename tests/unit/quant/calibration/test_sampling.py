@@ -4,7 +4,7 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from mlscale.quant.calibration.sampling import can_sample, sample_sequences
+from mlscale.quant.calibration.sampling import is_causal_lm, sample_sequences
 
 
 @pytest.fixture
@@ -39,5 +39,5 @@ def test_sample_sequences_depends_only_on_seed(model):
     hashes = [sample_sequences(model, 2, 8, seed=seed).source.sha256 for seed in (0, 0, 1)]
     assert hashes[0] == hashes[1] != hashes[2]
     assert torch.equal(state, torch.get_rng_state())
-    assert can_sample(model)
-    assert not can_sample(model.model)
+    assert is_causal_lm(model)
+    assert not is_causal_lm(model.model)

@@ -15,8 +15,8 @@ from tokenizers import Tokenizer, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 
 from mlscale.core.errors import UserError
-from mlscale.quant.calibration.examples import NO_TARGET, Examples
-from mlscale.quant.calibration.sequences import load_sequences, mask, of_ids
+from mlscale.quant.calibration.examples import IGNORE_INDEX, Examples
+from mlscale.quant.calibration.sequences import load_sequences, mask_tokens, of_ids
 from mlscale.quant.calibration.text import read_text
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def test_special_tokens_are_in_every_sequence_and_in_its_length(text: str) -> No
 
 def test_a_long_text_is_not_read_on_for_nothing(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = listed(load(text))
-    monkeypatch.setattr("mlscale.quant.calibration.text.FIRST_CHARACTERS", 1)
+    monkeypatch.setattr("mlscale.quant.calibration.text.INITIAL_CHARS_PER_TOKEN", 1)
     assert listed(load(text)) == whole
 
 
@@ -294,17 +294,17 @@ def test_a_split_shares_nothing_and_leaves_nothing() -> None:
 def test_masks_hide_some_words_and_remember_them(text: str) -> None:
     tokenizer = make_tokenizer(dresses=True)
     plain = load(text, tokenizer=tokenizer, num_sequences=10)
-    masked = mask(plain, tokenizer)
+    masked = mask_tokens(plain, tokenizer)
     changed = 0
     for ids_N, masked_N, targets_N in zip(plain.ids, masked.ids, masked.targets, strict=True):
-        hidden_N = targets_N != NO_TARGET
+        hidden_N = targets_N != IGNORE_INDEX
         assert torch.equal(masked_N == 2, hidden_N)
         assert torch.equal(torch.where(hidden_N, targets_N, masked_N), ids_N)
         assert masked_N[0] == 0
         assert masked_N[-1] == 1
         changed += int(hidden_N.sum())
     assert 10 < changed < 60
-    assert listed(mask(plain, tokenizer)) == listed(masked)
+    assert listed(mask_tokens(plain, tokenizer)) == listed(masked)
     (batch, *_) = masked.batches(40)
     assert batch.targets_BN is not None
     assert batch.targets_BN.shape == (2, 20)

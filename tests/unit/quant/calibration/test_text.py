@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.quant.calibration.text import paragraphs, prose
+from mlscale.quant.calibration.text import extract_prose_paragraphs, prose
 
 SENTENCES = 'The *first* word of this "paragraph" is followed by many others. ' * 4
 
@@ -16,7 +16,7 @@ SENTENCES = 'The *first* word of this "paragraph" is followed by many others. ' 
 def test_paragraphs_lose_their_marks_and_line_ends() -> None:
     page = f"Title\n*****\n\n   {SENTENCES.replace(' many', chr(10) + '   many')}\n"
     clean = ("The first word of this paragraph is followed by many others. " * 4).strip()
-    assert paragraphs(page) == [clean]
+    assert extract_prose_paragraphs(page) == [clean]
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_paragraphs_lose_their_marks_and_line_ends() -> None:
     ],
 )
 def test_what_is_no_prose_is_left_out(text: str) -> None:
-    assert paragraphs(text) == []
+    assert extract_prose_paragraphs(text) == []
 
 
 def test_the_text_is_long_and_mostly_words() -> None:

@@ -43,7 +43,7 @@ def test_words_that_cannot_come_are_no_trouble() -> None:
 def test_chunks_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     reference_TV, logits_TV = draw(11, 7), draw(11, 7, seed=1)
     whole_T = kl_rows(reference_TV, logits_TV)
-    monkeypatch.setattr(outputs, "CHUNK_VALUES", 20)
+    monkeypatch.setattr(outputs, "MAX_LOGITS_PER_CHUNK", 20)
     torch.testing.assert_close(kl_rows(reference_TV, logits_TV), whole_T)
 
 

@@ -16,12 +16,12 @@ from mlscale.quant.metrics.values import (
     at_least,
     beyond_deviations,
     crest_rows,
+    find_massive_activations,
     gain_std,
     kurtosis_rows,
-    massive_activations,
     predicted_a8_db,
     spectral_norm,
-    token_std_rows,
+    std_per_token,
 )
 from mlscale.quant.schemes.quantizers import round_trip_rows
 
@@ -141,7 +141,7 @@ class TestSpread:
 
     def test_token_std_is_the_populations(self) -> None:
         x_TI = torch.tensor([[1.0, 3.0], [5.0, 5.0], [0.0, 8.0]])
-        assert token_std_rows(x_TI).tolist() == pytest.approx([1, 0, 4])
+        assert std_per_token(x_TI).tolist() == pytest.approx([1, 0, 4])
 
     def test_gain_std(self) -> None:
         assert gain_std(torch.tensor([1.0, 3.0])) == 1
@@ -170,7 +170,7 @@ class TestSpectralNorm:
 
     def test_the_seed_decides(self) -> None:
         w_OI = draw(40, 60)
-        rough = [spectral_norm(w_OI, most_rounds=1, seed=seed) for seed in (1, 1, 2)]
+        rough = [spectral_norm(w_OI, max_iterations=1, seed=seed) for seed in (1, 1, 2)]
         assert rough[0] == rough[1]
         assert rough[0] != rough[2]
 
@@ -226,7 +226,7 @@ def test_tokens_of_a_site_come_in_parts() -> None:
     features = OutlierFeatures()
     for part in (x_TI[:3], x_TI[3:]):
         features.add("one", part)
-    assert features.shares()[0].tolist() == pytest.approx([0.06, 0.05, 0, 0, 0])
+    assert features.outlier_fractions()[0].tolist() == pytest.approx([0.06, 0.05, 0, 0, 0])
     assert numbers(features) == [0]
 
 
@@ -259,16 +259,18 @@ def test_widths_may_not_differ() -> None:
 def test_massive_activations_are_beyond_both_thresholds() -> None:
     x_TI = torch.full((4, 6), 0.2)
     x_TI[1, 2], x_TI[3, 0], x_TI[2, 2] = -500.0, 250.0, 150.0  # 150 is but 750 medians
-    found = massive_activations(x_TI)
+    found = find_massive_activations(x_TI)
     assert [(hit.token, hit.feature, hit.value) for hit in found] == [(1, 2, -500), (3, 0, 250)]
     assert found[0].times_median == pytest.approx(2500)
     x_TI /= 4
-    assert [hit.value for hit in massive_activations(x_TI)] == [-125.0]  # the other is below 100
+    assert [hit.value for hit in find_massive_activations(x_TI)] == [
+        -125.0
+    ]  # the other is below 100
 
 
 def test_nothing_massive() -> None:
-    assert massive_activations(torch.randn(5, 5)) == []
-    assert massive_activations(torch.zeros(0, 5)) == []
+    assert find_massive_activations(torch.randn(5, 5)) == []
+    assert find_massive_activations(torch.zeros(0, 5)) == []
     only = torch.zeros(2, 3)
     only[0, 0] = 200
-    assert [hit.times_median for hit in massive_activations(only)] == [math.inf]
+    assert [hit.times_median for hit in find_massive_activations(only)] == [math.inf]

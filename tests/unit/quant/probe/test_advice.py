@@ -22,12 +22,12 @@ from transformers.quantizers.quantizers_utils import should_convert_module
 from mlscale.quant.linears import find_linears
 from mlscale.quant.probe.advice import (
     TOOLS,
-    below_floor,
-    note_for,
-    remedy,
+    choose_remedy,
+    describe_unsupported_layers,
+    find_layers_below_sqnr,
+    find_smallest_kept_set,
+    get_skip_modules,
     settings_of,
-    skip_names,
-    smallest_kept,
 )
 
 
@@ -48,7 +48,7 @@ def test_the_cheapest_remedy_that_is_enough(
     w8a8: float, smoothquant: float, llm_int8: float, expected: str
 ) -> None:
     ratios = {"w8a8": w8a8, "smoothquant": smoothquant, "llm-int8": llm_int8}
-    assert remedy(ratios, 25.0) == expected
+    assert choose_remedy(ratios, 25.0) == expected
 
 
 def model() -> nn.Module:
@@ -64,19 +64,23 @@ def model() -> nn.Module:
 
 def test_modules_to_skip_hold_the_matrices_and_the_head() -> None:
     names = ["layers.1.attn.q", "layers.1.attn.v", "layers.3.fc"]
-    assert skip_names(names, find_linears(model())) == ["layers.1.attn", "layers.3.fc", "head"]
+    assert get_skip_modules(names, find_linears(model())) == [
+        "layers.1.attn",
+        "layers.3.fc",
+        "head",
+    ]
 
 
 def test_the_head_is_skipped_though_its_weight_is_the_tables() -> None:
-    assert skip_names([], find_linears(model())) == ["head"]
+    assert get_skip_modules([], find_linears(model())) == ["head"]
 
 
 def test_the_head_of_a_task_is_skipped_too() -> None:
     config = RobertaConfig(vocab_size=9, hidden_size=8, num_hidden_layers=1, num_attention_heads=2)
     coverage = find_linears(RobertaForSequenceClassification(config))
-    assert skip_names([], coverage) == ["classifier.out_proj"]
+    assert get_skip_modules([], coverage) == ["classifier.out_proj"]
     assert not coverage.heads
-    assert skip_names([], find_linears(RobertaForMaskedLM(config))) == ["lm_head.decoder"]
+    assert get_skip_modules([], find_linears(RobertaForMaskedLM(config))) == ["lm_head.decoder"]
 
 
 def test_each_tool_is_given_what_its_own_scheme_leaves_below_the_floor() -> None:
@@ -86,7 +90,7 @@ def test_each_tool_is_given_what_its_own_scheme_leaves_below_the_floor() -> None
         for name, (w8a8, mixed) in ratios.items()
     ]
     rows.append({"name": "never used", "sqnr_db": {}, "bitsandbytes_db": None})
-    found = {tool: below_floor(rows, TOOLS[tool].scheme, 25.0) for tool in TOOLS}
+    found = {tool: find_layers_below_sqnr(rows, TOOLS[tool].scheme, 25.0) for tool in TOOLS}
     assert found == {
         "bitsandbytes": ["worse"],
         "torchao": ["outliers", "worse"],
@@ -97,9 +101,9 @@ def test_each_tool_is_given_what_its_own_scheme_leaves_below_the_floor() -> None
 def test_matrices_that_a_tool_does_not_find_are_said() -> None:
     config = GPT2Config(vocab_size=9, n_embd=8, n_layer=1, n_head=2)
     coverage = find_linears(GPT2LMHeadModel(config))
-    assert not note_for("bitsandbytes", coverage)
+    assert not describe_unsupported_layers("bitsandbytes", coverage)
     for tool, called in (("torchao", "torchao"), ("llm_compressor", "llm-compressor")):
-        note = note_for(tool, coverage)
+        note = describe_unsupported_layers(tool, coverage)
         assert note.startswith(f"{called} does not find 4 of 4 matrices, which are kept in Conv1D")
         assert settings_of(tool, ["a"], note)["note"] == note
 
@@ -135,45 +139,47 @@ def additive(shares: Sequence[float]) -> Damage:
 
 
 def test_nothing_is_kept_where_nothing_has_to_be() -> None:
-    found = smallest_kept(NAMES, additive([1.0] * 8), target=8.5)
-    assert (found.kept, found.damage, found.num_measured) == ((), 8.0, 1)
+    found = find_smallest_kept_set(NAMES, additive([1.0] * 8), target=8.5)
+    assert (found.kept, found.error, found.num_measured) == ((), 8.0, 1)
 
 
 def test_the_worst_are_kept_first() -> None:
     damage = additive([8, 7, 6, 5, 4, 3, 2, 1])
-    found = smallest_kept(NAMES, damage, target=16)
+    found = find_smallest_kept_set(NAMES, damage, target=16)
     assert found.kept == ("m0", "m1", "m2")
-    assert found.damage == damage(found.kept) == 15
+    assert found.error == damage(found.kept) == 15
 
 
 def test_what_ranks_wrongly_is_given_up() -> None:
     # m0 to m4 do no damage at all; m5 does nearly all of it.
-    found = smallest_kept(NAMES, additive([0, 0, 0, 0, 0, 9, 1, 1]), target=3)
+    found = find_smallest_kept_set(NAMES, additive([0, 0, 0, 0, 0, 9, 1, 1]), target=3)
     assert found.kept == ("m5",)
-    assert found.damage == 2
+    assert found.error == 2
 
 
 def test_two_that_only_help_together_are_kept_together() -> None:
     def damage(kept: Sequence[str]) -> float:
         return 0.0 if {"m1", "m6"} <= set(kept) else 1.0
 
-    assert smallest_kept(NAMES, damage, target=0.5).kept == ("m1", "m6")
+    assert find_smallest_kept_set(NAMES, damage, target=0.5).kept == ("m1", "m6")
 
 
 def test_a_target_out_of_reach_is_told_by_its_damage() -> None:
-    found = smallest_kept(NAMES, lambda kept: 1.0, target=0.5)
-    assert found.damage == 1.0
+    found = find_smallest_kept_set(NAMES, lambda kept: 1.0, target=0.5)
+    assert found.error == 1.0
     assert found.kept == tuple(NAMES)
 
 
 def test_damage_that_is_no_number_is_never_enough() -> None:
-    found = smallest_kept(NAMES, lambda kept: 0.0 if len(kept) > 4 else float("nan"), target=1)
+    found = find_smallest_kept_set(
+        NAMES, lambda kept: 0.0 if len(kept) > 4 else float("nan"), target=1
+    )
     assert len(found.kept) == 5
 
 
 def test_few_sets_are_measured_of_many() -> None:
     names = [f"m{number}" for number in range(500)]
-    found = smallest_kept(names, lambda kept: 500.0 - len(kept), target=100)
+    found = find_smallest_kept_set(names, lambda kept: 500.0 - len(kept), target=100)
     assert len(found.kept) == 401
     assert found.num_measured < 40
 
@@ -186,8 +192,8 @@ def test_no_set_is_kept_that_is_not_enough_and_none_is_larger_than_needed_by_ord
     names = NAMES[: len(shares)]
     damage = additive(shares)
     ranked = sorted(names, key=lambda name: -shares[names.index(name)])
-    found = smallest_kept(ranked, damage, target)
-    assert found.damage == damage(found.kept) < target
+    found = find_smallest_kept_set(ranked, damage, target)
+    assert found.error == damage(found.kept) < target
     sizes = [
         len(kept)
         for size in range(len(names) + 1)
@@ -205,5 +211,5 @@ def test_every_set_is_measured_once(target: float) -> None:
         asked.append(tuple(kept))
         return 8.0 - len(kept)
 
-    found = smallest_kept(NAMES, damage, target)
+    found = find_smallest_kept_set(NAMES, damage, target)
     assert len(asked) == len(set(asked)) == found.num_measured

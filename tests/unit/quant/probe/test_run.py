@@ -27,7 +27,7 @@ from transformers import (
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.quant.analysis.damage import PREDICTED
+from mlscale.quant.analysis.damage import GRADIENT_RANKING
 from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import PRESETS, ProbeConfig
@@ -114,7 +114,7 @@ def test_a_model_of_words(save: Save, tmp_path: Path) -> None:
     assert {row["scheme"] for row in tables["model"]} == set(FULL_SCHEMES)
     assert result.metrics["kl"].value == tables["model"][2]["kl"] > 0
     assert result.metrics["perplexity_change"].ci95 is not None
-    assert result.protocol["ranking"] == PREDICTED
+    assert result.protocol["ranking"] == GRADIENT_RANKING
     assert result.protocol["text"]["sha256"]
     assert result.protocol["tokens"]["num_tokens"] == 96
     assert len(tables["sites"]) == 3
@@ -241,7 +241,7 @@ def test_without_gradients_matrices_are_ranked_by_their_ratio(
     by_rank = sorted(result.tables["layers"], key=lambda row: row["rank"])
     ratios = [row["sqnr_db"]["w8a8"] for row in by_rank]
     assert ratios == sorted(ratios)
-    assert result.protocol["ranking"] == probe.BY_RATIO
+    assert result.protocol["ranking"] == probe.SQNR_RANKING
     assert any("has no derivative" in note for note in one.notes)
 
 

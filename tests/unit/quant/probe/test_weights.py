@@ -24,7 +24,7 @@ from mlscale.core.runs import Run
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import ProbeConfig
-from mlscale.quant.probe.weights import _matrices, gain_rows, weight_rows
+from mlscale.quant.probe.weights import _iter_weight_matrices, build_gain_rows, build_weight_rows
 from mlscale.quant.schemes.quantizers import round_trip_rows
 
 
@@ -32,7 +32,7 @@ def test_a_matrix_and_what_rounding_does_to_it() -> None:
     torch.manual_seed(0)
     w_OI = torch.randn(24, 100)
     w_OI[:, 7] *= 30
-    (row,) = weight_rows({"layers.0.fc.weight": w_OI})
+    (row,) = build_weight_rows({"layers.0.fc.weight": w_OI})
     assert (row["name"], row["features_out"], row["features_in"]) == ("layers.0.fc.weight", 24, 100)
     ratios = row["weight_sqnr_db"]
     assert ratios["w8"] == pytest.approx(sqnr_db(w_OI, round_trip_rows(w_OI)))
@@ -53,7 +53,7 @@ def test_tables_vectors_and_integers_are_no_matrices() -> None:
         "empty.weight": torch.empty(0, 4),
         "fc.weight": torch.randn(3, 4),
     }
-    assert [row["name"] for row in weight_rows(state)] == ["fc.weight"]
+    assert [row["name"] for row in build_weight_rows(state)] == ["fc.weight"]
 
 
 @pytest.mark.parametrize("kind", ["t5", "bart", "vit", "convnext", "mpnet"])
@@ -77,12 +77,12 @@ def test_matrices_are_those_of_linear_layers_and_dense_convolutions(kind: str) -
         if isinstance(module, nn.Linear | nn.Conv2d) and getattr(module, "groups", 1) == 1
         if module is not head
     }
-    assert {name for name, _ in _matrices(model.state_dict())} == expected
+    assert {name for name, _ in _iter_weight_matrices(model.state_dict())} == expected
 
 
 def test_experts_are_matrices_one_by_one_and_convolutions_are_flattened() -> None:
     state = {"experts.up_proj": torch.randn(2, 5, 3), "conv.weight": torch.randn(4, 3, 2, 2)}
-    rows = weight_rows(state)
+    rows = build_weight_rows(state)
     assert [(row["name"], row["features_out"], row["features_in"]) for row in rows] == [
         ("experts.up_proj.0", 5, 3),
         ("experts.up_proj.1", 5, 3),
@@ -97,12 +97,12 @@ def test_matrices_of_gpt2_are_turned_by_their_shape(is_turned: bool) -> None:
         "h.0.mlp.c_fc.weight": torch.randn(16, 4),
     }
     stored = {name: one.T if is_turned else one for name, one in state.items()}
-    rows = weight_rows(stored)
+    rows = build_weight_rows(stored)
     assert [row["features_out"] for row in rows] == [12, 16]
 
 
 def test_half_precision_is_read() -> None:
-    (row,) = weight_rows({"fc.weight": torch.randn(3, 4).bfloat16()})
+    (row,) = build_weight_rows({"fc.weight": torch.randn(3, 4).bfloat16()})
     assert 30 < row["weight_sqnr_db"]["w8"] < 60
 
 
@@ -112,7 +112,7 @@ def test_gains_of_norms() -> None:
         "norm.bias": torch.zeros(2),
         "fc.weight": torch.ones(2, 2),
     }
-    assert gain_rows(state) == [{"name": "norm.weight", "gain_std": 1.0, "features": 2}]
+    assert build_gain_rows(state) == [{"name": "norm.weight", "gain_std": 1.0, "features": 2}]
 
 
 def test_probe_weights_rejects_checkpoint_without_matrices(tmp_path) -> None:
@@ -124,5 +124,5 @@ def test_probe_weights_rejects_checkpoint_without_matrices(tmp_path) -> None:
 
 def test_each_matrix_is_told() -> None:
     told: list[str] = []
-    weight_rows({"a.weight": torch.ones(2, 2), "b.weight": torch.ones(2, 2)}, told.append)
+    build_weight_rows({"a.weight": torch.ones(2, 2), "b.weight": torch.ones(2, 2)}, told.append)
     assert told == ["a.weight", "b.weight"]

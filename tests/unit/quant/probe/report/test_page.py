@@ -89,7 +89,7 @@ def test_maps_of_many_layers_show_the_worst(
     state = {f"layers.{n}.weight": torch.eye(4) for n in range(9)}
     state["layers.7.weight"] = torch.randn(4, 1000)  # the only one that rounding changes
     torch.save(state, ckpt)
-    monkeypatch.setattr(maps, "MOST_ROWS", 1)
+    monkeypatch.setattr(maps, "MAX_HEATMAP_ROWS", 1)
     text = run(ckpt, tmp_path / "run")
     assert "Of 9 rows the 1 darkest are shown." in text
     shown = re.findall(r'<tr><th scope="row">(.*?)</th>', text)
