@@ -1,14 +1,14 @@
-"""MAP-Elites on the planar arm against pyribs, and what the quadruped's time is spent on.
+"""Benchmark MAP-Elites on the planar arm against pyribs, and profile the quadruped task.
 
-Run: pip install ribs && python benchmarks/qd.py [--batches 64,1024] [--rounds 5] [--evaluations 1M]
+Run: pip install ribs && python benchmarks/qd.py [--batches 64,1024] [--rounds 5]
 
-Both contenders run in this process, in turns within a round, and ratios are taken within a round.
-They share the evaluation function, the first batch, 64 x 64 cells, float32, the variation iso+line
-with 0.01 and 0.2, and one thread. What is counted is the CPU time of the whole loop: proposing,
-evaluating and adding, without the first generation. On a CUDA device there are rows for mlscale
-there too, by wall time.
+Both libraries run in this process, interleaved within each round, and ratios are computed per
+round. They share the evaluation function, the initial population, a 64 x 64 grid, float32,
+Iso+LineDD variation (sigmas 0.01 and 0.2) and one thread. The measurement is the CPU time of the
+whole ask/evaluate/tell loop, excluding the first generation. If CUDA is available, extra rows
+report mlscale's wall time on the GPU.
 
-The second table is the share of the quadruped's CPU time that MuJoCo takes.
+The last line is the fraction of the quadruped task's CPU time spent in MuJoCo.
 """
 
 from __future__ import annotations
@@ -20,40 +20,42 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.rl.qd.config import RunConfig, quadruped
+from mlscale.rl.qd.config import RunConfig, quadruped_preset
 from mlscale.rl.qd.run import make_evolution
-from mlscale.rl.qd.tasks.arm import Arm
+from mlscale.rl.qd.tasks.arm import ArmTask
 from mlscale.rl.robots.physics import CpuPhysics
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-SIDE, ISO, LINE = 64, 0.01, 0.2
+GRID_SIZE, ISO_SIGMA, LINE_SIGMA = 64, 0.01, 0.2
 
 
-def ours(batch: int, evaluations: int, seed: int, device: str = "cpu") -> tuple[float, float]:
-    """Return the seconds and the QD-score of mlscale."""
+def time_mlscale(
+    batch: int, evaluations: int, seed: int, device: str = "cpu"
+) -> tuple[float, float]:
+    """Run MAP-Elites with mlscale and return the elapsed seconds and the QD-score."""
     config = RunConfig(batch=batch, evaluations=evaluations, seed=seed)
     evolution = make_evolution(config, device)
     evolution.advance()
     clock = time.process_time if device == "cpu" else time.perf_counter
-    began = clock()
+    start = clock()
     while evolution.step < evaluations:
         evolution.advance()
-    score = evolution.archive.qd_score(-1.0)  # waits for a GPU
-    return clock() - began, score
+    score = evolution.archive.qd_score(-1.0)  # synchronizes the GPU
+    return clock() - start, score
 
 
-def theirs(batch: int, evaluations: int, seed: int) -> tuple[float, float]:
-    """Return the same of pyribs."""
+def time_pyribs(batch: int, evaluations: int, seed: int) -> tuple[float, float]:
+    """Run MAP-Elites with pyribs and return the elapsed seconds and the QD-score."""
     from ribs.archives import GridArchive
     from ribs.emitters import IsoLineEmitter
     from ribs.schedulers import Scheduler
 
-    task = Arm()
+    task = ArmTask()
     archive = GridArchive(
         solution_dim=task.num_genes,
-        dims=(SIDE, SIDE),
+        dims=(GRID_SIZE, GRID_SIZE),
         ranges=[(0, 1)] * 2,
         qd_score_offset=-1.0,
         dtype="float32",
@@ -62,8 +64,8 @@ def theirs(batch: int, evaluations: int, seed: int) -> tuple[float, float]:
     first = task.sample(batch, torch.Generator().manual_seed(seed)).numpy()
     emitter = IsoLineEmitter(
         archive,
-        iso_sigma=ISO,
-        line_sigma=LINE,
+        iso_sigma=ISO_SIGMA,
+        line_sigma=LINE_SIGMA,
         initial_solutions=first,
         batch_size=batch,
         lower_bounds=[0.0] * task.num_genes,
@@ -71,25 +73,25 @@ def theirs(batch: int, evaluations: int, seed: int) -> tuple[float, float]:
         seed=seed,
     )
     scheduler = Scheduler(archive, [emitter])
-    num, began = 0, 0.0
+    num, start = 0, 0.0
     while num < evaluations:
         fitness, hands = task.evaluate(torch.from_numpy(scheduler.ask()))
         scheduler.tell(fitness.numpy(), hands.numpy())
-        began = began or time.process_time()
+        start = start or time.process_time()
         num += batch
-    return time.process_time() - began, float(archive.stats.qd_score)
+    return time.process_time() - start, float(archive.stats.qd_score)
 
 
 def compare(batches: list[int], rounds: int, evaluations: int) -> None:
-    """Print speed and score of both at each batch size."""
+    """Print the throughput and QD-score of both libraries at each batch size."""
     print("| batch | mlscale, M/s | pyribs, M/s | ratio, median (min to max) | QD-scores |")
     print("| ---: | ---: | ---: | --- | --- |")
     for batch in batches:
         num = evaluations // batch * batch
-        for contender in (ours, theirs):  # pyribs compiles code at first
-            contender(batch, 3 * batch, 0)
-        pairs = [(ours(batch, num, k), theirs(batch, num, k)) for k in range(rounds)]
-        ratios = [their[0] / own[0] for own, their in pairs]
+        for benchmark in (time_mlscale, time_pyribs):  # warm up; pyribs JIT-compiles on first use
+            benchmark(batch, 3 * batch, 0)
+        pairs = [(time_mlscale(batch, num, k), time_pyribs(batch, num, k)) for k in range(rounds)]
+        ratios = [pyribs[0] / mlscale[0] for mlscale, pyribs in pairs]
         speeds = [
             statistics.median((num - batch) / pair[side][0] / 1e6 for pair in pairs)
             for side in (0, 1)
@@ -101,50 +103,55 @@ def compare(batches: list[int], rounds: int, evaluations: int) -> None:
             flush=True,
         )
         if torch.cuda.is_available():
-            times = [ours(batch, num, k, "cuda")[0] for k in range(rounds)]
+            times = [time_mlscale(batch, num, k, "cuda")[0] for k in range(rounds)]
             speed = (num - batch) / statistics.median(times) / 1e6
             print(f"| {batch:,} on CUDA | {speed:.2f} (wall time) | | | |", flush=True)
 
 
-def physics_share(generations: int) -> None:
-    """Print how much of the quadruped's time is physics."""
+def profile_quadruped_physics(generations: int) -> None:
+    """Print the fraction of the quadruped task's CPU time that is spent in physics."""
     spent = 0.0
 
     def timed(step: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
         def run(*arguments: object) -> torch.Tensor:
             nonlocal spent
-            began = time.process_time()
-            found = step(*arguments)
-            spent += time.process_time() - began
-            return found
+            start = time.process_time()
+            result = step(*arguments)
+            spent += time.process_time() - start
+            return result
 
         return run
 
-    config = quadruped()
+    config = quadruped_preset()
     evolution = make_evolution(config, "cpu")
     evolution.advance()
     CpuPhysics.step = timed(CpuPhysics.step)  # type: ignore[method-assign]
-    began = time.process_time()
+    start = time.process_time()
     for _ in range(generations):
         evolution.advance()
-    whole = time.process_time() - began
-    rate = generations * config.batch / whole
-    print(f"\nquadruped: {rate:,.0f} evaluations per CPU second, {spent / whole:.0%} in physics")
+    total = time.process_time() - start
+    rate = generations * config.batch / total
+    print(f"\nquadruped: {rate:,.0f} evaluations per CPU second, {spent / total:.0%} in physics")
 
 
 def main() -> None:
-    """Measure what the command line asks for."""
+    """Run the benchmarks selected on the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--batches", default="64,1024,4096,16384,131072")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--evaluations", type=int, default=1_048_576)
-    parser.add_argument("--generations", type=int, default=2, help="of the quadruped; 0 for none")
-    given = parser.parse_args()
+    parser.add_argument(
+        "--generations",
+        type=int,
+        default=2,
+        help="Number of quadruped generations to profile; 0 skips the profile.",
+    )
+    args = parser.parse_args()
     torch.set_num_threads(1)
-    if given.rounds:
-        compare([int(one) for one in given.batches.split(",")], given.rounds, given.evaluations)
-    if given.generations:
-        physics_share(given.generations)
+    if args.rounds:
+        compare([int(size) for size in args.batches.split(",")], args.rounds, args.evaluations)
+    if args.generations:
+        profile_quadruped_physics(args.generations)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""What learning to walk costs beside bare physics, and beside rsl-rl-lib on the same robots.
+"""Benchmark locomotion training against bare physics and against rsl-rl-lib.
 
-Needs `pip install rsl-rl-lib==6.1.0`. Both parts run in one process, contenders in turns, and
-count CPU time, which other work on the machine changes less than wall time. Held equal: robots,
-steps, networks, epochs, mini-batches, optimizer and the environment itself; rsl-rl-lib trains with
-its own runner, which logs nothing to disk.
+Requires `pip install rsl-rl-lib==6.1.0`. The methods run interleaved in one process and are
+measured in CPU time, which is less sensitive to machine load than wall time. Both trainers use the
+same environment, number of robots, rollout length, networks, epochs, minibatches and optimizer.
+rsl-rl-lib uses its own runner, with logging to disk disabled.
 
     python benchmarks/walk.py --rounds 5
 """
@@ -21,7 +21,7 @@ import torch
 
 from mlscale.rl.robots.robot import own_robot
 from mlscale.rl.walk.config import TrainConfig
-from mlscale.rl.walk.environment import EPISODE_STEPS, Environment
+from mlscale.rl.walk.environment import EPISODE_STEPS, LocomotionEnv
 from mlscale.rl.walk.trainer import Trainer
 
 if TYPE_CHECKING:
@@ -30,61 +30,61 @@ if TYPE_CHECKING:
 CONFIG = TrainConfig()
 
 
-def cpu_s(work: Callable[[], object]) -> float:
-    """Return the CPU time that some work takes."""
+def measure_cpu_seconds(work: Callable[[], object]) -> float:
+    """Call a function and return the CPU time that it took."""
     began_s = time.process_time()
     work()
     return time.process_time() - began_s
 
 
-def environment_against_physics(rounds: int) -> None:
-    """Print the CPU time of the environment's steps as a multiple of bare `Batch.step`.
+def benchmark_env_overhead(rounds: int) -> None:
+    """Print the CPU time of an environment step as a multiple of a bare `Batch.step`.
 
-    Both step the same robots from the same states; actions are those of an untrained policy.
+    Both step the same robots from the same states, with the actions of an untrained policy.
     """
-    environment = Environment(CONFIG, own_robot(), threads=1)
-    physics, substeps = environment.walkers.physics, own_robot().substeps
+    environment = LocomotionEnv(CONFIG, own_robot(), threads=1)
+    physics, substeps = environment.robots.physics, own_robot().substeps
     actions = [torch.randn(CONFIG.robots, 12) for _ in range(CONFIG.steps)]
     ratios = []
     for _ in range(rounds + 1):
         whole_s = bare_s = 0.0
         for action in actions:
-            before = physics.saved()
-            targets = environment.walkers._home_12 + 0.3 * action.clamp(-5, 5)
+            before = physics.state_dict()
+            targets = environment.robots._home_12 + 0.3 * action.clamp(-5, 5)
             physics._targets[:] = targets.numpy()
-            bare_s += cpu_s(lambda: physics._batch.step(nstep=substeps))
-            physics.load(before)
-            whole_s += cpu_s(lambda action=action: environment.step(action))  # type: ignore[misc]
+            bare_s += measure_cpu_seconds(lambda: physics._batch.step(nstep=substeps))
+            physics.load_state_dict(before)
+            whole_s += measure_cpu_seconds(lambda action=action: environment.step(action))  # type: ignore[misc]
         ratios.append(whole_s / bare_s)
     _print("environment / bare physics, CPU time", ratios[1:])
 
 
 class VecEnv:
-    """The environment as rsl-rl-lib asks for it."""
+    """Adapter from the locomotion environment to rsl-rl-lib's `VecEnv` interface."""
 
     num_envs, num_actions, max_episode_length = CONFIG.robots, 12, EPISODE_STEPS
     device, cfg = "cpu", {}
 
     def __init__(self) -> None:
-        self._environment = Environment(CONFIG, own_robot(), threads=1)
+        self._environment = LocomotionEnv(CONFIG, own_robot(), threads=1)
         self.episode_length_buf = torch.zeros(self.num_envs, dtype=torch.long)
 
     def get_observations(self) -> Any:
-        """Return observations by their group."""
+        """Return the observations, keyed by observation group."""
         from tensordict import TensorDict
 
-        seen = self._environment.observations_N48
-        return TensorDict({"policy": seen}, batch_size=[self.num_envs])
+        observations = self._environment.observations_N48
+        return TensorDict({"policy": observations}, batch_size=[self.num_envs])
 
     def step(self, actions: torch.Tensor) -> tuple[Any, torch.Tensor, torch.Tensor, dict[str, Any]]:
-        """Take a control step."""
-        taken = self._environment.step(actions)
-        extras = {"time_outs": taken.out_of_time_N}
-        return self.get_observations(), taken.rewards_N, taken.ended_N.long(), extras
+        """Advance one control step and return observations, rewards, dones and extras."""
+        result = self._environment.step(actions)
+        extras = {"time_outs": result.timed_out_N}
+        return self.get_observations(), result.rewards_N, result.done_N.long(), extras
 
 
-def make_peer() -> Any:
-    """Return rsl-rl-lib's runner with the settings of ours."""
+def make_rsl_rl_runner() -> Any:
+    """Build an rsl-rl-lib runner with mlscale's default hyperparameters."""
     from rsl_rl.runners import OnPolicyRunner
 
     learn = CONFIG.learn
@@ -112,18 +112,18 @@ def make_peer() -> Any:
         return OnPolicyRunner(VecEnv(), settings, log_dir=None, device="cpu")
 
 
-def learning_against_peer(rounds: int) -> None:
-    """Print samples a CPU second of both, and ours as a multiple of the peer's."""
-    ours, peer = Trainer(CONFIG, own_robot(), lambda _: None, threads=1), make_peer()
+def benchmark_training_throughput(rounds: int) -> None:
+    """Print the samples per CPU second of mlscale and rsl-rl-lib, and their ratio."""
+    trainer, peer = Trainer(CONFIG, own_robot(), lambda _: None, threads=1), make_rsl_rl_runner()
     num = CONFIG.robots * CONFIG.steps
     rates: list[tuple[float, float]] = []
     for _ in range(rounds + 1):
-        own_s = cpu_s(ours.advance)
+        own_s = measure_cpu_seconds(trainer.advance)
         with contextlib.redirect_stdout(io.StringIO()):
-            peer_s = cpu_s(lambda: peer.learn(1))
+            peer_s = measure_cpu_seconds(lambda: peer.learn(1))
         rates.append((num / own_s, num / peer_s))
-    _print("mlscale, samples a CPU second", [own for own, _ in rates[1:]])
-    _print("rsl-rl-lib, samples a CPU second", [other for _, other in rates[1:]])
+    _print("mlscale, samples per CPU second", [own for own, _ in rates[1:]])
+    _print("rsl-rl-lib, samples per CPU second", [other for _, other in rates[1:]])
     _print("mlscale / rsl-rl-lib", [own / other for own, other in rates[1:]])
 
 
@@ -136,13 +136,13 @@ def _print(name: str, values: list[float]) -> None:
 
 
 def main() -> None:
-    """Run both parts."""
+    """Run the environment overhead and training throughput benchmarks."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    environment_against_physics(arguments.rounds)
-    learning_against_peer(arguments.rounds)
+    benchmark_env_overhead(arguments.rounds)
+    benchmark_training_throughput(arguments.rounds)
 
 
 if __name__ == "__main__":

@@ -1,13 +1,12 @@
-"""`mlscale walk` in the terminal."""
+"""CLI tests of the terminal output of `mlscale walk`."""
 
 import io
 
+from mlscale.cli.walk import draw_study
 from rich.console import Console
 
-from mlscale.cli.walk import draw_study
 
-
-def test_a_table_of_numbers_of_robots_fits_a_terminal() -> None:
+def test_walk_study_table_fits_80_columns() -> None:
     row = {
         "robots": 16_384,
         "steps": 24,

@@ -1,4 +1,4 @@
-"""`mlscale qd` as a user runs it: stopped and resumed, and its page in a browser."""
+"""End-to-end tests of `mlscale qd`: resuming, and the HTML report in a browser."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.checkpoints import checkpoint_steps
 from mlscale.core.runs import open_run
-from mlscale.rl.qd import run as runs
-from mlscale.rl.qd.config import tiny
+from mlscale.rl.qd import run_qd as runs
+from mlscale.rl.qd.config import tiny_preset
 from mlscale.rl.qd.page import pack
 
 if TYPE_CHECKING:
@@ -26,19 +26,19 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.slow
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 FREQUENT_CHECKPOINTS = '{"checkpoint_every_s": 0.01, "report": false}'
-RESUMABLE = ["--batch", "256", "--evaluations", "300k", "--config", "often.json"]
+RESUMABLE = ["--batch-size", "256", "--evaluations", "300k", "--config", "often.json"]
 
 
 class Browser:
-    """Chromium without a window, led through its pipe: nothing listens on any port."""
+    """Headless Chromium driven through its DevTools pipe, so no port is opened."""
 
     def __init__(self, profile: Path) -> None:
-        # Chromium reads orders from file 3 and answers on file 4
-        (theirs_in, ours_out), (ours_in, theirs_out) = os.pipe(), os.pipe()
+        # Chromium reads commands from file descriptor 3 and writes responses to 4.
+        (child_in, parent_out), (parent_in, child_out) = os.pipe(), os.pipe()
         command = [
             "bash",
             "-c",
-            f'exec "$@" 3<&{theirs_in} 4>&{theirs_out}',
+            f'exec "$@" 3<&{child_in} 4>&{child_out}',
             "sh",
             str(CHROMIUM),
             "--headless",
@@ -51,17 +51,17 @@ class Browser:
             "about:blank",
         ]
         self._process = subprocess.Popen(
-            command, pass_fds=(theirs_in, theirs_out), stderr=subprocess.DEVNULL
+            command, pass_fds=(child_in, child_out), stderr=subprocess.DEVNULL
         )
-        os.close(theirs_in)
-        os.close(theirs_out)
-        self._out, self._in = os.fdopen(ours_out, "wb", 0), os.fdopen(ours_in, "rb")
+        os.close(child_in)
+        os.close(child_out)
+        self._out, self._in = os.fdopen(parent_out, "wb", 0), os.fdopen(parent_in, "rb")
         self._number, self._session = 0, {}
         self.events: list[dict[str, Any]] = []
         targets = self.call("Target.getTargets")["targetInfos"]
         page = next(target for target in targets if target["type"] == "page")
-        found = self.call("Target.attachToTarget", targetId=page["targetId"], flatten=True)
-        self._session = {"sessionId": found["sessionId"]}
+        attached = self.call("Target.attachToTarget", targetId=page["targetId"], flatten=True)
+        self._session = {"sessionId": attached["sessionId"]}
         for domain in ("Page", "Runtime", "Network"):
             self.call(f"{domain}.enable")
         size = {"width": 1200, "height": 1800, "deviceScaleFactor": 1, "mobile": False}
@@ -69,17 +69,17 @@ class Browser:
 
     def call(self, method: str, **params: Any) -> dict[str, Any]:
         self._number += 1
-        order = {"id": self._number, "method": method, "params": params, **self._session}
-        self._out.write(json.dumps(order).encode() + b"\0")
-        while (answer := self._read()).get("id") != self._number:
-            self.events.append(answer)
-        return answer["result"]
+        request = {"id": self._number, "method": method, "params": params, **self._session}
+        self._out.write(json.dumps(request).encode() + b"\0")
+        while (response := self._read()).get("id") != self._number:
+            self.events.append(response)
+        return response["result"]
 
     def _read(self) -> dict[str, Any]:
         text = bytearray()
-        while (letter := self._in.read(1)) != b"\0":
-            assert letter, "the browser has ended"
-            text += letter
+        while (byte := self._in.read(1)) != b"\0":
+            assert byte, "the browser exited"
+            text += byte
         return json.loads(text)
 
     def open(self, file: Path) -> None:
@@ -88,8 +88,8 @@ class Browser:
             self.events.append(self._read())
 
     def value(self, script: str) -> Any:
-        found = self.call("Runtime.evaluate", expression=script, returnByValue=True)
-        return found["result"].get("value")
+        response = self.call("Runtime.evaluate", expression=script, returnByValue=True)
+        return response["result"].get("value")
 
     def click(self, x: float, y: float) -> None:
         for kind in ("mousePressed", "mouseReleased"):
@@ -116,39 +116,39 @@ def browser(tmp_path: Path) -> Iterator[Browser]:
     started.close()
 
 
-def run(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
+def run_qd(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
     return run_mlscale("qd", *arguments, **options)
 
 
-ROWS = """[...document.querySelectorAll("#archive .chosen .facts div")]
-    .map((one) => [...one.children].map((part) => part.textContent))"""
-PLACE = """(({ x, y, width, height }) => [x, y, width, height])(
+SELECTED_FACTS_SCRIPT = """[...document.querySelectorAll("#archive .chosen .facts div")]
+    .map((row) => [...row.children].map((part) => part.textContent))"""
+HEATMAP_RECT_SCRIPT = """(({ x, y, width, height }) => [x, y, width, height])(
     document.querySelector("#archive .map canvas").getBoundingClientRect())"""
 
 
-def chosen(browser: Browser) -> dict[str, str]:
-    """Return what the page says of the cell that is chosen."""
-    return dict(browser.value(ROWS))
+def read_selected_cell(browser: Browser) -> dict[str, str]:
+    """Return the facts that the report displays for the selected cell."""
+    return dict(browser.value(SELECTED_FACTS_SCRIPT))
 
 
-def errors_in(browser: Browser) -> list[dict[str, Any]]:
+def get_script_errors(browser: Browser) -> list[dict[str, Any]]:
     return [event for event in browser.events if event["method"] == "Runtime.exceptionThrown"]
 
 
 def click_at(browser: Browser, across: float, up: float) -> None:
-    """Click on the map, at shares of its width and height."""
-    x, y, width, height = browser.value(PLACE)
+    """Click the heatmap at the given fractions of its width and height."""
+    x, y, width, height = browser.value(HEATMAP_RECT_SCRIPT)
     browser.click(x + across * width, y + (1 - up) * height)
 
 
-def test_a_click_on_the_map_shows_the_solution(browser: Browser, tmp_path: Path) -> None:
-    done = run("run", "--evaluations", "200k", "--out", "run", cwd=tmp_path)
+def test_heatmap_click_shows_selected_elite(browser: Browser, tmp_path: Path) -> None:
+    done = run_qd("run", "--evaluations", "200k", "--out", "run", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     page = tmp_path / "run" / "report.html"
     assert page.stat().st_size < 3_000_000
     browser.open(page)
-    # It begins with a good solution unlike the best, an arm stretched to the right
-    assert float(chosen(browser)["hand x"]) > 0.98
+    # The initial selection is a fit elite far from the best one: an arm stretched to the right.
+    assert float(read_selected_cell(browser)["hand x"]) > 0.98
     rows = (tmp_path / "run" / "archive.csv").read_text().splitlines()[1:]
     lines = {row.rpartition(",")[2]: row.split(",") for row in rows}
     for key, cell in (
@@ -160,53 +160,53 @@ def test_a_click_on_the_map_shows_the_solution(browser: Browser, tmp_path: Path)
             browser.press(key)
         else:
             click_at(browser, 44.5 / 64, 25.5 / 64)
-        found, line = chosen(browser), lines[str(cell)]
-        assert found["cell"] == str(cell)
-        shown = [found["fitness"], found["hand x"], found["hand y"]]
+        facts, line = read_selected_cell(browser), lines[str(cell)]
+        assert facts["cell"] == str(cell)
+        shown = [facts["fitness"], facts["hand x"], facts["hand y"]]
         assert list(map(float, shown)) == list(map(float, line[8:11]))
         genome = json.loads(browser.value("document.querySelector('#archive code').textContent"))
         assert genome == list(map(float, line[:8]))
-    drawn = "document.querySelector('#archive .behaviour canvas').toDataURL()"
-    before = browser.value(drawn)
+    snapshot_script = "document.querySelector('#archive .behavior canvas').toDataURL()"
+    before = browser.value(snapshot_script)
     click_at(browser, 0.2, 0.5)
-    assert browser.value(drawn) != before
+    assert browser.value(snapshot_script) != before
     click_at(browser, 0.01, 0.01)
-    assert chosen(browser) == {"cell": "0, empty"}
-    assert errors_in(browser) == []
-    asked = [e["params"]["request"]["url"] for e in browser.events if "request" in e["params"]]
-    assert {url.partition(":")[0] for url in asked} == {"file", "data"}
+    assert read_selected_cell(browser) == {"cell": "0, empty"}
+    assert get_script_errors(browser) == []
+    requested = [e["params"]["request"]["url"] for e in browser.events if "request" in e["params"]]
+    assert {url.partition(":")[0] for url in requested} == {"file", "data"}
 
 
-def test_a_page_without_room_for_genomes_has_the_rest(
+def test_heatmap_without_embedded_genomes_points_to_csv_row(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pack, "MOST_GENOME_BYTES", 0)
-    filled = open_run("qd.run", tiny(), out=tmp_path / "run")
-    filled.finish(runs.run(tiny(), filled))
+    monkeypatch.setattr(pack, "MAX_EMBEDDED_GENOME_BYTES", 0)
+    filled = open_run("qd.run", tiny_preset(), out=tmp_path / "run")
+    filled.finish(runs.run(tiny_preset(), filled))
     browser.open(tmp_path / "run" / "report.html")
     click_at(browser, 0.5, 0.9)
-    assert "fitness" in chosen(browser)
-    assert browser.value("document.querySelector('#archive .behaviour').hidden")
+    assert "fitness" in read_selected_cell(browser)
+    assert browser.value("document.querySelector('#archive .behavior').hidden")
     where = browser.value("document.querySelector('#archive code').textContent")
     line = int(where.removeprefix("archive.csv, line ").partition(":")[0])
     row = (tmp_path / "run" / "archive.csv").read_text().splitlines()[line - 1]
-    assert row.rpartition(",")[2] == chosen(browser)["cell"]
-    assert errors_in(browser) == []
+    assert row.rpartition(",")[2] == read_selected_cell(browser)["cell"]
+    assert get_script_errors(browser) == []
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def uninterrupted_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
     folder = tmp_path_factory.mktemp("qd")
     (folder / "often.json").write_text(FREQUENT_CHECKPOINTS)
-    done = run("run", *RESUMABLE, "--out", "whole", cwd=folder, fresh=True)
+    done = run_qd("run", *RESUMABLE, "--out", "whole", cwd=folder, fresh=True)
     assert done.returncode == 0, done.stderr
     return folder / "whole"
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
-def test_stopped_run_resumes_to_uninterrupted_archive(
-    number: int, code: int, whole: Path, tmp_path: Path
+def test_stopped_qd_run_resumes_to_uninterrupted_archive(
+    number: int, code: int, uninterrupted_run: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "often.json").write_text(FREQUENT_CHECKPOINTS)
     process = start_mlscale("qd", "run", *RESUMABLE, "--out", "stopped", cwd=tmp_path)
@@ -214,6 +214,6 @@ def test_stopped_run_resumes_to_uninterrupted_archive(
     process.send_signal(number)
     process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == code
-    assert run("run", *RESUMABLE, "--out", "stopped", cwd=tmp_path).returncode == 0
+    assert run_qd("run", *RESUMABLE, "--out", "stopped", cwd=tmp_path).returncode == 0
     for file in ("archive.csv", "metrics.jsonl"):
-        assert (tmp_path / "stopped" / file).read_bytes() == (whole / file).read_bytes()
+        assert (tmp_path / "stopped" / file).read_bytes() == (uninterrupted_run / file).read_bytes()

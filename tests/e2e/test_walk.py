@@ -11,60 +11,62 @@ from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
 pytestmark = pytest.mark.slow
 
 
-def walk(*arguments, **options):
+def run_walk(*arguments, **options):
     return run_mlscale("walk", *arguments, **options)
 
 
 @pytest.fixture(scope="module")
-def tiny(tmp_path_factory):
+def tiny_run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("walk")
-    ended = walk("train", "--preset", "tiny", "--out", "run", "--json", cwd=folder, fresh=True)
+    ended = run_walk("train", "--preset", "tiny", "--out", "run", "--json", cwd=folder, fresh=True)
     assert ended.returncode == 0, ended.stderr
     return folder / "run", json.loads(ended.stdout)
 
 
-def test_a_training_run_has_a_page_in_which_the_robot_moves(tiny):
-    path, document = tiny
+def test_walk_train_report_embeds_robot_animation(tiny_run):
+    path, document = tiny_run
     page = (path / "report.html").read_text()
     assert '"points":' in page
     assert document["metrics"]["tracking"]["value"] > 0
     assert "robot.xml" in document["artifacts"]
 
 
-def test_what_was_trained_is_measured_exported_and_refused_elsewhere(tiny):
-    path, _ = tiny
-    measured = walk("eval", path, "--robots", 8, "--no-slopes", "--json", cwd=path.parent)
+def test_walk_eval_and_export_accept_only_training_runs(tiny_run):
+    path, _ = tiny_run
+    measured = run_walk("eval", path, "--num-envs", 8, "--no-slopes", "--json", cwd=path.parent)
     assert 0 <= json.loads(measured.stdout)["metrics"]["fell"]["value"] <= 1
-    exported = walk("export", path, "--out", "exported", cwd=path.parent)
+    exported = run_walk("export", path, "--out", "exported", cwd=path.parent)
     assert exported.returncode == 0, exported.stderr
     assert (path.parent / "exported" / "policy.onnx").exists()
-    refused = walk("eval", "exported", cwd=path.parent)
-    assert refused.returncode == 2
-    assert "not of walk.train" in refused.stderr
+    rejected = run_walk("eval", "exported", cwd=path.parent)
+    assert rejected.returncode == 2
+    assert "expected a walk.train run" in rejected.stderr
 
 
-@pytest.mark.parametrize("chosen", ["disabled", "nonsense"])
-def test_without_opengl_a_film_is_refused_with_the_way_out(tiny, chosen):
-    path, _ = tiny
-    ended = walk("watch", path, "--format", "gif", cwd=path.parent, env={"MUJOCO_GL": chosen})
+@pytest.mark.parametrize("gl_backend", ["disabled", "nonsense"])
+def test_walk_watch_without_opengl_fails_with_hint(tiny_run, gl_backend):
+    path, _ = tiny_run
+    ended = run_walk(
+        "watch", path, "--format", "gif", cwd=path.parent, env={"MUJOCO_GL": gl_backend}
+    )
     assert ended.returncode == 2, ended.stderr
     assert "report.html" in ended.stderr or "mlscale[video]" in ended.stderr
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_a_killed_run_resumes_to_the_policy_of_an_unbroken_one(tmp_path):
+def test_killed_walk_run_resumes_to_uninterrupted_policy(tmp_path):
     samples = 40 * 8 * 24  # 40 updates of 8 robots and 24 steps
     settings = (
         "--preset",
         "tiny",
-        "--robots",
+        "--num-envs",
         8,
         "--samples",
         samples,
         "--checkpoint-every-s",
         0.01,
     )
-    assert walk("train", *settings, "--out", "whole", cwd=tmp_path).returncode == 0
+    assert run_walk("train", *settings, "--out", "whole", cwd=tmp_path).returncode == 0
     process = start_mlscale("walk", "train", *settings, "--out", "killed", cwd=tmp_path)
     folder = tmp_path / "killed" / "checkpoints"
     wait_until(lambda: len(checkpoint_steps(folder)) >= 2, process)
@@ -73,7 +75,7 @@ def test_a_killed_run_resumes_to_the_policy_of_an_unbroken_one(tmp_path):
     killed_at = checkpoint_steps(folder)[-1]
     assert killed_at < samples
     spent_s = load_checkpoint(folder, killed_at)[1]["cpu_s"]
-    assert walk("train", *settings, "--out", "killed", cwd=tmp_path).returncode == 0
+    assert run_walk("train", *settings, "--out", "killed", cwd=tmp_path).returncode == 0
     whole, resumed = (
         load_checkpoint(tmp_path / name / "checkpoints", samples)[0] for name in ("whole", "killed")
     )

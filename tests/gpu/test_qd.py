@@ -1,4 +1,4 @@
-"""Archives on a CUDA device: the same solutions give the same archive as on the CPU."""
+"""GPU tests of quality-diversity search: CUDA results match the CPU."""
 
 import pytest
 import torch
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a C
 
 
 @pytest.mark.parametrize("cells", ["16,16", "cvt:200"])
-def test_archives_are_those_of_the_cpu(cells: str) -> None:
+def test_cuda_archive_matches_cpu_archive(cells: str) -> None:
     archives = [
         Archive(
             make_cells(cells, torch.zeros(2, device=device), torch.ones(2, device=device), seed=0),
@@ -23,16 +23,16 @@ def test_archives_are_those_of_the_cpu(cells: str) -> None:
         for device in ("cpu", "cuda")
     ]
     for _ in range(5):
-        # So few values that many solutions of a cell are equally good
+        # Use few distinct fitness values, so that ties within a cell are common.
         batch = (torch.rand(20_000, 3), torch.randint(9, (20_000,)).float(), torch.rand(20_000, 2))
         for archive, device in zip(archives, ("cpu", "cuda"), strict=True):
-            archive.add(*(one.to(device) for one in batch))
-    for ours, theirs in zip(*(archive.elites() for archive in archives), strict=True):
-        assert torch.equal(ours, theirs.cpu())
+            archive.add(*(tensor.to(device) for tensor in batch))
+    for on_cpu, on_cuda in zip(*(archive.elites() for archive in archives), strict=True):
+        assert torch.equal(on_cpu, on_cuda.cpu())
 
 
 @pytest.mark.parametrize("search", ["map-elites", "cma-me", "random"])
-def test_a_search_finds_as_much_there(search: str) -> None:
+def test_cuda_qd_score_matches_cpu(search: str) -> None:
     config = RunConfig(evaluations=200_000, search=search)
     scores = []
     for device in ("cpu", "cuda"):

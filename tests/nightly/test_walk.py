@@ -8,7 +8,7 @@ from runner import start_mlscale
 pytestmark = pytest.mark.nightly
 
 
-def test_a_robot_learns_to_walk(tmp_path):
+def test_walk_train_learns_to_track_velocity(tmp_path):
     # After such a short run, robots walk with exploration noise; without it, most still fall.
     train = ("walk", "train", "--samples", "900k", "--out", "run", "--json")
     stdout, stderr = start_mlscale(*train, cwd=tmp_path, fresh=True).communicate()

@@ -1,14 +1,14 @@
-"""Quality-diversity: thousands of good solutions that differ, in batches of any size.
+"""Quality-diversity (QD) optimization with MAP-Elites and CMA-ME at any batch size.
 
-Papers: Mouret and Clune 2015, "Illuminating search spaces by mapping elites", arXiv 1504.04909;
-Lim et al. 2022, "Accelerated Quality-Diversity through Massive Parallelism" (QDax), arXiv
-2202.01258: with as many evaluations, large batches find what small ones do.
+Papers: Mouret and Clune 2015, "Illuminating search spaces by mapping elites", arXiv 1504.04909; Lim
+et al. 2022, "Accelerated Quality-Diversity through Massive Parallelism" (QDax), arXiv 2202.01258,
+which shows that large batches match small ones at an equal evaluation budget.
 
-Reproduced: MAP-Elites with the iso+line variation of Vassiliades and Mouret 2018, on the planar
-arm, and the comparison of batch sizes. Beside it: CMA-ME (Fontaine et al. 2020) and centroidal
-cells (Vassiliades et al. 2018) over the same archive. Deviations: the robot is a quadruped of our
-own, in MuJoCo, where the paper has Brax's; "the same" is an interval inside a margin, where the
-paper has a rank test, which cannot show that two things are equal.
+Reproduced: MAP-Elites with Iso+LineDD variation (Vassiliades and Mouret 2018) on the planar arm,
+and the batch size comparison. Also implemented: CMA-ME (Fontaine et al. 2020) and CVT archives
+(Vassiliades et al. 2018). Deviations: the robot is a built-in MuJoCo quadruped instead of Brax's,
+and equivalence is tested with a confidence interval and a margin instead of the paper's rank test,
+which cannot establish equivalence.
 
-Shape letters: B solutions of a batch; D genes; K descriptors; C cells.
+Shape suffixes: B batch size; D genes; K descriptors; C cells; F filled cells.
 """

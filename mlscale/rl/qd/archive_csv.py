@@ -1,4 +1,4 @@
-"""An archive as a CSV file, in the columns that pyribs writes and reads."""
+"""Export of an archive to CSV, with the column names used by pyribs."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.archive import Elites
 
 
-def to_csv(elites: Elites) -> str:
-    """Return a line for each solution: genes, fitness, descriptors, fitness again, cell.
+def elites_to_csv(elites: Elites) -> str:
+    """Format the elites as CSV with one row each: solution, objective, measures, threshold, index.
 
-    pyribs' `threshold` is what a new solution has to exceed, here the fitness that is there.
-    Numbers have all their digits in float32.
+    In pyribs, `threshold` is the objective that a new solution must exceed; here it equals the
+    elite's fitness. Values are written with full float32 precision.
     """
     genomes_FD, descriptors_FK = elites.genomes_FD.cpu(), elites.descriptors_FK.cpu()
     fitness_F1 = elites.fitness_F.cpu()[:, None]

@@ -1,4 +1,4 @@
-"""Cells: the parts that the space of descriptors is divided into, each for one solution."""
+"""Partitions of the descriptor space into archive cells: regular grids and CVTs."""
 
 from __future__ import annotations
 
@@ -12,45 +12,40 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-CENTROIDAL = "cvt:"
-SAMPLES_PER_CELL, LEAST_SAMPLES = 5, 50_000
-"""Of the uniform points that centroids are fitted to."""
-ROUNDS = 30
-"""Of k-means; after those centroids hardly move."""
-EDGE = 1e-6
-"""Added before rounding down, as pyribs does, so that a descriptor on an edge is in one cell in
-both."""
-DISTANCES_AT_ONCE = 2**24
+CVT_PREFIX = "cvt:"
+CVT_SAMPLES_PER_CELL, MIN_CVT_SAMPLES = 5, 50_000
+"""Number of uniform samples used to fit CVT centroids: per cell, and the minimum in total."""
+KMEANS_ITERATIONS = 30
+"""Number of k-means iterations for CVT fitting; centroids barely move after this many."""
+CELL_EDGE_EPSILON = 1e-6
+"""Added before flooring, as in pyribs, so that both assign edge descriptors to the same cell."""
+MAX_DISTANCES_PER_CHUNK = 2**24
 
 
-class Cells(Protocol):
-    """How the space of descriptors is divided.
-
-    Attributes:
-        num_cells: How many there are.
-    """
+class CellPartition(Protocol):
+    """Partition of the descriptor space into `num_cells` archive cells."""
 
     num_cells: int
 
     def index(self, descriptors_BK: Tensor) -> Tensor:
-        """Return the cell (B,) of each finite descriptor; those outside are in the nearest."""
+        """Map finite descriptors to cell indices (B,); out-of-range ones go to the nearest cell."""
 
     def saved(self) -> dict[str, Tensor]:
-        """Return what was drawn at random."""
+        """Return the randomly generated part of the partition, if any, for a checkpoint."""
         return {}
 
     def load(self, tensors: dict[str, Tensor]) -> None:
-        """Put back what `saved` gave."""
+        """Restore the partition from the output of `state_dict`."""
         return
 
 
-class GridCells(Cells):
-    """Equal boxes, numbered row by row.
+class GridCells(CellPartition):
+    """Regular grid of archive cells, indexed in row-major order.
 
     Args:
-        shape: Cells along each descriptor.
-        low_K: (K,) where each descriptor begins.
-        high_K: (K,) where it ends.
+        shape: Number of cells along each descriptor.
+        low_K: (K,) lower bound of each descriptor.
+        high_K: (K,) upper bound of each descriptor.
     """
 
     def __init__(self, shape: Sequence[int], low_K: Tensor, high_K: Tensor) -> None:
@@ -59,136 +54,134 @@ class GridCells(Cells):
         self._axes = list(zip(shape, low_K.tolist(), (high_K - low_K).tolist(), strict=True))
 
     def index(self, descriptors_BK: Tensor) -> Tensor:
-        """Return the cell (B,) of each finite descriptor."""
+        """Map finite descriptors to grid cell indices (B,)."""
         index_B = descriptors_BK.new_zeros(())
         for k, (num, low, size) in enumerate(self._axes):
-            # In this order, so that rounding errors are those of pyribs too. Numbers in place of
-            # tensors of K save time: loops over B are long, those over K are not.
-            place_B = descriptors_BK[:, k]
-            place_B = (place_B - low if low else place_B).mul(num).add_(EDGE)
-            place_B = (place_B if size == 1 else place_B.div_(size)).clamp_(0, num - 1).long()
-            index_B = place_B if k == 0 else index_B.mul_(num).add_(place_B)
+            # The operation order reproduces pyribs's rounding errors. Python scalars are faster
+            # than (K,) tensors here, because B is large and K is small.
+            coordinate_B = descriptors_BK[:, k]
+            coordinate_B = (
+                (coordinate_B - low if low else coordinate_B).mul(num).add_(CELL_EDGE_EPSILON)
+            )
+            coordinate_B = (
+                (coordinate_B if size == 1 else coordinate_B.div_(size)).clamp_(0, num - 1).long()
+            )
+            index_B = coordinate_B if k == 0 else index_B.mul_(num).add_(coordinate_B)
         return index_B
 
 
-class CentroidCells(Cells):
-    """What is nearer to one point than to all others: cells for any number of descriptors.
+class CentroidCells(CellPartition):
+    """Centroidal Voronoi tessellation (CVT): each descriptor maps to its nearest centroid.
 
-    Args:
-        centres_CK: (C, K) the points.
+    Unlike a grid, a CVT scales to any number of descriptors.
 
     Source: Vassiliades et al. 2018, "Using Centroidal Voronoi Tessellations to Scale Up the
     Multidimensional Archive of Phenotypic Elites Algorithm".
     """
 
-    def __init__(self, centres_CK: Tensor) -> None:
-        self.num_cells = len(centres_CK)
-        self._set(centres_CK)
+    def __init__(self, centroids_CK: Tensor) -> None:
+        self.num_cells = len(centroids_CK)
+        self._set_centroids(centroids_CK)
 
-    def _set(self, centres_CK: Tensor) -> None:
-        self.centres_CK = centres_CK
-        self._tree = _tree(centres_CK) if centres_CK.device.type == "cpu" else None
+    def _set_centroids(self, centroids_CK: Tensor) -> None:
+        self.centroids_CK = centroids_CK
+        self._tree = _build_kd_tree(centroids_CK) if centroids_CK.device.type == "cpu" else None
 
-    def saved(self) -> dict[str, Tensor]:
-        """Return the points."""
-        return {"centres": self.centres_CK}
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the centroids for a checkpoint."""
+        return {"centres": self.centroids_CK}
 
-    def load(self, tensors: dict[str, Tensor]) -> None:
-        """Put back the points, which another machine may fit a little differently."""
-        self._set(tensors["centres"].to(self.centres_CK.device))
+    def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
+        """Restore the saved centroids, since refitting on another machine may differ slightly."""
+        self._set_centroids(tensors["centres"].to(self.centroids_CK.device))
 
     def index(self, descriptors_BK: Tensor) -> Tensor:
-        """Return the cell (B,) of each finite descriptor."""
+        """Map finite descriptors to the indices (B,) of their nearest centroids."""
         import torch
 
         if self._tree is not None:
             return torch.from_numpy(self._tree.query(descriptors_BK.numpy())[1]).long()
-        rows = max(1, DISTANCES_AT_ONCE // self.num_cells)
+        rows = max(1, MAX_DISTANCES_PER_CHUNK // self.num_cells)
         return torch.cat(
             [
                 torch.cdist(
-                    some_bK, self.centres_CK, compute_mode="donot_use_mm_for_euclid_dist"
+                    chunk_bK, self.centroids_CK, compute_mode="donot_use_mm_for_euclid_dist"
                 ).argmin(dim=1)
-                for some_bK in torch.split(descriptors_BK, rows)
+                for chunk_bK in torch.split(descriptors_BK, rows)
             ]
         )
 
 
-def fit_centres(num_cells: int, low_K: Tensor, high_K: Tensor, seed: int) -> Tensor:
-    """Return points (C, K) spread evenly: k-means on uniform samples, always on the CPU.
+def fit_cvt_centroids(num_cells: int, low_K: Tensor, high_K: Tensor, seed: int) -> Tensor:
+    """Fit (C, K) evenly spread centroids by running k-means on uniform samples within the bounds.
 
-    Args:
-        num_cells: How many.
-        low_K: (K,) where each descriptor begins.
-        high_K: (K,) where it ends.
-        seed: Of the samples; equal seeds give equal points.
+    Fitting always runs on the CPU and is deterministic given `seed`.
     """
     import torch
 
-    draws = torch.Generator().manual_seed(seed)
-    num_samples = max(LEAST_SAMPLES, SAMPLES_PER_CELL * num_cells)
-    samples_NK = torch.rand(num_samples, len(low_K), generator=draws, dtype=torch.float64)
-    centres_CK = samples_NK[:num_cells].clone()
-    for _ in range(ROUNDS):
-        nearest_N = torch.from_numpy(_tree(centres_CK).query(samples_NK.numpy())[1]).long()
+    generator = torch.Generator().manual_seed(seed)
+    num_samples = max(MIN_CVT_SAMPLES, CVT_SAMPLES_PER_CELL * num_cells)
+    samples_NK = torch.rand(num_samples, len(low_K), generator=generator, dtype=torch.float64)
+    centroids_CK = samples_NK[:num_cells].clone()
+    for _ in range(KMEANS_ITERATIONS):
+        nearest_N = torch.from_numpy(
+            _build_kd_tree(centroids_CK).query(samples_NK.numpy())[1]
+        ).long()
         counts_C = torch.bincount(nearest_N, minlength=num_cells)
-        sums_CK = torch.zeros_like(centres_CK).index_add_(0, nearest_N, samples_NK)
+        sums_CK = torch.zeros_like(centroids_CK).index_add_(0, nearest_N, samples_NK)
         has_any_C = counts_C > 0
-        centres_CK[has_any_C] = sums_CK[has_any_C] / counts_C[has_any_C, None]
+        centroids_CK[has_any_C] = sums_CK[has_any_C] / counts_C[has_any_C, None]
     low_K, high_K = low_K.cpu(), high_K.cpu()
-    return low_K + centres_CK.to(low_K.dtype) * (high_K - low_K)
+    return low_K + centroids_CK.to(low_K.dtype) * (high_K - low_K)
 
 
-def _tree(points_CK: Tensor):  # type: ignore[no-untyped-def]  # noqa: ANN202 - scipy has no types
+def _build_kd_tree(points_CK: Tensor):  # type: ignore[no-untyped-def]  # noqa: ANN202 - scipy has no types
     from scipy.spatial import KDTree
 
     return KDTree(points_CK.numpy())
 
 
-def read_cells(text: str) -> tuple[int, ...] | int:
-    """Return what `--cells` says: a number for each descriptor, or that of centroidal cells.
+def parse_cells(text: str) -> tuple[int, ...] | int:
+    """Parse `--cells` into a grid shape (tuple) or a number of CVT cells (int).
 
     Raises:
-        UserError: It says neither, or no cells at all.
+        UserError: The value is malformed or specifies zero cells.
     """
-    numbers = text.removeprefix(CENTROIDAL).split(",")
-    is_centroidal = text.startswith(CENTROIDAL)
-    if not all(one.strip().isdecimal() for one in numbers) or (is_centroidal and len(numbers) > 1):
+    numbers = text.removeprefix(CVT_PREFIX).split(",")
+    is_cvt = text.startswith(CVT_PREFIX)
+    if not all(number.strip().isdecimal() for number in numbers) or (is_cvt and len(numbers) > 1):
         raise UserError(
-            f"--cells cannot be {text!r}",
-            "a number for each descriptor, as in 64,64, or centroidal cells, as in cvt:10000",
+            f"invalid --cells value {text!r}",
+            "use one cell count per descriptor (e.g. 64,64) or a CVT size (e.g. cvt:10000)",
         )
-    counts = tuple(int(one) for one in numbers)
+    counts = tuple(int(number) for number in numbers)
     if not all(counts):
-        raise UserError(f"--cells {text}: an archive needs at least one cell for each descriptor")
-    return counts[0] if is_centroidal else counts
+        raise UserError(f"--cells {text}: every cell count must be at least 1")
+    return counts[0] if is_cvt else counts
 
 
 def count_cells(text: str) -> int:
-    """Return how many cells `--cells` asks for."""
-    found = read_cells(text)
-    return found if isinstance(found, int) else math.prod(found)
+    """Return the total number of archive cells specified by a `--cells` value."""
+    spec = parse_cells(text)
+    return spec if isinstance(spec, int) else math.prod(spec)
 
 
-def make_cells(text: str, low_K: Tensor, high_K: Tensor, *, seed: int) -> Cells:
-    """Return the cells that `--cells` asks for.
+def make_cells(text: str, low_K: Tensor, high_K: Tensor, *, seed: int) -> CellPartition:
+    """Build the grid or CVT specified by a `--cells` value within the given descriptor bounds.
 
-    Args:
-        text: As typed.
-        low_K: (K,) where each descriptor begins.
-        high_K: (K,) where it ends.
-        seed: Of centroidal cells.
+    `seed` is used only to fit CVT centroids.
 
     Raises:
-        UserError: There is not one number for each descriptor.
+        UserError: The grid does not have one dimension per descriptor.
     """
-    found = read_cells(text)
-    if isinstance(found, int):
-        return CentroidCells(fit_centres(found, low_K, high_K, seed).to(low_K.device))
-    if len(found) != len(low_K):
-        usual = ",".join(["8" if len(low_K) > 2 else "64"] * len(low_K))
+    spec = parse_cells(text)
+    if isinstance(spec, int):
+        return CentroidCells(fit_cvt_centroids(spec, low_K, high_K, seed).to(low_K.device))
+    if len(spec) != len(low_K):
+        example = ",".join(["8" if len(low_K) > 2 else "64"] * len(low_K))
         raise UserError(
-            f"--cells {text}: the task has {len(low_K)} descriptors, and each takes a number",
-            f"as in --cells {usual}",
+            f"--cells {text}: the task has {len(low_K)} descriptors; expected one cell count for "
+            "each",
+            f"use e.g. --cells {example}",
         )
-    return GridCells(found, low_K, high_K)
+    return GridCells(spec, low_K, high_K)

@@ -1,4 +1,4 @@
-"""Settings of `mlscale qd run` and `mlscale qd study`."""
+"""Configuration of `mlscale qd run` and `mlscale qd study`."""
 
 from __future__ import annotations
 
@@ -16,99 +16,135 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig(Seeded):
-    """Settings of one run."""
+    """Configuration of a single quality-diversity search (`mlscale qd run`)."""
 
-    task: str = opt("arm", help="arm, quadruped, or module:function of your own.")
-    search: Literal["map-elites", "cma-me", "random"] = opt(
-        "map-elites", help="Where new solutions come from."
+    task: str = opt(
+        "arm",
+        help="Task to optimize: arm, quadruped, or a custom function given as module:function.",
     )
-    batch: int = opt(4096, help="Solutions in a generation.", ge=1)
-    evaluations: int = opt(1_000_000, help="Solutions to try.", ge=1, may_change=True)
+    search: Literal["map-elites", "cma-me", "random"] = opt(
+        "map-elites", help="Quality-diversity algorithm that generates new solutions."
+    )
+    batch: int = opt(
+        4096, help="Number of solutions evaluated per generation.", ge=1, cli_name="batch-size"
+    )
+    evaluations: int = opt(
+        1_000_000, help="Total number of solutions to evaluate.", ge=1, may_change=True
+    )
     cells: str = opt(
         "64,64",
         metavar="N,N",
-        help="Cells along each descriptor, or cvt:N for N centroidal cells.",
+        help=(
+            "Archive size: comma-separated cell counts, one per descriptor, or cvt:N for a "
+            "centroidal Voronoi tessellation with N cells."
+        ),
     )
     start: Literal["uniform", "point"] = opt(
-        "uniform", help="First batch: spread over all genomes, or close to a single one."
+        "uniform",
+        help="Initial population: uniform over the genome space, or clustered around one point.",
     )
     iso_sigma: float = opt(
-        0.01, help="Noise of a child's genes, as a share of their range.", ge=0, le=1
+        0.01,
+        help=(
+            "MAP-Elites: standard deviation of the isotropic mutation, as a fraction of the gene "
+            "range."
+        ),
+        ge=0,
+        le=1,
     )
-    line_sigma: float = opt(0.2, help="Spread of children along the line between parents.", ge=0)
+    line_sigma: float = opt(
+        0.2,
+        help="MAP-Elites: standard deviation of the mutation along the line between two parents.",
+        ge=0,
+    )
     cma_sigma: float = opt(
-        0.02, help="First spread of cma-me, as a share of the range of genes.", gt=0, le=1
+        0.02, help="CMA-ME: initial step size, as a fraction of the gene range.", gt=0, le=1
     )
     descriptor: Literal["position", "gait"] = opt(
-        "position", help="Of the quadruped: where it ends, or how long each foot is down."
+        "position",
+        help=(
+            "Behavior descriptor of the quadruped task: final position, or each foot's ground "
+            "contact fraction (gait)."
+        ),
     )
-    genes: int | None = opt(None, help="Numbers in a genome of your function.", ge=1)
+    genes: int | None = opt(None, help="Genome length (solution dimension) of a custom task.", ge=1)
     gene_bounds: tuple[float, ...] = opt(
-        (0.0, 1.0), metavar="LOW,HIGH", help="What genes of your function lie between."
+        (0.0, 1.0), metavar="LOW,HIGH", help="Lower and upper bound of each gene of a custom task."
     )
     bounds: tuple[float, ...] = opt(
         (0.0, 1.0),
         metavar="LOW,HIGH",
-        help="What your descriptors lie between: two numbers for all, or two for each.",
+        help=(
+            "Descriptor bounds of a custom task: one LOW,HIGH pair for all descriptors, or one "
+            "pair per descriptor."
+        ),
     )
     offset: float | None = opt(
-        None, help="Fitness that the QD-score counts from; a task's own, or 0 for your function."
+        None,
+        help=(
+            "Offset subtracted from each elite's fitness in the QD-score. Default: the built-in "
+            "task's offset, or 0 for a custom task."
+        ),
     )
-    device: str = opt("auto", help="auto, cpu, cuda, cuda:N or mps.", may_change=True)
-    trust: bool = opt(False, help="Import the function that a file of settings names.")
-    report: bool = opt(True, help="Write report.html.", may_change=True, flag=False)
+    device: str = opt(
+        "auto", help="Device to run on: auto, cpu, cuda, cuda:N or mps.", may_change=True
+    )
+    trust: bool = opt(False, help="Allow importing a custom task function named in a config file.")
+    report: bool = opt(
+        True, help="Write the HTML report (report.html).", may_change=True, flag=False
+    )
     checkpoint_every_s: float = opt(
-        30.0, help="Time between checkpoints.", gt=0, may_change=True, flag=False
+        30.0, help="Seconds between checkpoints.", gt=0, may_change=True, flag=False
     )
 
     def __post_init__(self) -> None:
-        """Check the settings against one another."""
+        """Validate the device, batch size, initialization and bounds."""
         Seeded.__post_init__(self)
         check_device_name(self.device)
-        check_batch("--batch", self.batch, self.evaluations)
+        check_batch_size("--batch-size", self.batch, self.evaluations)
         if self.search == "random" and self.start == "point":
-            raise UserError("--search random has no starting point", "leave --start point out")
+            raise UserError("--search random does not support --start point", "omit --start point")
         check_bounds("--gene-bounds", self.gene_bounds, 2)
         check_bounds("--bounds", self.bounds)
 
 
-def check_batch(flag: str, batch: int, evaluations: int) -> None:
-    """Refuse a generation of more solutions than a search may try."""
+def check_batch_size(flag: str, batch: int, evaluations: int) -> None:
+    """Raise `UserError` if the batch size exceeds the evaluation budget."""
     if batch > evaluations:
         raise UserError(
-            f"{flag} {batch:,} is more than all {evaluations:,} evaluations",
-            f"at most {evaluations}, or less to search for several generations",
+            f"{flag} {batch:,} exceeds the budget of {evaluations:,} evaluations",
+            f"use at most {evaluations}, or less to run several generations",
         )
 
 
 def check_bounds(flag: str, numbers: tuple[float, ...], length: int | None = None) -> None:
-    """Check pairs of a lower and an upper bound.
+    """Validate a flat sequence of (lower, upper) bound pairs.
 
     Raises:
-        UserError: They are no such pairs.
+        UserError: The values do not form pairs, or a lower bound is not below its upper bound.
     """
     is_paired = len(numbers) >= 2 and len(numbers) % 2 == 0 and length in (None, len(numbers))
     if not is_paired or any(
         low >= high for low, high in zip(numbers[::2], numbers[1::2], strict=True)
     ):
         raise UserError(
-            f"{flag} cannot be {','.join(f'{one:g}' for one in numbers)}",
-            "a lower bound and a higher one, as in -1,1",
+            f"invalid {flag} value {','.join(f'{bound:g}' for bound in numbers)}",
+            "give a lower bound followed by a larger upper bound, e.g. -1,1",
         )
 
 
-def arm() -> RunConfig:
-    """Return the defaults."""
+def arm_preset() -> RunConfig:
+    """Return the default preset, which runs the planar arm task."""
     return RunConfig()
 
 
-def tiny() -> RunConfig:
-    """Return a quick look."""
+def tiny_preset() -> RunConfig:
+    """Return a small planar arm preset for smoke tests."""
     return RunConfig(evaluations=50_000, batch=1024, cells="32,32")
 
 
-def quadruped() -> RunConfig:
-    """Return settings for a robot, of which a core tries some hundred a second."""
+def quadruped_preset() -> RunConfig:
+    """Return the quadruped preset, sized for a few hundred evaluations per second per core."""
     return RunConfig(
         task="quadruped",
         evaluations=20_000,
@@ -119,53 +155,61 @@ def quadruped() -> RunConfig:
     )
 
 
-def gait() -> RunConfig:
-    """Return the same for the quadruped's feet, which are four."""
-    return replace(quadruped(), descriptor="gait", cells="5,5,5,5")
+def gait_preset() -> RunConfig:
+    """Return the quadruped preset with one foot contact descriptor per leg."""
+    return replace(quadruped_preset(), descriptor="gait", cells="5,5,5,5")
 
 
 RUN_PRESETS: Mapping[str, Callable[[], RunConfig]] = {
-    "arm": arm,
-    "quadruped": quadruped,
-    "gait": gait,
-    "tiny": tiny,
+    "arm": arm_preset,
+    "quadruped": quadruped_preset,
+    "gait": gait_preset,
+    "tiny": tiny_preset,
 }
 
 
-def usual_preset(given: Mapping[str, Any]) -> str:
-    """Return the preset that settings begin from where none is asked for."""
-    if given.get("task") != "quadruped":
+def usual_preset(options: Mapping[str, Any]) -> str:
+    """Choose the preset that matches `--task` and `--descriptor` when `--preset` is omitted."""
+    if options.get("task") != "quadruped":
         return "arm"
-    return "gait" if given.get("descriptor") == "gait" else "quadruped"
+    return "gait" if options.get("descriptor") == "gait" else "quadruped"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StudyConfig(JobSettings, Seeded):
-    """Settings of the comparison of batch sizes, on the arm."""
+    """Configuration of the MAP-Elites batch size sweep on the planar arm (`mlscale qd study`)."""
 
     batches: tuple[int, ...] = opt(
         (64, 256, 1024, 4096, 16_384, 65_536, 131_072),
         metavar="N,N",
-        help="Solutions in a generation, to compare.",
+        help="Comma-separated batch sizes (solutions per generation) to compare.",
+        cli_name="batch-sizes",
         ge=1,
     )
-    seeds: int = opt(10, help="Searches with each batch size.", ge=1, may_change=True)
-    evaluations: int = opt(8 * 131_072, help="Solutions that each search tries.", ge=1)
-    cells: str = opt("64,64", metavar="N,N", help="Cells, as for `qd run`.")
-    start: Literal["uniform", "point"] = opt(
-        "uniform", help="First batch: spread over all genomes, or close to a single one."
+    seeds: int = opt(10, help="Number of seeds to run per batch size.", ge=1, may_change=True)
+    evaluations: int = opt(8 * 131_072, help="Number of solutions to evaluate in each run.", ge=1)
+    cells: str = opt(
+        "64,64",
+        metavar="N,N",
+        help="Archive size: comma-separated cell counts, one per descriptor, or cvt:N.",
     )
-    report: bool = opt(True, help="Write report.html.", may_change=True, flag=False)
+    start: Literal["uniform", "point"] = opt(
+        "uniform",
+        help="Initial population: uniform over the genome space, or clustered around one point.",
+    )
+    report: bool = opt(
+        True, help="Write the HTML report (report.html).", may_change=True, flag=False
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings against one another."""
+        """Validate the batch sizes."""
         Seeded.__post_init__(self)
         if len(set(self.batches)) < max(2, len(self.batches)):
-            raise UserError("--batches needs two different sizes or more, each once")
-        check_batch("--batches", max(self.batches), self.evaluations)
+            raise UserError("--batch-sizes requires at least two sizes, without duplicates")
+        check_batch_size("--batch-sizes", max(self.batches), self.evaluations)
 
     def search_of(self, batch: int, seed: int) -> RunConfig:
-        """Return the settings of one search."""
+        """Return the config of the sweep's run with the given batch size and seed."""
         return RunConfig(
             batch=batch,
             evaluations=self.evaluations,
@@ -176,14 +220,17 @@ class StudyConfig(JobSettings, Seeded):
         )
 
 
-def paper() -> StudyConfig:
-    """Return the evaluations of Lim et al. 2022."""
+def paper_study_preset() -> StudyConfig:
+    """Return the batch size sweep with the evaluation budget of Lim et al. 2022."""
     return StudyConfig(evaluations=39 * 131_072)
 
 
 def tiny_study() -> StudyConfig:
-    """Return a quick look."""
+    """Return a small batch size sweep for smoke tests."""
     return StudyConfig(batches=(256, 1024, 4096), seeds=3, evaluations=65_536, cells="32,32")
 
 
-STUDY_PRESETS: Mapping[str, Callable[[], StudyConfig]] = {"paper": paper, "tiny": tiny_study}
+STUDY_PRESETS: Mapping[str, Callable[[], StudyConfig]] = {
+    "paper": paper_study_preset,
+    "tiny": tiny_study,
+}

@@ -1,4 +1,4 @@
-"""Generation after generation: propose solutions, evaluate them, keep the best of each cell."""
+"""The quality-diversity loop: ask the emitter for solutions, evaluate them, update the archive."""
 
 from __future__ import annotations
 
@@ -15,91 +15,94 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.qd.config import RunConfig
-    from mlscale.rl.qd.search.base import Search
-    from mlscale.rl.qd.tasks.base import Evaluated, Task
+    from mlscale.rl.qd.emitters.base import Emitter
+    from mlscale.rl.qd.tasks.base import Task, TaskEvaluation
 
-COUNTS = ("step", "generation", "num_dropped", "num_outside")
-POINT_SIGMA = 0.01
-"""How far the first solutions are from a single one, as a share of the range of genes."""
+CHECKPOINTED_COUNTERS = ("step", "generation", "num_dropped", "num_outside")
+POINT_INIT_SIGMA = 0.01
+"""Standard deviation of the `--start point` population, as a fraction of the gene range."""
 
 
 class Evolution:
-    """A search at work; `core.training.loop.train` advances it, saves it and resumes it.
+    """State of a quality-diversity search, stepped and checkpointed by the core training loop.
 
-    Args:
-        config: The batch, how many evaluations in all, the first batch, cells and seed.
-        task: What solutions are for.
-        search: Proposes solutions.
-        device: Where it computes.
-        after: Called after every generation.
+    This corresponds to a pyribs `Scheduler` with one emitter. `on_generation` is called after every
+    generation.
 
     Attributes:
-        archive: What was found.
-        step: Solutions evaluated so far.
-        generation: Generations so far.
-        num_dropped: Solutions whose fitness or descriptor was no finite number.
-        num_outside: Solutions with a descriptor outside its bounds.
+        archive: The elites found so far.
+        step: Number of solutions evaluated.
+        generation: Number of completed generations.
+        num_dropped: Number of solutions with a non-finite fitness or descriptor.
+        num_outside: Number of solutions with an out-of-bounds descriptor.
     """
 
     def __init__(
         self,
         config: RunConfig,
         task: Task,
-        search: Search,
+        emitter: Emitter,
         device: str = "cpu",
-        after: Callable[[Evolution], None] = lambda _: None,
+        on_generation: Callable[[Evolution], None] = lambda _: None,
     ) -> None:
         import torch
 
-        self._config, self.task, self.search, self._after = config, task, search, after
-        self._bounds_2K = torch.tensor([one[1:] for one in task.descriptors], device=device).T
+        self._config, self.task, self.emitter, self._on_generation = (
+            config,
+            task,
+            emitter,
+            on_generation,
+        )
+        self._bounds_2K = torch.tensor(
+            [descriptor[1:] for descriptor in task.descriptors], device=device
+        ).T
         cells = make_cells(config.cells, *self._bounds_2K, seed=derive_seed(config.seed, "cells"))
         self.archive = Archive(cells, task.num_genes, len(task.descriptors), device)
         self.step = self.generation = self.num_dropped = self.num_outside = 0
-        self._draws = torch.Generator(device).manual_seed(derive_seed(config.seed, "search"))
+        self._generator = torch.Generator(device).manual_seed(derive_seed(config.seed, "search"))
 
     def advance(self) -> None:
-        """Try a generation.
+        """Run one generation.
 
         Raises:
-            UserError: Not one of the first has a fitness that is a finite number.
+            UserError: No solution in the initial population has a finite fitness and descriptors.
         """
         num = min(self._config.batch, self._config.evaluations - self.step)
         is_first = not len(self.archive.filled_F)
         if is_first:
-            genomes_BD = self._first(num)
+            genomes_BD = self._sample_initial_population(num)
         else:
-            genomes_BD = self.search.propose(self.archive, num, self._draws)
-        found = self.task.evaluate(genomes_BD)
-        if not self.task.stays_inside:
-            self._count(found)
-        before_B = self.archive.add(genomes_BD, *found, is_finite=self.task.stays_inside)
+            genomes_BD = self.emitter.ask(self.archive, num, self._generator)
+        evaluation = self.task.evaluate(genomes_BD)
+        if not self.task.always_in_bounds:
+            self._count_invalid(evaluation)
+        previous_B = self.archive.add(genomes_BD, *evaluation, is_finite=self.task.always_in_bounds)
         if not is_first:
-            self.search.learn(genomes_BD, found.fitness_B, before_B)
+            self.emitter.tell(genomes_BD, evaluation.fitness_B, previous_B)
         elif not len(self.archive.filled_F):
             raise UserError(
-                f"{self.task.name}: none of the first {num:,} solutions has a fitness and "
-                "descriptors that are finite numbers",
-                "try the function on its own, on genomes inside --gene-bounds",
+                f"{self.task.name}: none of the first {num:,} solutions has finite fitness and "
+                "descriptors",
+                "test the function directly on genomes within --gene-bounds",
             )
         self.step += num
         self.generation += 1
-        self._after(self)
+        self._on_generation(self)
 
-    def _first(self, num: int) -> Tensor:
-        """Return the first genomes, which have no parents."""
+    def _sample_initial_population(self, num: int) -> Tensor:
+        """Sample the first generation, uniformly or around the center of the gene range."""
         import torch
 
-        task, device = self.task, self._draws.device
+        task, device = self.task, self._generator.device
         if self._config.start == "uniform":
-            return task.sample(num, self._draws)
-        noise_BD = torch.randn(num, task.num_genes, generator=self._draws, device=device)
-        genomes_BD = noise_BD.mul_(POINT_SIGMA * task.gene_range).add_(task.middle)
+            return task.sample(num, self._generator)
+        noise_BD = torch.randn(num, task.num_genes, generator=self._generator, device=device)
+        genomes_BD = noise_BD.mul_(POINT_INIT_SIGMA * task.gene_range).add_(task.gene_midpoint)
         return genomes_BD.clamp_(*task.gene_bounds) if task.gene_bounds else genomes_BD
 
-    def _count(self, found: Evaluated) -> None:
-        """Count what the archive drops, and what it puts into cells at the edge."""
-        fitness_B, descriptors_BK = found
+    def _count_invalid(self, evaluation: TaskEvaluation) -> None:
+        """Count the non-finite solutions (dropped) and the out-of-bounds ones (clipped)."""
+        fitness_B, descriptors_BK = evaluation
         is_finite_B = fitness_B.isfinite() & descriptors_BK.isfinite().all(dim=1)
         low_K, high_K = self._bounds_2K
         is_outside_BK = (descriptors_BK < low_K) | (descriptors_BK > high_K)
@@ -107,7 +110,7 @@ class Evolution:
         self.num_outside += int((is_outside_BK.any(dim=1) & is_finite_B).sum())
 
     def measured(self) -> dict[str, Any]:
-        """Return how far it is and what the archive is worth."""
+        """Return the progress counters, QD-score, coverage and maximum fitness."""
         return {
             "step": self.step,
             "generation": self.generation,
@@ -117,23 +120,23 @@ class Evolution:
         }
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return everything that going on from here needs."""
-        tensors = {f"archive/{name}": one for name, one in self.archive.saved().items()}
-        tensors |= {f"search/{name}": one for name, one in self.search.saved().items()}
-        tensors["draws"] = self._draws.get_state()
-        counts = {name: getattr(self, name) for name in COUNTS}
+        """Return the tensors and counters needed to resume the search exactly."""
+        tensors = {f"archive/{name}": tensor for name, tensor in self.archive.state_dict().items()}
+        tensors |= {f"search/{name}": tensor for name, tensor in self.emitter.state_dict().items()}
+        tensors["draws"] = self._generator.get_state()
+        counts = {name: getattr(self, name) for name in CHECKPOINTED_COUNTERS}
         return tensors, counts
 
     def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
-        for part, prefix in ((self.archive, "archive/"), (self.search, "search/")):
-            part.load(
+        """Restore the archive, emitter, counters and RNG state from a checkpoint."""
+        for part, prefix in ((self.archive, "archive/"), (self.emitter, "search/")):
+            part.load_state_dict(
                 {
-                    name.removeprefix(prefix): one
-                    for name, one in tensors.items()
+                    name.removeprefix(prefix): tensor
+                    for name, tensor in tensors.items()
                     if name.startswith(prefix)
                 }
             )
-        for name in COUNTS:
+        for name in CHECKPOINTED_COUNTERS:
             setattr(self, name, state[name])
-        restore_draws(self._draws, tensors["draws"])
+        restore_draws(self._generator, tensors["draws"])

@@ -1,4 +1,4 @@
-"""What an archive and a batch take of the memory that there is."""
+"""Up-front check that the archive and one batch fit in memory."""
 
 from __future__ import annotations
 
@@ -10,38 +10,39 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from mlscale.rl.qd.tasks.base import Task
 
-GB = 1e9
-FLOAT = 4
-SCRATCH = 24
-"""Bytes a cell, or a solution, beside its numbers."""
-COPIES = 5
-"""Of a batch at one time: parents, lines, noise, children, and what a task makes of them."""
+BYTES_PER_GB = 1e9
+FLOAT32_BYTES = 4
+OVERHEAD_BYTES = 24
+"""Scratch memory per cell or solution, in addition to its genes, fitness and descriptors."""
+NUM_BATCH_COPIES = 5
+"""Batch-sized tensors alive at once: parents, directions, noise, offspring and task scratch."""
 
 
 def check_memory(task: Task, num_cells: int, batch: int, device: str) -> None:
-    """Refuse archives and batches that memory cannot hold.
+    """Check that the archive and one batch fit in the device's memory.
 
     Raises:
-        UserError: Says how many cells, or solutions, would fit.
+        UserError: They do not fit; the hint gives the largest cell count or batch size that does.
     """
-    there = machine_bytes(device)
-    if there is None:
+    total_bytes = machine_bytes(device)
+    if total_bytes is None:
         return
-    numbers = task.num_genes + len(task.descriptors) + 1
-    cell_bytes = FLOAT * numbers + SCRATCH
-    solution_bytes = COPIES * FLOAT * numbers + SCRATCH
-    for_cells, for_batch = num_cells * cell_bytes, batch * solution_bytes
-    # Where both are too large, half the memory is left for the batch
-    room = there - min(for_batch, there // 2)
-    if for_cells > room:
+    num_floats = task.num_genes + len(task.descriptors) + 1
+    cell_bytes = FLOAT32_BYTES * num_floats + OVERHEAD_BYTES
+    solution_bytes = NUM_BATCH_COPIES * FLOAT32_BYTES * num_floats + OVERHEAD_BYTES
+    archive_bytes, batch_bytes = num_cells * cell_bytes, batch * solution_bytes
+    # If both are too large, reserve half of the memory for the batch.
+    available_bytes = total_bytes - min(batch_bytes, total_bytes // 2)
+    if archive_bytes > available_bytes:
         raise UserError(
-            f"--cells: {num_cells:,} cells take {for_cells / GB:,.1f} GB, and there are "
-            f"{there / GB:,.1f} GB of memory",
-            f"at most {room // cell_bytes:,} cells fit",
+            f"--cells: {num_cells:,} cells need {archive_bytes / BYTES_PER_GB:,.1f} GB, but the "
+            f"device has {total_bytes / BYTES_PER_GB:,.1f} GB of memory",
+            f"use at most {available_bytes // cell_bytes:,} cells",
         )
-    if for_batch > there - for_cells:
+    if batch_bytes > total_bytes - archive_bytes:
         raise UserError(
-            f"--batch {batch:,} takes {for_batch / GB:,.1f} GB, and "
-            f"{(there - for_cells) / GB:,.1f} GB of memory are left beside the archive",
-            f"at most --batch {(there - for_cells) // solution_bytes} fits",
+            f"--batch-size {batch:,} needs {batch_bytes / BYTES_PER_GB:,.1f} GB, but only "
+            f"{(total_bytes - archive_bytes) / BYTES_PER_GB:,.1f} GB of memory remain after "
+            "allocating the archive",
+            f"use at most --batch-size {(total_bytes - archive_bytes) // solution_bytes}",
         )

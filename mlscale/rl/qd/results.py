@@ -1,11 +1,11 @@
-"""From the archive to the result, its notes and its files."""
+"""Result, notes and output files of a finished quality-diversity search."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from mlscale.core.results import Metric, Result
-from mlscale.rl.qd.archive_csv import to_csv
+from mlscale.rl.qd.archive_csv import elites_to_csv
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.evolution import Evolution
 
 
-def finished(config: RunConfig, run: Run, evolution: Evolution) -> Result:
-    """Return the result of a search, and write its archive and its page."""
+def finalize_search(config: RunConfig, run: Run, evolution: Evolution) -> Result:
+    """Build the result of a search, and write `archive.csv` and the HTML report."""
     task, archive = evolution.task, evolution.archive
-    _note(run, evolution)
-    run.write("archive.csv", to_csv(archive.elites()))
+    _add_notes(run, evolution)
+    run.write("archive.csv", elites_to_csv(archive.elites()))
     result = Result(
         study=run.study,
         metrics={
@@ -34,7 +34,9 @@ def finished(config: RunConfig, run: Run, evolution: Evolution) -> Result:
             "start": config.start,
             "fitness": task.fitness,
             "offset": task.offset,
-            "descriptors": [f"{one.name}, {one.low:g} to {one.high:g}" for one in task.descriptors],
+            "descriptors": [
+                f"{axis.name}, {axis.low:g} to {axis.high:g}" for axis in task.descriptors
+            ],
         },
     )
     if config.report and run.path is not None:
@@ -44,24 +46,24 @@ def finished(config: RunConfig, run: Run, evolution: Evolution) -> Result:
     return result
 
 
-def _note(run: Run, evolution: Evolution) -> None:
-    """Say what was dropped, clipped, or counts against the QD-score."""
+def _add_notes(run: Run, evolution: Evolution) -> None:
+    """Warn about dropped solutions, clipped descriptors and elites that lower the QD-score."""
     task, archive = evolution.task, evolution.archive
     if evolution.num_dropped:
         run.note(
-            f"{evolution.num_dropped:,} of {evolution.step:,} solutions were dropped: their "
-            "fitness or descriptors were no finite numbers"
+            f"{evolution.num_dropped:,} of {evolution.step:,} solutions were dropped because "
+            "their fitness or descriptors were not finite"
         )
     if evolution.num_outside:
-        share = evolution.num_outside / evolution.step
-        hint = "; wider --bounds would tell them apart" if share > 0.5 else ""
+        fraction = evolution.num_outside / evolution.step
+        hint = "; widen --bounds to distinguish them" if fraction > 0.5 else ""
         run.note(
-            f"{evolution.num_outside:,} of {evolution.step:,} solutions had descriptors outside "
-            f"the bounds and went into cells at the edge{hint}"
+            f"{evolution.num_outside:,} of {evolution.step:,} solutions had out-of-bounds "
+            f"descriptors and were assigned to edge cells{hint}"
         )
-    below = int((archive.fitness_C[archive.filled_F] < task.offset).sum())
-    if below:
+    num_below = int((archive.fitness_C[archive.filled_F] < task.offset).sum())
+    if num_below:
         run.note(
-            f"{below:,} solutions have a fitness below {task.offset:g} and lower the QD-score: "
-            "--offset sets what it counts from"
+            f"{num_below:,} solutions have fitness below the offset of {task.offset:g} and lower "
+            "the QD-score; set a lower --offset"
         )

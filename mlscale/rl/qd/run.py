@@ -1,4 +1,4 @@
-"""`mlscale qd run`: fill an archive with solutions that are good, each in its own way."""
+"""`mlscale qd run`: fill an archive with diverse, high-performing solutions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mlscale.core.training.loop import train
 from mlscale.rl.qd.cells import count_cells
 from mlscale.rl.qd.evolution import Evolution
 from mlscale.rl.qd.memory import check_memory
-from mlscale.rl.qd.results import finished
+from mlscale.rl.qd.results import finalize_search
 from mlscale.rl.qd.tasks.registry import make_task
 
 if TYPE_CHECKING:
@@ -20,29 +20,28 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.rl.qd.config import RunConfig
-    from mlscale.rl.qd.search.base import Search
+    from mlscale.rl.qd.emitters.base import Emitter
     from mlscale.rl.qd.tasks.base import Task
 
-NUM_RECORDS = 100
-"""Of a run, about."""
+NUM_LOG_RECORDS = 100
+"""Approximate number of log records written per run."""
 
 
 def run(config: RunConfig, run: Run) -> Result:
-    """Search until all evaluations are spent, from the last checkpoint where there is one.
+    """Run the search until the evaluation budget is spent, resuming from a checkpoint if present.
 
     Raises:
-        UserError: The task cannot be used, or the archive or a batch does not fit into memory.
+        UserError: The task is invalid, or the archive or a batch does not fit in memory.
     """
     run.device = resolve_device(config.device)
-    every = max(1, math.ceil(config.evaluations / config.batch) // NUM_RECORDS)
+    log_every = max(1, math.ceil(config.evaluations / config.batch) // NUM_LOG_RECORDS)
 
-    # Now and then, note what the archive is worth
     def log(evolution: Evolution) -> None:
-        if evolution.generation % every == 0 or evolution.step == config.evaluations:
-            measured = evolution.measured()
-            run.log(measured)
-            words = f"{measured['coverage']:.1%} of cells, QD-score {measured['qd_score']:,.0f}"
-            run.reporter.progress(evolution.step, config.evaluations, words)
+        if evolution.generation % log_every == 0 or evolution.step == config.evaluations:
+            metrics = evolution.measured()
+            run.log(metrics)
+            status = f"coverage {metrics['coverage']:.1%}, QD-score {metrics['qd_score']:,.0f}"
+            run.reporter.progress(evolution.step, config.evaluations, status)
 
     evolution = make_evolution(config, run.device, log)
     run.reporter.note(choice_in_words("float32", run.device))
@@ -53,39 +52,36 @@ def run(config: RunConfig, run: Run) -> Result:
         every_s=config.checkpoint_every_s,
         unit="evaluation",
     )
-    return finished(config, run, evolution)
+    return finalize_search(config, run, evolution)
 
 
 def make_evolution(
-    config: RunConfig, device: str, after: Callable[[Evolution], None] = lambda _: None
+    config: RunConfig, device: str, on_generation: Callable[[Evolution], None] = lambda _: None
 ) -> Evolution:
-    """Return the search that settings describe, at its start.
+    """Build the task, emitter and empty archive for a config on a resolved device.
 
-    Args:
-        config: The settings.
-        device: From `resolve_device`.
-        after: Called after every generation.
+    `on_generation` is called after every generation.
 
     Raises:
-        UserError: The task cannot be used, or the archive or a batch does not fit into memory.
+        UserError: The task is invalid, or the archive or a batch does not fit in memory.
     """
     use_threads()
     keep_freed_memory()
     task = make_task(config)
     check_memory(task, count_cells(config.cells), config.batch, device)
-    return Evolution(config, task, make_search(config, task), device, after)
+    return Evolution(config, task, make_emitter(config, task), device, on_generation)
 
 
-def make_search(config: RunConfig, task: Task) -> Search:
-    """Return the search that settings name."""
+def make_emitter(config: RunConfig, task: Task) -> Emitter:
+    """Build the emitter selected by `--search`."""
     if config.search == "random":
-        from mlscale.rl.qd.search.random import RandomSearch
+        from mlscale.rl.qd.emitters.random import RandomEmitter
 
-        return RandomSearch(task)
+        return RandomEmitter(task)
     if config.search == "cma-me":
-        from mlscale.rl.qd.search.cma_me import CmaMe
+        from mlscale.rl.qd.emitters.cma_me import CmaMeEmitter
 
-        return CmaMe(task, config.batch, config.cma_sigma)
-    from mlscale.rl.qd.search.map_elites import MapElites
+        return CmaMeEmitter(task, config.batch, config.cma_sigma)
+    from mlscale.rl.qd.emitters.map_elites import IsoLineEmitter
 
-    return MapElites(task, config.iso_sigma, config.line_sigma)
+    return IsoLineEmitter(task, config.iso_sigma, config.line_sigma)

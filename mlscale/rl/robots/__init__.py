@@ -1,13 +1,15 @@
-"""Quadrupeds that are driven joint by joint: what `mlscale walk` and `mlscale qd` share.
+"""Quadruped simulation shared by `mlscale walk` and `mlscale qd`.
 
-- `robot`: a robot file and what is read from it; `own_robot()` is the one that comes along.
-- `prepare`: makes another quadruped's MJCF such a file.
-- `physics`: many robots stepped side by side, by MuJoCo on CPU threads.
-- `observations`: what a robot feels, in the frame of its body.
-- `motion`: a recorded motion, played by a script in a page.
-- `films`: the same as pictures for a film.
+- `robot`: the robot model and its properties; `load_default_robot()` is the built-in quadruped.
+- `prepare`: conversion of a third-party quadruped's MJCF to the supported form.
+- `physics`: the batched physics interface and its MuJoCo CPU backend.
+- `warp_physics`: the MuJoCo Warp GPU backend.
+- `backends`: backend selection by device.
+- `observations`: velocities and gravity in the body frame, and fall detection.
+- `motion`: recorded motions for the player in HTML reports.
+- `video`: offscreen rendering of video frames.
 
-Units are meters, seconds, kilograms and radians. Shape letters: N robots; K some of them; T
-moments; 12 driven joints, 4 feet, 3 coordinates (x forward, y left, z up); 19 and 18 positions and
-velocities as MuJoCo stores them.
+Units are meters, seconds, kilograms and radians. Shape suffixes: N robots; K selected robots; T
+frames; 12 actuated joints; 4 feet; 3 coordinates (x forward, y left, z up); 19 and 18 for MuJoCo's
+`qpos` and `qvel`.
 """

@@ -1,12 +1,12 @@
-"""Many robots side by side, each in a world of its own: MuJoCo on CPU threads, or on a GPU.
+"""Batched physics for independent robots: the backend interface and the MuJoCo CPU backend.
 
-    physics = make_physics(own_robot(), num_robots=512, device="cpu")
-    physics.place(range(512), home_19, still_18)         # all robots stand
+    physics = make_physics(load_default_robot(), num_robots=512, device="cpu")
+    physics.reset(np.arange(512), home_19, zeros_18)     # all robots stand still
     diverged_N = physics.step(targets_N12)               # one control step of 0.02 s
     physics.states.joints_N12                            # float32 tensors on that device
 
-On the CPU a robot moves bit for bit as it would alone, whatever the number of threads. `saved`
-holds all there is: a robot put back with `load` moves on as if it had never stopped.
+On the CPU, each robot's trajectory is bitwise identical to simulating it alone, for any number of
+threads. `state_dict` captures the full state, so a restored simulation continues exactly.
 """
 
 from __future__ import annotations
@@ -24,193 +24,176 @@ if TYPE_CHECKING:
     from mlscale.rl.robots.robot import Floats, Robot
 
 GRAVITY = 9.81
-FORCE_OF_TOUCH_N = 1.0
-BASE = 1
-"""The first body after the world."""
-VARIED = ("opt.gravity", "geom_friction", "body_mass", "body_inertia")
-"""What may differ from robot to robot."""
+CONTACT_FORCE_THRESHOLD_N = 1.0
+BASE_BODY_ID = 1
+"""MuJoCo body index of the robot's base, the first body after the world."""
+PER_ROBOT_FIELDS = ("opt.gravity", "geom_friction", "body_mass", "body_inertia")
+"""MuJoCo model fields that may differ between robots (slopes and domain randomization)."""
 
 
-class States(NamedTuple):
-    """Where the robots are and how they move, in float32; the next step may write over it."""
+class RobotStates(NamedTuple):
+    """Poses, velocities and foot contacts of all robots; the next step may overwrite them."""
 
     position_N3: Tensor
     quaternion_N4: Tensor
     joints_N12: Tensor
     velocity_N3: Tensor
-    """Of the base, along the axes of the world."""
-    turning_N3: Tensor
-    """Of the base, about the axes of its body."""
-    joint_speeds_N12: Tensor
-    touches_N4: Tensor
-    """Whether each foot is down."""
+    """Linear velocity of the base, in the world frame."""
+    angular_velocity_N3: Tensor
+    """Angular velocity of the base, in the body frame."""
+    joint_velocities_N12: Tensor
+    contacts_N4: Tensor
+    """Whether each foot touches the ground."""
 
-    def positions(self) -> Tensor:
-        """Return positions as MuJoCo stores them, (N, 19), to record a motion."""
+    def qpos(self) -> Tensor:
+        """Return the (N, 19) generalized positions in MuJoCo's `qpos` layout."""
         import torch
 
         return torch.cat([self.position_N3, self.quaternion_N4, self.joints_N12], dim=1)
 
 
-class Physics(Protocol):
-    """An engine that steps robots.
+class PhysicsBackend(Protocol):
+    """Interface of a physics engine that steps a batch of independent robots.
 
     Attributes:
-        states: After the last step.
+        states: Robot states after the most recent step.
     """
 
-    states: States
+    states: RobotStates
 
     def step(self, targets_N12: Tensor) -> Tensor:
-        """Drive the joints towards angles for one control step.
+        """Advance one control step with the given joint position targets.
 
         Returns:
-            (N,) whether a robot's numbers grew beyond all bounds; it has to be placed anew.
+            (N,) mask of robots whose simulation diverged and that must be reset.
         """
 
-    def place(self, ids_K: NDArray[np.int64], qpos_K19: ArrayLike, qvel_K18: ArrayLike) -> None:
-        """Put some robots into a state; `states` show it at once, no foot being down."""
+    def reset(self, ids_K: NDArray[np.int64], qpos_K19: ArrayLike, qvel_K18: ArrayLike) -> None:
+        """Set `qpos` and `qvel` of the given robots and clear their foot contacts in `states`."""
 
-    def tilt(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
-        """Put some robots on slopes, in radians, uphill along x; gravity is tilted for it."""
+    def set_slopes(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
+        """Put the given robots on slopes (radians, uphill along x) by tilting gravity."""
 
-    def vary(self, friction_N: Floats | None, more_kg_N: Floats | None) -> None:
-        """Give each robot a friction of its own, or more or less weight of the base, in kg."""
+    def randomize(self, friction_N: Floats | None, added_mass_N: Floats | None) -> None:
+        """Set each robot's friction coefficient and added base mass (kg); None keeps the value."""
 
-    def push(self, ids_K: NDArray[np.int64], by_K2: NDArray[np.float64]) -> None:
-        """Add to the velocity of some bases, along x and y of the world."""
+    def push(self, ids_K: NDArray[np.int64], velocity_K2: NDArray[np.float64]) -> None:
+        """Add a world-frame (x, y) velocity to the bases of the given robots."""
 
-    def saved(self) -> dict[str, Tensor]:
-        """Return everything that moving on from here needs."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the tensors needed to continue the simulation exactly."""
 
-    def load(self, tensors: dict[str, Tensor]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
+        """Restore the simulation from the output of `state_dict`."""
 
 
 class CpuPhysics:
-    """Robots stepped by `mujoco.batch`; see `Physics`.
-
-    Args:
-        robot: All of them are.
-        num_robots: How many.
-        threads: Of the CPU; None for all that there are.
-    """
+    """CPU physics backend based on `mujoco.batch`; `threads=None` uses all cores."""
 
     def __init__(self, robot: Robot, num_robots: int, threads: int | None = None) -> None:
         import mujoco
         from mujoco.batch import Batch
 
-        mujoco.set_mju_user_warning(_ignore)  # what diverges is counted here, not in a log file
+        mujoco.set_mju_user_warning(_ignore_warning)  # count divergence instead of logging it
         self._robot = robot
         self._batch = Batch(robot.model, num_robots, threads or 0)
         self._qpos, self._qvel, self._targets, self._forces = (
             self._batch.bind(name) for name in ("qpos", "qvel", "ctrl", "sensordata")
         )
-        bad = (
+        warnings = (
             mujoco.mjtWarning.mjWARN_BADQPOS,
             mujoco.mjtWarning.mjWARN_BADQVEL,
             mujoco.mjtWarning.mjWARN_BADQACC,
         )
-        self._bad = [int(kind) for kind in bad]
-        self._num_bad_N = self._count_bad()
+        self._warning_ids = [int(kind) for kind in warnings]
+        self._num_warnings_N = self._count_divergence_warnings()
         self._batch.reset(keyframe=robot.model.key("home").id)
-        self.states = self._read(np.zeros(self._forces.shape, bool))
+        self.states = self._read_states(np.zeros(self._forces.shape, bool))
 
     def step(self, targets_N12: Tensor) -> Tensor:
-        """Drive the joints towards angles for one control step; see `Physics`."""
+        """Advance one control step and return the (N,) mask of diverged robots."""
         import torch
 
         self._targets[:] = targets_N12.numpy()
         self._batch.step(nstep=self._robot.substeps)
-        self.states = self._read(self._forces > FORCE_OF_TOUCH_N)
-        before_N, self._num_bad_N = self._num_bad_N, self._count_bad()
-        return torch.from_numpy(self._num_bad_N > before_N)
+        self.states = self._read_states(self._forces > CONTACT_FORCE_THRESHOLD_N)
+        before_N, self._num_warnings_N = self._num_warnings_N, self._count_divergence_warnings()
+        return torch.from_numpy(self._num_warnings_N > before_N)
 
-    def place(self, ids_K: NDArray[np.int64], qpos_K19: ArrayLike, qvel_K18: ArrayLike) -> None:
-        """Put some robots into a state."""
+    def reset(self, ids_K: NDArray[np.int64], qpos_K19: ArrayLike, qvel_K18: ArrayLike) -> None:
+        """Set `qpos` and `qvel` of the given robots."""
         if len(ids_K) == 0:
             return
-        # A reset also clears what the solver starts from.
+        # Resetting also clears the solver's warm start.
         self._batch.reset(ids_K, stage=0)
-        self._num_bad_N = self._count_bad()
+        self._num_warnings_N = self._count_divergence_warnings()
         self._qpos[ids_K], self._qvel[ids_K] = qpos_K19, qvel_K18
-        touches_N4 = self.states.touches_N4.numpy().copy()
-        touches_N4[ids_K] = False
-        self.states = self._read(touches_N4)
+        contacts_N4 = self.states.contacts_N4.numpy().copy()
+        contacts_N4[ids_K] = False
+        self.states = self._read_states(contacts_N4)
 
-    def tilt(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
-        """Put some robots on slopes."""
-        self._batch.expand("opt.gravity")[ids_K] = GRAVITY * downward(slopes_K)
+    def set_slopes(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
+        """Put the given robots on slopes by tilting gravity."""
+        self._batch.expand("opt.gravity")[ids_K] = GRAVITY * gravity_direction(slopes_K)
 
-    def vary(self, friction_N: Floats | None, more_kg_N: Floats | None) -> None:
-        """Give each robot a friction of its own, or more or less weight of the base."""
+    def randomize(self, friction_N: Floats | None, added_mass_N: Floats | None) -> None:
+        """Set each robot's friction coefficient and added base mass."""
         if friction_N is not None:
-            touching = touching_geoms(self._robot)
-            self._batch.expand("geom_friction")[:, touching, 0] = friction_N[:, None]
-        if more_kg_N is not None:
-            mass_N, inertia_N3 = weights_of_base(self._robot, more_kg_N)
-            self._batch.expand("body_mass")[:, BASE] = mass_N
-            self._batch.expand("body_inertia")[:, BASE] = inertia_N3
+            geoms = get_friction_geoms(self._robot)
+            self._batch.expand("geom_friction")[:, geoms, 0] = friction_N[:, None]
+        if added_mass_N is not None:
+            mass_N, inertia_N3 = compute_base_mass_and_inertia(self._robot, added_mass_N)
+            self._batch.expand("body_mass")[:, BASE_BODY_ID] = mass_N
+            self._batch.expand("body_inertia")[:, BASE_BODY_ID] = inertia_N3
             self._batch.set_const()
 
-    def push(self, ids_K: NDArray[np.int64], by_K2: NDArray[np.float64]) -> None:
-        """Add to the velocity of some bases."""
-        self._qvel[ids_K, :2] += by_K2
+    def push(self, ids_K: NDArray[np.int64], velocity_K2: NDArray[np.float64]) -> None:
+        """Add a horizontal velocity to the bases of the given robots."""
+        self._qvel[ids_K, :2] += velocity_K2
 
-    def saved(self) -> dict[str, Tensor]:
-        """Return states, with what the solver starts from, and what differs between robots."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the simulation state, including the solver warm start and per-robot fields."""
         import torch
 
-        found = {name: self._batch.expanded(name) for name in VARIED}
-        arrays = {name: array for name, array in found.items() if array is not None}
-        arrays |= {"state": self._batch.state, "touches": self.states.touches_N4.numpy()}
+        fields = {name: self._batch.expanded(name) for name in PER_ROBOT_FIELDS}
+        arrays = {name: array for name, array in fields.items() if array is not None}
+        arrays |= {"state": self._batch.state, "touches": self.states.contacts_N4.numpy()}
         return {name: torch.from_numpy(np.array(array)) for name, array in arrays.items()}
 
-    def load(self, tensors: dict[str, Tensor]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
+        """Restore the simulation from the output of `state_dict`."""
         self._batch.state[:] = tensors["state"].numpy()
-        varied = [name for name in VARIED if name in tensors]
+        varied = [name for name in PER_ROBOT_FIELDS if name in tensors]
         for name in varied:
             self._batch.expand(name)[:] = tensors[name].numpy()
         if "body_mass" in varied:
             self._batch.set_const()
-        self.states = self._read(tensors["touches"].numpy())
+        self.states = self._read_states(tensors["touches"].numpy())
 
-    def _count_bad(self) -> NDArray[np.int64]:
-        """Return how often each robot's numbers grew beyond all bounds since it was placed."""
-        return np.asarray(self._batch.warning[:, self._bad, 1].sum(axis=1), np.int64)
+    def _count_divergence_warnings(self) -> NDArray[np.int64]:
+        """Count each robot's MuJoCo divergence warnings since its last reset."""
+        return np.asarray(self._batch.warning[:, self._warning_ids, 1].sum(axis=1), np.int64)
 
-    def _read(self, touches_N4: NDArray[np.bool_]) -> States:
-        """Return the states as they are now; later steps do not change them."""
+    def _read_states(self, contacts_N4: NDArray[np.bool_]) -> RobotStates:
+        """Copy the current robot states, so that later steps do not modify them."""
         import torch
 
         qpos_N19, qvel_N18 = (torch.from_numpy(x).float() for x in (self._qpos, self._qvel))
-        return States(
+        return RobotStates(
             position_N3=qpos_N19[:, :3],
             quaternion_N4=qpos_N19[:, 3:7],
             joints_N12=qpos_N19[:, 7:],
             velocity_N3=qvel_N18[:, :3],
-            turning_N3=qvel_N18[:, 3:6],
-            joint_speeds_N12=qvel_N18[:, 6:],
-            touches_N4=torch.from_numpy(touches_N4),
+            angular_velocity_N3=qvel_N18[:, 3:6],
+            joint_velocities_N12=qvel_N18[:, 6:],
+            contacts_N4=torch.from_numpy(contacts_N4),
         )
 
 
-def make_physics(
-    robot: Robot, num_robots: int, device: str = "cpu", threads: int | None = None
-) -> Physics:
-    """Return the engine for a device: "cpu", or a CUDA one (extra `gpu`)."""
-    if device == "cpu":
-        return CpuPhysics(robot, num_robots, threads)
-    from mlscale.rl.robots.warp_physics import WarpPhysics
+def get_friction_geoms(robot: Robot) -> list[int]:
+    """Return the IDs of the geoms whose friction is randomized: the feet and the floor.
 
-    return WarpPhysics(robot, num_robots, device)
-
-
-def touching_geoms(robot: Robot) -> list[int]:
-    """Return the geoms whose friction robots may differ in.
-
-    Of two that touch, the larger friction counts: the floor's must go with the feet's.
+    MuJoCo uses the larger friction of two geoms in contact, so the floor must match the feet.
     """
     import mujoco
 
@@ -220,18 +203,18 @@ def touching_geoms(robot: Robot) -> list[int]:
     return feet + floor
 
 
-def weights_of_base(robot: Robot, more_kg_N: Floats) -> tuple[Floats, Floats]:
-    """Return masses (N,) and inertias (N, 3) of bases that weigh more, or less, by some kg."""
-    mass, inertia_3 = robot.model.body_mass[BASE], robot.model.body_inertia[BASE]
-    share_N = 1 + more_kg_N / mass
-    return share_N * mass, share_N[:, None] * inertia_3
+def compute_base_mass_and_inertia(robot: Robot, added_mass_N: Floats) -> tuple[Floats, Floats]:
+    """Compute base masses (N,) and inertias (N, 3) after adding a signed mass in kg."""
+    mass, inertia_3 = robot.model.body_mass[BASE_BODY_ID], robot.model.body_inertia[BASE_BODY_ID]
+    scale_N = 1 + added_mass_N / mass
+    return scale_N * mass, scale_N[:, None] * inertia_3
 
 
-def downward(slopes_K: Sequence[float] | NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return where gravity points on slopes, uphill along x, seen from the plane: (K, 3)."""
+def gravity_direction(slopes_K: Sequence[float] | NDArray[np.float64]) -> NDArray[np.float64]:
+    """Compute (K, 3) unit gravity vectors in the ground frame of slopes that rise along x."""
     slopes_K = np.asarray(slopes_K, np.float64)
     return np.stack([-np.sin(slopes_K), np.zeros_like(slopes_K), -np.cos(slopes_K)], axis=-1)
 
 
-def _ignore(_: str) -> None:
-    """Take MuJoCo's warnings."""
+def _ignore_warning(_: str) -> None:
+    """Discard a MuJoCo warning."""

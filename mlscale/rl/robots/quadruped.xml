@@ -1,5 +1,5 @@
-<!-- mlscale's own quadruped: 12 driven joints, 14.2 kg, primitives only. Lengths in metres, angles in
-     radians. Softer joint gains than these and it learns to stand still. -->
+<!-- Built-in quadruped: 12 actuated joints, 14.2 kg, primitive geoms only. Lengths in meters, angles in
+     radians. With lower joint gains, the policy learns to stand still. -->
 <mujoco model="quad12">
   <compiler angle="radian" autolimits="true"/>
   <option timestep="0.005" integrator="implicitfast" solver="Newton" iterations="4" ls_iterations="8"
@@ -9,7 +9,7 @@
 
   <default>
     <joint damping="0.1" armature="0.01"/>
-    <!-- Only the floor is touched: robots that hit themselves cost twice the time. -->
+    <!-- Geoms collide only with the floor: self-collisions would double the simulation time. -->
     <geom contype="0" conaffinity="1" condim="3" rgba="0.25 0.32 0.42 1"/>
     <position kp="30" kv="0.8" forcerange="-33 33"/>
     <default class="abduction"><joint axis="1 0 0" range="-0.8 0.8"/></default>

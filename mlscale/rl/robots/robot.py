@@ -1,8 +1,8 @@
-"""A robot as a study uses it: its MJCF, and what is read from that.
+"""Quadruped model: its MJCF and the properties read from it.
 
-`read_robot` takes files of one form, which `prepare` makes of others: a floating base, then twelve
-hinges in the order of their position actuators, a touch sensor for each of four feet, named after
-its sphere, a keyframe `home` to stand in, and a floor that nothing but the robot touches.
+`parse_robot` expects the form that `prepare` produces: a floating base, 12 hinge joints ordered
+like their position actuators, one touch sensor per foot named after the foot's sphere, a `home`
+keyframe with the standing pose, and a floor that only the robot collides with.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ if TYPE_CHECKING:
 
 NUM_JOINTS, NUM_FEET = 12, 4
 CONTROL_STEP_S = 0.02
-"""Time between two decisions of a policy."""
-FALLEN_SHARE = 0.5
-"""A robot whose base is below this share of the height it stands at has fallen."""
+"""Time between policy actions, in seconds."""
+FALLEN_HEIGHT_FRACTION = 0.5
+"""A robot has fallen if its base is below this fraction of its standing height."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Robot:
-    """A quadruped.
+    """Compiled quadruped model with its joint, foot and actuator properties.
 
     Attributes:
-        xml: Its MJCF, without any other file.
-        model: The same, compiled.
-        joints: Names of the driven joints, in the order of every array of joints.
-        feet: Names of the feet, in the order of touch sensors.
-        home_19: Positions in which it stands: base (3), quaternion (4), joints (12).
-        stiffness_12: Torque per radian off the target, N m.
-        damping_12: Torque per radian a second, N m.
-        torque_12: Largest torque, N m.
+        xml: Self-contained MJCF source.
+        model: The compiled MuJoCo model.
+        joints: Names of the actuated joints, in the order used by all joint arrays.
+        feet: Names of the feet, in touch sensor order.
+        home_19: Standing pose as `qpos`: base position (3), quaternion (4), joint angles (12).
+        stiffness_12: Proportional gains, in N m/rad.
+        damping_12: Derivative gains, in N m s/rad.
+        torque_12: Torque limits, in N m.
     """
 
     xml: str
@@ -53,37 +53,37 @@ class Robot:
 
     @property
     def home_12(self) -> Floats:
-        """Joint angles in which it stands."""
+        """Joint angles of the standing pose."""
         return self.home_19[7:]
 
     @property
     def fallen_height(self) -> float:
-        """Height of the base below which it has fallen."""
-        return FALLEN_SHARE * float(self.home_19[2])
+        """Base height below which the robot counts as fallen."""
+        return FALLEN_HEIGHT_FRACTION * float(self.home_19[2])
 
     @property
     def substeps(self) -> int:
-        """Physics steps in a control step."""
+        """Number of physics steps per control step (decimation)."""
         return max(1, round(CONTROL_STEP_S / float(self.model.opt.timestep)))
 
     @property
     def mass(self) -> float:
-        """Its mass."""
+        """Total mass of the robot, in kg."""
         return float(self.model.body_mass.sum())
 
 
 @functools.cache
 def own_robot() -> Robot:
-    """Return the quadruped that comes with mlscale."""
+    """Load the built-in quadruped."""
     file = importlib.resources.files(__package__) / "quadruped.xml"
-    return read_robot(file.read_text("utf-8"))
+    return parse_robot(file.read_text("utf-8"))
 
 
-def read_robot(xml: str) -> Robot:
-    """Return the robot of a prepared MJCF.
+def parse_robot(xml: str) -> Robot:
+    """Build a `Robot` from MJCF text in the prepared form.
 
     Raises:
-        ValueError: MuJoCo does not take it.
+        ValueError: MuJoCo cannot compile the MJCF.
     """
     import mujoco
 

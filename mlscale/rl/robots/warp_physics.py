@@ -1,7 +1,7 @@
-"""The same robots on a GPU: MuJoCo Warp, which reads the same MJCF (extra `gpu`).
+"""GPU physics backend based on MuJoCo Warp, using the same MJCF (requires the `gpu` extra).
 
-Warp and torch share memory: states are tensors on the device, and nothing is copied to hand them
-over. What is saved has the form of `CpuPhysics`, so either engine moves on from the other's states.
+States are torch tensors that share device memory with Warp, so no copies are needed. Checkpoints
+have the same format as those of `CpuPhysics`, so either backend can resume from the other.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ import numpy as np
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.rl.robots.physics import (
-    BASE,
-    FORCE_OF_TOUCH_N,
+    BASE_BODY_ID,
+    CONTACT_FORCE_THRESHOLD_N,
     GRAVITY,
-    VARIED,
-    States,
-    downward,
-    touching_geoms,
-    weights_of_base,
+    PER_ROBOT_FIELDS,
+    RobotStates,
+    compute_base_mass_and_inertia,
+    get_friction_geoms,
+    gravity_direction,
 )
 
 if TYPE_CHECKING:
@@ -30,26 +30,22 @@ if TYPE_CHECKING:
 
     from mlscale.rl.robots.robot import Floats, Robot
 
-LARGEST = 1e10
-"""Speeds beyond it are taken for diverged, as MuJoCo does."""
-IN_MODEL = tuple(name for name in VARIED if name != "opt.gravity")
-FOLLOWS_MASS = ("body_subtreemass", "body_invweight0", "dof_invweight0", "actuator_acc0")
-"""What MuJoCo works out from masses; it differs between robots where they do."""
+MAX_VELOCITY = 1e10
+"""Velocities above this value count as divergence, as in MuJoCo."""
+PER_ROBOT_MODEL_FIELDS = tuple(name for name in PER_ROBOT_FIELDS if name != "opt.gravity")
+MASS_DERIVED_FIELDS = ("body_subtreemass", "body_invweight0", "dof_invweight0", "actuator_acc0")
+"""Model fields that MuJoCo derives from body masses, so they also differ between robots."""
 
 
 class WarpPhysics:
-    """Robots stepped by `mujoco_warp`; see `Physics`.
+    """GPU physics backend based on `mujoco_warp`; see `PhysicsBackend`.
 
-    The physics steps of a control step are captured once and replayed, which spares a GPU the wait
-    for Python. Arrays are made once too: what was captured keeps to their addresses.
-
-    Args:
-        robot: All of them are.
-        num_robots: How many.
-        device: A CUDA device, or "cpu" to test this class: `CpuPhysics` is faster there.
+    The substeps of a control step are captured once as a CUDA graph and replayed, which removes
+    Python launch overhead. Arrays are allocated once, because the graph refers to their addresses.
+    `device` is a CUDA device, or "cpu" for tests (`CpuPhysics` is faster there).
 
     Raises:
-        UserError: The robot's file asks for what MuJoCo Warp does not have.
+        UserError: The robot's MJCF uses a feature that MuJoCo Warp does not support.
     """
 
     def __init__(self, robot: Robot, num_robots: int, device: str) -> None:
@@ -58,48 +54,51 @@ class WarpPhysics:
         import torch
         import warp
 
-        warp.config.log_level = warp.LOG_WARNING  # or it greets on stdout
+        warp.config.log_level = warp.LOG_WARNING  # suppresses the startup banner
         self._robot, self._num, self._engine, self._warp = robot, num_robots, mujoco_warp, warp
-        self._device = torch.empty(0, device=device).device  # "cuda" with its number
+        self._device = torch.empty(0, device=device).device  # resolves "cuda" to "cuda:N"
         self._warp_device = warp.get_device(str(self._device))
         self._state_bits = int(mujoco.mjtState.mjSTATE_INTEGRATION)
         self._state_size = mujoco.mj_stateSize(robot.model, self._state_bits)
-        num_contacts, num_rows = room_for_contacts(robot.model)
+        num_contacts, num_rows = compute_contact_capacity(robot.model)
         with self._scope():
             self._model = self._make_model()
             self._data = mujoco_warp.make_data(
                 robot.model, nworld=num_robots, nconmax=num_contacts, njmax=num_rows
             )
         self._graph: Any = None
-        self._varied = {name: warp.to_torch(getattr(self._model, name)) for name in IN_MODEL}
-        self._varied["opt.gravity"] = warp.to_torch(self._model.opt.gravity)
+        self._per_robot = {
+            name: warp.to_torch(getattr(self._model, name)) for name in PER_ROBOT_MODEL_FIELDS
+        }
+        self._per_robot["opt.gravity"] = warp.to_torch(self._model.opt.gravity)
         self._qpos, self._qvel, self._targets, self._forces, self._warm_start, self._overflow = (
             warp.to_torch(getattr(self._data, name))
             for name in ("qpos", "qvel", "ctrl", "sensordata", "qacc_warmstart", "overflow")
         )
         self._qpos[:] = self._tensor(robot.home_19)
         self._start_19 = self._tensor(robot.model.qpos0)
-        self.states = self._view(self._forces > FORCE_OF_TOUCH_N)
+        self.states = self._view(self._forces > CONTACT_FORCE_THRESHOLD_N)
 
     def _make_model(self) -> Any:
-        """Return the robot's model, in which what may vary has a row for each robot."""
-        own = dict.fromkeys((*IN_MODEL, *FOLLOWS_MASS), self._num)
+        """Build the Warp model, with one row per robot for each field that may vary."""
+        batch_sizes = dict.fromkeys((*PER_ROBOT_MODEL_FIELDS, *MASS_DERIVED_FIELDS), self._num)
         try:
-            model = self._engine.put_model(self._robot.model, own)
+            model = self._engine.put_model(self._robot.model, batch_sizes)
         except NotImplementedError as error:
             raise UserError(
-                f"this robot does not move on a GPU: {one_line(error)}", "use --device cpu"
+                f"MuJoCo Warp cannot simulate this robot on a GPU: {one_line(error)}",
+                "use --device cpu",
             ) from None
         gravity_N3 = np.tile(self._robot.model.opt.gravity, (self._num, 1))
         model.opt.gravity = self._warp.array(gravity_N3, dtype=self._warp.vec3)
-        model.opt.warn_overflow = 0  # or kernels print that the solver ran out of iterations
+        model.opt.warn_overflow = 0  # silences solver iteration limit warnings
         return model
 
     def _scope(self) -> Any:
-        """Return a context in which Warp works on this device.
+        """Return a context manager that makes this device Warp's current device.
 
-        Its stream there and torch's default one wait for each other, as CUDA has it for a stream
-        that is not declared non-blocking.
+        Warp's stream is a blocking CUDA stream, so it synchronizes implicitly with torch's default
+        stream.
         """
         return self._warp.ScopedDevice(self._warp_device)
 
@@ -114,7 +113,7 @@ class WarpPhysics:
         return torch.from_numpy(np.asarray(ids_K, np.int64)).to(self._device)
 
     def step(self, targets_N12: Tensor) -> Tensor:
-        """Drive the joints towards angles for one control step; see `Physics`."""
+        """Advance one control step and return the (N,) mask of diverged robots."""
         self._targets.copy_(targets_N12)
         with self._scope():
             if self._graph is None and self._can_capture():
@@ -123,8 +122,8 @@ class WarpPhysics:
                 self._warp.capture_launch(self._graph)
             else:
                 self._take_substeps()
-        diverged_N = self._restart_diverged()
-        self.states = self._view(self._forces > FORCE_OF_TOUCH_N)
+        diverged_N = self._reset_diverged()
+        self.states = self._view(self._forces > CONTACT_FORCE_THRESHOLD_N)
         return diverged_N
 
     def _take_substeps(self) -> None:
@@ -132,16 +131,16 @@ class WarpPhysics:
             self._engine.step(self._model, self._data)
 
     def _can_capture(self) -> bool:
-        """Return whether steps can be captured: not by a GPU's driver from before CUDA 12.4."""
+        """Return whether graph capture is supported; on a GPU it needs a CUDA 12.4+ driver."""
         return self._warp_device.is_cpu or bool(
             self._warp.is_mempool_enabled(self._warp_device)
             and self._warp.is_conditional_graph_supported()
         )
 
     def _capture(self) -> Any:
-        """Return the physics steps of a control step to replay; none is taken here."""
+        """Capture the substeps of one control step as a graph, without executing them."""
         was_enabled = gc.isenabled()
-        gc.disable()  # freeing an older graph now would become a part of this one
+        gc.disable()  # freeing an old graph during capture would be captured too
         try:
             with self._warp.ScopedCapture() as capture:
                 self._take_substeps()
@@ -150,15 +149,15 @@ class WarpPhysics:
                 gc.enable()
         return capture.graph
 
-    def _restart_diverged(self) -> Tensor:
-        """Return which robots' numbers grew beyond all bounds, and start those again.
+    def _reset_diverged(self) -> Tensor:
+        """Reset the robots whose simulation diverged and return their (N,) mask.
 
-        Nothing is read on the host, which would have to wait for the GPU.
+        This stays on the device, to avoid a host synchronization.
         """
         import torch
 
         is_bad = int(self._engine.OverflowType.BADQACC)
-        in_bounds_N = self._qvel.abs().amax(dim=1) < LARGEST  # False of NaN too
+        in_bounds_N = self._qvel.abs().amax(dim=1) < MAX_VELOCITY  # also False for NaN
         diverged_N: Tensor = (self._overflow & is_bad).bool() | ~in_bounds_N
         self._overflow.zero_()
         diverged_N1 = diverged_N[:, None]
@@ -167,98 +166,95 @@ class WarpPhysics:
             speeds_N18.masked_fill_(diverged_N1, 0.0)
         return diverged_N
 
-    def place(self, ids_K: NDArray[np.int64], qpos_K19: ArrayLike, qvel_K18: ArrayLike) -> None:
-        """Put some robots into a state."""
+    def reset(self, ids_K: NDArray[np.int64], qpos_K19: ArrayLike, qvel_K18: ArrayLike) -> None:
+        """Set `qpos` and `qvel` of the given robots."""
         if len(ids_K) == 0:
             return
         ids = self._ids(ids_K)
         self._qpos[ids], self._qvel[ids] = self._tensor(qpos_K19), self._tensor(qvel_K18)
         self._warm_start[ids] = 0.0
-        touches_N4 = self.states.touches_N4.clone()
-        touches_N4[ids] = False
-        self.states = self._view(touches_N4)
+        contacts_N4 = self.states.contacts_N4.clone()
+        contacts_N4[ids] = False
+        self.states = self._view(contacts_N4)
 
-    def tilt(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
-        """Put some robots on slopes."""
-        gravity_K3 = self._tensor(GRAVITY * downward(slopes_K))
-        self._varied["opt.gravity"][self._ids(ids_K)] = gravity_K3
+    def set_slopes(self, ids_K: NDArray[np.int64], slopes_K: NDArray[np.float64]) -> None:
+        """Put the given robots on slopes by tilting gravity."""
+        gravity_K3 = self._tensor(GRAVITY * gravity_direction(slopes_K))
+        self._per_robot["opt.gravity"][self._ids(ids_K)] = gravity_K3
 
-    def vary(self, friction_N: Floats | None, more_kg_N: Floats | None) -> None:
-        """Give each robot a friction of its own, or more or less weight of the base."""
+    def randomize(self, friction_N: Floats | None, added_mass_N: Floats | None) -> None:
+        """Set each robot's friction coefficient and added base mass."""
         if friction_N is not None:
             frictions_N1 = self._tensor(friction_N)[:, None]
-            self._varied["geom_friction"][:, touching_geoms(self._robot), 0] = frictions_N1
-        if more_kg_N is not None:
-            mass_N, inertia_N3 = weights_of_base(self._robot, more_kg_N)
-            self._varied["body_mass"][:, BASE] = self._tensor(mass_N)
-            self._varied["body_inertia"][:, BASE] = self._tensor(inertia_N3)
-            self._follow_mass()
+            self._per_robot["geom_friction"][:, get_friction_geoms(self._robot), 0] = frictions_N1
+        if added_mass_N is not None:
+            mass_N, inertia_N3 = compute_base_mass_and_inertia(self._robot, added_mass_N)
+            self._per_robot["body_mass"][:, BASE_BODY_ID] = self._tensor(mass_N)
+            self._per_robot["body_inertia"][:, BASE_BODY_ID] = self._tensor(inertia_N3)
+            self._update_mass_constants()
 
-    def _follow_mass(self) -> None:
+    def _update_mass_constants(self) -> None:
         with self._scope():
             self._engine.set_const(self._model, self._data)
 
-    def push(self, ids_K: NDArray[np.int64], by_K2: NDArray[np.float64]) -> None:
-        """Add to the velocity of some bases."""
+    def push(self, ids_K: NDArray[np.int64], velocity_K2: NDArray[np.float64]) -> None:
+        """Add a horizontal velocity to the bases of the given robots."""
         if len(ids_K):
-            self._qvel[self._ids(ids_K), :2] += self._tensor(by_K2)
+            self._qvel[self._ids(ids_K), :2] += self._tensor(velocity_K2)
 
-    def saved(self) -> dict[str, Tensor]:
-        """Return states, with what the solver starts from, and what differs between robots."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the simulation state, including the solver warm start and per-robot fields."""
         with self._scope():
             state = self._warp.zeros((self._num, self._state_size), dtype=float)
             self._engine.get_state(self._model, self._data, state, self._state_bits)
-        tensors = {name: array.cpu().clone() for name, array in self._varied.items()}
+        tensors = {name: array.cpu().clone() for name, array in self._per_robot.items()}
         tensors["state"] = self._warp.to_torch(state).cpu().clone()
-        tensors["touches"] = self.states.touches_N4.cpu().clone()
+        tensors["touches"] = self.states.contacts_N4.cpu().clone()
         return tensors
 
-    def load(self, tensors: dict[str, Tensor]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
+        """Restore the simulation from the output of `state_dict`."""
         state = self._warp.from_torch(self._tensor(tensors["state"]))
         with self._scope():
             self._engine.set_state(self._model, self._data, state, self._state_bits)
-        for name in VARIED:
+        for name in PER_ROBOT_FIELDS:
             if name in tensors:
-                self._varied[name].copy_(tensors[name])
+                self._per_robot[name].copy_(tensors[name])
         if "body_mass" in tensors:
-            self._follow_mass()
+            self._update_mass_constants()
         self.states = self._view(tensors["touches"].to(self._device))
 
-    def _view(self, touches_N4: Tensor) -> States:
-        """Return the states, sharing their memory with the engine."""
-        return States(
+    def _view(self, contacts_N4: Tensor) -> RobotStates:
+        """Return the robot states as views of Warp's memory."""
+        return RobotStates(
             position_N3=self._qpos[:, :3],
             quaternion_N4=self._qpos[:, 3:7],
             joints_N12=self._qpos[:, 7:],
             velocity_N3=self._qvel[:, :3],
-            turning_N3=self._qvel[:, 3:6],
-            joint_speeds_N12=self._qvel[:, 6:],
-            touches_N4=touches_N4,
+            angular_velocity_N3=self._qvel[:, 3:6],
+            joint_velocities_N12=self._qvel[:, 6:],
+            contacts_N4=contacts_N4,
         )
 
 
-def room_for_contacts(model: Any) -> tuple[int, int]:
-    """Return the most contacts that a robot can have, and the most rows of its constraints.
+def compute_contact_capacity(model: Any) -> tuple[int, int]:
+    """Return the maximum numbers of contacts and constraint rows for one robot's `MjModel`.
 
-    Contacts beyond the room made for them are dropped, and feet sink into the floor. So there is
-    room for all parts that may touch at once, and for every joint at its limit: 28 contacts for a
-    robot of a box, eight capsules and four spheres, 4 for one that only its feet carry.
-
-    Args:
-        model: A compiled `mujoco.MjModel`.
+    Contacts beyond the allocated capacity are dropped, which lets feet sink into the floor. The
+    capacity therefore covers all collidable pairs at once and every joint at its limit: 28 contacts
+    for a box, eight capsules and four spheres, or 4 if only the feet collide.
     """
     import mujoco
 
-    most = {int(mujoco.mjtGeom.mjGEOM_SPHERE): 1, int(mujoco.mjtGeom.mjGEOM_CAPSULE): 2}
+    max_contacts = {int(mujoco.mjtGeom.mjGEOM_SPHERE): 1, int(mujoco.mjtGeom.mjGEOM_CAPSULE): 2}
     num_contacts = 0
     for a, b in itertools.combinations(range(model.ngeom), 2):
         is_same_body = model.geom_bodyid[a] == model.geom_bodyid[b]
-        meets = model.geom_contype[a] & model.geom_conaffinity[b]
-        meets |= model.geom_contype[b] & model.geom_conaffinity[a]
-        if meets and not is_same_body:
-            num_contacts += min(most.get(int(model.geom_type[one]), 8) for one in (a, b))
-    rows_a_contact = 2 * max(1, int(model.geom_condim.max()) - 1)
+        collides = model.geom_contype[a] & model.geom_conaffinity[b]
+        collides |= model.geom_contype[b] & model.geom_conaffinity[a]
+        if collides and not is_same_body:
+            num_contacts += min(max_contacts.get(int(model.geom_type[geom]), 8) for geom in (a, b))
+    rows_per_contact = 2 * max(1, int(model.geom_condim.max()) - 1)
     num_others = int(model.jnt_limited.sum()) + int((model.dof_frictionloss > 0).sum())
     num_others += 6 * model.neq + 2 * model.ntendon
-    return num_contacts, num_contacts * rows_a_contact + num_others
+    return num_contacts, num_contacts * rows_per_contact + num_others

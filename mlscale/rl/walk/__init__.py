@@ -1,1 +1,1 @@
-"""`mlscale walk`: a robot learns to walk, many copies of it at once."""
+"""`mlscale walk`: quadruped locomotion with PPO on many parallel environments."""

@@ -1,4 +1,4 @@
-"""Settings of the `mlscale walk` commands. Standard library only: `--help` imports this."""
+"""Configuration of the `mlscale walk` commands. Imported by `--help`, so keep imports light."""
 
 from __future__ import annotations
 
@@ -10,154 +10,254 @@ from mlscale.core.config import Seeded, check_fields, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 
-Commands = Literal["forward", "any"]
-Variation = Literal["friction", "mass", "pushes", "noise"]
+CommandMode = Literal["forward", "any"]
+RandomizationName = Literal["friction", "mass", "pushes", "noise"]
 EngineName = Literal["local", "ray"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnConfig:
-    """How PPO learns from what the robots did."""
+    """PPO hyperparameters."""
 
-    hidden: tuple[int, ...] = opt((128, 64, 32), help="Units of hidden layers.", ge=1)
-    lr: float = opt(1e-3, help="Learning rate at first; then it follows the KL divergence.", gt=0)
-    kl: float = opt(0.01, help="KL divergence between updates that it aims at.", gt=0, flag=False)
-    epochs: int = opt(5, help="Times that a batch is learned from.", ge=1, flag=False)
-    minibatches: int = opt(4, help="Parts of a batch, each for a step.", ge=1, flag=False)
-    discount: float = opt(0.99, help="Discount per step.", ge=0, le=1, flag=False)
-    trace: float = opt(0.95, help="Lambda of the advantages.", ge=0, le=1, flag=False)
-    clip: float = opt(0.2, help="How far probabilities and values may move.", gt=0, flag=False)
-    entropy: float = opt(0.005, help="Weight of the policy's entropy.", ge=0, flag=False)
-    max_grad_norm: float = opt(1.0, help="Norm that gradients are cut to.", gt=0, flag=False)
-    first_noise: float = opt(1.0, help="Standard deviation of first actions.", gt=0, flag=False)
+    hidden: tuple[int, ...] = opt(
+        (128, 64, 32), help="Comma-separated hidden layer sizes of the actor and critic MLPs.", ge=1
+    )
+    lr: float = opt(
+        1e-3, help="Initial learning rate; adapted to the KL divergence.", gt=0, cli_name="lr"
+    )
+    kl: float = opt(
+        0.01, help="Target KL divergence for the adaptive learning rate.", gt=0, flag=False
+    )
+    epochs: int = opt(5, help="Number of PPO epochs per rollout batch.", ge=1, flag=False)
+    minibatches: int = opt(4, help="Number of minibatches per PPO epoch.", ge=1, flag=False)
+    discount: float = opt(0.99, help="Discount factor (gamma).", ge=0, le=1, flag=False)
+    trace: float = opt(
+        0.95, help="Lambda for generalized advantage estimation (GAE).", ge=0, le=1, flag=False
+    )
+    clip: float = opt(
+        0.2,
+        help="PPO clipping range for the probability ratio and the value update.",
+        gt=0,
+        flag=False,
+    )
+    entropy: float = opt(0.005, help="Coefficient of the entropy bonus.", ge=0, flag=False)
+    max_grad_norm: float = opt(
+        1.0, help="Maximum global L2 norm for gradient clipping.", gt=0, flag=False
+    )
+    first_noise: float = opt(
+        1.0, help="Initial standard deviation of the action noise.", gt=0, flag=False
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the field ranges."""
         check_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RewardConfig:
-    """Weights of the reward's terms, per second; see `rewards`."""
+    """Weights of the locomotion reward terms, per second of simulated time; see `rewards`."""
 
-    tracking: float = opt(1.0, help="Velocity as commanded.")
-    turning: float = opt(0.5, help="Turning as commanded.")
-    bouncing: float = opt(-2.0, help="Vertical velocity, squared.")
-    rolling: float = opt(-0.05, help="Roll and pitch rates, squared.")
-    tilt: float = opt(-2.0, help="Leaning away from the floor's normal, squared.")
-    jerks: float = opt(-2.5e-7, help="Accelerations of joints, squared.")
-    changes: float = opt(-0.01, help="Changes of actions, squared.")
-    torques: float = opt(-0.187, help="Torques as shares of weight times height, squared.")
-    strides: float = opt(0.5, help="Time that feet were in the air, beyond `stride_s`.")
-    stride_s: float = opt(0.15, help="Time in the air that is worth nothing, in seconds.", ge=0)
+    tracking: float = opt(1.0, help="Reward weight for tracking the linear velocity command.")
+    turning: float = opt(0.5, help="Reward weight for tracking the yaw rate command.")
+    bouncing: float = opt(-2.0, help="Reward weight for the squared vertical base velocity.")
+    rolling: float = opt(-0.05, help="Reward weight for the squared roll and pitch rates.")
+    tilt: float = opt(-2.0, help="Reward weight for the squared tilt from the ground normal.")
+    jerks: float = opt(-2.5e-7, help="Reward weight for the squared joint accelerations.")
+    changes: float = opt(-0.01, help="Reward weight for the squared action rate.")
+    torques: float = opt(
+        -0.187,
+        help=(
+            "Reward weight for the squared joint torques, normalized by robot weight times height."
+        ),
+    )
+    strides: float = opt(0.5, help="Reward weight for foot air time in excess of `stride_s`.")
+    stride_s: float = opt(0.15, help="Foot air time, in seconds, that earns zero reward.", ge=0)
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the field ranges."""
         check_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RobotsConfig(Seeded):
-    """The robots and what they are asked to do."""
+    """Environment, reward and PPO settings shared by `walk train` and `walk study`."""
 
-    robots: int = opt(512, help="Robots that learn side by side.", ge=1, le=65_536)
-    steps: int = opt(24, help="Control steps of each robot between updates.", ge=1)
+    robots: int = opt(
+        512, help="Number of parallel environments (robots).", ge=1, le=65_536, cli_name="num-envs"
+    )
+    steps: int = opt(
+        24,
+        help="Rollout length: control steps per environment between PPO updates.",
+        ge=1,
+        cli_name="num-steps-per-env",
+    )
     samples: int = opt(
-        3_072_000, help="Control steps of all robots together.", ge=1, may_change=True
+        3_072_000,
+        help="Total number of control steps to train for, summed over all environments.",
+        ge=1,
+        may_change=True,
     )
-    commands: Commands = opt("forward", help="Walk forward, or in any direction and turn.")
-    slopes: bool = opt(False, help="Slopes that get steeper as a robot copes.")
-    randomise: tuple[Variation, ...] = opt(
-        (), help="What varies, with commas: friction, mass, pushes, noise."
+    commands: CommandMode = opt(
+        "forward",
+        help="Velocity commands to train on: forward only, or any direction with turning.",
     )
-    learn: LearnConfig = opt(LearnConfig(), help="How PPO learns.")
-    reward: RewardConfig = opt(RewardConfig(), help="Weights of the reward.", flag=False)
+    slopes: bool = opt(
+        False, help="Train with a slope curriculum that gets steeper as each robot improves."
+    )
+    randomise: tuple[RandomizationName, ...] = opt(
+        (),
+        help="Comma-separated domain randomizations: friction, mass, pushes, noise.",
+        cli_name="randomize",
+    )
+    learn: LearnConfig = opt(LearnConfig(), help="PPO hyperparameters.")
+    reward: RewardConfig = opt(RewardConfig(), help="Weights of the reward terms.", flag=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainConfig(RobotsConfig):
-    """Settings of `mlscale walk train`."""
+    """Configuration of `mlscale walk train`."""
 
     robot: Path | None = opt(
-        None, help="MJCF of another quadruped with 12 driven joints.", metavar="FILE"
+        None,
+        help=(
+            "MJCF file of a custom quadruped with 12 actuated joints. Default: the built-in robot."
+        ),
+        metavar="FILE",
     )
-    feet: tuple[str, ...] = opt((), help="Its feet, where they are not found: four geoms.")
+    feet: tuple[str, ...] = opt(
+        (),
+        help=(
+            "Comma-separated names of the custom robot's four foot geoms. Default: the lowest "
+            "sphere of each leg."
+        ),
+    )
     stiffness: float | None = opt(
-        None, help="Torque of its joints per radian, N m; else as in its file, or by weight.", gt=0
+        None,
+        help=(
+            "Joint stiffness (P gain) of the custom robot, in N m/rad. Default: read from the "
+            "MJCF, or derived from the robot's mass."
+        ),
+        gt=0,
     )
-    damping: float | None = opt(None, help="The same per radian a second.", gt=0)
+    damping: float | None = opt(
+        None,
+        help=(
+            "Joint damping (D gain) of the custom robot, in N m s/rad. Default: read from the "
+            "MJCF, or derived from the robot's mass."
+        ),
+        gt=0,
+    )
     device: str = opt(
-        "auto", help="auto, cpu, cuda or cuda:N; a GPU needs the extra gpu.", may_change=True
+        "auto",
+        help="Device to train on: auto, cpu, cuda or cuda:N. CUDA requires the 'gpu' extra.",
+        may_change=True,
     )
     threads: int | None = opt(
-        None, help="Threads of physics on the CPU; else all.", ge=1, may_change=True
+        None,
+        help="Number of CPU threads for the physics simulation. Default: all cores.",
+        ge=1,
+        may_change=True,
     )
     checkpoint_every_s: float = opt(
         60.0, help="Seconds between checkpoints.", gt=0, may_change=True
     )
     tensorboard: bool = opt(
-        False, help="Write records for TensorBoard too (extra tensorboard).", may_change=True
+        False,
+        help="Also write TensorBoard logs (requires the 'tensorboard' extra).",
+        may_change=True,
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the device and the custom robot options."""
         check_fields(self)
         check_device_name(self.device)
         if self.device == "mps":
-            raise UserError("robots do not move on mps", "use --device cpu, or cuda")
+            raise UserError(
+                "robot simulation does not support --device mps",
+                "use --device cpu or --device cuda",
+            )
         if self.robot is None and (self.feet or self.stiffness or self.damping):
-            raise UserError("--feet, --stiffness and --damping are for a --robot of yours")
+            raise UserError("--feet, --stiffness and --damping require a custom --robot")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvalConfig(Seeded):
-    """Settings of `mlscale walk eval`."""
+    """Configuration of `mlscale walk eval`."""
 
     run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
-    robots: int = opt(512, help="Robots that walk on flat ground.", ge=1, le=65_536)
-    speed: float = opt(0.5, help="Speed they are asked for, in m/s.", gt=0, le=3)
-    slopes: bool = opt(True, help="Whether to look for the steepest slopes too.")
+    robots: int = opt(
+        512,
+        help="Number of robots to evaluate on flat ground.",
+        ge=1,
+        le=65_536,
+        cli_name="num-envs",
+    )
+    speed: float = opt(0.5, help="Commanded forward speed, in m/s.", gt=0, le=3)
+    slopes: bool = opt(
+        True, help="Also find the steepest uphill and downhill slopes that the policy can walk."
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchConfig(Seeded):
-    """Settings of `mlscale walk watch`."""
+    """Configuration of `mlscale walk watch`."""
 
     run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
-    slope: float = opt(0.0, help="Slope in degrees; uphill above zero.", ge=-45, le=45)
-    format: Literal["mp4", "gif"] = opt("mp4", help="Kind of film; both need the extra video.")
+    slope: float = opt(0.0, help="Ground slope in degrees; positive is uphill.", ge=-45, le=45)
+    format: Literal["mp4", "gif"] = opt("mp4", help="Video format (requires the 'video' extra).")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportConfig(Seeded):
-    """Settings of `mlscale walk export`."""
+    """Configuration of `mlscale walk export`."""
 
     run: Path = opt(help="Run directory of `mlscale walk train`.", argument=True, metavar="RUN")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StudyConfig(Seeded):
-    """Settings of `mlscale walk study`."""
+    """Configuration of `mlscale walk study`."""
 
-    batch: int = opt(12_288, help="Samples between updates, the same for all.", ge=2)
-    split: tuple[int, ...] = opt(
-        (128, 512, 2_048, 6_144), help="Robots that share it, with commas.", ge=1
+    batch: int = opt(
+        12_288,
+        help="Samples per PPO update (environments x rollout length), fixed across runs.",
+        ge=2,
+        cli_name="batch-size",
     )
-    samples: int = opt(1_241_088, help="Control steps of all robots together.", ge=1)
-    seeds: int = opt(3, help="Training runs of each: seed, seed + 1, ...", ge=1, may_change=True)
-    commands: Commands = opt("forward", help="Walk forward, or in any direction and turn.")
-    learn: LearnConfig = opt(LearnConfig(), help="How PPO learns.", flag=False)
-    engine: EngineName = opt("local", help="Run in local processes or on Ray.", may_change=True)
-    workers: int | None = opt(None, help="Training runs at one time.", ge=1, may_change=True)
+    split: tuple[int, ...] = opt(
+        (128, 512, 2_048, 6_144),
+        help="Comma-separated numbers of parallel environments to compare.",
+        ge=1,
+        cli_name="num-envs",
+    )
+    samples: int = opt(
+        1_241_088, help="Control steps per training run, summed over all environments.", ge=1
+    )
+    seeds: int = opt(
+        3, help="Number of seeds per configuration, counting up from --seed.", ge=1, may_change=True
+    )
+    commands: CommandMode = opt(
+        "forward",
+        help="Velocity commands to train on: forward only, or any direction with turning.",
+    )
+    learn: LearnConfig = opt(LearnConfig(), help="PPO hyperparameters.", flag=False)
+    engine: EngineName = opt(
+        "local",
+        help="Execution engine for the training runs: local processes or Ray.",
+        may_change=True,
+    )
+    workers: int | None = opt(
+        None, help="Number of training runs to execute in parallel.", ge=1, may_change=True
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate that the environment counts are unique and divide the batch size."""
         check_fields(self)
         if len(set(self.split)) != len(self.split) or not self.split:
-            raise UserError("--split must name one number of robots or more, each once")
+            raise UserError("--num-envs requires at least one value, without duplicates")
         uneven = [num for num in self.split if self.batch % num]
         if uneven:
             raise UserError(
-                f"--batch {self.batch} does not divide into {uneven[0]} robots",
-                f"{self.batch - self.batch % uneven[0] or uneven[0]} does",
+                f"--batch-size {self.batch} is not divisible by {uneven[0]} environments",
+                f"use e.g. --batch-size {self.batch - self.batch % uneven[0] or uneven[0]}",
             )

@@ -1,7 +1,7 @@
-"""`mlscale walk export`: the policy as ONNX, with all that a controller has to know about it.
+"""`mlscale walk export`: export a policy to ONNX, with the metadata that a controller needs.
 
-The graph takes an observation in plain units and scales it itself. The metadata has the names that
-mjlab's files use, values joined by commas, so what reads those reads this one.
+The graph takes unscaled observations and applies the scaling itself. The metadata uses mjlab's key
+names and comma-separated values, so tools that read mjlab exports can read this file.
 """
 
 from __future__ import annotations
@@ -12,8 +12,13 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.rl.walk.policy import NUM_ACTIONS
-from mlscale.rl.walk.trained import load_trained
-from mlscale.rl.walk.walkers import ACTION_SCALE, NUM_OBSERVATIONS, OBSERVATIONS, scales_48
+from mlscale.rl.walk.robot_batch import (
+    ACTION_SCALE,
+    NUM_OBSERVATIONS,
+    OBSERVATION_TERMS,
+    get_observation_scales,
+)
+from mlscale.rl.walk.trained import load_trained_policy
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -21,24 +26,27 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import ExportConfig
-    from mlscale.rl.walk.trained import Trained
+    from mlscale.rl.walk.trained import TrainedPolicy
 
-FILE = "policy.onnx"
+ONNX_FILE = "policy.onnx"
 OPSET, IR_VERSION = 17, 10
-"""Old enough for the runtimes that robots have."""
+"""ONNX opset and IR versions, kept old enough for the runtimes deployed on robots."""
 
 
 def run(config: ExportConfig, run: Run) -> Result:
-    """Write `policy.onnx` into the run's directory.
+    """Write `policy.onnx` to the run directory.
 
     Raises:
-        UserError: The run is no training run or has no checkpoint yet, or the extra is missing.
+        UserError: The source is not a `walk train` run or has no checkpoint, or the `onnx` extra is
+            not installed.
     """
     if importlib.util.find_spec("onnx") is None:
-        raise UserError("an export needs the extra 'onnx'", "pip install 'mlscale[onnx]'")
-    trained = load_trained(config.run)
-    metadata = metadata_of(trained.robot)
-    run.write(FILE, to_onnx(trained, metadata))
+        raise UserError(
+            "exporting a policy requires the 'onnx' extra", "pip install 'mlscale[onnx]'"
+        )
+    trained = load_trained_policy(config.run)
+    metadata = build_onnx_metadata(trained.robot)
+    run.write(ONNX_FILE, policy_to_onnx(trained, metadata))
     return Result(
         study=run.study,
         protocol={"samples": trained.samples, "input": "observation", "output": "action"},
@@ -46,33 +54,33 @@ def run(config: ExportConfig, run: Run) -> Result:
     )
 
 
-def metadata_of(robot: Robot) -> dict[str, str]:
-    """Return what a controller has to know, as text."""
+def build_onnx_metadata(robot: Robot) -> dict[str, str]:
+    """Build the ONNX metadata: joint order, PD gains, default pose and observation layout."""
     return {
         "joint_names": ",".join(robot.joints),
-        "joint_stiffness": _joined(robot.stiffness_12),
-        "joint_damping": _joined(robot.damping_12),
-        "default_joint_pos": _joined(robot.home_12),
-        "action_scale": _joined([ACTION_SCALE] * NUM_ACTIONS),
+        "joint_stiffness": _join_floats(robot.stiffness_12),
+        "joint_damping": _join_floats(robot.damping_12),
+        "default_joint_pos": _join_floats(robot.home_12),
+        "action_scale": _join_floats([ACTION_SCALE] * NUM_ACTIONS),
         "command_names": "velocity",
-        "observation_names": ",".join(part.name for part in OBSERVATIONS),
-        # The graph scales observations itself: nothing is to be scaled before.
-        "observation_terms_scale": _joined([1.0] * len(OBSERVATIONS)),
+        "observation_names": ",".join(part.name for part in OBSERVATION_TERMS),
+        # The graph scales observations itself, so the caller must not scale them.
+        "observation_terms_scale": _join_floats([1.0] * len(OBSERVATION_TERMS)),
     }
 
 
-def _joined(values: Iterable[float]) -> str:
+def _join_floats(values: Iterable[float]) -> str:
     return ",".join(f"{float(value):.6g}" for value in values)
 
 
-def to_onnx(trained: Trained, metadata: dict[str, str]) -> bytes:
-    """Return the file: scales, then the perceptron's layers one by one."""
+def policy_to_onnx(trained: TrainedPolicy, metadata: dict[str, str]) -> bytes:
+    """Serialize the policy as an ONNX graph: observation scaling followed by the actor MLP."""
     import numpy as np
     import onnx
     from onnx import helper, numpy_helper
     from torch import nn
 
-    weights = [numpy_helper.from_array(np.array(scales_48(), np.float32), "scales")]
+    weights = [numpy_helper.from_array(np.array(get_observation_scales(), np.float32), "scales")]
     nodes: list[Any] = [helper.make_node("Mul", ["observation", "scales"], ["scaled"])]
     last, name = len(trained.policy) - 1, "scaled"
     for k, layer in enumerate(trained.policy):
@@ -80,18 +88,19 @@ def to_onnx(trained: Trained, metadata: dict[str, str]) -> bytes:
         if isinstance(layer, nn.Linear):
             parts = {f"weight{k}": layer.weight, f"bias{k}": layer.bias}
             weights += [
-                numpy_helper.from_array(one.detach().numpy(), part) for part, one in parts.items()
+                numpy_helper.from_array(param.detach().numpy(), part)
+                for part, param in parts.items()
             ]
             nodes.append(helper.make_node("Gemm", [name, *parts], [output], transB=1))
         else:
             nodes.append(helper.make_node("Elu", [name], [output]))
         name = output
-    kind = onnx.TensorProto.FLOAT
+    dtype = onnx.TensorProto.FLOAT
     graph = helper.make_graph(
         nodes,
         "walk",
-        [helper.make_tensor_value_info("observation", kind, ["batch", NUM_OBSERVATIONS])],
-        [helper.make_tensor_value_info("action", kind, ["batch", NUM_ACTIONS])],
+        [helper.make_tensor_value_info("observation", dtype, ["batch", NUM_OBSERVATIONS])],
+        [helper.make_tensor_value_info("action", dtype, ["batch", NUM_ACTIONS])],
         weights,
     )
     opsets = [helper.make_opsetid("", OPSET)]

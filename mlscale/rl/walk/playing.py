@@ -1,7 +1,7 @@
-"""Trained robots that follow given commands: recorded for a page, or counted.
+"""Rollouts of a trained policy on scripted commands, for evaluation and report animations.
 
-Nothing is drawn at random but how robots stand at first; actions are the policy's means. Letters: N
-robots; T moments.
+Actions are the policy's means, so only the initial poses are random. Shape suffixes: N robots; T
+frames.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import numpy as np
 
 from mlscale.rl.robots.motion import pack_motion
 from mlscale.rl.robots.robot import CONTROL_STEP_S
-from mlscale.rl.walk.walkers import Walkers
+from mlscale.rl.walk.robot_batch import RobotBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -22,24 +22,24 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.robots.robot import Robot
-    from mlscale.rl.walk.config import Commands
+    from mlscale.rl.walk.config import CommandMode
 
     Policy = Callable[[Tensor], Tensor]
 
-PICTURES_EVERY = 2
-"""Control steps between two pictures of a motion."""
-SETTLE_S = 2.0
-"""Speeds are measured from then on."""
+STEPS_PER_FRAME = 2
+"""Control steps between two recorded frames."""
+SETTLING_TIME_S = 2.0
+"""Seconds to wait after the start of a rollout before measuring speeds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
-    """What a robot is asked to do for a while.
+    """Velocity command that is held for a fixed duration.
 
     Attributes:
-        text: The same in words.
-        velocity_3: Forward and to the left, m/s, and turning, rad/s.
-        length_s: For how long.
+        text: Caption shown in animations and videos.
+        velocity_3: Forward velocity (m/s), leftward velocity (m/s) and yaw rate (rad/s).
+        length_s: Duration in seconds.
     """
 
     text: str
@@ -48,11 +48,11 @@ class Command:
 
     @property
     def steps(self) -> int:
-        """Its length in control steps."""
+        """Duration of the command in control steps."""
         return round(self.length_s / CONTROL_STEP_S)
 
 
-SHOWN: dict[Commands, tuple[Command, ...]] = {
+DEMO_COMMANDS: dict[CommandMode, tuple[Command, ...]] = {
     "forward": (
         Command(text="forward at 0.4 m/s", velocity_3=(0.4, 0, 0)),
         Command(text="forward at 0.7 m/s", velocity_3=(0.7, 0, 0)),
@@ -66,69 +66,67 @@ SHOWN: dict[Commands, tuple[Command, ...]] = {
 }
 
 
-def follow(walkers: Walkers, policy: Policy, commands: Sequence[Command]) -> Iterator[Command]:
-    """Yield after each control step what was asked for; robots that fell lie where they are."""
+def follow_commands(
+    robots: RobotBatch, policy: Policy, commands: Sequence[Command]
+) -> Iterator[Command]:
+    """Step the policy through the commands, yielding the active one; falls are not reset."""
     import torch
 
     for command in commands:
-        walkers.commands_N3[:] = torch.tensor(command.velocity_3)
+        robots.commands_N3[:] = torch.tensor(command.velocity_3)
         for _ in range(command.steps):
             with torch.no_grad():
-                walkers.drive(policy(walkers.observe()))
+                robots.step(policy(robots.observe()))
             yield command
 
 
-def record(
+def record_motion(
     robot: Robot, policy: Policy, commands: Sequence[Command], slope: float = 0.0
 ) -> dict[str, Any]:
-    """Return one robot's motion for a page; see `pack_motion`.
+    """Record one robot following a sequence of commands, serialized with `pack_motion`.
 
-    Args:
-        robot: Which.
-        policy: From observations to actions.
-        commands: One after another.
-        slope: In radians, uphill along x.
+    `slope` is in radians, uphill along x.
     """
-    walkers = standing(robot, 1, [slope])
+    robots = standing(robot, 1, [slope])
     positions: list[NDArray[np.float64]] = []
-    touches: list[NDArray[np.bool_]] = []
-    texts: dict[int, str] = {}
+    contacts: list[NDArray[np.bool_]] = []
+    captions: dict[int, str] = {}
     last = None
-    for step, command in enumerate(follow(walkers, policy, commands)):
-        if step % PICTURES_EVERY:
+    for step, command in enumerate(follow_commands(robots, policy, commands)):
+        if step % STEPS_PER_FRAME:
             continue
         if command is not last:
-            texts[len(positions)], last = command.text, command
-        positions.append(walkers.physics.states.positions()[0].double().numpy())
-        touches.append(walkers.physics.states.touches_N4[0].numpy())
+            captions[len(positions)], last = command.text, command
+        positions.append(robots.physics.states.qpos()[0].double().numpy())
+        contacts.append(robots.physics.states.contacts_N4[0].numpy())
     return pack_motion(
         robot,
         np.array(positions),
-        np.array(touches),
-        pictures_per_s=1 / (PICTURES_EVERY * CONTROL_STEP_S),
+        np.array(contacts),
+        fps=1 / (STEPS_PER_FRAME * CONTROL_STEP_S),
         slope=slope,
-        texts=texts,
+        captions=captions,
     )
 
 
-def standing(robot: Robot, num_robots: int, slopes: Sequence[float], seed: int = 0) -> Walkers:
-    """Return robots that stand, each a little differently, sharing out the slopes evenly."""
-    walkers = Walkers(robot, num_robots)
-    everyone = np.arange(num_robots)
-    walkers.tilt(everyone, np.repeat(np.asarray(slopes, np.float64), num_robots // len(slopes)))
-    walkers.place(everyone, np.random.default_rng(seed) if num_robots > 1 else None)
-    walkers.feel()
-    return walkers
+def standing(robot: Robot, num_robots: int, slopes: Sequence[float], seed: int = 0) -> RobotBatch:
+    """Create standing robots with perturbed initial poses, divided evenly among the slopes."""
+    robots = RobotBatch(robot, num_robots)
+    all_ids = np.arange(num_robots)
+    robots.set_slopes(all_ids, np.repeat(np.asarray(slopes, np.float64), num_robots // len(slopes)))
+    robots.reset(all_ids, np.random.default_rng(seed) if num_robots > 1 else None)
+    robots.refresh()
+    return robots
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
-    """How robots followed a command.
+class TrackingStats:
+    """Per-robot results of following a velocity command.
 
     Attributes:
-        speed_N: Mean speed along the command, m/s, from `SETTLE_S` on; NaN of those that fell.
-        tracking_N: Mean reward for it, 1 at best; 0 of those that fell.
-        fell_N: Whether each fell.
+        speed_N: Mean forward speed in m/s after the settling time; NaN for robots that fell.
+        tracking_N: Mean velocity tracking reward (at most 1); 0 for robots that fell.
+        fell_N: Whether each robot fell.
     """
 
     speed_N: NDArray[np.float64]
@@ -136,23 +134,23 @@ class Measured:
     fell_N: NDArray[np.bool_]
 
 
-def measure(walkers: Walkers, policy: Policy, command: Command) -> Measured:
-    """Let robots follow a command forward, and measure how they do."""
-    from mlscale.rl.walk.rewards import track
+def measure(robots: RobotBatch, policy: Policy, command: Command) -> TrackingStats:
+    """Roll out the policy on a forward command and measure speed, tracking reward and falls."""
+    from mlscale.rl.walk.rewards import tracking_reward
 
-    num = len(walkers.commands_N3)
-    went_N, tracking_N, fell_N = np.zeros(num), np.zeros(num), np.zeros(num, bool)
-    first = round(SETTLE_S / CONTROL_STEP_S)
-    for step, _ in enumerate(follow(walkers, policy, [command])):
-        fell_N |= walkers.fallen_N.numpy()
-        if step >= first:
-            velocity_N2 = walkers.felt.velocity_N3[:, :2]
-            error_N = (walkers.commands_N3[:, :2] - velocity_N2).square().sum(dim=1)
-            went_N += velocity_N2[:, 0].double().numpy()
-            tracking_N += track(error_N).double().numpy()
-    measured = command.steps - first
-    return Measured(
-        speed_N=np.where(fell_N, np.nan, went_N / measured),
-        tracking_N=np.where(fell_N, 0.0, tracking_N / measured),
+    num = len(robots.commands_N3)
+    speed_sum_N, tracking_N, fell_N = np.zeros(num), np.zeros(num), np.zeros(num, bool)
+    first_step = round(SETTLING_TIME_S / CONTROL_STEP_S)
+    for step, _ in enumerate(follow_commands(robots, policy, [command])):
+        fell_N |= robots.fallen_N.numpy()
+        if step >= first_step:
+            velocity_N2 = robots.body_frame.velocity_N3[:, :2]
+            error_N = (robots.commands_N3[:, :2] - velocity_N2).square().sum(dim=1)
+            speed_sum_N += velocity_N2[:, 0].double().numpy()
+            tracking_N += tracking_reward(error_N).double().numpy()
+    num_steps = command.steps - first_step
+    return TrackingStats(
+        speed_N=np.where(fell_N, np.nan, speed_sum_N / num_steps),
+        tracking_N=np.where(fell_N, 0.0, tracking_N / num_steps),
         fell_N=fell_N,
     )

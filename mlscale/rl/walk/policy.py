@@ -1,11 +1,11 @@
-"""The policy and its critic: perceptrons from an observation to actions, and to a value."""
+"""Actor and critic MLPs of the locomotion policy."""
 
 from __future__ import annotations
 
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.rl.walk.walkers import NUM_OBSERVATIONS
+from mlscale.rl.walk.robot_batch import NUM_OBSERVATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -15,17 +15,17 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.config import LearnConfig
 
 NUM_ACTIONS = 12
-SMALL_FIRST = 0.1
-"""Factor on the actor's last weights, so that a new robot stands."""
+OUTPUT_INIT_SCALE = 0.1
+"""Scale of the actor's initial output weights, so that an untrained robot stays standing."""
 
 
-class Networks(NamedTuple):
-    """What is trained.
+class ActorCritic(NamedTuple):
+    """Trainable networks of the Gaussian PPO policy.
 
     Attributes:
-        actor: From observations (N, 48) to mean actions (N, 12).
-        critic: From observations to values (N, 1).
-        log_std_12: Of the noise on actions; its logarithm can not become negative noise.
+        actor: Maps observations (N, 48) to action means (N, 12).
+        critic: Maps observations to values (N, 1).
+        log_std_12: Log standard deviation of the action noise, which keeps the deviation positive.
     """
 
     actor: nn.Sequential
@@ -33,30 +33,30 @@ class Networks(NamedTuple):
     log_std_12: nn.Parameter
 
     def parameters(self) -> dict[str, Tensor]:
-        """Return every parameter by name."""
-        named = {f"actor.{name}": one for name, one in self.actor.named_parameters()}
-        named |= {f"critic.{name}": one for name, one in self.critic.named_parameters()}
+        """Return all trainable parameters, keyed by name."""
+        named = {f"actor.{name}": param for name, param in self.actor.named_parameters()}
+        named |= {f"critic.{name}": param for name, param in self.critic.named_parameters()}
         return {**named, "log_std": self.log_std_12}
 
 
-def make_networks(learn: LearnConfig, seed: int, device: str = "cpu") -> Networks:
-    """Return new networks, the same for the same seed on every device."""
+def make_actor_critic(learn: LearnConfig, seed: int, device: str = "cpu") -> ActorCritic:
+    """Initialize the actor and critic; a seed gives the same weights on every device."""
     import torch
     from torch import nn
 
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        actor = perceptron(NUM_OBSERVATIONS, learn.hidden, NUM_ACTIONS)
-        critic = perceptron(NUM_OBSERVATIONS, learn.hidden, 1)
+        actor = build_mlp(NUM_OBSERVATIONS, learn.hidden, NUM_ACTIONS)
+        critic = build_mlp(NUM_OBSERVATIONS, learn.hidden, 1)
     with torch.no_grad():
         last_weight, _ = [*actor.parameters()][-2:]
-        last_weight.mul_(SMALL_FIRST)
-    noises_12 = torch.full((NUM_ACTIONS,), math.log(learn.first_noise), device=device)
-    return Networks(actor.to(device), critic.to(device), nn.Parameter(noises_12))
+        last_weight.mul_(OUTPUT_INIT_SCALE)
+    log_std_12 = torch.full((NUM_ACTIONS,), math.log(learn.first_noise), device=device)
+    return ActorCritic(actor.to(device), critic.to(device), nn.Parameter(log_std_12))
 
 
-def perceptron(num_in: int, hidden: Sequence[int], num_out: int) -> nn.Sequential:
-    """Return a perceptron with ELU between its layers."""
+def build_mlp(num_in: int, hidden: Sequence[int], num_out: int) -> nn.Sequential:
+    """Build an MLP with ELU activations."""
     from torch import nn
 
     layers: list[nn.Module] = []

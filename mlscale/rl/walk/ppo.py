@@ -1,8 +1,7 @@
-"""Proximal policy optimization, as formulas.
+"""Proximal policy optimization (PPO): advantages, loss and adaptive learning rate.
 
-Sources: Schulman et al. 2017 for the clipped objective, Schulman et al. 2016 for the advantages,
-Rudin et al. 2021 for the learning rate that follows the KL divergence. Letters: T steps; N robots;
-B samples; A actions.
+Sources: Schulman et al. 2017 (clipped objective), Schulman et al. 2016 (GAE), Rudin et al. 2021
+(KL-adaptive learning rate). Shape suffixes: T steps; N robots; B samples; A actions.
 """
 
 from __future__ import annotations
@@ -19,73 +18,61 @@ MIN_LR, MAX_LR = 1e-5, 1e-2
 LR_FACTOR = 1.5
 
 
-def with_time_limits(
-    rewards_N: Tensor, out_of_time_N: Tensor, values_N: Tensor, discount: float
+def bootstrap_time_outs(
+    rewards_N: Tensor, timed_out_N: Tensor, values_N: Tensor, gamma: float
 ) -> Tensor:
-    """Return rewards to which a time limit adds what would have come after it.
+    """Add the discounted value estimate to the rewards of episodes truncated by the time limit.
 
-    Args:
-        rewards_N: Of a step.
-        out_of_time_N: Whether an episode ended by its time alone.
-        values_N: Of the states before the step, in place of those after it, which are gone.
-        discount: Per step.
+    `values_N` are the values of the states before the step, because the states after it have
+    already been reset.
     """
-    return rewards_N + discount * values_N * out_of_time_N
+    return rewards_N + gamma * values_N * timed_out_N
 
 
-def advantages(
+def compute_gae(
     rewards_TN: Tensor,
-    ended_TN: Tensor,
+    done_TN: Tensor,
     values_TN: Tensor,
     last_values_N: Tensor,
     *,
-    discount: float,
-    trace: float,
+    gamma: float,
+    gae_lambda: float,
 ) -> Tensor:
-    """Return generalized advantage estimates, (T, N).
+    """Compute (T, N) generalized advantage estimates (GAE).
 
-    A_t = d_t + discount trace A_t+1 with d_t = r_t + discount V_t+1 - V_t; both V_t+1 and A_t+1
-    count nothing where the episode ended.
-
-    Args:
-        rewards_TN: r_t.
-        ended_TN: Whether the episode ended with the step.
-        values_TN: V_t.
-        last_values_N: Of the states after the last step.
-        discount: Per step.
-        trace: Lambda.
+    A_t = d_t + gamma * lambda * A_{t+1}, with d_t = r_t + gamma * V_{t+1} - V_t. Both V_{t+1} and
+    A_{t+1} are zero if the episode ended at step t. `last_values_N` are the values of the states
+    after the last step.
     """
-    found_TN = rewards_TN.new_empty(rewards_TN.shape)
-    advantage_N, next_N = last_values_N.new_zeros(last_values_N.shape), last_values_N
+    advantages_TN = rewards_TN.new_empty(rewards_TN.shape)
+    advantage_N, next_values_N = last_values_N.new_zeros(last_values_N.shape), last_values_N
     for t in reversed(range(len(rewards_TN))):
-        goes_on_N = (~ended_TN[t]).to(rewards_TN.dtype)
-        error_N = rewards_TN[t] + discount * goes_on_N * next_N - values_TN[t]
-        advantage_N = error_N + discount * trace * goes_on_N * advantage_N
-        found_TN[t], next_N = advantage_N, values_TN[t]
-    return found_TN
+        not_done_N = (~done_TN[t]).to(rewards_TN.dtype)
+        td_error_N = rewards_TN[t] + gamma * not_done_N * next_values_N - values_TN[t]
+        advantage_N = td_error_N + gamma * gae_lambda * not_done_N * advantage_N
+        advantages_TN[t], next_values_N = advantage_N, values_TN[t]
+    return advantages_TN
 
 
-def log_probability(means_BA: Tensor, log_std_A: Tensor, actions_BA: Tensor) -> Tensor:
-    """Return the log density (B,) of actions under a normal distribution."""
+def gaussian_log_prob(means_BA: Tensor, log_std_A: Tensor, actions_BA: Tensor) -> Tensor:
+    """Compute the (B,) log density of actions under a diagonal Gaussian."""
     deviations_BA = (actions_BA - means_BA) * (-log_std_A).exp()
-    normaliser = log_std_A.sum() + 0.5 * len(log_std_A) * math.log(2 * math.pi)
-    return -0.5 * deviations_BA.square().sum(dim=1) - normaliser
+    normalizer = log_std_A.sum() + 0.5 * len(log_std_A) * math.log(2 * math.pi)
+    return -0.5 * deviations_BA.square().sum(dim=1) - normalizer
 
 
-def divergence(
+def gaussian_kl(
     old_means_BA: Tensor, old_log_std_A: Tensor, means_BA: Tensor, log_std_A: Tensor
 ) -> Tensor:
-    """Return the mean KL divergence of new normal distributions from old ones."""
+    """Compute the mean KL(old || new) between diagonal Gaussian policies."""
     variance_A, old_variance_A = (2 * log_std_A).exp(), (2 * old_log_std_A).exp()
-    moved_BA = (old_means_BA - means_BA).square()
-    each_BA = log_std_A - old_log_std_A + (old_variance_A + moved_BA) / (2 * variance_A) - 0.5
-    return each_BA.sum(dim=1).mean()
+    squared_shift_BA = (old_means_BA - means_BA).square()
+    kl_BA = log_std_A - old_log_std_A + (old_variance_A + squared_shift_BA) / (2 * variance_A) - 0.5
+    return kl_BA.sum(dim=1).mean()
 
 
-def next_lr(lr: float, kl: float, target: float) -> float:
-    """Return a lower learning rate after more than twice the KL divergence aimed at, and a higher
-    one after less than half of it.
-    """  # noqa: D205
+def adapt_lr(lr: float, kl: float, target: float) -> float:
+    """Lower the learning rate if KL exceeds twice the target; raise it if KL is below half."""
     if kl > 2 * target:
         return max(MIN_LR, lr / LR_FACTOR)
     if 0 < kl < target / 2:
@@ -93,8 +80,8 @@ def next_lr(lr: float, kl: float, target: float) -> float:
     return lr
 
 
-class Batch(NamedTuple):
-    """Samples to learn from, and what the networks said of them then."""
+class RolloutBatch(NamedTuple):
+    """Flattened rollout samples, with the policy and value outputs at collection time."""
 
     observations_BD: Tensor
     actions_BA: Tensor
@@ -102,25 +89,27 @@ class Batch(NamedTuple):
     means_BA: Tensor
     values_B: Tensor
     advantages_B: Tensor
-    """With a mean of 0 and a deviation of 1."""
+    """Advantages, normalized to zero mean and unit standard deviation."""
     returns_B: Tensor
 
-    def part(self, chosen: Tensor) -> Batch:
-        """Return some of the samples."""
-        return Batch(*(one[chosen] for one in self))
+    def select(self, indices: Tensor) -> RolloutBatch:
+        """Return the minibatch of samples at the given indices."""
+        return RolloutBatch(*(field[indices] for field in self))
 
 
-def loss_of(
-    batch: Batch, means_BA: Tensor, log_std_A: Tensor, values_B: Tensor, learn: LearnConfig
+def compute_ppo_loss(
+    batch: RolloutBatch, means_BA: Tensor, log_std_A: Tensor, values_B: Tensor, learn: LearnConfig
 ) -> Tensor:
-    """Return the clipped loss of the policy, plus that of the critic, less the entropy's worth."""
+    """Compute the PPO loss: clipped surrogate loss + clipped value loss - entropy bonus."""
     import torch
 
     ratio_B = (
-        log_probability(means_BA, log_std_A, batch.actions_BA) - batch.log_probabilities_B
+        gaussian_log_prob(means_BA, log_std_A, batch.actions_BA) - batch.log_probabilities_B
     ).exp()
     clipped_B = ratio_B.clamp(1 - learn.clip, 1 + learn.clip)
-    gains_B = torch.min(ratio_B * batch.advantages_B, clipped_B * batch.advantages_B)
-    near_B = batch.values_B + (values_B - batch.values_B).clamp(-learn.clip, learn.clip)
-    errors_B = torch.max((values_B - batch.returns_B).square(), (near_B - batch.returns_B).square())
-    return errors_B.mean() - gains_B.mean() - learn.entropy * log_std_A.sum()
+    surrogate_B = torch.min(ratio_B * batch.advantages_B, clipped_B * batch.advantages_B)
+    clipped_values_B = batch.values_B + (values_B - batch.values_B).clamp(-learn.clip, learn.clip)
+    value_loss_B = torch.max(
+        (values_B - batch.returns_B).square(), (clipped_values_B - batch.returns_B).square()
+    )
+    return value_loss_B.mean() - surrogate_B.mean() - learn.entropy * log_std_A.sum()

@@ -1,4 +1,4 @@
-"""Named settings of training. The defaults are `forward`."""
+"""Presets for `mlscale walk train` and `mlscale walk study`; the default is `forward`."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def omni() -> TrainConfig:
-    """Return settings for walking in any direction and turning."""
+def omni_preset() -> TrainConfig:
+    """Return the preset for omnidirectional walking and turning."""
     return TrainConfig(robots=1_024, samples=7_372_800, commands="any")
 
 
-def slopes() -> TrainConfig:
-    """Return settings for walking up and down slopes: longer, for they get steeper."""
+def slopes_preset() -> TrainConfig:
+    """Return the slope curriculum preset, which trains longer to reach the steeper levels."""
     return TrainConfig(samples=4_915_200, slopes=True)
 
 
-def paper() -> TrainConfig:
-    """Return the paper's numbers of robots, steps and updates, and its network."""
+def paper_preset() -> TrainConfig:
+    """Return the environment count, rollout length, updates and network of Rudin et al. 2021."""
     return TrainConfig(
         robots=4_096,
         samples=300 * 4_096 * 24,
@@ -30,17 +30,17 @@ def paper() -> TrainConfig:
     )
 
 
-def tiny() -> TrainConfig:
-    """Return a training run that ends in seconds: a quick look that everything works."""
+def tiny_preset() -> TrainConfig:
+    """Return a smoke test preset that trains for a few seconds."""
     return TrainConfig(robots=64, samples=3 * 64 * 24)
 
 
 TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {
     "forward": TrainConfig,
-    "omni": omni,
-    "slopes": slopes,
-    "paper": paper,
-    "tiny": tiny,
+    "omni": omni_preset,
+    "slopes": slopes_preset,
+    "paper": paper_preset,
+    "tiny": tiny_preset,
 }
 STUDY_PRESETS: dict[str, Callable[[], StudyConfig]] = {
     "tiny": lambda: StudyConfig(batch=768, split=(32, 384), samples=2 * 768, seeds=2),

@@ -1,20 +1,21 @@
-"""The page of a training run: the robot walks in it."""
+"""HTML report of a `walk train` run, with an animation of the policy and training curves."""
 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from mlscale.core.config import to_dict
-from mlscale.core.figures import draw
-from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section, Snippet
+from mlscale.core.report.blocks import Card, Facts, Section, Snippet
 from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.curves import curves_of, height_in, paint_curves
+from mlscale.core.report.curves import curves_block, curves_of
 from mlscale.core.report.numbers import fixed
+from mlscale.core.report.panels import Panel
 from mlscale.core.safe_text import command_line
 from mlscale.core.trust import resume_command
-from mlscale.rl.robots.motion import motion_widget
-from mlscale.rl.walk.playing import SHOWN, Command, record
+from mlscale.rl.robots.motion import build_motion_widget
+from mlscale.rl.walk.playing import DEMO_COMMANDS, Command, record_motion
 
 if TYPE_CHECKING:
     from mlscale.core.results import Result
@@ -23,74 +24,88 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.config import TrainConfig
     from mlscale.rl.walk.playing import Policy
 
-FIRST = ("tracking", "falls", "reward", "slope_level")
-SHOWN_SLOPES = {"10 degrees up": 10, "10 degrees down": -10}
-ON_SLOPES = (Command(text="forward at 0.5 m/s", velocity_3=(0.5, 0, 0), length_s=8),)
+CURVE_PANELS = (
+    Panel("Linear velocity tracking (1 is perfect)", {"tracking": "tracking"}),
+    Panel("Falls per robot per 10 s", {"falls": "falls"}),
+    Panel(
+        "Total reward and bonuses, per second",
+        {"reward": "total", "turning": "yaw rate tracking", "strides": "foot air time"},
+    ),
+    Panel("Mean slope curriculum level", {"slope_level": "level"}),
+    Panel(
+        "Base motion penalties, per second",
+        {"bouncing": "vertical velocity", "rolling": "roll and pitch rate", "tilt": "tilt"},
+    ),
+    Panel(
+        "Joint penalties, per second",
+        {"jerks": "acceleration", "changes": "action rate", "torques": "torque"},
+    ),
+    Panel("Standard deviation of the action noise", {"noise": "noise"}),
+    Panel("Learning rate", {"lr": "learning rate"}),
+)
+METRIC_TITLES = {
+    "tracking": "velocity tracking",
+    "slope_level": "slope level",
+    "speed_at_0.5": "speed at 0.5 m/s command",
+    "fell": "robots that fell",
+}
+DEMO_SLOPES = {"10 degrees uphill": 10, "10 degrees downhill": -10}
+SLOPE_DEMO_COMMANDS = (Command(text="forward at 0.5 m/s", velocity_3=(0.5, 0, 0), length_s=8),)
 
 
 def write_report(
     run: Run, result: Result, robot: Robot, policy: Policy, config: TrainConfig
 ) -> None:
-    """Write `report.html`; without a directory, do nothing.
-
-    Args:
-        run: Has the records.
-        result: Of the run, also of one that was interrupted.
-        robot: What walks.
-        policy: What it has learned.
-        config: What it was trained for.
-    """
+    """Write `report.html` for a complete or interrupted run; do nothing without a run directory."""
     if run.path is None:
         return
-    motions = {"flat ground": record(robot, policy, SHOWN[config.commands])}
+    motions = {"flat ground": record_motion(robot, policy, DEMO_COMMANDS[config.commands])}
     if config.slopes:
-        for title, slope in SHOWN_SLOPES.items():
-            motions[title] = record(robot, policy, ON_SLOPES, math.radians(slope))
-    sections = [Section("The robot as it walks now", (motion_widget("walk", motions),))]
-    sections += _curves(run)
+        for title, slope in DEMO_SLOPES.items():
+            motions[title] = record_motion(robot, policy, SLOPE_DEMO_COMMANDS, math.radians(slope))
+    sections = [Section("Trained policy", (build_motion_widget("walk", motions),))]
+    sections += _build_curves_section(run)
     sections += [
-        Section("How to go on", (_next(run, result),)),
-        Section("Conditions", (Facts.of(result.protocol),)),
+        Section("Next steps", (_build_next_steps(run, result),)),
+        Section("Setup", (Facts.of(result.protocol),)),
     ]
     cards = tuple(
-        Card(name=name.replace("_", " "), value=in_short(metric.value), unit=metric.unit)
+        Card(name=METRIC_TITLES[name], value=in_short(metric.value), unit=metric.unit)
         for name, metric in result.metrics.items()
     )
-    title = f"walk train: {run.path.resolve().name}"
+    title = f"Quadruped locomotion with PPO: {run.path.resolve().name}"
     write_page(run, report_on(run, result, title=title, cards=cards, sections=tuple(sections)))
 
 
 def in_short(value: float | None) -> str:
-    """Return a measured number: counts whole, others to a thousandth."""
+    """Format a metric value: integers without decimals, other values with three."""
     return fixed(value, 0 if value is not None and value == round(value) else 3)
 
 
-def _curves(run: Run) -> list[Section]:
-    curves: dict[str, Any] = curves_of(run.records, "step", first=FIRST)
+def _build_curves_section(run: Run) -> list[Section]:
+    """Plot the training curves, or return no section if too few updates were logged."""
+    curves = curves_of(run.records, "step", panels=CURVE_PANELS)
     if not curves:
         return []
-    svg = draw(
-        run,
-        "curves",
-        lambda figure: paint_curves(figure, curves, "step"),
-        height_in=height_in(len(curves)),
-    )
+    block = curves_block(run, curves, "control steps", panels=CURVE_PANELS)
     caption = (
-        "Means of each update, while exploring. Falls: of one robot in 10 s. The reward and its "
-        "terms: per second, with their weights."
+        "Means over each PPO rollout, with exploration noise. Reward terms include their weights."
     )
-    names = ", ".join(name.replace("_", " ") for name in curves)
-    block = FigureBlock(svg=svg, caption=caption, alt=f"Curves over steps: {names}")
-    return [Section("Curves", (block,))]
+    return [Section("Training curves", (replace(block, caption=caption),))]
 
 
-def _next(run: Run, result: Result) -> Snippet:
-    """Return the commands that make sense now: resume, or use what was trained."""
+def _build_next_steps(run: Run, result: Result) -> Snippet:
+    """Build the snippet of follow-up commands: resume, or evaluate, record and export."""
     assert run.path is not None  # noqa: S101 - checked by the caller
     if result.status != "complete":
-        return Snippet(caption="Resume it", text=resume_command(run.path, to_dict(run.config)))
+        return Snippet(
+            caption="Resume training", text=resume_command(run.path, to_dict(run.config))
+        )
     commands = [
         command_line(["mlscale", "walk", command, run.path])
         for command in ("eval", "watch", "export")
     ]
-    return Snippet(caption="From a shell in the same folder", text="\n".join(commands))
+    return Snippet(
+        caption="Evaluate, record or export the policy (run from the same working directory)",
+        text="\n".join(commands),
+    )

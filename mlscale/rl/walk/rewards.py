@@ -1,9 +1,9 @@
-"""What a robot is rewarded for, term by term.
+"""Reward terms for velocity-tracking locomotion.
 
-Source: Rudin et al., "Learning to Walk in Minutes Using Massively Parallel Deep Reinforcement
-Learning" (2021), with the weights of a small robot. Their terms for torques count newton meters;
-here they are shares of the robot's weight times its height, so that one weight fits robots of any
-size. Letters: N robots; 12 joints; 4 feet.
+Source: Rudin et al. 2021, "Learning to Walk in Minutes Using Massively Parallel Deep Reinforcement
+Learning", with weights tuned for a small robot. The paper measures torques in N m; here they are
+normalized by the robot's weight times its height, so that one reward weight suits robots of any
+size. Shape suffixes: N robots; 12 joints; 4 feet.
 """
 
 from __future__ import annotations
@@ -13,63 +13,65 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.rl.robots.observations import Felt
+    from mlscale.rl.robots.observations import BodyFrameState
     from mlscale.rl.walk.config import RewardConfig
 
-TRACKING_WIDTH = 0.25
-"""Squared error of a velocity at which its reward has fallen to 1/e."""
-MOVES = 0.1
-"""Commands below this speed, in m/s, are to stand: lifting feet is worth nothing."""
+TRACKING_SIGMA = 0.25
+"""Squared velocity error at which the tracking reward drops to 1/e."""
+MIN_COMMAND_SPEED_M_S = 0.1
+"""Commands slower than this mean standing still, so foot air time is not rewarded."""
 
 
-class Step(NamedTuple):
-    """What a control step came to."""
+class RewardInputs(NamedTuple):
+    """Quantities from one control step that the reward terms depend on."""
 
-    felt: Felt
+    body_frame: BodyFrameState
     commands_N3: Tensor
-    """Wanted velocity forward and to the left, m/s, and turning, rad/s."""
+    """Commanded forward velocity (m/s), leftward velocity (m/s) and yaw rate (rad/s)."""
     joint_accelerations_N12: Tensor
-    """rad/s^2."""
+    """Joint accelerations, in rad/s^2."""
     action_changes_N12: Tensor
     torques_N12: Tensor
-    """As shares of weight times height."""
+    """Joint torques, normalized by the robot's weight times its height."""
     air_N4: Tensor
-    """Seconds that each foot was in the air before it came down now; 0 for the others."""
+    """Air time of each foot in seconds; only counted for feet that landed in this step."""
     landed_N4: Tensor
-    """Whether each foot came down now."""
+    """Whether each foot landed in this step."""
 
 
-def track(error_N: Tensor) -> Tensor:
-    """Return exp(-e^2 / 0.25) of a squared error: 1 for a command kept exactly."""
-    return (-error_N / TRACKING_WIDTH).exp()
+def tracking_reward(error_N: Tensor) -> Tensor:
+    """Map a squared velocity error to exp(-error / 0.25), which is 1 for perfect tracking."""
+    return (-error_N / TRACKING_SIGMA).exp()
 
 
-def terms(step: Step, stride_s: float) -> dict[str, Tensor]:
-    """Return every term (N,) without its weight, named as the weights are."""
-    felt, commands_N3 = step.felt, step.commands_N3
-    moves_N = commands_N3[:, :2].norm(dim=1) > MOVES
+def compute_reward_terms(step: RewardInputs, stride_s: float) -> dict[str, Tensor]:
+    """Compute the unweighted (N,) reward terms, keyed by their `RewardConfig` field names."""
+    body, commands_N3 = step.body_frame, step.commands_N3
+    is_moving_N = commands_N3[:, :2].norm(dim=1) > MIN_COMMAND_SPEED_M_S
     return {
-        "tracking": track(_squared(commands_N3[:, :2] - felt.velocity_N3[:, :2])),
-        "turning": track((commands_N3[:, 2] - felt.turning_N3[:, 2]).square()),
-        "bouncing": felt.velocity_N3[:, 2].square(),
-        "rolling": _squared(felt.turning_N3[:, :2]),
-        "tilt": _squared(felt.down_N3[:, :2]),
-        "jerks": _squared(step.joint_accelerations_N12),
-        "changes": _squared(step.action_changes_N12),
-        "torques": _squared(step.torques_N12),
-        "strides": ((step.air_N4 - stride_s) * step.landed_N4).sum(dim=1) * moves_N,
+        "tracking": tracking_reward(_squared_norm(commands_N3[:, :2] - body.velocity_N3[:, :2])),
+        "turning": tracking_reward((commands_N3[:, 2] - body.angular_velocity_N3[:, 2]).square()),
+        "bouncing": body.velocity_N3[:, 2].square(),
+        "rolling": _squared_norm(body.angular_velocity_N3[:, :2]),
+        "tilt": _squared_norm(body.down_N3[:, :2]),
+        "jerks": _squared_norm(step.joint_accelerations_N12),
+        "changes": _squared_norm(step.action_changes_N12),
+        "torques": _squared_norm(step.torques_N12),
+        "strides": ((step.air_N4 - stride_s) * step.landed_N4).sum(dim=1) * is_moving_N,
     }
 
 
-def weighted(found: dict[str, Tensor], weights: RewardConfig, step_s: float) -> dict[str, Tensor]:
-    """Return the terms (N,) as they count in a step of that many seconds."""
-    return {name: step_s * getattr(weights, name) * term for name, term in found.items()}
+def scale_reward_terms(
+    terms: dict[str, Tensor], weights: RewardConfig, step_s: float
+) -> dict[str, Tensor]:
+    """Multiply each (N,) reward term by its weight and the step duration."""
+    return {name: step_s * getattr(weights, name) * term for name, term in terms.items()}
 
 
-def total(counted: dict[str, Tensor]) -> Tensor:
-    """Return the reward (N,): never below zero, or falling early would pay."""
-    return sum(counted.values()).clamp(min=0)  # type: ignore[union-attr]
+def sum_reward_terms(terms: dict[str, Tensor]) -> Tensor:
+    """Sum the weighted terms, clipped at zero so that falling early is never advantageous."""
+    return sum(terms.values()).clamp(min=0)  # type: ignore[union-attr]
 
 
-def _squared(vectors_NK: Tensor) -> Tensor:
+def _squared_norm(vectors_NK: Tensor) -> Tensor:
     return vectors_NK.square().sum(dim=1)

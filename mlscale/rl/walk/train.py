@@ -1,4 +1,4 @@
-"""`mlscale walk train`: many robots learn to walk, with checkpoints to resume from exactly."""
+"""`mlscale walk train`: train a locomotion policy with PPO, with exact checkpoint resumption."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.training.loop import Checkpoints, train
 from mlscale.rl.robots.robot import own_robot
-from mlscale.rl.walk.evaluate import mean_of
-from mlscale.rl.walk.playing import SETTLE_S, Command, measure, standing
+from mlscale.rl.walk.evaluate import finite_mean
+from mlscale.rl.walk.playing import SETTLING_TIME_S, Command, measure, standing
 from mlscale.rl.walk.report import write_report
-from mlscale.rl.walk.trained import ROBOT_FILE, stored_robot
+from mlscale.rl.walk.trained import ROBOT_FILE, load_saved_robot
 from mlscale.rl.walk.trainer import Trainer
 
 if TYPE_CHECKING:
@@ -27,79 +27,82 @@ if TYPE_CHECKING:
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import TrainConfig
 
-LAST_UPDATES = 10
-CHECK_ROBOTS, CHECK = 64, Command(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
+NUM_AVERAGED_UPDATES = 10
+NUM_EVAL_ROBOTS, EVAL_COMMAND = 64, Command(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
 
 
 def run(config: TrainConfig, run: Run) -> Result:
-    """Train up to `config.samples`, from the last checkpoint where there is one.
+    """Train for `config.samples` control steps, resuming from the latest checkpoint if present.
 
     Raises:
-        UserError: The robot's file or the device is not usable, or the run was trained for longer
-            already.
-        WorkFailed: The physics diverged or a loss became NaN; earlier checkpoints are kept.
+        UserError: The robot file or device is invalid, or the run has already trained for longer.
+        WorkFailed: The simulation diverged or the loss became NaN; earlier checkpoints are kept.
     """
     use_threads()
-    run.device = device_for(config.device)
+    run.device = resolve_sim_device(config.device)
     robot = load_robot(config, run)
 
-    # Train, from the last checkpoint where there is one
+    # Round the budget up to a whole number of updates.
     per_update = config.robots * config.steps
     last_step = -(-config.samples // per_update) * per_update
     _check_budget(last_step, run)
     if run.device != "cpu":
-        run.reporter.progress(0, last_step, "compiling the physics, if it is new to this GPU")
+        run.reporter.progress(
+            0, last_step, "compiling physics kernels (first run on this GPU only)"
+        )
     trainer = Trainer(config, robot, run.log, config.threads, run.device)
     run.reporter.note(choice_in_words("float32", run.device))
-    reported = Reported(trainer, run, last_step)
+    reporting = ProgressReportingTrainer(trainer, run, last_step)
     try:
-        train(reported, run, last_step, every_s=config.checkpoint_every_s, unit="sample")
+        train(reporting, run, last_step, every_s=config.checkpoint_every_s, unit="sample")
     except WorkFailed as error:
-        error.partial = result_of(config, run, robot, "failed", reported.cpu_s())
+        error.partial = build_train_result(config, run, robot, "failed", reporting.cpu_s())
         write_report(run, error.partial, robot, trainer.policy(), config)
         raise
     except KeyboardInterrupt:
-        partial = result_of(config, run, robot, "interrupted", reported.cpu_s())
+        partial = build_train_result(config, run, robot, "interrupted", reporting.cpu_s())
         write_report(run, partial, robot, trainer.policy(), config)
         raise
-    cpu_s = reported.cpu_s()
+    cpu_s = reporting.cpu_s()
 
-    # See how it walks
+    # Evaluate the final policy without exploration noise.
     policy = trainer.policy()
-    measured = measure(standing(robot, CHECK_ROBOTS, [0.0]), policy, CHECK)
+    stats = measure(standing(robot, NUM_EVAL_ROBOTS, [0.0]), policy, EVAL_COMMAND)
     metrics = {
-        "speed_at_0.5": Metric(mean_of(measured.speed_N), "m/s", CHECK_ROBOTS),
-        "fell": Metric(float(measured.fell_N.sum()), f"of {CHECK_ROBOTS} in 10 s", CHECK_ROBOTS),
+        "speed_at_0.5": Metric(finite_mean(stats.speed_N), "m/s", NUM_EVAL_ROBOTS),
+        "fell": Metric(float(stats.fell_N.sum()), f"of {NUM_EVAL_ROBOTS} in 10 s", NUM_EVAL_ROBOTS),
     }
-    result = result_of(config, run, robot, "complete", cpu_s, metrics)
+    result = build_train_result(config, run, robot, "complete", cpu_s, metrics)
     write_report(run, result, robot, policy, config)
     return result
 
 
-def device_for(name: str) -> str:
-    """Return where robots move and learn; "auto" takes a GPU if there is one and the extra for it.
+def resolve_sim_device(name: str) -> str:
+    """Resolve the simulation device; "auto" selects CUDA only if MuJoCo Warp is installed.
 
     Raises:
-        UserError: The device is not one here, or the extra is missing.
+        UserError: The device is unavailable, or the `gpu` extra is not installed.
     """
     device = resolve_device(name)
     has_engine = importlib.util.find_spec("mujoco_warp") is not None
     if name == "auto":
         return device if device == "cuda" and has_engine else "cpu"
     if device != "cpu" and not has_engine:
-        raise UserError("robots on a GPU need the extra 'gpu'", "pip install 'mlscale[gpu]'")
+        raise UserError(
+            "simulating robots on a GPU requires the 'gpu' extra", "pip install 'mlscale[gpu]'"
+        )
     return device
 
 
 def load_robot(config: TrainConfig, run: Run) -> Robot:
-    """Return the robot of a training run, and keep its file there: later commands need no other."""
+    """Load the run's robot, saving its MJCF in the run directory for later commands."""
     if run.path is not None and Checkpoints(run).steps():
-        return stored_robot(run.path)
+        return load_saved_robot(run.path)
     robot = own_robot()
     if config.robot is not None:
-        from mlscale.rl.robots.prepare import Gains, prepare_robot
+        from mlscale.rl.robots.prepare import PdGains, prepare_robot
 
-        gains = Gains(stiffness=config.stiffness, damping=config.damping)
+        gains = PdGains(stiffness=config.stiffness, damping=config.damping)
         robot = prepare_robot(config.robot, feet=config.feet, gains=gains)
     run.write(ROBOT_FILE, robot.xml)
     return robot
@@ -109,51 +112,51 @@ def _check_budget(last_step: int, run: Run) -> None:
     steps = Checkpoints(run).steps()
     if steps and steps[-1] > last_step:
         raise UserError(
-            f"{run.path} has been trained for {steps[-1]:,} samples already",
-            "ask for at least as many, or choose another directory with --out DIR",
+            f"{run.path} has already been trained for {steps[-1]:,} samples",
+            "set --samples to at least that number, or choose another directory with --out DIR",
         )
 
 
-class Reported:
-    """A trainer that says how far and how fast it is, and how the robots do."""
+class ProgressReportingTrainer:
+    """Trainer wrapper that reports progress and tracks CPU time across resumes."""
 
     def __init__(self, trainer: Trainer, run: Run, last_step: int) -> None:
         self._trainer, self._run, self._last_step = trainer, run, last_step
-        self._earlier_s, self._began_s = 0.0, time.process_time()
+        self._previous_cpu_s, self._start_time_s = 0.0, time.process_time()
 
     @property
     def step(self) -> int:
-        """Samples so far."""
+        """Number of samples collected so far."""
         return self._trainer.step
 
     def cpu_s(self) -> float:
-        """Return the CPU time of the training so far, that before it was resumed too."""
-        return self._earlier_s + time.process_time() - self._began_s
+        """Return the total CPU seconds spent on training, including time before a resume."""
+        return self._previous_cpu_s + time.process_time() - self._start_time_s
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return everything that going on from here needs."""
+        """Return the trainer's checkpoint state plus the elapsed CPU time."""
         tensors, state = self._trainer.saved()
         return tensors, {**state, "cpu_s": self.cpu_s()}
 
     def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+        """Restore the trainer and the elapsed CPU time from a checkpoint."""
         self._trainer.load(tensors, state)
-        self._earlier_s, self._began_s = float(state["cpu_s"]), time.process_time()
+        self._previous_cpu_s, self._start_time_s = float(state["cpu_s"]), time.process_time()
 
     def advance(self) -> None:
-        """Take the steps of an update and learn from them."""
+        """Run one rollout and PPO update, then report progress."""
         self._trainer.advance()
         last = self._run.records[-1]
         text = (
             f"{self._trainer.samples_per_s():,.0f} steps/s, tracking {last['tracking']:.2f}, "
-            f"falls {last['falls']:.2g} in 10 s"
+            f"{last['falls']:.2g} falls per 10 s"
         )
         if "slope_level" in last:
             text += f", slope level {last['slope_level']:.1f}"
         self._run.reporter.progress(self.step, self._last_step, text)
 
 
-def result_of(
+def build_train_result(
     config: TrainConfig,
     run: Run,
     robot: Robot,
@@ -161,21 +164,21 @@ def result_of(
     cpu_s: float,
     metrics: dict[str, Metric] | None = None,
 ) -> Result:
-    """Return the result of what was recorded, with what was measured after it."""
-    last = run.records[-LAST_UPDATES:]
-    found = {}
+    """Build the run's result from its last log records and the final evaluation metrics."""
+    last = run.records[-NUM_AVERAGED_UPDATES:]
+    averages = {}
     for name, unit in {"tracking": "of 1, exploring", "slope_level": "of 10"}.items():
         values = [record[name] for record in last if record.get(name) is not None]
         if values:
-            found[name] = Metric(float(np.mean(values)), unit, len(values))
+            averages[name] = Metric(float(np.mean(values)), unit, len(values))
     protocol: dict[str, Any] = {
         "robot": str(config.robot or "mlscale's own"),
         "weight_kg": round(robot.mass, 2),
         "samples": run.records[-1]["step"] if run.records else 0,
         "robots_x_steps": f"{config.robots} x {config.steps}",
         "cpu_s": round(cpu_s, 1),
-        "speeds": f"without noise on actions, from {SETTLE_S:g} s on",
+        "speeds": f"measured without action noise, after the first {SETTLING_TIME_S:g} s",
     }
     return Result(
-        study=run.study, metrics={**found, **(metrics or {})}, protocol=protocol, status=status
+        study=run.study, metrics={**averages, **(metrics or {})}, protocol=protocol, status=status
     )

@@ -1,4 +1,4 @@
-"""What a training run has learned, read from its directory alone."""
+"""Loading of a trained policy and its robot from a `walk train` run directory."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from mlscale.core.stored_runs import read_run
 from mlscale.core.training.loop import CHECKPOINTS
 from mlscale.core.training.optimizers import PARAMETER
 from mlscale.core.trust import resume_command
-from mlscale.rl.robots.robot import read_robot
+from mlscale.rl.robots.robot import parse_robot
 from mlscale.rl.walk.config import TrainConfig
-from mlscale.rl.walk.policy import make_networks
+from mlscale.rl.walk.policy import make_actor_critic
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 ROBOT_FILE = "robot.xml"
 
 
-class Trained(NamedTuple):
-    """A trained policy."""
+class TrainedPolicy(NamedTuple):
+    """Trained actor network with its config, robot and number of training samples."""
 
     config: TrainConfig
     samples: int
@@ -34,19 +34,19 @@ class Trained(NamedTuple):
     policy: nn.Sequential
 
 
-def load_trained(path: Path) -> Trained:
-    """Return the newest checkpoint of a training run.
+def load_trained_policy(path: Path) -> TrainedPolicy:
+    """Load the policy from the latest checkpoint of a training run.
 
     Raises:
-        UserError: It is no run of `mlscale walk train`, has no checkpoint yet, or is damaged.
+        UserError: The directory is not a `walk train` run, has no checkpoint, or is corrupt.
     """
     import torch
 
     stored = read_run(path)
     if stored.study != "walk.train":
         raise UserError(
-            f"{path} is a run of {stored.study}, not of walk.train",
-            "train with `mlscale walk train`",
+            f"{path} is a {stored.study} run; expected a walk.train run",
+            "train a policy with `mlscale walk train`",
         )
     steps = checkpoint_steps(path / CHECKPOINTS)
     if not steps:
@@ -55,26 +55,28 @@ def load_trained(path: Path) -> Trained:
             f"resume with: {resume_command(path, stored.config)}",
         )
     config = from_dict(TrainConfig, stored.config, where=str(path / "config.json"))
-    robot = stored_robot(path)
-    networks = make_networks(config.learn, 0)
+    robot = load_saved_robot(path)
+    networks = make_actor_critic(config.learn, 0)
     tensors, _ = load_checkpoint(path / CHECKPOINTS, steps[-1])
     try:
         with torch.no_grad():
             for name, parameter in networks.parameters().items():
                 parameter.copy_(tensors[f"{PARAMETER}/{name}"])
     except (KeyError, RuntimeError):
-        raise UserError(f"{path}: the checkpoint does not fit config.json") from None
-    return Trained(config, steps[-1], robot, networks.actor)
+        raise UserError(
+            f"{path}: the checkpoint does not match the network in config.json"
+        ) from None
+    return TrainedPolicy(config, steps[-1], robot, networks.actor)
 
 
-def stored_robot(path: Path) -> Robot:
-    """Return the robot that a run has kept.
+def load_saved_robot(path: Path) -> Robot:
+    """Load the robot saved in a run directory.
 
     Raises:
-        UserError: Its file is missing or damaged.
+        UserError: `robot.xml` is missing or corrupt.
     """
     try:
-        return read_robot((path / ROBOT_FILE).read_text("utf-8"))
+        return parse_robot((path / ROBOT_FILE).read_text("utf-8"))
     except (OSError, ValueError, KeyError) as error:
         first = str(error).splitlines()[0] if str(error) else type(error).__name__
-        raise UserError(f"{path / ROBOT_FILE} is missing or damaged: {first}") from None
+        raise UserError(f"{path / ROBOT_FILE} is missing or corrupt: {first}") from None

@@ -1,4 +1,7 @@
-"""PPO on many robots at once: a few steps of each, then an update. Letters as in `ppo`."""
+"""On-policy PPO runner: collect a short rollout from every robot, then update.
+
+Shape suffixes are as in `ppo`.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,8 @@ from mlscale.core.seeding import derive_seed, restore_draws
 from mlscale.core.training.optimizers import restore, stored
 from mlscale.rl.robots.robot import CONTROL_STEP_S
 from mlscale.rl.walk import ppo
-from mlscale.rl.walk.environment import Environment, check_diverged
-from mlscale.rl.walk.policy import make_networks
+from mlscale.rl.walk.environment import LocomotionEnv, check_diverged
+from mlscale.rl.walk.policy import make_actor_critic
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -21,20 +24,16 @@ if TYPE_CHECKING:
 
     from mlscale.rl.robots.robot import Robot
     from mlscale.rl.walk.config import RobotsConfig
-    from mlscale.rl.walk.environment import Taken
+    from mlscale.rl.walk.environment import StepResult
 
     Record = dict[str, Any]
 
 
 class Trainer:
-    """Robots and what learns from them; a `Trainee` whose steps are samples.
+    """PPO trainer for the locomotion environment; its `step` counts samples.
 
-    Args:
-        config: Of the training run.
-        robot: What walks.
-        log: Takes a record after each update.
-        threads: Of physics on the CPU; None for all.
-        device: Where robots move and networks learn.
+    `log` receives one record per update. `threads` is the number of CPU physics threads (None uses
+    all cores). The simulation and the networks both run on `device`.
     """
 
     def __init__(
@@ -51,65 +50,69 @@ class Trainer:
 
         self.step = 0
         self._config, self._log, self._lr = config, log, config.learn.lr
-        self.environment = Environment(config, robot, threads, device)
-        self.networks = make_networks(config.learn, derive_seed(config.seed, "networks"), device)
+        self.environment = LocomotionEnv(config, robot, threads, device)
+        self.networks = make_actor_critic(
+            config.learn, derive_seed(config.seed, "networks"), device
+        )
         self._parameters = self.networks.parameters()
         self._optimizer = eager.Adam(self._parameters.values(), lr=self._lr, fused=True)
-        self._draws = torch.Generator(device).manual_seed(derive_seed(config.seed, "actions"))
-        self._began_s, self._began_step = time.monotonic(), 0
+        self._generator = torch.Generator(device).manual_seed(derive_seed(config.seed, "actions"))
+        self._start_time_s, self._start_step = time.monotonic(), 0
 
     def advance(self) -> None:
-        """Take the steps of an update and learn from them.
+        """Collect one rollout and run a PPO update on it.
 
         Raises:
-            WorkFailed: The physics diverged for too many robots, or a loss became no number.
+            WorkFailed: The simulation diverged for too many robots, or the loss is not finite.
         """
-        batch, taken = self._roll_out()
-        self._learn(batch)
+        batch, results = self._collect_rollout()
+        self._update(batch)
         self.step += self._config.robots * self._config.steps
-        check_diverged(sum(one.diverged for one in taken), self._config.robots)
-        self._log(self._record(taken))
+        check_diverged(sum(result.diverged for result in results), self._config.robots)
+        self._log(self._build_record(results))
 
-    def _roll_out(self) -> tuple[ppo.Batch, list[Taken]]:
-        """Let every robot act for some steps."""
+    def _collect_rollout(self) -> tuple[ppo.RolloutBatch, list[StepResult]]:
+        """Step all environments for one rollout and compute advantages and returns."""
         import torch
 
         learn, environment, networks = self._config.learn, self.environment, self.networks
-        taken, kept, rewards, values = [], [], [], []
+        results, transitions, rewards, values = [], [], [], []
         with torch.no_grad():
             std_A = networks.log_std_12.exp()
             for _ in range(self._config.steps):
-                seen_N48 = environment.observations_N48
-                means_NA = networks.actor(seen_N48)
+                observations_N48 = environment.observations_N48
+                means_NA = networks.actor(observations_N48)
                 noise_NA = torch.randn(
-                    means_NA.shape, generator=self._draws, device=means_NA.device
+                    means_NA.shape, generator=self._generator, device=means_NA.device
                 )
                 actions_NA = means_NA + std_A * noise_NA
-                values_N = networks.critic(seen_N48)[:, 0]
+                values_N = networks.critic(observations_N48)[:, 0]
                 step = environment.step(actions_NA)
-                log_probabilities_N = ppo.log_probability(means_NA, networks.log_std_12, actions_NA)
-                kept.append((seen_N48, actions_NA, log_probabilities_N, means_NA))
+                log_probabilities_N = ppo.gaussian_log_prob(
+                    means_NA, networks.log_std_12, actions_NA
+                )
+                transitions.append((observations_N48, actions_NA, log_probabilities_N, means_NA))
                 values.append(values_N)
                 rewards.append(
-                    ppo.with_time_limits(
-                        step.rewards_N, step.out_of_time_N, values_N, learn.discount
+                    ppo.bootstrap_time_outs(
+                        step.rewards_N, step.timed_out_N, values_N, learn.discount
                     )
                 )
-                taken.append(step)
+                results.append(step)
             values_TN = torch.stack(values)
-            advantages_TN = ppo.advantages(
+            advantages_TN = ppo.compute_gae(
                 torch.stack(rewards),
-                torch.stack([step.ended_N for step in taken]),
+                torch.stack([step.done_N for step in results]),
                 values_TN,
                 networks.critic(environment.observations_N48)[:, 0],
-                discount=learn.discount,
-                trace=learn.trace,
+                gamma=learn.discount,
+                gae_lambda=learn.trace,
             )
         advantages_B, values_B = advantages_TN.flatten(), values_TN.flatten()
         observations_BD, actions_BA, log_probabilities_B, means_BA = (
-            torch.cat(parts) for parts in zip(*kept, strict=True)
+            torch.cat(parts) for parts in zip(*transitions, strict=True)
         )
-        batch = ppo.Batch(
+        batch = ppo.RolloutBatch(
             observations_BD=observations_BD,
             actions_BA=actions_BA,
             log_probabilities_B=log_probabilities_B,
@@ -118,50 +121,54 @@ class Trainer:
             advantages_B=(advantages_B - advantages_B.mean()) / (advantages_B.std() + 1e-8),
             returns_B=advantages_B + values_B,
         )
-        return batch, taken
+        return batch, results
 
-    def _learn(self, batch: ppo.Batch) -> None:
-        """Take an optimizer step for each part of the batch, several times over."""
+    def _update(self, batch: ppo.RolloutBatch) -> None:
+        """Run the PPO epochs over a rollout batch, with one optimizer step per minibatch."""
         import torch
 
         learn, networks = self._config.learn, self.networks
         old_log_std_A = networks.log_std_12.detach().clone()
         for _ in range(learn.epochs):
             order_B = torch.randperm(
-                len(batch.values_B), generator=self._draws, device=batch.values_B.device
+                len(batch.values_B), generator=self._generator, device=batch.values_B.device
             )
-            for chosen in order_B.chunk(learn.minibatches):
-                part = batch.part(chosen)
-                means_BA = networks.actor(part.observations_BD)
-                values_B = networks.critic(part.observations_BD)[:, 0]
+            for indices in order_B.chunk(learn.minibatches):
+                minibatch = batch.select(indices)
+                means_BA = networks.actor(minibatch.observations_BD)
+                values_B = networks.critic(minibatch.observations_BD)[:, 0]
                 with torch.no_grad():
-                    kl = ppo.divergence(part.means_BA, old_log_std_A, means_BA, networks.log_std_12)
-                self._lr = ppo.next_lr(self._lr, float(kl), learn.kl)
+                    kl = ppo.gaussian_kl(
+                        minibatch.means_BA, old_log_std_A, means_BA, networks.log_std_12
+                    )
+                self._lr = ppo.adapt_lr(self._lr, float(kl), learn.kl)
                 for group in self._optimizer.param_groups:
                     group["lr"] = self._lr
-                loss = ppo.loss_of(part, means_BA, networks.log_std_12, values_B, learn)
+                loss = ppo.compute_ppo_loss(
+                    minibatch, means_BA, networks.log_std_12, values_B, learn
+                )
                 if not torch.isfinite(loss):
-                    raise WorkFailed("the loss is no number any more", "try a lower --learn.lr")
+                    raise WorkFailed("the PPO loss is NaN or infinite", "try a lower --lr")
                 self._optimizer.zero_grad()
                 loss.backward()  # type: ignore[no-untyped-call]
                 torch.nn.utils.clip_grad_norm_(self._parameters.values(), learn.max_grad_norm)
                 self._optimizer.step()
 
-    def _record(self, taken: list[Taken]) -> Record:
-        """Return what an update came to."""
+    def _build_record(self, results: list[StepResult]) -> Record:
+        """Build the log record of one update: tracking, fall rate and weighted reward terms."""
         import torch
 
-        num = len(taken)
-        rewards = torch.stack([one.rewards_N.mean() for one in taken]).tolist()
+        num = len(results)
+        rewards = torch.stack([result.rewards_N.mean() for result in results]).tolist()
         means = {
-            name: sum(torch.stack([one.means[name] for one in taken]).tolist()) / num
-            for name in taken[0].means
+            name: sum(torch.stack([result.means[name] for result in results]).tolist()) / num
+            for name in results[0].means
         }
         spans_of_10_s = self._config.robots * num * CONTROL_STEP_S / 10
         record: Record = {
             "step": self.step,
             "tracking": means["tracking"],
-            "falls": sum(one.falls for one in taken) / spans_of_10_s,
+            "falls": sum(result.falls for result in results) / spans_of_10_s,
             "reward": sum(rewards) / num / CONTROL_STEP_S,
         }
         if self._config.slopes:
@@ -171,37 +178,37 @@ class Trainer:
                 record[name] = getattr(self._config.reward, name) * mean
         record["noise"] = float(self.networks.log_std_12.detach().exp().mean())
         record["lr"] = self._lr
-        record["diverged"] = sum(one.diverged for one in taken)
+        record["diverged"] = sum(result.diverged for result in results)
         return record
 
     def policy(self) -> nn.Sequential:
-        """Return a copy of the actor on the CPU, where trained robots are shown and measured."""
+        """Return a CPU copy of the actor for evaluation and visualization."""
         return copy.deepcopy(self.networks.actor).cpu()
 
     def samples_per_s(self) -> float:
-        """Return how fast this process trains."""
-        return (self.step - self._began_step) / max(time.monotonic() - self._began_s, 1e-3)
+        """Return the training throughput since this process started or resumed."""
+        return (self.step - self._start_step) / max(time.monotonic() - self._start_time_s, 1e-3)
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return everything that going on from here needs."""
-        tensors, state = self.environment.saved()
-        tensors = {f"{ENVIRONMENT}{name}": one for name, one in tensors.items()}
+        """Return the environment, network, optimizer and RNG state for a checkpoint."""
+        tensors, state = self.environment.state_dict()
+        tensors = {f"{ENV_KEY_PREFIX}{name}": tensor for name, tensor in tensors.items()}
         tensors |= stored(self._parameters, self._optimizer)
-        tensors["draws"] = self._draws.get_state()
+        tensors["draws"] = self._generator.get_state()
         return tensors, {**state, "step": self.step, "lr": self._lr}
 
     def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
-        own = {
-            name.removeprefix(ENVIRONMENT): one
-            for name, one in tensors.items()
-            if name.startswith(ENVIRONMENT)
+        """Restore the environment, networks, optimizer and RNG from a checkpoint."""
+        env_tensors = {
+            name.removeprefix(ENV_KEY_PREFIX): tensor
+            for name, tensor in tensors.items()
+            if name.startswith(ENV_KEY_PREFIX)
         }
-        self.environment.load(own, state)
+        self.environment.load_state_dict(env_tensors, state)
         restore(self._parameters, self._optimizer, tensors)
-        restore_draws(self._draws, tensors["draws"])
+        restore_draws(self._generator, tensors["draws"])
         self.step, self._lr = int(state["step"]), float(state["lr"])
-        self._began_s, self._began_step = time.monotonic(), self.step
+        self._start_time_s, self._start_step = time.monotonic(), self.step
 
 
-ENVIRONMENT = "environment/"
+ENV_KEY_PREFIX = "environment/"

@@ -1,4 +1,4 @@
-"""`mlscale walk watch`: a film of a trained robot that follows commands."""
+"""`mlscale walk watch`: record a video of a trained policy following velocity commands."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from mlscale.core.devices import use_threads
 from mlscale.core.results import Metric, Result
 from mlscale.core.video import add_film, check_format, with_caption
 from mlscale.rl.robots.robot import CONTROL_STEP_S
-from mlscale.rl.robots.video import choose_gl, draw_robot
-from mlscale.rl.walk.playing import PICTURES_EVERY, SHOWN, follow, standing
-from mlscale.rl.walk.trained import load_trained
+from mlscale.rl.robots.video import configure_opengl, render_frames
+from mlscale.rl.walk.playing import DEMO_COMMANDS, STEPS_PER_FRAME, follow_commands, standing
+from mlscale.rl.walk.trained import load_trained_policy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,41 +24,41 @@ if TYPE_CHECKING:
 
 
 def run(config: WatchConfig, run: Run) -> Result:
-    """Film the commands that the page of the training run shows.
+    """Record a video of the same command sequence that the training report animates.
 
     Raises:
-        UserError: The run is no training run or has no checkpoint yet, the extra `video` is
-            missing, or there is no OpenGL.
-        WorkFailed: The film could not be written.
+        UserError: The source is not a `walk train` run or has no checkpoint, the `video` extra is
+            not installed, or OpenGL is unavailable.
+        WorkFailed: The video could not be written.
     """
-    choose_gl()
+    configure_opengl()
     check_format(config.format)
     use_threads()
-    trained = load_trained(config.run)
-    slope, commands = math.radians(config.slope), SHOWN[trained.config.commands]
+    trained = load_trained_policy(config.run)
+    slope, commands = math.radians(config.slope), DEMO_COMMANDS[trained.config.commands]
     num_steps = sum(command.steps for command in commands)
-    walkers = standing(trained.robot, 1, [slope])
-    texts, speeds = [], []
+    robots = standing(trained.robot, 1, [slope])
+    captions, speeds = [], []
 
     def positions() -> Iterator[NDArray[np.float64]]:
-        for step, command in enumerate(follow(walkers, trained.policy, commands)):
-            if step % PICTURES_EVERY == 0:
-                texts.append(command.text)
-                speeds.append(float(walkers.felt.velocity_N3[0, :2].norm()))
+        for step, command in enumerate(follow_commands(robots, trained.policy, commands)):
+            if step % STEPS_PER_FRAME == 0:
+                captions.append(command.text)
+                speeds.append(float(robots.body_frame.velocity_N3[0, :2].norm()))
                 run.reporter.progress(step, num_steps, command.text)
-                yield walkers.physics.states.positions()[0].double().numpy()
+                yield robots.physics.states.qpos()[0].double().numpy()
 
-    def pictures() -> Iterator[NDArray[np.uint8]]:
-        where = f"{config.slope:g} degrees " + ("up" if config.slope > 0 else "down")
-        for picture in draw_robot(trained.robot, positions(), slope):
-            ground = where.replace("-", "") if slope else "flat ground"
-            yield with_caption(picture, [(texts[-1], f"{speeds[-1]:.1f} m/s"), (ground, "")])
+    def frames() -> Iterator[NDArray[np.uint8]]:
+        slope_label = f"{config.slope:g} degrees " + ("uphill" if config.slope > 0 else "downhill")
+        for frame in render_frames(trained.robot, positions(), slope):
+            ground = slope_label.replace("-", "") if slope else "flat ground"
+            yield with_caption(frame, [(captions[-1], f"{speeds[-1]:.1f} m/s"), (ground, "")])
 
-    pictures_per_s = 1 / (PICTURES_EVERY * CONTROL_STEP_S)
-    film = add_film(run, pictures(), config.format, pictures_per_s)
+    fps = 1 / (STEPS_PER_FRAME * CONTROL_STEP_S)
+    video = add_film(run, frames(), config.format, fps)
     return Result(
         study=run.study,
-        metrics={"fell": Metric(float(walkers.fallen_N[0]), "of 1", 1)},
+        metrics={"fell": Metric(float(robots.fallen_N[0]), "of 1", 1)},
         protocol={"samples": trained.samples, "slope_degrees": config.slope},
-        tables={"film": film.described(pictures_per_s)},
+        tables={"film": video.described(fps)},
     )

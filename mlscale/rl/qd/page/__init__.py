@@ -1,1 +1,1 @@
-"""The archive as a map in the page: a click on a cell shows the solution in it."""
+"""Interactive archive heatmap for the HTML report; clicking a cell shows its elite."""

@@ -1,13 +1,13 @@
-// Draws an archive as a map, and beside it the solution that is chosen. See pack.py for the data.
-// The script before this one may define `behaviour(element, given)`, which returns what draws the
-// behaviour of a solution { genome, motion }; otherwise it is null.
+// Draws the archive heatmap and the selected elite. See pack.py for the data format.
+// The preceding script defines `createViewer(element, data)`, which returns a function that
+// visualizes a solution { genome, motion }, or sets it to null if the task has no visualization.
 
-const place = document.getElementById("archive");
-const given = JSON.parse(document.getElementById("archive-data").textContent);
-const GAP = 0.5; // between the blocks of a map of maps, in cells
+const container = document.getElementById("archive");
+const data = JSON.parse(document.getElementById("archive-data").textContent);
+const GAP = 0.5; // spacing between nested heatmap blocks, in cells
 
-function numbers(text, Kind) {
-  return new Kind(Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0)).buffer);
+function decodeArray(text, ArrayType) {
+  return new ArrayType(Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0)).buffer);
 }
 
 function make(tag, properties, ...children) {
@@ -16,18 +16,18 @@ function make(tag, properties, ...children) {
   return element;
 }
 
-// Returns what draws on a canvas that is as wide as its place, in CSS pixels.
-function penOf(canvas, height) {
+// Resizes a canvas to its CSS width and returns a 2D context that uses CSS pixels.
+function getScaledContext(canvas, height) {
   const scale = window.devicePixelRatio || 1;
   canvas.width = Math.round(canvas.clientWidth * scale);
   canvas.height = Math.round(height * scale);
   canvas.style.height = `${height}px`;
-  const pen = canvas.getContext("2d");
-  pen.scale(scale, scale);
-  return pen;
+  const ctx = canvas.getContext("2d");
+  ctx.scale(scale, scale);
+  return ctx;
 }
 
-// The shortest decimal that reads back as the same 32-bit number.
+// Formats a float32 as the shortest decimal that round-trips.
 function decimal(value) {
   for (let digits = 1; digits < 9; digits += 1) {
     const text = value.toPrecision(digits);
@@ -38,119 +38,119 @@ function decimal(value) {
 
 const rounded = (value) => String(Number(value.toPrecision(3)));
 
-// Where each cell of a grid is on the map: descriptors take turns going right and up, the first
-// two from block to block.
+// Computes each grid cell's position. Descriptors alternate between the x and y axes; with padding
+// than two, the first two select a block and the rest a cell within it.
 function layOutGrid(shape) {
   const axes = [0, 1].map((side) => shape.map((_, k) => k).filter((k) => k % 2 === side));
-  const strides = axes.map((own) => {
-    const found = new Map();
+  const strides = axes.map((dims) => {
+    const byDim = new Map();
     let size = 1;
-    for (const k of own.toReversed()) {
-      found.set(k, size);
+    for (const k of dims.toReversed()) {
+      byDim.set(k, size);
       size = size * shape[k] + (k > 1 ? GAP : 0);
     }
-    return { found, size: size - (own.length > 1 ? GAP : 0) };
+    return { byDim, size: size - (dims.length > 1 ? GAP : 0) };
   });
   const count = shape.reduce((product, num) => product * num, 1);
-  const centres = Array.from({ length: count }, (_, cell) => {
+  const centers = Array.from({ length: count }, (_, cell) => {
     const at = [0.5, 0.5];
     let rest = cell;
     for (let k = shape.length - 1; k >= 0; k -= 1) {
-      at[k % 2] += (rest % shape[k]) * strides[k % 2].found.get(k);
+      at[k % 2] += (rest % shape[k]) * strides[k % 2].byDim.get(k);
       rest = Math.floor(rest / shape[k]);
     }
     return at;
   });
-  return { centres, size: strides.map((one) => one.size), isGrid: true };
+  return { centers, size: strides.map((stride) => stride.size), isGrid: true };
 }
 
-function layOutCentres(centres, [x, y]) {
-  const num = given.descriptors.length;
-  const side = Math.sqrt(centres.length / num); // so that a cell is about one wide
-  const share = (cell, k) => {
-    const { low, high } = given.descriptors[k];
-    return (centres[cell * num + k] - low) / (high - low);
+function layOutCenters(centers, [x, y]) {
+  const num = data.descriptors.length;
+  const side = Math.sqrt(centers.length / num); // makes each cell about one unit wide
+  const normalized = (cell, k) => {
+    const { low, high } = data.descriptors[k];
+    return (centers[cell * num + k] - low) / (high - low);
   };
-  const found = Array.from({ length: centres.length / num }, (_, cell) =>
-    [x, y].map((k) => (k === undefined ? 0.5 : share(cell, k)) * side));
-  return { centres: found, size: [side, side], isGrid: false };
+  const positions = Array.from({ length: centers.length / num }, (_, cell) =>
+    [x, y].map((k) => (k === undefined ? 0.5 : normalized(cell, k)) * side));
+  return { centers: positions, size: [side, side], isGrid: false };
 }
 
-function nearest(centres, point, accept = () => true) {
-  let [best, least] = [null, Infinity];
-  centres.forEach(([x, y], cell) => {
-    const far = (x - point[0]) ** 2 + (y - point[1]) ** 2;
-    if (far < least && accept(x - point[0], y - point[1])) [best, least] = [cell, far];
+function nearest(centers, point, accept = () => true) {
+  let [best, minDistance] = [null, Infinity];
+  centers.forEach(([x, y], cell) => {
+    const distance = (x - point[0]) ** 2 + (y - point[1]) ** 2;
+    if (distance < minDistance && accept(x - point[0], y - point[1])) [best, minDistance] = [cell, distance];
   });
   return best;
 }
 
-function colourOf(fitness) {
-  const { low, high, colours } = given.scale;
+function fitnessToColor(fitness) {
+  const { low, high, colors } = data.scale;
   const level = high > low ? (fitness - low) / (high - low) : 1;
-  return colours[Math.round(Math.min(1, Math.max(0, level)) * (colours.length - 1))];
+  return colors[Math.round(Math.min(1, Math.max(0, level)) * (colors.length - 1))];
 }
 
 function axisText(side) {
-  const own = given.descriptors.filter((_, k) => k % 2 === side);
-  const inside = own.slice(1).map(({ name }) => `inside each block ${name}`);
-  const first = own[0] ? [`${own[0].name}, ${rounded(own[0].low)} to ${rounded(own[0].high)}`] : [];
+  const dims = data.descriptors.filter((_, k) => k % 2 === side);
+  const inside = dims.slice(1).map(({ name }) => `within each block: ${name}`);
+  const first = dims[0] ? [`${dims[0].name}, ${rounded(dims[0].low)} to ${rounded(dims[0].high)}`] : [];
   return [...first, ...inside].join("; ");
 }
 
 function start() {
-  const cells = numbers(given.cells, Int32Array);
-  const fitness = numbers(given.fitness, Float32Array);
-  const descriptors = numbers(given.measures, Float32Array);
-  const genomes = given.genomes ? numbers(given.genomes, Float32Array) : null;
-  const centres = given.centres ? numbers(given.centres, Float32Array) : null;
+  const cells = decodeArray(data.cells, Int32Array);
+  const fitness = decodeArray(data.fitness, Float32Array);
+  const descriptors = decodeArray(data.measures, Float32Array);
+  const genomes = data.genomes ? decodeArray(data.genomes, Float32Array) : null;
+  const centers = data.centers ? decodeArray(data.centers, Float32Array) : null;
   const solutions = new Map(Array.from(cells, (cell, row) => [cell, row]));
-  const numDescriptors = given.descriptors.length;
+  const numDescriptors = data.descriptors.length;
   let axes = [0, 1];
-  let layout = centres ? layOutCentres(centres, axes) : layOutGrid(given.shape);
-  let chosen = given.first;
+  let layout = centers ? layOutCenters(centers, axes) : layOutGrid(data.shape);
+  let chosen = data.first;
 
-  const ariaLabel = "Map of the archive. Arrow keys choose a cell.";
+  const ariaLabel = "Archive heatmap. Use the arrow keys to select a cell.";
   const canvas = make("canvas", { tabIndex: 0, role: "img", ariaLabel });
   const [across, up] = [make("p", { className: "across" }), make("p", { className: "up" })];
-  const said = make("dl", { className: "facts", ariaLive: "polite" });
-  const picture = make("div", { className: "behaviour" });
+  const details = make("dl", { className: "facts", ariaLive: "polite" });
+  const viewer = make("div", { className: "behavior" });
   const genome = make("code", {});
-  const copied = make("div", { className: "genome" }, genomes ? "Genome: a click marks all of it" : "Genome", make("pre", { tabIndex: 0 }, genome));
-  const show = behaviour ? behaviour(picture, given) : null;
+  const genomeBox = make("div", { className: "genome" }, genomes ? "Genome (click to select all)" : "Genome", make("pre", { tabIndex: 0 }, genome));
+  const show = createViewer ? createViewer(viewer, data) : null;
 
-  let mark = () => {}; // puts a frame around the chosen cell, on a map that is drawn
+  let mark = () => {}; // outlines the selected cell; set by draw()
   const draw = () => {
     const width = canvas.clientWidth;
     if (!width) return;
     const unit = width / layout.size[0];
     const height = Math.max(40, Math.min(1.2 * width, layout.size[1] * unit));
     const tall = height / layout.size[1];
-    const pen = penOf(canvas, height);
-    const empty = getComputedStyle(place).getPropertyValue("--empty");
-    const shape = (cell, more) => {
-      const [x, y] = [layout.centres[cell][0] * unit, height - layout.centres[cell][1] * tall];
-      pen.beginPath();
-      if (layout.isGrid) pen.rect(x - unit / 2 - more, y - tall / 2 - more, unit + 2 * more, tall + 2 * more);
-      else pen.arc(x, y, 0.55 * unit + more, 0, 7);
+    const ctx = getScaledContext(canvas, height);
+    const empty = getComputedStyle(container).getPropertyValue("--empty");
+    const shape = (cell, padding) => {
+      const [x, y] = [layout.centers[cell][0] * unit, height - layout.centers[cell][1] * tall];
+      ctx.beginPath();
+      if (layout.isGrid) ctx.rect(x - unit / 2 - padding, y - tall / 2 - padding, unit + 2 * padding, tall + 2 * padding);
+      else ctx.arc(x, y, 0.55 * unit + padding, 0, 7);
     };
-    const order = Array.from(layout.centres.keys());
+    const order = Array.from(layout.centers.keys());
     const rank = (cell) => (solutions.has(cell) ? fitness[solutions.get(cell)] : -Infinity);
-    if (!layout.isGrid) order.sort((a, b) => (rank(a) < rank(b) ? -1 : 1)); // the best on top
+    if (!layout.isGrid) order.sort((a, b) => (rank(a) < rank(b) ? -1 : 1)); // draw the fittest last
     for (const cell of order) {
       const row = solutions.get(cell);
-      pen.fillStyle = row === undefined ? empty : colourOf(fitness[row]);
-      shape(cell, layout.isGrid ? 0.25 : 0); // no seams between neighbours
-      pen.fill();
+      ctx.fillStyle = row === undefined ? empty : fitnessToColor(fitness[row]);
+      shape(cell, layout.isGrid ? 0.25 : 0); // overlap slightly to avoid seams
+      ctx.fill();
     }
-    const plain = pen.getImageData(0, 0, canvas.width, canvas.height);
+    const plain = ctx.getImageData(0, 0, canvas.width, canvas.height);
     mark = () => {
-      pen.putImageData(plain, 0, 0);
-      for (const [more, colour] of [[2.5, "#ffffff"], [1, "#000000"]]) {
-        pen.strokeStyle = colour;
-        pen.lineWidth = 2;
-        shape(chosen, more);
-        pen.stroke();
+      ctx.putImageData(plain, 0, 0);
+      for (const [padding, color] of [[2.5, "#ffffff"], [1, "#000000"]]) {
+        ctx.strokeStyle = color;
+        ctx.lineWidth = 2;
+        shape(chosen, padding);
+        ctx.stroke();
       }
     };
     mark();
@@ -164,25 +164,25 @@ function start() {
     const facts = row === undefined ? [["cell", `${cell}, empty`]] : [
       ["cell", String(cell)],
       ["fitness", decimal(fitness[row])],
-      ...given.descriptors.map(({ name }, k) => [name, decimal(descriptors[row * numDescriptors + k])]),
+      ...data.descriptors.map(({ name }, k) => [name, decimal(descriptors[row * numDescriptors + k])]),
     ];
-    said.replaceChildren(...facts.map(([name, text]) => make("div", {}, make("dt", {}, name), make("dd", {}, text))));
-    const genes = genomes?.subarray(row * given.numGenes, (row + 1) * given.numGenes);
-    const motion = given.motions?.[row];
-    copied.hidden = row === undefined;
-    picture.hidden = copied.hidden || !(genes || motion);
-    if (copied.hidden) return;
+    details.replaceChildren(...facts.map(([name, text]) => make("div", {}, make("dt", {}, name), make("dd", {}, text))));
+    const genes = genomes?.subarray(row * data.numGenes, (row + 1) * data.numGenes);
+    const motion = data.motions?.[row];
+    genomeBox.hidden = row === undefined;
+    viewer.hidden = genomeBox.hidden || !(genes || motion);
+    if (genomeBox.hidden) return;
     genome.textContent = genes
       ? `[${Array.from(genes, decimal).join(", ")}]`
-      : `archive.csv, line ${row + 2}: ${given.numGenes} numbers`;
-    if (!picture.hidden) show?.({ genome: genes, motion });
+      : `archive.csv, line ${row + 2}: ${data.numGenes} values`;
+    if (!viewer.hidden) show?.({ genome: genes, motion });
   };
 
   const pointAt = (event) => [
     (event.offsetX / canvas.clientWidth) * layout.size[0],
     (1 - event.offsetY / canvas.clientHeight) * layout.size[1],
   ];
-  canvas.addEventListener("click", (event) => choose(nearest(layout.centres, pointAt(event))));
+  canvas.addEventListener("click", (event) => choose(nearest(layout.centers, pointAt(event))));
   canvas.addEventListener("keydown", (event) => {
     const towards = { ArrowRight: [1, 0], ArrowLeft: [-1, 0], ArrowUp: [0, 1], ArrowDown: [0, -1] }[event.key];
     if (!towards) return;
@@ -191,32 +191,32 @@ function start() {
       const [ahead, aside] = [x * towards[0] + y * towards[1], Math.abs(x * towards[1] + y * towards[0])];
       return ahead > 1e-6 && aside <= ahead;
     };
-    choose(nearest(layout.centres, layout.centres[chosen], isAhead));
+    choose(nearest(layout.centers, layout.centers[chosen], isAhead));
   });
 
   const label = () => {
-    const text = (side) => (centres ? given.descriptors[axes[side]]?.name ?? "" : axisText(side));
+    const text = (side) => (centers ? data.descriptors[axes[side]]?.name ?? "" : axisText(side));
     [across.textContent, up.textContent] = [`\u2192 ${text(0)}`, text(1) ? `\u2191 ${text(1)}` : ""];
   };
-  const pickers = centres && numDescriptors > 2 ? [0, 1].map((side) => {
-    const options = given.descriptors.map(({ name }, k) => make("option", { value: k, selected: k === axes[side] }, name));
+  const pickers = centers && numDescriptors > 2 ? [0, 1].map((side) => {
+    const options = data.descriptors.map(({ name }, k) => make("option", { value: k, selected: k === axes[side] }, name));
     const picker = make("select", {}, ...options);
     picker.addEventListener("change", () => {
       axes[side] = Number(picker.value);
-      layout = layOutCentres(centres, axes);
+      layout = layOutCenters(centers, axes);
       label();
       draw();
     });
-    return make("label", {}, side ? "up " : "across ", picker);
+    return make("label", {}, side ? "y-axis " : "x-axis ", picker);
   }) : [];
 
-  const { low, high, colours } = given.scale;
+  const { low, high, colors } = data.scale;
   const bar = make("span", { className: "bar" });
-  bar.style.background = `linear-gradient(to right,${colours.join(",")})`;
-  const legend = make("p", { className: "legend" }, rounded(low), bar, `${rounded(high)} (${given.fitnessName})`);
+  bar.style.background = `linear-gradient(to right,${colors.join(",")})`;
+  const legend = make("p", { className: "legend" }, rounded(low), bar, `${rounded(high)} (${data.fitnessName})`);
   const map = make("div", { className: "map" }, up, canvas, across, ...pickers, legend);
-  map.append(make("p", {}, "A click or the arrow keys choose a cell."));
-  place.replaceChildren(map, make("div", { className: "chosen" }, said, picture, copied));
+  map.append(make("p", {}, "Click a cell or use the arrow keys to inspect its elite."));
+  container.replaceChildren(map, make("div", { className: "chosen" }, details, viewer, genomeBox));
   label();
   new ResizeObserver(draw).observe(canvas);
   choose(chosen);

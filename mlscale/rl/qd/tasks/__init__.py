@@ -1,1 +1,1 @@
-"""What solutions are for: a function from genomes to fitness and descriptors."""
+"""Quality-diversity tasks, which map genomes to fitness and behavior descriptors."""

@@ -1,7 +1,7 @@
-// Draws the arm in the pose of a genome, on the plane that descriptors are places of.
+// Draws the arm pose encoded by a genome, in descriptor coordinates.
 
-function behaviour(element) {
-  const canvas = element.appendChild(make("canvas", { role: "img", ariaLabel: "The arm in its pose" }));
+function createViewer(element) {
+  const canvas = element.appendChild(make("canvas", { role: "img", ariaLabel: "Pose of the planar arm" }));
   let genes = [];
 
   const joints = () => {
@@ -18,27 +18,27 @@ function behaviour(element) {
   const draw = () => {
     const size = canvas.clientWidth;
     if (!size) return;
-    const pen = penOf(canvas, size);
+    const ctx = getScaledContext(canvas, size);
     const css = getComputedStyle(element);
-    const colour = (name) => css.getPropertyValue(name).trim();
+    const color = (name) => css.getPropertyValue(name).trim();
     const [margin, side] = [8, size - 16];
     const at = ([x, y]) => [margin + x * side, margin + (1 - y) * side];
     const dot = (point, radius, name) => {
-      pen.fillStyle = colour(name);
-      pen.beginPath();
-      pen.arc(...at(point), radius, 0, 7);
-      pen.fill();
+      ctx.fillStyle = color(name);
+      ctx.beginPath();
+      ctx.arc(...at(point), radius, 0, 7);
+      ctx.fill();
     };
-    pen.strokeStyle = colour("--line");
-    pen.beginPath();
-    pen.arc(...at([0.5, 0.5]), side / 2, 0, 7);
-    pen.stroke();
+    ctx.strokeStyle = color("--line");
+    ctx.beginPath();
+    ctx.arc(...at([0.5, 0.5]), side / 2, 0, 7);
+    ctx.stroke();
     const points = joints();
-    pen.strokeStyle = colour("--accent");
-    [pen.lineWidth, pen.lineCap, pen.lineJoin] = [5, "round", "round"];
-    pen.beginPath();
-    for (const point of points) pen.lineTo(...at(point));
-    pen.stroke();
+    ctx.strokeStyle = color("--accent");
+    [ctx.lineWidth, ctx.lineCap, ctx.lineJoin] = [5, "round", "round"];
+    ctx.beginPath();
+    for (const point of points) ctx.lineTo(...at(point));
+    ctx.stroke();
     for (const point of points.slice(0, -1)) dot(point, 4, "--ink");
     dot(points.at(-1), 7, "--warn");
   };

@@ -1,4 +1,4 @@
-"""What every task has."""
+"""Base class and data types for quality-diversity tasks."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
 
 
 class Descriptor(NamedTuple):
-    """A number that says what a solution is like.
+    """One dimension of the behavior space (a "measure" in pyribs).
 
     Attributes:
-        name: In words, with the unit.
-        low: Where the archive begins.
-        high: Where it ends.
+        name: Display name, including the unit.
+        low: Lower bound of the archive along this dimension.
+        high: Upper bound of the archive along this dimension.
     """
 
     name: str
@@ -25,20 +25,20 @@ class Descriptor(NamedTuple):
     high: float
 
 
-class Evaluated(NamedTuple):
-    """What a task says of solutions."""
+class TaskEvaluation(NamedTuple):
+    """Fitness (B,) and behavior descriptors (B, K) of a batch of solutions."""
 
     fitness_B: Tensor
     descriptors_BK: Tensor
 
 
-class Drawing(NamedTuple):
-    """How a page draws what solutions do.
+class EliteVisualization(NamedTuple):
+    """Assets that visualize the behavior of elites in the HTML report.
 
     Attributes:
-        script: JavaScript that defines `behaviour`; see page/map.js.
-        style: CSS.
-        motions: What the script needs of each solution beside its genome.
+        script: JavaScript that defines `createViewer`; see page/map.js.
+        style: CSS for the viewer.
+        motions: Per-elite data that the script needs in addition to the genome.
     """
 
     script: str
@@ -47,17 +47,17 @@ class Drawing(NamedTuple):
 
 
 class Task(ABC):
-    """A task.
+    """Quality-diversity problem: a genome space, a fitness function and behavior descriptors.
 
     Attributes:
-        name: As typed.
-        num_genes: Of a genome.
-        gene_bounds: What each gene lies between; None where it may be any number.
-        descriptors: Names and bounds.
-        offset: No fitness is below it: the QD-score counts from here.
-        stays_inside: Whether fitness is always finite and descriptors inside their bounds, so that
-            nobody needs to look.
-        fitness: What fitness is, in words.
+        name: The value of `--task`.
+        num_genes: Genome length.
+        gene_bounds: Lower and upper bound of every gene, or None if genes are unbounded.
+        descriptors: Name and bounds of each descriptor.
+        offset: Lower bound on fitness, subtracted in the QD-score.
+        always_in_bounds: Whether fitness is always finite and descriptors are always within their
+            bounds, so that these checks can be skipped.
+        fitness: Human-readable description of the fitness function.
     """
 
     name: str
@@ -65,33 +65,33 @@ class Task(ABC):
     gene_bounds: tuple[float, float] | None = (0.0, 1.0)
     descriptors: tuple[Descriptor, ...]
     offset: float = 0.0
-    stays_inside: bool = False
+    always_in_bounds: bool = False
     fitness: str = "fitness"
 
     @abstractmethod
-    def evaluate(self, genomes_BD: Tensor) -> Evaluated:
-        """Return fitness (B,) and descriptors (B, K) of genomes (B, D), on their device."""
+    def evaluate(self, genomes_BD: Tensor) -> TaskEvaluation:
+        """Compute fitness (B,) and descriptors (B, K) for genomes (B, D) on their device."""
 
-    def drawing(self, elites: Elites) -> Drawing | None:
-        """Return how a page draws what these solutions do; None where it cannot."""
+    def build_visualization(self, elites: Elites) -> EliteVisualization | None:
+        """Build the report visualization for these elites, or return None if the task has none."""
         del elites
         return None
 
-    def sample(self, num: int, draws: Generator) -> Tensor:
-        """Return genomes that know nothing, (num, D), on the device of `draws`."""
+    def sample(self, num: int, generator: Generator) -> Tensor:
+        """Sample (num, D) uniformly random genomes on the generator's device."""
         import torch
 
         low, high = self.gene_bounds or (-1.0, 1.0)
-        genomes_BD = torch.rand(num, self.num_genes, generator=draws, device=draws.device)
+        genomes_BD = torch.rand(num, self.num_genes, generator=generator, device=generator.device)
         return genomes_BD.mul_(high - low).add_(low)
 
     @property
     def gene_range(self) -> float:
-        """What standard deviations of genes are shares of."""
+        """Width of the gene bounds (1 if unbounded), used to scale mutation strengths."""
         low, high = self.gene_bounds or (0.0, 1.0)
         return high - low
 
     @property
-    def middle(self) -> float:
-        """The gene in the middle of what it may be."""
+    def gene_midpoint(self) -> float:
+        """Midpoint of the gene bounds (0 if unbounded)."""
         return sum(self.gene_bounds or (0.0, 0.0)) / 2

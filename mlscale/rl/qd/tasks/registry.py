@@ -1,4 +1,4 @@
-"""Finding a task: one that comes along, or a user's function."""
+"""Lookup of built-in and custom quality-diversity tasks by name."""
 
 from __future__ import annotations
 
@@ -10,31 +10,33 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.config import RunConfig
     from mlscale.rl.qd.tasks.base import Task
 
-NAMES = ("arm", "quadruped")
+BUILTIN_TASKS = ("arm", "quadruped")
 
 
 def make_task(config: RunConfig) -> Task:
-    """Return the task that settings name.
+    """Build the task selected by `--task`.
 
     Raises:
-        UserError: There is none of that name, or it cannot be used.
+        UserError: The task is unknown, or the custom function cannot be loaded.
     """
     task: Task
     if config.task == "arm":
-        from mlscale.rl.qd.tasks.arm import Arm
+        from mlscale.rl.qd.tasks.arm import ArmTask
 
-        task = Arm()
+        task = ArmTask()
     elif config.task == "quadruped":
-        from mlscale.rl.qd.tasks.quadruped import Quadruped
+        from mlscale.rl.qd.tasks.quadruped import QuadrupedTask
 
-        task = Quadruped(config.descriptor)
+        task = QuadrupedTask(config.descriptor)
     elif ":" in config.task:
-        from mlscale.rl.qd.tasks.user import user_function
+        from mlscale.rl.qd.tasks.custom import load_custom_task
 
-        task = user_function(config)
+        task = load_custom_task(config)
     else:
-        listing = f"tasks: {', '.join(NAMES)}; a function of your own is named module:function"
-        raise unknown_name("task", config.task, NAMES, listing=listing)
+        listing = (
+            f"built-in tasks: {', '.join(BUILTIN_TASKS)}; specify a custom task as module:function"
+        )
+        raise unknown_name("task", config.task, BUILTIN_TASKS, listing=listing)
     if config.offset is not None:
         task.offset = config.offset
     return task

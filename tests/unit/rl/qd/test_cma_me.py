@@ -1,4 +1,4 @@
-"""CMA-ME: strategies together against one alone in a plain loop, and what they find."""
+"""Tests of the vectorized CMA-ME emitter against a single-strategy reference."""
 
 import math
 
@@ -9,13 +9,18 @@ import torch
 from mlscale.core.errors import UserError
 from mlscale.rl.qd.archive import Archive
 from mlscale.rl.qd.cells import GridCells
-from mlscale.rl.qd.search.cma_me import CHILDREN, CmaMe, State, updated
-from mlscale.rl.qd.tasks.arm import Arm
-from mlscale.rl.qd.tasks.quadruped import Quadruped
+from mlscale.rl.qd.emitters.cma_me import (
+    OFFSPRING_PER_STRATEGY,
+    CmaMeEmitter,
+    CmaState,
+    update_cma_state,
+)
+from mlscale.rl.qd.tasks.arm import ArmTask
+from mlscale.rl.qd.tasks.quadruped import QuadrupedTask
 
 
-def one_update(mean, sigma, cov, path, sigma_path, children, fitness, gain):
-    """Return the next mean, sigma and covariance of a strategy, after the tutorial's equations."""
+def reference_cma_update(mean, sigma, cov, path, sigma_path, children, fitness, gain):
+    """Compute one strategy's next mean, sigma and covariance with the equations of Hansen 2016."""
     n = len(mean)
     better = [k for k in range(len(gain)) if gain[k] > 0]
     better.sort(key=lambda k: (math.isinf(gain[k]), fitness[k] if math.isinf(gain[k]) else gain[k]))
@@ -33,59 +38,59 @@ def one_update(mean, sigma, cov, path, sigma_path, children, fitness, gain):
     white = vectors @ np.diag(values**-0.5) @ vectors.T @ step
     sigma_path = (1 - cs) * sigma_path + math.sqrt(cs * (2 - cs) * mu) * white
     path = (1 - cc) * path + math.sqrt(cc * (2 - cc) * mu) * step
-    usual = math.sqrt(n) * (1 - 1 / (4 * n) + 1 / (21 * n * n))
+    expected_norm = math.sqrt(n) * (1 - 1 / (4 * n) + 1 / (21 * n * n))
     spread = sum(w * np.outer(y, y) for w, y in zip(weights, steps, strict=True))
     new = (1 - c1 - cmu) * cov + c1 * np.outer(path, path) + cmu * spread
-    growth = math.exp(min(1, cs / damps * (np.linalg.norm(sigma_path) / usual - 1)))
+    growth = math.exp(min(1, cs / damps * (np.linalg.norm(sigma_path) / expected_norm - 1)))
     return mean + sigma * step, sigma * growth, new
 
 
-def test_many_strategies_are_updated_as_each_alone() -> None:
-    draws = torch.Generator().manual_seed(0)
+def test_cma_update_matches_single_strategy_reference() -> None:
+    generator = torch.Generator().manual_seed(0)
     num, children, genes = 5, 12, 3
-    roots = torch.randn(num, genes, genes, generator=draws)
-    state = State(
-        torch.randn(num, genes, generator=draws),
-        torch.rand(num, generator=draws) + 0.5,
+    roots = torch.randn(num, genes, genes, generator=generator)
+    state = CmaState(
+        torch.randn(num, genes, generator=generator),
+        torch.rand(num, generator=generator) + 0.5,
         roots @ roots.mT + torch.eye(genes),
-        torch.randn(num, genes, generator=draws),
-        torch.randn(num, genes, generator=draws),
+        torch.randn(num, genes, generator=generator),
+        torch.randn(num, genes, generator=generator),
     )
-    genomes = torch.randn(num, children, genes, generator=draws)
-    fitness = torch.randn(num, children, generator=draws)
-    gain = torch.randn(num, children, generator=draws)
+    genomes = torch.randn(num, children, genes, generator=generator)
+    fitness = torch.randn(num, children, generator=generator)
+    gain = torch.randn(num, children, generator=generator)
     gain[:, ::4] = math.inf  # in empty cells
     gain[4] = -1.0
-    found, restarts = updated(state, genomes, fitness, gain)
+    next_state, restarts = update_cma_state(state, genomes, fitness, gain)
     assert restarts.tolist() == [False] * 4 + [True]
     for k in range(4):
         parts = [part[k].double().numpy() for part in (*state, genomes, fitness, gain)]
-        for ours, expected in zip(found, one_update(*parts), strict=False):
-            assert np.allclose(ours[k], expected, rtol=1e-4, atol=1e-5)
+        for actual, expected in zip(next_state, reference_cma_update(*parts), strict=False):
+            assert np.allclose(actual[k], expected, rtol=1e-4, atol=1e-5)
 
 
-def test_it_finds_more_than_its_first_batch_and_restarts_where_nothing_improves() -> None:
-    arm, batch = Arm(), 10 * CHILDREN + 5
+def test_cma_me_improves_qd_score_and_resumes_from_state_dict() -> None:
+    arm, batch = ArmTask(), 10 * OFFSPRING_PER_STRATEGY + 5
     archive = Archive(GridCells((32, 32), torch.zeros(2), torch.ones(2)), 8, 2)
-    draws = torch.Generator().manual_seed(0)
-    genomes = arm.sample(batch, draws)
+    generator = torch.Generator().manual_seed(0)
+    genomes = arm.sample(batch, generator)
     archive.add(genomes, *arm.evaluate(genomes))
-    first, search = archive.qd_score(-1.0), CmaMe(arm, batch, 0.05)
+    first, emitter = archive.qd_score(-1.0), CmaMeEmitter(arm, batch, 0.05)
     for _ in range(100):
-        genomes = search.propose(archive, batch, draws)
+        genomes = emitter.ask(archive, batch, generator)
         assert genomes.shape == (batch, 8)
-        found = arm.evaluate(genomes)
-        search.learn(genomes, found.fitness_B, archive.add(genomes, *found))
+        evaluation = arm.evaluate(genomes)
+        emitter.tell(genomes, evaluation.fitness_B, archive.add(genomes, *evaluation))
     assert archive.qd_score(-1.0) > 2 * first
-    # What was saved goes on as it would have
-    other = CmaMe(arm, batch, 0.05)
-    other.load(search.saved())
-    state = draws.get_state()
-    expected = search.propose(archive, 40, draws)
-    draws.set_state(state)
-    assert torch.equal(other.propose(archive, 40, draws), expected)
+    # A restored emitter produces the same offspring.
+    other = CmaMeEmitter(arm, batch, 0.05)
+    other.load_state_dict(emitter.state_dict())
+    state = generator.get_state()
+    expected = emitter.ask(archive, 40, generator)
+    generator.set_state(state)
+    assert torch.equal(other.ask(archive, 40, generator), expected)
 
 
-def test_networks_are_too_large_for_it() -> None:
-    with pytest.raises(UserError, match="up to 256 genes, and quadruped has 2,636"):
-        CmaMe(Quadruped(), 512, 0.1)
+def test_cma_me_rejects_more_than_256_genes() -> None:
+    with pytest.raises(UserError, match=r"256 genes.*quadruped has 2,636"):
+        CmaMeEmitter(QuadrupedTask(), 512, 0.1)

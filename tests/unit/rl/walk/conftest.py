@@ -1,4 +1,4 @@
-"""Networks this small run faster on one thread."""
+"""Fixtures for the walk tests; networks this small run faster on a single thread."""
 
 from collections.abc import Iterator
 

@@ -1,21 +1,26 @@
-"""Every term of the reward against numbers worked out by hand."""
+"""Tests of the locomotion reward terms against reference values."""
 
 import math
 
 import pytest
 import torch
 
-from mlscale.rl.robots.observations import Felt
+from mlscale.rl.robots.observations import BodyFrameState
 from mlscale.rl.walk.config import RewardConfig
-from mlscale.rl.walk.rewards import Step, terms, total, weighted
+from mlscale.rl.walk.rewards import (
+    RewardInputs,
+    compute_reward_terms,
+    scale_reward_terms,
+    sum_reward_terms,
+)
 
 
 def row(*values):
     return torch.tensor([values], dtype=torch.float32)
 
 
-STEP = Step(
-    felt=Felt(
+STEP = RewardInputs(
+    body_frame=BodyFrameState(
         velocity_N3=row(0.4, 0.1, 0.2),
         turning_N3=row(0.3, -0.4, 0.5),
         gravity_N3=row(0.0, 0.0, -1.0),
@@ -28,7 +33,7 @@ STEP = Step(
     air_N4=row(0.25, 0.30, 0.05, 0.0),
     landed_N4=torch.tensor([[True, False, True, False]]),
 )
-BY_HAND = {
+EXPECTED_TERMS = {
     "tracking": math.exp(-(0.1**2 + 0.2**2) / 0.25),
     "turning": math.exp(-(0.5**2) / 0.25),
     "bouncing": 0.04,
@@ -41,27 +46,29 @@ BY_HAND = {
 }
 
 
-def test_every_term_is_what_it_is_by_hand():
-    found = terms(STEP, stride_s=0.15)
-    assert {name: term.item() for name, term in found.items()} == pytest.approx(BY_HAND, abs=1e-6)
+def test_reward_terms_match_reference_values():
+    terms = compute_reward_terms(STEP, stride_s=0.15)
+    assert {name: term.item() for name, term in terms.items()} == pytest.approx(
+        EXPECTED_TERMS, abs=1e-6
+    )
 
 
-def test_strides_are_worth_something_only_where_the_robot_is_to_move():
+def test_air_time_reward_is_zero_for_standing_command():
     long = STEP._replace(air_N4=row(0.5, 0.0, 0.15, 0.0))
     standing = long._replace(commands_N3=row(0.05, 0.0, 1.0))
-    assert terms(long, 0.15)["strides"].item() == pytest.approx(0.35)
-    assert terms(standing, 0.15)["strides"].item() == 0
+    assert compute_reward_terms(long, 0.15)["strides"].item() == pytest.approx(0.35)
+    assert compute_reward_terms(standing, 0.15)["strides"].item() == 0
 
 
-def test_the_reward_is_the_weighted_sum_for_the_time_of_a_step():
+def test_total_reward_is_weighted_sum_times_step_duration():
     weights = RewardConfig()
-    by_hand = sum(getattr(weights, name) * value for name, value in BY_HAND.items())
-    counted = weighted(terms(STEP, weights.stride_s), weights, step_s=0.02)
-    assert total(counted).item() == pytest.approx(0.02 * by_hand, rel=1e-5)
+    expected = sum(getattr(weights, name) * value for name, value in EXPECTED_TERMS.items())
+    terms = scale_reward_terms(compute_reward_terms(STEP, weights.stride_s), weights, step_s=0.02)
+    assert sum_reward_terms(terms).item() == pytest.approx(0.02 * expected, rel=1e-5)
 
 
-def test_the_reward_is_never_below_zero():
-    falling = STEP._replace(felt=STEP.felt._replace(velocity_N3=row(0.0, 0.0, -3.0)))
-    counted = weighted(terms(falling, 0.15), RewardConfig(), step_s=0.02)
-    assert sum(counted.values()).item() < 0
-    assert total(counted).item() == 0
+def test_total_reward_is_clipped_at_zero():
+    falling = STEP._replace(body_frame=STEP.body_frame._replace(velocity_N3=row(0.0, 0.0, -3.0)))
+    terms = scale_reward_terms(compute_reward_terms(falling, 0.15), RewardConfig(), step_s=0.02)
+    assert sum(terms.values()).item() < 0
+    assert sum_reward_terms(terms).item() == 0

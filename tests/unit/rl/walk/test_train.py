@@ -1,4 +1,4 @@
-"""Training as a whole: seeds, resuming, and what it refuses."""
+"""Tests of PPO locomotion training: seeding, resuming and input validation."""
 
 import importlib.util
 from statistics import mean
@@ -10,143 +10,149 @@ from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
-from mlscale.rl.robots.robot import own_robot, read_robot
+from mlscale.rl.robots.robot import own_robot, parse_robot
 from mlscale.rl.walk.config import LearnConfig, StudyConfig, TrainConfig
-from mlscale.rl.walk.evaluate import steepest
-from mlscale.rl.walk.train import device_for
-from mlscale.rl.walk.trained import load_trained
+from mlscale.rl.walk.evaluate import find_steepest_slope
+from mlscale.rl.walk.train import resolve_sim_device
+from mlscale.rl.walk.trained import load_trained_policy
 from mlscale.rl.walk.trainer import Trainer
 
-VARIED = ("friction", "mass", "pushes", "noise")
+ALL_RANDOMIZATIONS = ("friction", "mass", "pushes", "noise")
 
 
-def config(**changes):
+def make_config(**changes):
     settings = {"robots": 8, "steps": 6, "samples": 8 * 6 * 4, "learn": LearnConfig(hidden=(8,))}
     return TrainConfig(**{**settings, **changes})
 
 
-def trained(robot, num_updates, **changes):
-    trainer = Trainer(config(**changes), robot, lambda _: None, threads=1)
+def train_for_updates(robot, num_updates, **changes):
+    trainer = Trainer(make_config(**changes), robot, lambda _: None, threads=1)
     for _ in range(num_updates):
         trainer.advance()
     return trainer
 
 
-def weights(trainer):
-    return torch.cat([one.detach().flatten() for one in trainer.networks.parameters().values()])
+def flatten_weights(trainer):
+    return torch.cat([param.detach().flatten() for param in trainer.networks.parameters().values()])
 
 
-def test_the_same_seed_gives_the_same_policy_and_another_a_different_one(robot):
-    first, again, other = (trained(robot, 2, seed=seed) for seed in (0, 0, 1))
-    assert torch.equal(weights(first), weights(again))
-    assert not torch.equal(weights(first), weights(other))
+def test_walk_policy_is_determined_by_seed(robot):
+    first, again, other = (train_for_updates(robot, 2, seed=seed) for seed in (0, 0, 1))
+    assert torch.equal(flatten_weights(first), flatten_weights(again))
+    assert not torch.equal(flatten_weights(first), flatten_weights(other))
 
 
 @pytest.mark.slow
-def test_trainer_learns_to_increase_reward(robot):
+def test_ppo_trainer_increases_reward(robot):
     # Less exploration noise and a short horizon show progress early; see tests/nightly for a
     # full run with the default settings.
     learn = LearnConfig(first_noise=0.5, discount=0.9, kl=0.03)
     records = []
-    trainer = Trainer(config(robots=64, steps=12, learn=learn), robot, records.append, threads=1)
+    trainer = Trainer(
+        make_config(robots=64, steps=12, learn=learn), robot, records.append, threads=1
+    )
     for _ in range(36):
         trainer.advance()
     # Without updates the mean is 0.18; with them it is 0.33 to 0.45, depending on the action noise.
     assert mean(record["reward"] for record in records[-12:]) > 0.26
 
 
-@pytest.mark.parametrize("changes", [{}, {"slopes": True, "randomise": VARIED}])
-def test_a_resumed_training_equals_an_unbroken_one_bit_for_bit(robot, changes, tmp_path):
+@pytest.mark.parametrize("changes", [{}, {"slopes": True, "randomise": ALL_RANDOMIZATIONS}])
+def test_resumed_ppo_training_matches_uninterrupted_bitwise(robot, changes, tmp_path):
 
     records = [], []
-    unbroken, broken = (Trainer(config(**changes), robot, log.append, threads=1) for log in records)
-    for trainer in (unbroken, broken):
-        # Clocks near the end: commands, pushes and episodes change while it trains.
-        trainer.environment._clock_N[:] = [990, 995, 240, 245, 488, 490, 740, 0]
+    uninterrupted, interrupted = (
+        Trainer(make_config(**changes), robot, log.append, threads=1) for log in records
+    )
+    for trainer in (uninterrupted, interrupted):
+        # Start near the interval boundaries, so that commands, pushes and resets all occur.
+        trainer.environment._episode_steps_N[:] = [990, 995, 240, 245, 488, 490, 740, 0]
     for _ in range(2):
-        unbroken.advance()
-        broken.advance()
-    save_checkpoint(tmp_path, broken.step, *broken.saved())
-    resumed = Trainer(config(**changes), robot, records[1].append, threads=1)
-    resumed.load(*load_checkpoint(tmp_path, broken.step))
+        uninterrupted.advance()
+        interrupted.advance()
+    save_checkpoint(tmp_path, interrupted.step, *interrupted.saved())
+    resumed = Trainer(make_config(**changes), robot, records[1].append, threads=1)
+    resumed.load(*load_checkpoint(tmp_path, interrupted.step))
     for _ in range(2):
-        unbroken.advance()
+        uninterrupted.advance()
         resumed.advance()
-    assert torch.equal(weights(unbroken), weights(resumed))
+    assert torch.equal(flatten_weights(uninterrupted), flatten_weights(resumed))
     assert records[0] == records[1]
 
 
 @pytest.mark.slow
-def test_robots_of_the_engine_for_gpus_learn_and_resume_as_others_do(monkeypatch, tmp_path):
+def test_ppo_trainer_on_warp_backend_matches_cpu_and_resumes(monkeypatch, tmp_path):
     pytest.importorskip("mujoco_warp")
     from mlscale.rl.robots.warp_physics import WarpPhysics
 
-    robot = read_robot(own_robot().xml)
-    robot.model.opt.iterations = robot.model.opt.ls_iterations = 20  # to the solver's end
-    changes = {"slopes": True, "randomise": VARIED, "samples": 8 * 6 * 2}
+    robot = parse_robot(own_robot().xml)
+    robot.model.opt.iterations = robot.model.opt.ls_iterations = 20  # let the solver converge
+    changes = {"slopes": True, "randomise": ALL_RANDOMIZATIONS, "samples": 8 * 6 * 2}
     records = {"cpu": [], "warp": [], "resumed": []}
-    own = Trainer(config(**changes), robot, records["cpu"].append, threads=1)
+    cpu_trainer = Trainer(make_config(**changes), robot, records["cpu"].append, threads=1)
     monkeypatch.setattr(
-        "mlscale.rl.walk.walkers.make_physics",
+        "mlscale.rl.walk.robot_batch.make_physics",
         lambda robot, num, device, threads: WarpPhysics(robot, num, device),
     )
-    ours = Trainer(config(**changes), robot, records["warp"].append)
-    for trainer in (own, ours):
-        trainer.environment._clock_N[:] = [990, 995, 240, 245, 488, 490, 740, 0]
+    warp_trainer = Trainer(make_config(**changes), robot, records["warp"].append)
+    for trainer in (cpu_trainer, warp_trainer):
+        trainer.environment._episode_steps_N[:] = [990, 995, 240, 245, 488, 490, 740, 0]
         trainer.advance()
-    check_alike(records["warp"][0], records["cpu"][0])
+    assert_records_close(records["warp"][0], records["cpu"][0])
 
-    save_checkpoint(tmp_path, ours.step, *ours.saved())
-    resumed = Trainer(config(**changes), robot, records["resumed"].append)
-    resumed.load(*load_checkpoint(tmp_path, ours.step))
-    ours.advance()
+    save_checkpoint(tmp_path, warp_trainer.step, *warp_trainer.saved())
+    resumed = Trainer(make_config(**changes), robot, records["resumed"].append)
+    resumed.load(*load_checkpoint(tmp_path, warp_trainer.step))
+    warp_trainer.advance()
     resumed.advance()
-    assert torch.equal(weights(ours), weights(resumed))
+    assert torch.equal(flatten_weights(warp_trainer), flatten_weights(resumed))
     assert records["warp"][1:] == records["resumed"]
-    own.load(*load_checkpoint(tmp_path, own.step))  # the other engine goes on from there too
-    own.advance()
-    check_alike(records["warp"][1], records["cpu"][1])
+    cpu_trainer.load(
+        *load_checkpoint(tmp_path, cpu_trainer.step)
+    )  # the CPU backend can resume it too
+    cpu_trainer.advance()
+    assert_records_close(records["warp"][1], records["cpu"][1])
 
 
-def check_alike(ours, theirs):
+def assert_records_close(actual, expected):
     for name in ("tracking", "reward", "falls", "torques"):
-        assert ours[name] == pytest.approx(theirs[name], rel=1e-3)
+        assert actual[name] == pytest.approx(expected[name], rel=1e-3)
 
 
-def test_a_gpu_is_taken_where_there_is_one_and_the_extra_for_it(monkeypatch):
+def test_resolve_sim_device_uses_cuda_only_with_gpu_extra(monkeypatch):
     engine = []
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: engine[0] if engine else None)
-    assert device_for("auto") == device_for("cpu") == "cpu"
+    assert resolve_sim_device("auto") == resolve_sim_device("cpu") == "cpu"
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    assert device_for("auto") == "cpu"
-    with pytest.raises(UserError, match="extra 'gpu'") as caught:
-        device_for("cuda")
+    assert resolve_sim_device("auto") == "cpu"
+    with pytest.raises(UserError, match="'gpu' extra") as caught:
+        resolve_sim_device("cuda")
     assert "mlscale[gpu]" in caught.value.hint
     engine.append("found")
-    assert device_for("auto") == device_for("cuda") == "cuda"
-    assert device_for("cpu") == "cpu"
+    assert resolve_sim_device("auto") == resolve_sim_device("cuda") == "cuda"
+    assert resolve_sim_device("cpu") == "cpu"
 
 
-def test_a_device_on_which_robots_do_not_move_is_refused():
-    with pytest.raises(UserError, match="do not move on mps"):
-        config(device="mps")
+def test_walk_config_rejects_mps_device():
+    with pytest.raises(UserError, match="--device mps"):
+        make_config(device="mps")
 
 
-def test_the_run_of_another_study_or_without_a_checkpoint_is_refused(tmp_path):
-    run = open_run("walk.train", config(), out=tmp_path / "run")
+def test_load_trained_policy_rejects_run_without_checkpoint(tmp_path):
+    run = open_run("walk.train", make_config(), out=tmp_path / "run")
     run.finish(Result(study="walk.train"))
     with pytest.raises(UserError, match="no checkpoint yet") as caught:
-        load_trained(tmp_path / "run")
+        load_trained_policy(tmp_path / "run")
     assert "runs resume" in caught.value.hint
 
 
-def test_a_batch_that_does_not_divide_into_the_robots_is_refused():
-    with pytest.raises(UserError, match="--batch 1000 does not divide into 128 robots") as caught:
+def test_walk_study_config_rejects_indivisible_batch_size():
+    with pytest.raises(UserError, match=r"--batch-size 1000 .* 128") as caught:
         StudyConfig(batch=1_000, split=(128, 500))
     assert "896" in caught.value.hint
 
 
-def test_the_steepest_slope_is_the_last_before_one_that_is_not_managed():
+def test_find_steepest_slope_stops_at_first_failed_slope():
     def row(slope, speed, fell=0.0):
         return {"slope_degrees": slope, "speed": speed, "fell": fell}
 
@@ -159,5 +165,5 @@ def test_the_steepest_slope_is_the_last_before_one_that_is_not_managed():
         row(15, 0.1),
         row(20, 0.4),
     ]
-    assert steepest(rows, 1, asked=0.5) == 10
-    assert steepest(rows, -1, asked=0.5) == 5
+    assert find_steepest_slope(rows, 1, commanded_speed=0.5) == 10
+    assert find_steepest_slope(rows, -1, commanded_speed=0.5) == 5

@@ -1,4 +1,4 @@
-"""A user's own function: taken as it is written, and refused in one line."""
+"""Tests of custom quality-diversity tasks given as `module:function`."""
 
 import sys
 from pathlib import Path
@@ -50,7 +50,7 @@ def _modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
 
 
-def go(task: str, **changes: Any) -> tuple[Result, Run]:
+def run_custom_task(task: str, **changes: Any) -> tuple[Result, Run]:
     settings = {
         "evaluations": 4_000,
         "batch": 400,
@@ -64,37 +64,41 @@ def go(task: str, **changes: Any) -> tuple[Result, Run]:
     return runs.run(config, run), run
 
 
-def test_numpy_and_torch_give_the_same_archive() -> None:
-    (one, run), (other, _) = go("with_numpy:solve"), go("with_torch:solve")
-    assert one.metrics["qd_score"].value == pytest.approx(other.metrics["qd_score"].value, rel=1e-3)
-    assert one.metrics["coverage"].value == 1.0
+def test_custom_task_scores_match_between_numpy_and_torch() -> None:
+    (with_numpy, run), (with_torch, _) = (
+        run_custom_task("with_numpy:solve"),
+        run_custom_task("with_torch:solve"),
+    )
+    assert with_numpy.metrics["qd_score"].value == pytest.approx(
+        with_torch.metrics["qd_score"].value, rel=1e-3
+    )
+    assert with_numpy.metrics["coverage"].value == 1.0
     assert run.notes == []
 
 
-def test_a_function_may_write_on_what_it_is_given() -> None:
-    result, _ = go("with_numpy:writes")
+def test_custom_task_may_modify_its_input_in_place() -> None:
+    result, _ = run_custom_task("with_numpy:writes")
     assert result.metrics["coverage"].value == 1 / 81
 
 
-def test_genes_and_descriptors_have_the_bounds_that_are_given() -> None:
+def test_custom_task_uses_given_gene_and_descriptor_bounds() -> None:
     ends = {"gene_bounds": (-2.0, 6.0), "bounds": (-2.0, 6.0, 2.0, 6.0)}
-    result, run = go("with_numpy:solve", **ends, offset=-4.0)
+    result, run = run_custom_task("with_numpy:solve", **ends, offset=-4.0)
     assert result.protocol["descriptors"] == ["descriptor 0, -2 to 6", "descriptor 1, 2 to 6"]
     assert result.metrics["coverage"].value == 1.0
-    assert "outside the bounds" in run.notes[0]
+    assert "out-of-bounds" in run.notes[0]
 
 
-def test_what_is_dropped_and_clipped_is_said_once() -> None:
-    _, run = go("with_numpy:some_nan")
-    assert run.notes == [
-        "1,000 of 4,000 solutions were dropped: their fitness or descriptors were no finite numbers"
-    ]
-    _, run = go("with_numpy:far", search="random")
+def test_dropped_and_clipped_solutions_produce_one_note() -> None:
+    _, run = run_custom_task("with_numpy:some_nan")
     (note,) = run.notes
-    assert "outside the bounds" in note
-    assert "wider --bounds" in note
-    _, run = go("with_numpy:solve", offset=0.0)
-    assert "fitness below 0" in run.notes[0]
+    assert "1,000 of 4,000 solutions were dropped" in note
+    _, run = run_custom_task("with_numpy:far", search="random")
+    (note,) = run.notes
+    assert "out-of-bounds" in note
+    assert "widen --bounds" in note
+    _, run = run_custom_task("with_numpy:solve", offset=0.0)
+    assert "fitness below the offset of 0" in run.notes[0]
 
 
 @pytest.mark.parametrize(
@@ -103,27 +107,29 @@ def test_what_is_dropped_and_clipped_is_said_once() -> None:
         ("with_numpy:all_nan", {}, "none of the first 400 solutions"),
         ("with_numpy:one_column", {}, r"fitness of shape \(400, 1\), expected \(400,\)"),
         ("with_numpy:three", {}, r"descriptors of shape \(400, 3\), expected \(400, 2\)"),
-        ("with_numpy:no_pair", {}, "returned a ndarray, and no pair"),
-        ("with_numpy:words", {}, "no numbers"),
+        ("with_numpy:no_pair", {}, "returned a ndarray; expected"),
+        ("with_numpy:words", {}, "non-numeric fitness"),
         ("with_numpy:raises", {}, "raised ValueError: legs must be longer"),
         ("with_numpy:number", {}, "no function 'number'"),
         ("with_numpy:solved", {}, "no function 'solved'"),
-        ("broken:solve", {}, "broken cannot be imported: ModuleNotFoundError"),
+        ("broken:solve", {}, "cannot import broken: ModuleNotFoundError"),
         ("with_numpy:solve", {"genes": None}, "--genes is required"),
-        ("with_numpy:solve", {"cells": "cvt:50"}, "how many descriptors"),
-        ("with_numpy:solve", {"bounds": (0.0, 1.0) * 3}, "3 pairs of numbers for 2 descriptors"),
-        ("with_numpy:solve", {"cells": "9999999,9999999"}, "cells take .* GB"),
-        ("with_numpy:solve", {"batch": 10**11, "evaluations": 10**12}, "--batch 100,000,000,000"),
-        ("with_numpy:solve", {"trust": False}, "code that the settings name"),
+        ("with_numpy:solve", {"cells": "cvt:50"}, "number of descriptors"),
+        ("with_numpy:solve", {"bounds": (0.0, 1.0) * 3}, "3 LOW,HIGH pairs for 2 descriptors"),
+        ("with_numpy:solve", {"cells": "9999999,9999999"}, "cells need .* GB"),
+        ("with_numpy:solve", {"batch": 10**11, "evaluations": 10**12}, "--batch-size 100,000"),
+        ("with_numpy:solve", {"trust": False}, "names custom code"),
         ("quadrupe", {}, "unknown task 'quadrupe'"),
     ],
 )
-def test_what_cannot_be_used_is_refused(task: str, changes: dict[str, Any], message: str) -> None:
+def test_custom_task_rejects_invalid_function_or_config(
+    task: str, changes: dict[str, Any], message: str
+) -> None:
     with pytest.raises(UserError, match=message):
-        go(task, **changes)
+        run_custom_task(task, **changes)
 
 
-def test_a_near_name_is_offered() -> None:
-    with pytest.raises(UserError) as found:
-        go("with_numpy:solved")
-    assert found.value.hint == "did you mean with_numpy:solve?"
+def test_unknown_task_function_suggests_closest_name() -> None:
+    with pytest.raises(UserError) as caught:
+        run_custom_task("with_numpy:solved")
+    assert caught.value.hint == "did you mean with_numpy:solve?"

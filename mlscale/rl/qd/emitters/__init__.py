@@ -1,0 +1,1 @@
+"""Emitters, which generate new solutions from an archive: MAP-Elites, CMA-ME and random search."""

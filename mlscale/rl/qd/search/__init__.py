@@ -1,1 +1,0 @@
-"""Where new solutions come from: a file for each search over the same archive."""
