@@ -1,3 +1,34 @@
-"""Studies of scale in machine learning, one command and one package per study."""
+"""Tools for studying scale in machine learning, with one package per study."""
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.lazy import lazy_exports
 
 __version__ = "0.1.0"
+
+__all__ = [
+    "Interrupted",
+    "Metric",
+    "MlscaleError",
+    "Result",
+    "RunResult",
+    "UserError",
+    "WorkFailed",
+    "__version__",
+    "load_result",
+    "run",
+]
+
+if TYPE_CHECKING:
+    from mlscale.api import RunResult, load_result, run
+    from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
+    from mlscale.core.results import Metric, Result
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "mlscale.api": ["RunResult", "load_result", "run"],
+            "mlscale.core.errors": ["Interrupted", "MlscaleError", "UserError", "WorkFailed"],
+            "mlscale.core.results": ["Metric", "Result"],
+        },
+    )

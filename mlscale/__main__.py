@@ -2,8 +2,8 @@
 
 import sys
 
-# Python puts the working directory first, which may be a run of somebody else's: nothing there may
-# stand for a module that mlscale imports.
+# Python puts the working directory first on sys.path. It may be an untrusted run directory, whose
+# files must not shadow the modules that mlscale imports.
 if not sys.flags.safe_path:
     sys.path.append(sys.path.pop(0))
 

@@ -1,4 +1,4 @@
-"""The root command, and the one place where errors become exit codes."""
+"""The CLI entry point, which converts exceptions to error messages and exit codes."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ import typer
 from typer.exceptions import TyperException
 
 import mlscale
-from mlscale.cli.groups import Root
+from mlscale.cli.groups import RootGroup
 from mlscale.core.errors import MlscaleError, UserError, nearest
 from mlscale.core.files import NO_ROOM
 from mlscale.core.safe_text import visible
 from mlscale.core.torchrun import LEADS_FIRST_S, torchrun_world
 
-READER_GONE = 128 + 13  # what a shell reports of a program that SIGPIPE ended
+SIGPIPE_EXIT_CODE = 128 + 13
 
 app = typer.Typer(
     name="mlscale",
-    cls=Root,
+    cls=RootGroup,
     no_args_is_help=True,
     add_completion=True,
     pretty_exceptions_enable=False,
@@ -43,44 +43,44 @@ def _print_version(value: bool) -> None:
 
 
 @app.callback()
-def root(
+def handle_global_options(
     version: Annotated[
         bool,
         typer.Option(
-            "--version", callback=_print_version, is_eager=True, help="Print the version."
+            "--version", callback=_print_version, is_eager=True, help="Print the version and exit."
         ),
     ] = False,
 ) -> None:
-    """Studies of scale in machine learning: one command group per study."""
+    """Study scale in machine learning, with one command group per study."""
 
 
 def main() -> None:
     """Run the command line and exit."""
-    sys.stdout = sys.stdout or io.StringIO()  # None when it came closed, as by >&-
+    sys.stdout = sys.stdout or io.StringIO()  # None if the stream was closed, e.g. with >&-.
     sys.stderr = sys.stderr or io.StringIO()
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # a bar that ASCII lacks is no reason to fail
+        sys.stdout.reconfigure(errors="replace")  # Do not fail on bar glyphs in an ASCII locale.
     code = run_command(sys.argv[1:])
     for stream in (sys.stdout, sys.stderr):
-        _flush_or_drop(stream)
-    _leave(code)
+        _flush_or_discard(stream)
+    _exit(code)
 
 
-def _leave(code: int) -> NoReturn:
-    """Exit, and before Python shuts down where threads of work that was cut short still run.
+def _exit(code: int) -> NoReturn:
+    """Exit the process, skipping interpreter shutdown if daemon threads survive a failure.
 
-    They would come back from a library into a Python that is no more, which aborts the process.
-    Objects in use are no garbage to look for: that would take up to a second behind the result.
+    A thread that returns from native code during shutdown would abort the process. `gc.freeze`
+    skips the final garbage collection, which can take up to a second.
     """
     gc.freeze()
-    if code and any(one.daemon for one in threading.enumerate()):
+    if code and any(thread.daemon for thread in threading.enumerate()):
         atexit._run_exitfuncs()
         os._exit(code)
     sys.exit(code)
 
 
-def _flush_or_drop(stream: TextIO) -> None:
-    """Write out what is buffered; what cannot be written must not fail again at exit."""
+def _flush_or_discard(stream: TextIO) -> None:
+    """Flush a stream. If that fails, redirect it so that it cannot fail again at exit."""
     try:
         stream.flush()
     except OSError:
@@ -88,40 +88,42 @@ def _flush_or_drop(stream: TextIO) -> None:
 
 
 def run_command(arguments: list[str]) -> int:
-    """Run one command line and return its exit code; errors are printed on stderr."""
+    """Run one command line, print any error to stderr, and return the exit code."""
     debug = "--debug" in arguments
     try:
         code: Any = app(arguments, prog_name="mlscale", standalone_mode=False)
         sys.stdout.flush()
         return code if isinstance(code, int) else 0
     except MlscaleError as error:
-        return _fail(error.message, error.hint, error.exit_code, debug=debug)
+        return _report_error(error.message, error.hint, error.exit_code, debug=debug)
     except TyperException as error:
-        if error.format_message().startswith("Usage:"):  # a group without a command
+        if error.format_message().startswith("Usage:"):  # A group was given without a command.
             sys.stderr.write(visible(error.format_message(), keep="\n") + "\n")
             return error.exit_code
-        return _fail(*_usage_message(error), error.exit_code, debug=debug)
+        return _report_error(*_format_usage_error(error), error.exit_code, debug=debug)
     except SystemExit as exit_:
-        if isinstance(exit_.__context__, BrokenPipeError):  # typer makes an exit of it
-            return READER_GONE
+        if isinstance(exit_.__context__, BrokenPipeError):  # Typer converts it to SystemExit.
+            return SIGPIPE_EXIT_CODE
         return exit_.code if isinstance(exit_.code, int) else 1
     except (KeyboardInterrupt, typer.Abort):
-        return _fail("interrupted", None, 130, debug=debug)
-    except Exception as error:  # noqa: BLE001 - the last resort
-        return _unforeseen(error, debug=debug)
+        return _report_error("interrupted", None, 130, debug=debug)
+    except Exception as error:  # noqa: BLE001 - top-level handler
+        return _report_unexpected_error(error, debug=debug)
 
 
-def _unforeseen(error: Exception, *, debug: bool) -> int:
-    """Tell apart a reader that has gone (as in `| head`), a full disk, and a bug."""
+def _report_unexpected_error(error: Exception, *, debug: bool) -> int:
+    """Return the exit code for a broken pipe (e.g. `| head`), a full disk, or a bug."""
     if isinstance(error, BrokenPipeError):
-        return READER_GONE
+        return SIGPIPE_EXIT_CODE
     if isinstance(error, OSError) and error.errno in NO_ROOM:
-        return _fail(str(error), "free some space, then run it again", 1, debug=debug)
+        return _report_error(
+            str(error), "free some disk space and run the command again", 1, debug=debug
+        )
     traceback.print_exc()
     return 1
 
 
-def _fail(message: str, hint: str | None, code: int, *, debug: bool) -> int:
+def _report_error(message: str, hint: str | None, code: int, *, debug: bool) -> int:
     world = torchrun_world()
     if world and world.local_rank and code == UserError.exit_code:
         time.sleep(LEADS_FIRST_S)
@@ -138,27 +140,27 @@ def _fail(message: str, hint: str | None, code: int, *, debug: bool) -> int:
     return code
 
 
-def _usage_message(error: TyperException) -> tuple[str, str | None]:
-    """Split typer's usage text into what is wrong and what would be right."""
-    from mlscale.cli.options import setting_without_flag
+def _format_usage_error(error: TyperException) -> tuple[str, str | None]:
+    """Convert a Typer usage error to a message and a hint."""
+    from mlscale.cli.options import find_config_only_key
 
     text = error.format_message().strip()
-    found = re.search(r"\s*\(?(Possible options|Did you mean):?\s*(?P<names>[^)?]+)[)?]*\s*$", text)
+    match = re.search(r"\s*\(?(Possible options|Did you mean):?\s*(?P<names>[^)?]+)[)?]*\s*$", text)
     context = getattr(error, "ctx", None)
     path = getattr(context, "command_path", "mlscale")
-    hint = f"`{path} --help` shows what there is"
+    hint = f"see `{path} --help`"
     callback = getattr(getattr(context, "command", None), "callback", None)
     config_type = getattr(callback, "config_type", object)
-    setting = setting_without_flag(config_type, getattr(error, "option_name", None) or "")
-    if found:
-        text = text[: found.start()]
-        names = re.findall(r"[-\w]+(?:\.[-\w]+)*", found["names"])
-        close = nearest(text.rpartition(" ")[2].strip("'"), names) or names[0]
-        hint = f"did you mean {close}? {hint}"
-    if setting:
-        hint = f"set {setting} in a --config file"
-    return _lower_first(text.rstrip(".")), hint
+    config_key = find_config_only_key(config_type, getattr(error, "option_name", None) or "")
+    if match:
+        text = text[: match.start()]
+        names = re.findall(r"[-\w]+(?:\.[-\w]+)*", match["names"])
+        suggestion = nearest(text.rpartition(" ")[2].strip("'"), names) or names[0]
+        hint = f"did you mean {suggestion}? {hint}"
+    if config_key:
+        hint = f"set {config_key} in a --config file"
+    return _lowercase_first_letter(text.rstrip(".")), hint
 
 
-def _lower_first(text: str) -> str:
+def _lowercase_first_letter(text: str) -> str:
     return text[:1].lower() + text[1:]

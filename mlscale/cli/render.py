@@ -1,4 +1,4 @@
-"""Consoles, progress and JSON: the result on stdout, everything else on stderr."""
+"""Console output. Results go to stdout; progress, notes and errors go to stderr."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ if TYPE_CHECKING:
     from rich.console import ConsoleOptions, RenderableType
     from rich.segment import Segment
 
-LINE_EVERY_S = 15.0
-PIPE_WIDTH = 1000  # tables take what they need, and no line of a pipe is folded
-WHOLE_BELOW = 1_000_000  # larger counts are written as in 20.5M, to leave room for words
+PROGRESS_LINE_INTERVAL_S = 15.0
+PIPE_WIDTH = 1000  # Wide enough that piped output is never wrapped.
+MIN_ABBREVIATED_COUNT = 1_000_000  # Larger counts are printed as e.g. 20.5M.
 
 
 class PlainConsole(Console):
-    """A console whose text is text: control characters in it are shown, not obeyed."""
+    """A console that escapes control characters instead of sending them to the terminal."""
 
     def render_str(self, text: str, **options: Any) -> Text:
-        """Return text to draw, for all that is given as a string."""
+        """Convert a string to `Text`, with control characters escaped."""
         return super().render_str(visible(text, keep="\n\t"), **options)
 
     def render(
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterable[Segment]:
-        """Draw anything; what was made a `Text` before has not been through `render_str`."""
+        """Render an object, also escaping `Text` instances, which bypass `render_str`."""
         if isinstance(renderable, Text) and not renderable.plain.isprintable():
-            shown = visible(renderable.plain, keep="\n\t")
-            if shown != renderable.plain:
+            escaped = visible(renderable.plain, keep="\n\t")
+            if escaped != renderable.plain:
                 renderable = Text(
-                    shown,
+                    escaped,
                     style=renderable.style,
                     justify=renderable.justify,
                     overflow=renderable.overflow,
@@ -53,9 +53,9 @@ class PlainConsole(Console):
 
 
 def make_console(*, stderr: bool = False) -> Console:
-    """Return a console that draws at the terminal's width, or plainly into a pipe.
+    """Create a console that wraps at the terminal width, but does not wrap piped output.
 
-    It takes text as it is: brackets and colons in names are neither markup nor emoji.
+    Markup and emoji codes are disabled, so brackets and colons in names are printed literally.
     """
     stream = sys.stderr if stderr else sys.stdout
     width = None if stream.isatty() else PIPE_WIDTH
@@ -69,79 +69,83 @@ def print_document(document: Mapping[str, Any]) -> None:
 
 
 def print_error(message: str, hint: str | None) -> None:
-    """Print an error, and the way out, on stderr; when nobody reads it, the exit code tells."""
+    """Print an error and its hint to stderr, ignoring write failures."""
     with contextlib.suppress(OSError):
-        sys.stderr.write(f"error: {in_one_line(message)}\n")
+        sys.stderr.write(f"error: {to_single_line(message)}\n")
         if hint:
-            sys.stderr.write(f"hint: {in_one_line(hint)}\n")
+            sys.stderr.write(f"hint: {to_single_line(hint)}\n")
 
 
-def in_one_line(text: str) -> str:
-    """Return text for one line of a terminal, whatever is in names that it holds."""
+def to_single_line(text: str) -> str:
+    """Collapse line breaks and escape control characters."""
     return visible(re.sub(r"\s*\n\s*", " ", text.strip()))
 
 
 class TerminalReporter:
-    """Draws a run's progress: a bar on a terminal, now and then a line elsewhere.
+    """Prints notes and progress: a progress bar on a terminal, and periodic lines otherwise.
 
     Args:
-        quiet: Draw nothing.
-        plain: Lines even on a terminal.
+        quiet: Print nothing.
+        plain: Print lines instead of a progress bar, even on a terminal.
     """
 
     def __init__(self, *, quiet: bool, plain: bool) -> None:
         self._quiet = quiet
         self._console = make_console(stderr=True)
         self._bar: Progress | None = None
-        self._draws_bar = sys.stderr.isatty() and not plain and not quiet
+        self._use_bar = sys.stderr.isatty() and not plain and not quiet
         self._last_line_s = time.monotonic()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Remove the progress bar."""
         if self._bar is not None:
             self._bar.stop()
             self._bar = None
 
     def note(self, text: str) -> None:
-        """Print one sentence about something skipped, defaulted or lost."""
+        """Print a one-line note, e.g. about a skipped input or a chosen default."""
         if not self._quiet:
-            self._console.print(f"note: {in_one_line(text)}")
+            self._console.print(f"note: {to_single_line(text)}")
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Show how far the work is."""
+        """Report that `done` of `total` units of work are complete."""
         if self._quiet:
             return
-        text = in_one_line(text)
-        if self._draws_bar:
-            self._draw(done, total, text)
-        elif time.monotonic() - self._last_line_s >= LINE_EVERY_S:
+        text = to_single_line(text)
+        if self._use_bar:
+            self._update_bar(done, total, text)
+        elif time.monotonic() - self._last_line_s >= PROGRESS_LINE_INTERVAL_S:
             self._last_line_s = time.monotonic()
-            self._console.print(f"{_share(done, total) if total else f'{done:,.0f}'} {text}")
+            self._console.print(f"{_format_count(done, total) if total else f'{done:,.0f}'} {text}")
 
-    def _draw(self, done: float, total: float | None, text: str) -> None:
-        share = _share(done, total)
+    def _update_bar(self, done: float, total: float | None, text: str) -> None:
+        count = _format_count(done, total)
         if self._bar is None:
             self._bar = Progress(
                 BarColumn(bar_width=20),
-                TextColumn("{task.fields[share]}"),
+                TextColumn("{task.fields[count]}"),
                 TextColumn("{task.description}", markup=False),
                 TimeRemainingColumn(),
                 console=self._console,
                 transient=True,
             )
             self._bar.start()
-            self._bar.add_task(text, total=total, share=share)
+            self._bar.add_task(text, total=total, count=count)
         self._bar.update(
-            self._bar.task_ids[0], completed=done, total=total, description=text, share=share
+            self._bar.task_ids[0], completed=done, total=total, description=text, count=count
         )
 
 
-def _share(done: float, total: float | None) -> str:
-    """Return how much is done of what, as in 3/7 or 100M/737M."""
+def _format_count(done: float, total: float | None) -> str:
+    """Format progress as e.g. 3/7 or 100M/737M."""
     if total is None:
         return f"{done:,.0f}/?"
-    if total < WHOLE_BELOW:
+    if total < MIN_ABBREVIATED_COUNT:
         return f"{done:,.0f}/{total:,.0f}"
     return f"{compact(done)}/{compact(total)}"

@@ -1,8 +1,8 @@
-"""Frozen dataclasses as configuration: field metadata, bounds, strict reading, replaying.
+"""Configuration dataclasses: field declarations, validation and JSON serialization.
 
-A study's `config.py` declares frozen dataclasses whose fields come from `opt`. The command
-line turns them into flags (`mlscale.cli.options`), and `from_dict` reads them back from a
-run's `config.json`. Standard library only: this is imported by `--help`.
+A study's `config.py` declares frozen dataclasses whose fields are created with `opt`. The CLI turns
+the fields into flags, and `from_dict` restores a configuration from a run's `config.json`. This
+module is imported by `--help`, so it depends on the standard library only.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ T = TypeVar("T", bound="DataclassInstance")
 
 REQUIRED: Any = dataclasses.MISSING
 
-_SHORT = reprlib.Repr()  # a file may hold anything, and an error is one line
-_SHORT.maxstring = _SHORT.maxother = 80
-_SHORT.maxlong = 500
+_SHORT_REPR = reprlib.Repr()  # Keeps errors on one line, whatever a config file contains.
+_SHORT_REPR.maxstring = _SHORT_REPR.maxother = 80
+_SHORT_REPR.maxlong = 500
 
 
 def opt(
     default: Any = REQUIRED,
     *,
-    help: str,  # noqa: A002 - the field's own word
+    help: str,  # noqa: A002 - matches argparse
     ge: float | None = None,
     gt: float | None = None,
     le: float | None = None,
@@ -52,19 +52,19 @@ def opt(
     """Declare a configuration field.
 
     Args:
-        default: The value when nothing is given; leave it out for a required field.
-        help: One line for `--help`, without the default.
-        ge: Smallest legal value.
-        gt: Value that must be exceeded.
-        le: Largest legal value.
-        argument: Whether the command line takes it by position instead of by flag.
-        metavar: What `--help` shows in place of the value.
+        default: Default value. Omit it to make the field required.
+        help: Description for `--help`, without the default value.
+        ge: Inclusive lower bound.
+        gt: Exclusive lower bound.
+        le: Inclusive upper bound.
+        argument: Whether the field is a positional argument instead of a flag.
+        metavar: Placeholder for the value in `--help`.
         cli_name: Flag name shown in help, e.g. "batch-size". The field name remains an alias.
         section: Heading under which `--help` lists the flag.
-        may_change: Whether a resumed run may have another value: budgets, devices, workers.
-        flag: Whether the command line offers it; what it does not is set by presets and --config.
-        found: Returns the value where the surroundings have one, or None; presets give way to it,
-            what the user sets does not.
+        may_change: Whether the value may differ when a run is resumed, e.g. a budget or a device.
+        flag: Whether the field has a flag. If not, only presets and `--config` can set it.
+        found: Detects the value in the environment, or returns None. A detected value overrides
+            presets, but not explicit options.
     """
     metadata = {
         "help": help,
@@ -83,30 +83,43 @@ def opt(
 
 
 class BadValue(UserError):
-    """A setting whose value is not among those declared.
+    """A configuration value is out of bounds or is not one of the declared choices.
 
     Args:
-        path: The names of the setting and of those that hold it, outermost first.
-        complaint: What is wrong, to follow the name.
-        hint: What would be right.
-        has_flag: Whether the command line offers it.
+        path: Name of the invalid field, preceded by the names of the fields that contain it.
+        problem: Description of the problem, which follows the option's name in the message.
+        hint: How to fix the problem.
+        has_flag: Whether the field can be set on the command line.
+        cli_name: The field's flag name, if it differs from its config key.
     """
 
     def __init__(
-        self, path: tuple[str, ...], complaint: str, hint: str | None = None, *, has_flag: bool
+        self,
+        path: tuple[str, ...],
+        problem: str,
+        hint: str | None = None,
+        *,
+        has_flag: bool,
+        cli_name: str | None = None,
     ) -> None:
-        name = ".".join(path)
-        super().__init__(f"{flag_name(name) if has_flag else name} {complaint}", hint)
-        self._path, self._complaint, self._has_flag = path, complaint, has_flag
+        key = ".".join(path)
+        super().__init__(f"{flag_name(cli_name or key) if has_flag else key} {problem}", hint)
+        self._path, self._problem = path, problem
+        self._has_flag, self._cli_name = has_flag, cli_name
 
     def __reduce__(self) -> tuple[type[UserError], tuple[str, str | None]]:
-        """Pickle as what the user sees."""
+        """Pickle as a plain `UserError` with the same message and hint."""
         return UserError, (self.message, self.hint)
 
-    def within(self, field: dataclasses.Field[Any]) -> BadValue:
-        """Return the same error, seen from the configuration that holds this one in a field."""
-        has_flag = self._has_flag and field.metadata.get("flag", True)
-        return BadValue((field.name, *self._path), self._complaint, self.hint, has_flag=has_flag)
+    def nested_in(self, parent: dataclasses.Field[Any]) -> BadValue:
+        """Return the same error with the option's name qualified by a parent field."""
+        return BadValue(
+            (parent.name, *self._path),
+            self._problem,
+            self.hint,
+            has_flag=self._has_flag and parent.metadata.get("flag", True),
+            cli_name=self._cli_name,
+        )
 
 
 @functools.cache
@@ -116,10 +129,10 @@ def field_types(config_type: type) -> dict[str, Any]:
 
 
 def check_fields(config: DataclassInstance) -> None:
-    """Check every field of `config`, and each item of its tuples, against what was declared.
+    """Validate every field of `config`, including tuple items, against its bounds and choices.
 
     Raises:
-        BadValue: A value lies outside its bounds, is not finite, or is not one of its choices.
+        BadValue: If a value is out of bounds, is not finite, or is not a valid choice.
     """
     for field in dataclasses.fields(config):
         annotation, value = field_types(type(config))[field.name], getattr(config, field.name)
@@ -132,26 +145,29 @@ def check_fields(config: DataclassInstance) -> None:
                 _check_bounds(field, item)
 
 
-def _bad(field: dataclasses.Field[Any], complaint: str, hint: str | None = None) -> BadValue:
-    return BadValue((field.name,), complaint, hint, has_flag=field.metadata.get("flag", True))
+def _make_field_error(
+    field: dataclasses.Field[Any], problem: str, hint: str | None = None
+) -> BadValue:
+    has_flag, cli_name = field.metadata.get("flag", True), field.metadata.get("cli_name")
+    return BadValue((field.name,), problem, hint, has_flag=has_flag, cli_name=cli_name)
 
 
 def _check_bounds(field: dataclasses.Field[Any], value: float) -> None:
     if isinstance(value, float) and not math.isfinite(value):
-        raise _bad(field, f"must be a finite number, got {value}")
+        raise _make_field_error(field, f"must be a finite number, got {value}")
     checks = (
         ("ge", "at least", operator.ge),
-        ("gt", "more than", operator.gt),
+        ("gt", "greater than", operator.gt),
         ("le", "at most", operator.le),
     )
-    for key, words, holds in checks:
+    for key, description, compare in checks:
         limit = field.metadata.get(key)
-        if limit is not None and not holds(value, limit):
-            raise _bad(field, f"must be {words} {limit}, got {value}")
+        if limit is not None and not compare(value, limit):
+            raise _make_field_error(field, f"must be {description} {limit}, got {value}")
 
 
 def choices_of(annotation: Any) -> tuple[Any, ...]:
-    """Return the choices of a Literal, or of a tuple of them or one that may be None; else ()."""
+    """Return the choices of a `Literal` annotation, which may be optional or a tuple item type."""
     annotation = without_none(annotation)
     if typing.get_origin(annotation) is tuple:
         annotation = typing.get_args(annotation)[0]
@@ -160,99 +176,117 @@ def choices_of(annotation: Any) -> tuple[Any, ...]:
 
 def _check_choice(field: dataclasses.Field[Any], choices: tuple[Any, ...], value: Any) -> None:
     if choices and value not in choices:
-        listed = [str(choice) for choice in choices]
-        close = nearest(str(value), listed)
-        raise _bad(
+        choice_names = [str(choice) for choice in choices]
+        suggestion = nearest(str(value), choice_names)
+        raise _make_field_error(
             field,
-            f"cannot be {_SHORT.repr(value)}",
-            (f"did you mean {close!r}? " if close else "") + f"choices: {', '.join(listed)}",
+            f"cannot be {_SHORT_REPR.repr(value)}",
+            (f"did you mean {suggestion!r}? " if suggestion else "")
+            + f"choices: {', '.join(choice_names)}",
         )
 
 
 def flag_name(field_name: str) -> str:
-    """Return the flag of a field: `frames_per_s` gives `--frames-per-s`, `a.b` gives `--a.b`."""
+    """Return the flag that spells a config key, e.g. `--learn.n-step` for `learn.n_step`."""
     return "--" + field_name.replace("_", "-")
 
 
+def get_display_name(field: dataclasses.Field[Any], prefix: str = "") -> str:
+    """Return the flag, or for a positional argument the placeholder, that `--help` shows.
+
+    Args:
+        field: A field declared with `opt`.
+        prefix: Dotted path of the nested configuration that contains the field, e.g. "learn.".
+    """
+    if field.metadata.get("argument"):
+        return str(field.metadata.get("metavar") or field.name.upper())
+    return flag_name(field.metadata.get("cli_name") or prefix + field.name)
+
+
+def is_required(field: dataclasses.Field[Any]) -> bool:
+    """Return whether a dataclass field has no default."""
+    return field.default is field.default_factory is REQUIRED
+
+
 def to_dict(config: DataclassInstance) -> dict[str, Any]:
-    """Return `config` as JSON-ready values, nested dataclasses as nested dictionaries."""
-    return {field.name: _plain(getattr(config, field.name)) for field in dataclasses.fields(config)}
+    """Convert a configuration to a JSON-serializable dictionary, recursively."""
+    return {
+        field.name: _to_json_value(getattr(config, field.name))
+        for field in dataclasses.fields(config)
+    }
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return to_dict(value)
     if isinstance(value, Path):
         return str(value)
     if isinstance(value, tuple | list):
-        return [_plain(item) for item in value]
+        return [_to_json_value(item) for item in value]
     return value
 
 
 def with_defaults(config_type: type, values: typing.Mapping[str, Any]) -> dict[str, Any]:
-    """Return stored settings with the default of each one that they lack, nested ones included.
+    """Fill in the default of every field that a stored configuration lacks, recursively.
 
-    What an older version stored says nothing of settings that came later, and it worked as
-    their defaults do.
-
-    Args:
-        config_type: The dataclass whose settings they are.
-        values: Plain values, as `to_dict` gave them once.
+    A run stored by an older version has no value for fields that were added later, and it behaved
+    as their defaults do.
     """
     filled = dict(values)
     for field in dataclasses.fields(config_type):
         if field.default is not REQUIRED:
-            default = _plain(field.default)
-            filled[field.name] = _over(default, filled.get(field.name, default))
+            default = _to_json_value(field.default)
+            filled[field.name] = _merge_over_default(default, filled.get(field.name, default))
     return filled
 
 
-def _over(default: Any, value: Any) -> Any:
-    """Return `value`; where it and the default are settings by name, with those that it lacks."""
+def _merge_over_default(default: Any, value: Any) -> Any:
+    """Return `value`, with missing dictionary keys filled in from `default`, recursively."""
     if isinstance(default, dict) and isinstance(value, dict):
-        return {**default, **{name: _over(default.get(name), one) for name, one in value.items()}}
+        return {
+            **default,
+            **{name: _merge_over_default(default.get(name), item) for name, item in value.items()},
+        }
     return value
 
 
 def from_dict(config_type: type[T], values: typing.Mapping[str, Any], *, where: str) -> T:
-    """Build a config from `values`, refusing unknown keys and wrong types.
-
-    Settings that are not there, also of a nested configuration, have their defaults.
+    """Build a configuration from JSON values, using defaults for missing fields.
 
     Args:
         config_type: The dataclass to build.
-        values: Plain values as `to_dict` or a JSON file gives them.
-        where: What is being read, for the error, as in a file's path.
+        values: Values as returned by `to_dict` or read from a JSON file.
+        where: Source of the values for error messages, e.g. a file path.
 
     Raises:
-        UserError: A key is unknown, a required one is missing, or a value has another type.
+        UserError: If a key is unknown, a required key is missing, or a value has the wrong type.
     """
     hints = field_types(config_type)
     for key in values:
         if key not in hints:
-            close = nearest(key, hints)
+            suggestion = nearest(key, hints)
             raise UserError(
                 f"{where}: unknown key {key!r}",
-                f"did you mean {close!r}?" if close else f"keys: {', '.join(hints)}",
+                f"did you mean {suggestion!r}?" if suggestion else f"keys: {', '.join(hints)}",
             )
-    given: dict[str, Any] = {}
+    kwargs: dict[str, Any] = {}
     for field in dataclasses.fields(config_type):
         key = field.name
         if key in values:
             value = values[key]
             if dataclasses.is_dataclass(field.default):
-                value = _over(_plain(field.default), value)
+                value = _merge_over_default(_to_json_value(field.default), value)
             try:
-                given[key] = _coerce(value, hints[key], f"{where}: {key}")
+                kwargs[key] = _coerce(value, hints[key], f"{where}: {key}")
             except BadValue as error:
-                raise error.within(field) from None
-        elif field.default is field.default_factory is REQUIRED:
+                raise error.nested_in(field) from None
+        elif is_required(field):
             raise UserError(f"{where}: missing key {key!r}")
-    return config_type(**given)
+    return config_type(**kwargs)
 
 
 def without_none(annotation: Any) -> Any:
-    """Return T for `T | None`, and any other annotation as it is."""
+    """Return `T` for `T | None`, and any other annotation unchanged."""
     if typing.get_origin(annotation) in (types.UnionType, typing.Union):
         (inner,) = [arg for arg in typing.get_args(annotation) if arg is not type(None)]
         return inner
@@ -260,20 +294,20 @@ def without_none(annotation: Any) -> Any:
 
 
 def _coerce(value: Any, annotation: Any, where: str) -> Any:
-    """Turn a JSON value into what `annotation` asks for, or raise UserError."""
+    """Convert a JSON value to the annotated type, or raise `UserError`."""
     if value is None and type(None) in typing.get_args(annotation):
         return None
     annotation = without_none(annotation)
     origin, args = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is Literal:
-        return value  # `check_fields` knows the choices and the near misses
+        return value  # `check_fields` validates choices and suggests close matches.
     if origin is tuple:
         if not isinstance(value, list | tuple):
-            raise UserError(f"{where} must be a list, got {_SHORT.repr(value)}")
+            raise UserError(f"{where} must be a list, got {_SHORT_REPR.repr(value)}")
         return tuple(_coerce(item, args[0], where) for item in value)
     if dataclasses.is_dataclass(annotation) and isinstance(annotation, type):
         if not isinstance(value, dict):
-            raise UserError(f"{where} must be an object, got {_SHORT.repr(value)}")
+            raise UserError(f"{where} must be an object, got {_SHORT_REPR.repr(value)}")
         return from_dict(annotation, value, where=where)
     return _coerce_scalar(value, annotation, where)
 
@@ -282,23 +316,22 @@ def _coerce_scalar(value: Any, annotation: Any, where: str) -> Any:
     if annotation is Path and isinstance(value, str):
         return Path(value)
     if annotation is float and isinstance(value, int) and not isinstance(value, bool):
-        with contextlib.suppress(OverflowError):  # refused below, as no float
+        with contextlib.suppress(OverflowError):  # An int that overflows is rejected below.
             value = float(value)
     if not isinstance(value, annotation) or (isinstance(value, bool) and annotation is not bool):
-        raise UserError(f"{where} must be {annotation.__name__}, got {_SHORT.repr(value)}")
+        raise UserError(f"{where} must be {annotation.__name__}, got {_SHORT_REPR.repr(value)}")
     return value
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Seeded:
-    """The one setting every command has.
+    """Base class of all command configurations.
 
-    Args:
-        seed: Seed of every random draw; recorded with the result also where nothing is drawn.
+    The seed is recorded in the result even if the command uses no randomness.
     """
 
-    seed: int = opt(0, help="Seed of every random draw.", ge=0)
+    seed: int = opt(0, help="Seed for all random number generators.", ge=0)
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the configuration."""
         check_fields(self)

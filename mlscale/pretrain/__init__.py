@@ -14,3 +14,16 @@ equal text as the unit of batches and schedules, and the comparison by likelihoo
 Not known: the full text of the 2024 study was not at hand, so neither its four model sizes nor the
 names and details of its variants are claimed here.
 """
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.lazy import lazy_exports
+
+__all__ = ["load_trained", "load_tuned"]
+
+if TYPE_CHECKING:
+    from mlscale.pretrain.trained import load_trained, load_tuned
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__, {"mlscale.pretrain.trained": ["load_trained", "load_tuned"]}
+    )

@@ -17,3 +17,16 @@ Hadamard matrix here are random orthogonal ones.
 Not known: the papers' calibration texts and checkpoints were not available, so no table of theirs
 is recomputed.
 """
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.lazy import lazy_exports
+
+__all__ = ["load_quantized"]
+
+if TYPE_CHECKING:
+    from mlscale.quant.runtime.restore import load_quantized
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__, {"mlscale.quant.runtime.restore": ["load_quantized"]}
+    )

@@ -17,3 +17,23 @@ own order differs from run to run.
 
 Not known: the full text of the 2024 study was not at hand, so no table of it is quoted.
 """
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.lazy import lazy_exports
+
+__all__ = ["Flota", "load_tokenizer", "open_ids"]
+
+if TYPE_CHECKING:
+    from mlscale.tokenize.encoding.flota import Flota
+    from mlscale.tokenize.encoding.reader import open_ids
+    from mlscale.tokenize.tokenizer.loading import load_tokenizer
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "mlscale.tokenize.encoding.flota": ["Flota"],
+            "mlscale.tokenize.encoding.reader": ["open_ids"],
+            "mlscale.tokenize.tokenizer.loading": ["load_tokenizer"],
+        },
+    )

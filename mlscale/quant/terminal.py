@@ -1,21 +1,24 @@
-"""Terminal tables of `mlscale quant quantize` and `diff`, from result documents alone."""
+"""Terminal summaries of `mlscale quant quantize` and `mlscale quant diff`."""
 
 from __future__ import annotations
 
 import textwrap
 from typing import TYPE_CHECKING, Any
 
-from mlscale.cli.tables import PLAIN, named_table
 from mlscale.core.report.numbers import counted, percent
+from mlscale.core.summary import (
+    Document,
+    StyledText,
+    SummaryBlock,
+    named_table,
+    to_plain_text,
+)
 from mlscale.quant.loading.words import amount, listed
 from mlscale.quant.probe.report.identification import describe_identification
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
-    from rich.console import Console
-
-Document = dict[str, Any]
 Row = dict[str, Any]
 WORST = 10
 NAMED = 3
@@ -37,32 +40,32 @@ def describe_examples(kind: str, num_tokens: int, num_examples: int) -> str:
     )
 
 
-def draw_identification(protocol: Row, console: Console) -> None:
+def summarize_identification(protocol: Row) -> Iterator[SummaryBlock]:
     """Print what was inferred about the checkpoint, and how."""
     for line in describe_identification(protocol.get("identification") or {}):
-        console.print(textwrap.fill(line, WIDTH, subsequent_indent="  ", break_on_hyphens=False))
+        yield textwrap.fill(line, WIDTH, subsequent_indent="  ", break_on_hyphens=False)
 
 
-def draw_quantize(document: Document, console: Console) -> None:
-    """Draw sizes, what both models' outputs differ by, and the worst matrices."""
+def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize sizes, what both models' outputs differ by, and the worst matrices."""
     tables, metrics, protocol = document["tables"], document["metrics"], document["protocol"]
     if "layers" not in tables:
         return
     before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
-    console.print(
+    yield (
         f"{protocol['model']} under {protocol['scheme']}: {amount(before)} in float32, "
         f"{amount(after)} now ({100 * after / before:.0f} %)"
     )
-    draw_identification(protocol, console)
+    yield from summarize_identification(protocol)
     stay = [*tables["kept"], *tables["heads"]]
-    console.print(
+    yield (
         f"{len(tables['layers'])} matrices quantised"
         + (f"; in 16 bit: {listed(stay, NAMED)}" if stay else "")
     )
-    _draw_against_exact(document, console)
+    yield from _summarize_against_exact(document)
     if tables.get("task"):
-        console.print(_draw_task(tables["task"]))
-    console.print()
+        yield _describe_task(tables["task"])
+    yield ""
     titles = ["worst matrices", "inputs", "outputs", "weight, dB"]
     rows = [
         [
@@ -73,18 +76,18 @@ def draw_quantize(document: Document, console: Console) -> None:
         ]
         for row in tables["layers"][:WORST]
     ]
-    console.print(named_table(console, titles, rows))
-    console.print("dB: signal to noise of the weight itself")
+    yield named_table(titles, rows)
+    yield "dB: signal to noise of the weight itself"
     if document["artifacts"]:
-        console.print()
-        _draw_export(protocol.get("format", "mlscale"), tables.get("verification"), console)
+        yield ""
+        yield from _summarize_export(protocol.get("format", "mlscale"), tables.get("verification"))
     if findings := tables.get("severe_degradation"):
-        _draw_degradation(findings, console)
+        yield from _summarize_degradation(findings)
 
 
 LOAD_INSTRUCTIONS = {
-    "mlscale": "saved in model/ of the run; load it with load_quantized() from "
-    "mlscale.quant.runtime.restore, or with from_pretrained(..., trust_remote_code=True)",
+    "mlscale": "saved in model/ of the run; load it with "
+    "mlscale.quant.load_quantized(), or with from_pretrained(..., trust_remote_code=True)",
     "compressed-tensors": "saved in model/ of the run; load it with from_pretrained() (needs "
     "compressed-tensors) or with load_quantized()",
     "gguf": "saved as model/model.gguf of the run, for llama.cpp and compatible runtimes",
@@ -92,7 +95,7 @@ LOAD_INSTRUCTIONS = {
 WIDTH = 80
 
 
-def _draw_export(form: str, verification: Row | None, console: Console) -> None:
+def _summarize_export(form: str, verification: Row | None) -> Iterator[SummaryBlock]:
     """Print where the export is, and which loaders reproduced the in-memory model."""
     lines = [LOAD_INSTRUCTIONS[form]]
     if verification is not None:  # older results have none
@@ -109,18 +112,18 @@ def _draw_export(form: str, verification: Row | None, console: Console) -> None:
         if verification.get("vllm", {}).get("meets_requirements"):
             lines.append("layer schemes meet the requirements for vLLM (vLLM was not run)")
     for line in lines:
-        console.print(textwrap.fill(line, WIDTH, subsequent_indent="  ", break_on_hyphens=False))
+        yield textwrap.fill(line, WIDTH, subsequent_indent="  ", break_on_hyphens=False)
 
 
-def _draw_degradation(findings: list[str], console: Console) -> None:
-    console.print()
-    console.print("WARNING: severe degradation compared with the original model", style="bold red")
+def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
+    yield ""
+    yield StyledText("WARNING: severe degradation compared with the original model", "bold red")
     for finding in findings:
-        console.print(f"  {finding}", style="red")
-    console.print("Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`.")
+        yield StyledText(f"  {finding}", "red")
+    yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 
 
-def _draw_task(tried: Row) -> str:
+def _describe_task(tried: Row) -> str:
     """Return what a task found before and after, in words."""
     show = _percent if tried["measured"] == "accuracy" else "{:.4g}".format
     change = f"{100 * tried['change']:+.2g} {'points' if tried['measured'] == 'accuracy' else '%'}"
@@ -136,7 +139,7 @@ def _percent(share: float) -> str:
     return f"{100 * share:.1f} %"
 
 
-def _draw_against_exact(document: Document, console: Console) -> None:
+def _summarize_against_exact(document: Document) -> Iterator[SummaryBlock]:
     row, protocol = document["tables"]["model"], document["protocol"]
     if row is None:
         return
@@ -144,10 +147,10 @@ def _draw_against_exact(document: Document, console: Console) -> None:
     examples = describe_examples(
         compared["kind"], compared["num_tokens"], compared.get("examples", 0)
     )
-    console.print(f"against float32 on {examples}:")
-    console.print(f"  {_changes_in_words(row)}")
+    yield f"against float32 on {examples}:"
+    yield f"  {_changes_in_words(row)}"
     if nearest := document["tables"].get("nearest"):
-        console.print(f"  rounded to nearest instead of GPTQ: {_changes_in_words(nearest)}")
+        yield f"  rounded to nearest instead of GPTQ: {_changes_in_words(nearest)}"
 
 
 def _changes_in_words(row: Row) -> str:
@@ -174,32 +177,32 @@ def _scores_in_words(row: Document) -> str:
     return f"scores off by {row['score_error']:.2g}{beside} (root mean squares)"
 
 
-def draw_diff(document: Document, console: Console) -> None:
-    """Draw the most changed tensors or matrices, and what changed altogether."""
+def summarize_diff(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the most changed tensors or matrices, and what changed altogether."""
     if "tensors" in document["tables"]:
-        _draw_tensors(document, console)
+        yield from _summarize_tensors(document)
     elif "layers" in document["tables"]:
-        _draw_probes(document, console)
+        yield from _summarize_probes(document)
 
 
-def _draw_tensors(document: Document, console: Console) -> None:
+def _summarize_tensors(document: Document) -> Iterator[SummaryBlock]:
     metrics, rows = document["metrics"], document["tables"]["tensors"]
     counts = {
         name: int(metrics[name]["value"])
         for name in ("same", "changed", "reshaped", "removed", "added")
     }
-    console.print(", ".join(f"{number:,} {name}" for name, number in counts.items() if number))
+    yield ", ".join(f"{number:,} {name}" for name, number in counts.items() if number)
     whole = metrics["relative_change"]["value"]
     if whole is not None:
-        console.print(f"all that both have, as one: {_of_norm(whole)} of the first's norm")
+        yield f"all that both have, as one: {_of_norm(whole)} of the first's norm"
     shown = [row for row in rows if row["status"] != "same"][: document["config"]["rows"]]
     if not shown:
         return
-    console.print()
+    yield ""
     titles = ["tensor", "change", "dB", "largest", ""]
     cells = [[row["name"], *_tensor_cells(row)] for row in shown]
-    console.print(named_table(console, titles, cells))
-    console.print("change: of the norm; dB: the same as signal to noise")
+    yield named_table(titles, cells)
+    yield "change: of the norm; dB: the same as signal to noise"
 
 
 def _tensor_cells(row: Row) -> list[str]:
@@ -228,7 +231,7 @@ def _shape(shape: list[int]) -> str:
     return " x ".join(f"{size:,}" for size in shape) or "one number"
 
 
-def _draw_probes(document: Document, console: Console) -> None:
+def _summarize_probes(document: Document) -> Iterator[SummaryBlock]:
     tables, judged = document["tables"], document["protocol"]["judged"]
     first, title = next(
         (key, title)
@@ -240,8 +243,8 @@ def _draw_probes(document: Document, console: Console) -> None:
         [row["scheme"], *_both(row[first], ".3g"), *_both(row["top1"], ".1%")]
         for row in tables["model"]
     ]
-    console.print(named_table(console, titles, rows))
-    console.print()
+    yield named_table(titles, rows)
+    yield ""
     titles = ["matrix", f"{judged}, dB", "", "change", "crest", "", "rank", ""]
     rows = []
     for row in tables["layers"][: document["config"]["rows"]]:
@@ -256,8 +259,8 @@ def _draw_probes(document: Document, console: Console) -> None:
                 *_both(row["rank"], "d"),
             ]
         )
-    console.print(named_table(console, titles, rows))
-    console.print("first and second of each; the most worsened come first")
+    yield named_table(titles, rows)
+    yield "first and second of each; the most worsened come first"
 
 
 def _is_known(pair: Mapping[str, Any] | None) -> bool:
@@ -274,8 +277,3 @@ def _both(pair: Mapping[str, Any], form: str) -> tuple[str, str]:
 
 def _of_norm(ratio: float) -> str:
     return f"{100 * ratio:.3g} %"
-
-
-def to_plain_text(text: str) -> str:
-    """Replace typographic characters with their ASCII equivalents."""
-    return text.translate(PLAIN)

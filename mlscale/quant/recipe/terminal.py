@@ -1,17 +1,21 @@
-"""Terminal tables of `mlscale quant recipe`, drawn from the result document alone."""
+"""Terminal summaries of `mlscale quant recipe`."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from mlscale.cli.tables import plain_table, short_table
 from mlscale.core.report.numbers import compact, counted
+from mlscale.core.summary import (
+    Document,
+    SummaryBlock,
+    plain_table,
+    short_table,
+)
 from mlscale.quant.recipe.report import conditions_table
 
 if TYPE_CHECKING:
-    from rich.console import Console
+    from collections.abc import Iterator
 
-Document = dict[str, Any]
 PLAN = {
     "parameters": "parameters",
     "tokens": "tokens per training run",
@@ -24,28 +28,27 @@ PLAN = {
 GIB = 2**30
 
 
-def draw_recipe(document: Document, console: Console) -> None:
-    """Draw what each condition came to, and what was found."""
+def summarize_recipe(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize what each condition came to, and what was found."""
     tables = document["tables"]
     rows = tables.get("conditions", [])
     if not rows:
         return
-    console.print(short_table(conditions_table(rows), console))
+    yield short_table(conditions_table(rows))
     protocol = document["protocol"]
-    console.print(
+    yield (
         f"{compact(protocol['parameters'])} parameters, "
         f"{compact(protocol['tokens_per_training'])} tokens per run, "
         f"{counted(protocol['seeds'], 'seed')}; the first row is the control"
     )
-    console.print("lost: seeds that diverged; %: rise of the validation loss")
-    console.print("KL: from the exact model, thousandths of a nat a token")
-    console.print()
-    for sentence in tables["verdict"].values():
-        console.print(sentence)
+    yield "lost: seeds that diverged; %: rise of the validation loss"
+    yield "KL: from the exact model, thousandths of a nat a token"
+    yield ""
+    yield from tables["verdict"].values()
 
 
-def draw_plan(document: Document, console: Console) -> None:
-    """Draw what a grid would train and what that takes."""
+def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize what a grid would train and what that takes."""
     metrics, protocol = document["metrics"], document["protocol"]
     table = plain_table("", "", right=("",))
     for name, title in PLAN.items():
@@ -55,12 +58,12 @@ def draw_plan(document: Document, console: Console) -> None:
         if name.startswith("memory_"):
             number_format = name.removeprefix("memory_")
             table.add_row(f"GiB in {number_format}, about", f"{metric['value'] / GIB:,.2g}")
-    console.print(table)
-    console.print()
+    yield table
+    yield ""
     conditions = plain_table("condition", "axes")
     for row in document["tables"]["conditions"]:
         conditions.add_row(row["label"], ", ".join(row["axes"]) or "-")
-    console.print(conditions)
+    yield conditions
 
 
 def _large(value: float) -> str:

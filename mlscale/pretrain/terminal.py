@@ -1,133 +1,135 @@
-"""What `mlscale pretrain` says on a terminal, drawn from the result document alone."""
+"""Terminal summaries of `mlscale pretrain`."""
 
 from __future__ import annotations
 
 import itertools
 from typing import TYPE_CHECKING, Any
 
-from rich.table import Table
-
-from mlscale.cli.tables import PLAIN, metrics_table, named_table, short_table
-from mlscale.core.report.numbers import compact, counted, headline
+from mlscale.core.report.numbers import compact, counted
 from mlscale.core.safe_text import visible
+from mlscale.core.summary import (
+    Document,
+    SummaryBlock,
+    TextColumn,
+    TextTable,
+    metrics_table,
+    named_table,
+    plain_table,
+    short_table,
+)
 from mlscale.pretrain.finetune.report import classes_table, floors_table, scores_table
 from mlscale.pretrain.predict.config import MASKS
 from mlscale.pretrain.study.report import cells_table
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
-    from rich.console import Console
-
-Document = dict[str, Any]
 Row = dict[str, Any]
 MOST_ROWS = 20
 """Of texts, or of labels of one text."""
 MOST_CLASSES = 10
 
 
-def draw_run(document: Document, console: Console) -> None:
-    """Draw what a training run came to, and what its numbers hold under."""
+def summarize_run(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize what a training run came to, and what its numbers hold under."""
     metrics, protocol = document["metrics"], document["protocol"]
     if not metrics:
         return
-    console.print(metrics_table(metrics, lambda value: headline(value).translate(PLAIN)))
-    console.print(
+    yield metrics_table(metrics)
+    yield (
         f"{document['config']['architecture']}, {protocol['parameters'] / 1e6:,.1f} M parameters, "
         f"boundary {protocol['boundary']}, tokeniser {protocol['tokenizer']}, "
         f"{protocol['number_format']}"
     )
 
 
-def draw_fill(document: Document, console: Console) -> None:
-    """Draw the likeliest pieces of every mask."""
+def summarize_fill(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the likeliest pieces of every mask."""
     for (text, mask), rows in itertools.groupby(
         document["tables"]["fillings"], key=lambda row: (row["text"], row["mask"])
     ):
         is_only = sum(text.count(one) for one in MASKS) == 1
-        console.print(visible(text) + ("" if is_only else f" (mask {mask})"))
-        console.print(_likely((row["probability"], row["piece"], row["filled"]) for row in rows))
+        yield visible(text) + ("" if is_only else f" (mask {mask})")
+        yield _likely((row["probability"], row["piece"], row["filled"]) for row in rows)
 
 
-def _likely(rows: Iterable[tuple[float, *tuple[str, ...]]]) -> Table:
+def _likely(rows: Iterable[tuple[float, *tuple[str, ...]]]) -> TextTable:
     """Return a table of probabilities and what they are of."""
-    table = Table(box=None, pad_edge=False, show_header=False)
-    table.add_column(justify="right", no_wrap=True)
+    table = TextTable([TextColumn(align="right", overflow="truncate")], show_header=False)
     for share, *words in rows:
         table.add_row(_percent(share), *map(visible, words))
     return table
 
 
-def draw_finetune(document: Document, console: Console) -> None:
-    """Draw the scores of a fine-tuned model and its baselines, and what they say."""
+def summarize_finetune(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the scores of a fine-tuned model and its baselines, and what they say."""
     protocol, tables = document["protocol"], document["tables"]
     rows = [row for row in tables.get("models", ()) if row["scores"]]
     if not rows:
         return
-    console.print(short_table(scores_table(tables, protocol["headline"]), console))
+    yield short_table(scores_table(tables, protocol["headline"]))
     texts = protocol["texts"]
-    console.print(
+    yield (
         f"{protocol['task']}: learnt from {texts['train']:,} texts, measured on "
         f"{tables['measured_texts']:,}; {counted(len(rows[0]['seeds']), 'seed')}"
     )
     if tables["differences"]:
         floors = floors_table(tables["differences"])
-        console.print(short_table(floors, console))
-        console.print(floors.caption)
-        console.print(tables["verdict"])
+        yield short_table(floors)
+        yield floors.caption
+        yield tables["verdict"]
     classes = [row for row in tables.get("classes", ()) if row["model"] == rows[0]["model"]]
     if 0 < len(classes) <= MOST_CLASSES:  # report.html has more, and the baselines'
         title = f"{rows[0]['model']}, by class"
-        console.print(short_table(classes_table(classes), console, first=title))
+        yield short_table(classes_table(classes), first_header=title)
     kept = protocol.get("model")  # earlier versions kept none
     if kept:
-        console.print(
+        yield (
             f"model/ has the model of seed {kept['seed']}, after epoch {kept['epoch']}: the best "
             f"on the texts to choose by ({kept['score'].replace('_', ' ')} {kept['dev']:.3f})"
         )
 
 
-def draw_predict(document: Document, console: Console) -> None:
-    """Draw the labels of each text, or all labels of the only one."""
+def summarize_predict(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the labels of each text, or all labels of the only one."""
     tables, protocol = document["tables"], document["protocol"]
     rows = tables["predictions"]
     total = int(document["metrics"]["texts"]["value"])
     if total == 1 and rows:
-        _draw_one(rows[0], console)
+        yield from _summarize_one(rows[0])
         return
     if rows:
-        table = Table(box=None, pad_edge=False)
-        table.add_column("predicted", overflow="fold")
+        table = plain_table("predicted")
         if "probability" in rows[0]:
-            table.add_column("probability", justify="right")
-        table.add_column("text", no_wrap=True, overflow="ellipsis")
+            table.columns.append(TextColumn("probability", "right"))
+        table.columns.append(TextColumn("text", overflow="truncate"))
         for row in rows[:MOST_ROWS]:
             shares = [_shares(row["probability"])] if "probability" in row else []
             texts = " / ".join(row[name] for name in ("text", "pair") if name in row)
             table.add_row(_predicted(row["predicted"]), *shares, visible(texts))
-        console.print(table)
+        yield table
         if total > MOST_ROWS:
-            console.print(f"... and {total - MOST_ROWS:,} more: --out FILE.csv writes them all")
+            yield f"... and {total - MOST_ROWS:,} more: --out FILE.csv writes them all"
     labels = tables["labels"]
     if labels:
         counts = ", ".join(
             f"{visible(one['label'])} {one['times']:,}" for one in labels[:MOST_ROWS]
         )
-        console.print(f"{total:,} texts: {counts}")
+        yield f"{total:,} texts: {counts}"
     if protocol["file"]:
-        console.print(f"answers to {total:,} texts: {visible(protocol['file'])}")
+        yield f"answers to {total:,} texts: {visible(protocol['file'])}"
 
 
-def _draw_one(row: Row, console: Console) -> None:
-    """Draw what a model predicts of a text: labels with their probabilities, spans, or a number."""
+def _summarize_one(row: Row) -> Iterator[SummaryBlock]:
+    """Summarize the prediction for one text: label probabilities, spans, or a number."""
     predicted = row["predicted"]
     if "probabilities" in row:
         shares = sorted(row["probabilities"].items(), key=lambda item: -item[1])
-        console.print(_likely((share, name) for name, share in shares[:MOST_ROWS]))
+        yield _likely((share, name) for name, share in shares[:MOST_ROWS])
     elif isinstance(predicted, list) and predicted:
-        console.print(_likely((one["probability"], one["label"], one["text"]) for one in predicted))
+        yield _likely((one["probability"], one["label"], one["text"]) for one in predicted)
     else:
-        console.print("no spans" if predicted == [] else _predicted(predicted))
+        yield "no spans" if predicted == [] else _predicted(predicted)
 
 
 def _predicted(value: Any) -> str:
@@ -144,18 +146,18 @@ def _shares(value: Any) -> str:
     return ", ".join(_percent(one) for one in (value if isinstance(value, list) else [value]))
 
 
-def draw_study(document: Document, console: Console) -> None:
-    """Draw a table for each task and size, and what it says of word boundaries."""
+def summarize_study(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize a table for each task and size, and what it says of word boundaries."""
     tables, protocol = document["tables"], document["protocol"]
     if not tables.get("cells"):
         return
     answers = {(one["task"], one["scale"]): one for one in tables["answers"]}
     for key, rows in itertools.groupby(tables["cells"], lambda row: (row["task"], row["scale"])):
         answer = answers[key]
-        console.print(f"{answer['task']}, {answer['scale']}: {answer['score'].replace('_', ' ')}")
-        console.print(short_table(cells_table(list(rows)), console))
-        console.print(answer["answer"])
-        console.print()
+        yield f"{answer['task']}, {answer['scale']}: {answer['score'].replace('_', ' ')}"
+        yield short_table(cells_table(list(rows)))
+        yield answer["answer"]
+        yield ""
     over_seeds = [one["task"] for one in tables["answers"] if not one.get("over_texts")]
     over = "seeds and texts"
     if over_seeds:  # training runs of an earlier version kept no answers to single texts
@@ -164,14 +166,14 @@ def draw_study(document: Document, console: Console) -> None:
             "seeds" if is_all else f"{over}, for {', '.join(dict.fromkeys(over_seeds))} over seeds"
         )
     times = "once" if protocol["epochs"] == 1 else f"{protocol['epochs']:g} times"
-    console.print(
+    yield (
         f"{compact(protocol['chars'])} characters of text, read {times}; "
         f"{counted(protocol['seeds'], 'seed')}; 95 % intervals over {over}"
     )
 
 
-def draw_plan(document: Document, console: Console) -> None:
-    """Draw what a grid would train and what that takes."""
+def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize what a grid would train and what that takes."""
     titles = ("scale", "parameters", "trainings", "FLOPs", "hours")
     cells = [
         (
@@ -183,9 +185,9 @@ def draw_plan(document: Document, console: Console) -> None:
         )
         for row in document["tables"]["scales"]
     ]
-    console.print(named_table(console, titles, cells))
-    console.print("cells: " + ", ".join(document["tables"]["cells"]))
-    console.print(document["protocol"]["hours"])
+    yield named_table(titles, cells)
+    yield "cells: " + ", ".join(document["tables"]["cells"])
+    yield document["protocol"]["hours"]
 
 
 def _percent(share: float) -> str:

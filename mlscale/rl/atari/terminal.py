@@ -1,15 +1,20 @@
-"""Terminal tables of the `mlscale atari` commands, drawn from the result document alone."""
+"""Terminal summaries of `mlscale atari`."""
 
 from __future__ import annotations
 
 import dataclasses
 from typing import TYPE_CHECKING, Any
 
-from rich.text import Text
-
-from mlscale.cli.tables import PLAIN, plain_table, short_table
 from mlscale.core.report.blocks import Column
 from mlscale.core.report.numbers import compact
+from mlscale.core.summary import (
+    Document,
+    StyledText,
+    SummaryBlock,
+    plain_table,
+    short_table,
+    to_plain_text,
+)
 from mlscale.rl.atari.report.figure_games import ranked_games
 from mlscale.rl.atari.report.labels import counted_games, with_labels
 from mlscale.rl.atari.report.tables import (
@@ -22,20 +27,17 @@ from mlscale.rl.atari.report.tables import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rich.console import Console
+    from collections.abc import Iterator, Sequence
 
     from mlscale.rl.atari.measures.scales import Scale
 
-Document = dict[str, Any]
 
 BAR_WIDTH = 12
 MAX_SIDE_BY_SIDE = 5
 
 
-def draw_games(document: Document, console: Console) -> None:
-    """Draw the games with their reference scores."""
+def summarize_games(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the games with their reference scores."""
     scores = ("random", "human", "record")
     table = plain_table("game", "ALE id", *scores, right=scores)
     for row in document["tables"]["games"]:
@@ -43,13 +45,13 @@ def draw_games(document: Document, console: Console) -> None:
             "-" if row[name] is None else f"{row[name]:,}".removesuffix(".0") for name in scores
         )
         table.add_row(row["name"], row["ale_id"], *shown)
-    console.print(table)
-    console.print(f"records: {document['protocol']['records']}")
-    console.print(str(document["protocol"]["references"]))
+    yield table
+    yield f"records: {document['protocol']['records']}"
+    yield str(document["protocol"]["references"])
 
 
-def draw_agents(document: Document, console: Console) -> None:
-    """Draw the agents that can be played and the published ones."""
+def summarize_agents(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the agents that can be played and the published ones."""
     table = plain_table("to play", "")
     for row in document["tables"]["runnable"]:
         table.add_row(row["agent"], row["description"])
@@ -57,22 +59,22 @@ def draw_agents(document: Document, console: Console) -> None:
     table.add_row("FILE.pt2", "a torch.export program (--trust)")
     table.add_row("FILE.zip", "a Stable-Baselines3 policy")
     table.add_row("FILE.cleanrl_model", "a model of CleanRL")
-    console.print(table)
-    console.print()
+    yield table
+    yield ""
     table = plain_table("published", "games", "frames", "protocol", right=("games", "frames"))
     for row in document["tables"]["published"]:
         table.add_row(
             row["agent"],
             str(row["games"]),
-            compact(row["frames"]).translate(PLAIN),
+            to_plain_text(compact(row["frames"])),
             row["protocol"],
         )
-    console.print(table)
-    console.print("--json shows papers, sources and caveats")
+    yield table
+    yield "--json shows papers, sources and caveats"
 
 
-def draw_score(document: Document, console: Console) -> None:
-    """Draw the scores of one agent or of several."""
+def summarize_score(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the scores of one agent or of several."""
     from mlscale.rl.atari.measures.atari5 import PREDICTED
     from mlscale.rl.atari.measures.scales import scales_of
 
@@ -80,39 +82,39 @@ def draw_score(document: Document, console: Console) -> None:
     agents, scales = tables["agents"], scales_of(document["config"]["metric"])
     names = {name for scale in scales for name in COMPARED[scale.name]}
     if len(agents) == 1:
-        _draw_games(agents[0], scales[0], console)
+        yield from _summarize_games(agents[0], scales[0])
     elif len(agents) > MAX_SIDE_BY_SIDE or not any(agent["num_resamples"] for agent in agents):
         names = set()
         for scale in scales:
-            console.print(short_table(compared_table(agents, scale), console))
-            console.print()
+            yield short_table(compared_table(agents, scale))
+            yield ""
 
     # A row an aggregate has room for its interval
     aggregates = aggregates_table(agents, {*names, PREDICTED})
     if aggregates.rows:
-        console.print(short_table(aggregates, console))
-        console.print()
-    console.print(short_table(agents_table(agents, scales[0]), console))
+        yield short_table(aggregates)
+        yield ""
+    yield short_table(agents_table(agents, scales[0]))
     if len(agents) > MAX_SIDE_BY_SIDE:
-        console.print("games side by side, P(X > Y) and any intervals: in the report and --json")
+        yield "games side by side, P(X > Y) and any intervals: in the report and --json"
     elif len(agents) > 1:
-        _draw_pairs(agents, scales[0], tables["improvement"], console)
-    _draw_conventions(document["protocol"], agents, scales, console)
+        yield from _summarize_pairs(agents, scales[0], tables["improvement"])
+    yield from _summarize_conventions(document["protocol"], agents, scales)
 
 
-def draw_compare(document: Document, console: Console) -> None:
-    """Draw agents side by side."""
-    draw_score(document, console)
+def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize agents side by side."""
+    yield from summarize_score(document)
 
 
-def draw_eval(document: Document, console: Console) -> None:
-    """Draw an evaluation; when nothing could be played there is nothing to draw."""
+def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize an evaluation; when nothing could be played there is nothing to draw."""
     if "agents" in document["tables"]:
-        draw_score(document, console)
+        yield from summarize_score(document)
 
 
-def _draw_games(agent: dict[str, Any], scale: Scale, console: Console) -> None:
-    """Draw an agent's games, the best first, with a bar each."""
+def _summarize_games(agent: dict[str, Any], scale: Scale) -> Iterator[SummaryBlock]:
+    """Summarize an agent's games, the best first, with a bar each."""
     rows = sorted(
         agent["games"], key=lambda row: (row[scale.name] is None, -(row[scale.name] or 0))
     )
@@ -126,10 +128,10 @@ def _draw_games(agent: dict[str, Any], scale: Scale, console: Console) -> None:
             for cells, row in zip(table.rows, rows, strict=True)
         ),
     )
-    drawn = short_table(table, console)
+    drawn = short_table(table)
     drawn.columns[-1].style = "cyan"
-    console.print(drawn)
-    console.print()
+    yield drawn
+    yield ""
 
 
 def _bar(value: float | None, width: int) -> str:
@@ -139,40 +141,37 @@ def _bar(value: float | None, width: int) -> str:
     return "█" * full + (" ▏▎▍▌▋▊▉"[part] if part else "") + (" *" if value and value >= 1 else "")
 
 
-def _draw_pairs(
-    agents: list[dict[str, Any]], scale: Scale, improvement: list[dict[str, Any]], console: Console
-) -> None:
-    """Draw the games of a few agents side by side, the best in bold, and who beats whom."""
+def _summarize_pairs(
+    agents: list[dict[str, Any]], scale: Scale, improvement: list[dict[str, Any]]
+) -> Iterator[SummaryBlock]:
+    """Summarize the games of a few agents side by side, the best in bold, and who beats whom."""
     names = [agent["agent"] for agent in agents]
     table, percent = plain_table(f"{scale.title}, %", *names, right=names), Column("", "percent")
     for game, values in sorted(ranked_games(agents, scale)):
         best = max(value for value in values if value is not None)
         styles = ("bold" if value == best else "" for value in values)
-        shown = (percent.show(value).translate(PLAIN) for value in values)
-        table.add_row(game, *map(Text, shown, styles))
-    for part in (table, short_table(improvement_table(improvement), console)):
-        console.print()
-        console.print(part)
+        shown = (to_plain_text(percent.show(value)) for value in values)
+        table.add_row(game, *map(StyledText, shown, styles))
+    for part in (table, short_table(improvement_table(improvement))):
+        yield ""
+        yield part
 
 
-def _draw_conventions(
-    protocol: dict[str, Any],
-    agents: list[dict[str, Any]],
-    scales: Sequence[Scale],
-    console: Console,
-) -> None:
+def _summarize_conventions(
+    protocol: dict[str, Any], agents: list[dict[str, Any]], scales: Sequence[Scale]
+) -> Iterator[SummaryBlock]:
     """Say which list, clip and ties rule the numbers hold under, and which games count."""
     if "sticky_prob" in protocol:
         actions = "all 18 actions" if protocol["full_actions"] else "the game's own actions"
-        console.print(
+        yield (
             f"protocol {protocol['name']}: sticky {protocol['sticky_prob']}, {actions}, "
             f"cap {protocol['max_frames']:,} frames"
-            + (f", stuck after {protocol['stuck_frames']:,}" if protocol["stuck_frames"] else ""),
+            + (f", stuck after {protocol['stuck_frames']:,}" if protocol["stuck_frames"] else "")
         )
     clip = "at 200 %" if protocol["saber_clip"] == "upper" else "to 0..200 %"
     ties = "count as broken" if protocol["ties"] == "count" else "do not count"
-    console.print(f"records {protocol['records']}; SABER clipped {clip}; ties {ties}")
+    yield f"records {protocol['records']}; SABER clipped {clip}; ties {ties}"
     for scale in scales:
-        console.print(f"{scale.title}: 100 % is the {scale.full}")
+        yield f"{scale.title}: 100 % is the {scale.full}"
     for name, games in counted_games(agents).items():
-        console.print(f"{name}: {games}")
+        yield f"{name}: {games}"

@@ -1,0 +1,164 @@
+"""Run any command from Python, with the same behavior and output files as the CLI."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mlscale.cli.render import TerminalReporter
+from mlscale.commands.base import Invocation
+from mlscale.commands.execution import execute
+from mlscale.commands.keywords import parse_keyword_options
+from mlscale.commands.registry import get_command
+from mlscale.commands.resolution import resolve_config
+from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.results import Metric, Result
+from mlscale.core.stored_runs import read_run
+
+if TYPE_CHECKING:
+    import os
+    from collections.abc import Iterator
+
+    from mlscale.commands.execution import FinishedRun
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunResult(Result):
+    """A `Result` together with the remaining content of `result.json` and its location.
+
+    Args:
+        path: The run directory, or None if the command did not create one.
+        config: The resolved configuration, by config key.
+        artifacts: The files that the run wrote, relative to `path`.
+        elapsed_s: Wall-clock time in seconds, including earlier attempts of a resumed run.
+    """
+
+    path: Path | None = None
+    config: Mapping[str, Any] = field(default_factory=dict)
+    artifacts: tuple[str, ...] = ()
+    elapsed_s: float | None = None
+
+
+def run(
+    command: str,
+    /,
+    *,
+    out: str | os.PathLike[str] | None = None,
+    preset: str | None = None,
+    config: str | os.PathLike[str] | None = None,
+    overwrite: bool = False,
+    quiet: bool = False,
+    **options: Any,
+) -> RunResult:
+    """Run a command and return its result.
+
+    Some commands start worker processes, so scripts must call this function under
+    `if __name__ == "__main__":`.
+
+    Args:
+        command: Name of the command, e.g. "qd.run" for `mlscale qd run`.
+        out: Run directory to create or resume. Default: a new directory under `runs/`.
+        preset: Named configuration to start from.
+        config: JSON file with settings, e.g. a run's `config.json`. Options take precedence.
+        overwrite: Whether to replace the run in `out` instead of resuming it.
+        quiet: Whether to suppress the progress and notes on stderr.
+        **options: The command's flags and arguments, with underscores for hyphens, e.g.
+            `batch_size=64`. Nested options are given as a dictionary, e.g. `learn={"n_step": 3}`.
+
+    Raises:
+        UserError: If the command, an option or an input is invalid (exit code 2 in the CLI).
+        WorkFailed: If the run failed or diverged (exit code 1). The error's `partial` attribute
+            contains the recorded result.
+        Interrupted: On Ctrl-C or SIGTERM (exit code 130). The run can be resumed.
+
+    Example:
+        >>> result = mlscale.run("qd.run", preset="tiny", out="runs/arm")
+        >>> result.metrics["coverage"].value
+    """
+    declaration = get_command(".".join(command.split()))
+    resolved_config = resolve_config(
+        declaration,
+        parse_keyword_options(declaration, options),
+        preset=preset,
+        config_file=None if config is None else Path(config),
+    )
+    if declaration.name == "runs.show":
+        return load_result(resolved_config.run)
+    invocation = Invocation(
+        command=declaration,
+        config=resolved_config,
+        out=None if out is None else Path(out),
+        overwrite=overwrite,
+    )
+    partial_runs: list[FinishedRun] = []
+    try:
+        with TerminalReporter(quiet=quiet, plain=False) as reporter, _preserve_torch_threads():
+            finished = execute(invocation, reporter, partial_runs.append)
+    except MlscaleError as error:
+        if partial_runs:
+            error.partial = _to_run_result(partial_runs[0].document, partial_runs[0].path)
+        raise
+    result = _to_run_result(finished.document, finished.path)
+    if result.status != "complete":
+        failure = WorkFailed(
+            f"{result.study} finished with status {result.status!r}",
+            "the `partial` attribute of this error contains the result",
+        )
+        failure.partial = result
+        raise failure
+    return result
+
+
+def load_result(path: str | os.PathLike[str]) -> RunResult:
+    """Load the result of a run directory, whatever its status.
+
+    Raises:
+        UserError: If the directory does not contain a valid run.
+    """
+    stored = read_run(Path(path))
+    try:
+        return _to_run_result(stored.result, stored.path)
+    except (AttributeError, LookupError, TypeError, ValueError) as error:
+        raise UserError(f"{stored.path / 'result.json'} is not a valid result: {error!r}") from None
+
+
+def _to_run_result(document: Mapping[str, Any], path: Path | None) -> RunResult:
+    metrics = {
+        name: Metric(
+            value=metric["value"],
+            unit=metric["unit"],
+            n=metric["n"],
+            ci95=(metric["ci95"][0], metric["ci95"][1]) if metric["ci95"] else None,
+        )
+        for name, metric in document["metrics"].items()
+    }
+    return RunResult(
+        study=document["study"],
+        status=document["status"],
+        metrics=metrics,
+        protocol=document["protocol"],
+        tables=document["tables"],
+        notes=tuple(document["notes"]),
+        path=path,
+        config=document["config"],
+        artifacts=tuple(document["artifacts"]),
+        elapsed_s=document["elapsed_s"],
+    )
+
+
+@contextlib.contextmanager
+def _preserve_torch_threads() -> Iterator[None]:
+    """Restore the caller's PyTorch thread count, which several commands change."""
+    torch = sys.modules.get("torch")
+    if torch is None:
+        yield
+        return
+    num_threads = torch.get_num_threads()
+    try:
+        yield
+    finally:
+        torch.set_num_threads(num_threads)

@@ -1,0 +1,170 @@
+"""`mlscale atari`: train and evaluate Atari agents against human world records."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, TrainingReport
+from mlscale.core.errors import UserError
+from mlscale.core.report.panels import Panel
+from mlscale.core.run_files import RunPolicy
+from mlscale.rl.atari.config import (
+    EVAL_PRESETS,
+    AgentsConfig,
+    CompareConfig,
+    EvalConfig,
+    GamesConfig,
+    ScoreConfig,
+    WatchConfig,
+)
+from mlscale.rl.atari.games import find_game
+from mlscale.rl.dqn.atari.config import AtariTrainConfig
+from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
+from mlscale.rl.dqn.atari.study.config import (
+    STUDY_PRESETS,
+    AtariStudyConfig,
+    usual_study_preset,
+)
+from mlscale.rl.dqn.atari.study.stored import runs_by_game
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def _expand_eval_checkpoints(invocation: Invocation[EvalConfig]) -> Invocation[EvalConfig]:
+    """Replace each `atari study` directory in `--ckpt` with its first seed's training runs."""
+    checkpoints: list[Path] = []
+    notes = []
+    for path in invocation.config.ckpt:
+        runs = runs_by_game(path)
+        if runs is None:
+            checkpoints.append(path)
+        else:
+            checkpoints += runs.values()
+            notes.append(_describe_selection(path, list(runs.values())))
+    config = replace(invocation.config, ckpt=tuple(checkpoints))
+    return replace(invocation, config=config, notes=tuple(notes))
+
+
+def _select_watch_checkpoint(invocation: Invocation[WatchConfig]) -> Invocation[WatchConfig]:
+    """Replace an `atari study` directory in `--ckpt` with the training run for the chosen game."""
+    config = invocation.config
+    runs = runs_by_game(config.ckpt) if config.ckpt else None
+    if not config.ckpt or not runs:
+        return invocation
+    only_game = min(runs) if len(runs) == 1 else ""
+    game = find_game(config.game).rom_id if config.game else only_game
+    if game not in runs:
+        raise UserError(
+            f"{config.ckpt} contains runs for these games: {', '.join(runs)}",
+            f"choose one of them, e.g. --game {min(runs)}",
+        )
+    note = _describe_selection(config.ckpt, [runs[game]])
+    return replace(invocation, config=replace(config, ckpt=runs[game]), notes=(note,))
+
+
+def _describe_selection(study_dir: Path, run_dirs: list[Path]) -> str:
+    return f"{study_dir} is a study; using its first seed: {', '.join(map(str, run_dirs))}"
+
+
+def _get_watch_label(config: WatchConfig) -> str:
+    agent = config.agent or (config.ckpt.name if config.ckpt else "")
+    return f"{agent}-{config.game}"
+
+
+GAMES = Command(
+    name="atari.games",
+    summary="List the 57 games with their random, human and world-record scores.",
+    examples=("mlscale atari games",),
+    config_type=GamesConfig,
+    run="mlscale.rl.atari.listings:run_games",
+    summarize="mlscale.rl.atari.terminal:summarize_games",
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+AGENTS = Command(
+    name="atari.agents",
+    summary="List the runnable agents and the published score tables.",
+    examples=("mlscale atari agents",),
+    config_type=AgentsConfig,
+    run="mlscale.rl.atari.listings:run_agents",
+    summarize="mlscale.rl.atari.terminal:summarize_agents",
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+SCORE = Command(
+    name="atari.score",
+    summary="Compute normalized scores from a score table or training logs.",
+    examples=("mlscale atari score scores.csv --metric hwr",),
+    config_type=ScoreConfig,
+    run="mlscale.rl.atari.compare:run_score",
+    summarize="mlscale.rl.atari.terminal:summarize_score",
+    label=lambda config: config.file.stem,
+    policy=ALWAYS_RECOMPUTE,
+)
+COMPARE = Command(
+    name="atari.compare",
+    summary="Compare published agents, score tables and evaluation runs.",
+    examples=("mlscale atari compare rainbow muzero",),
+    config_type=CompareConfig,
+    run="mlscale.rl.atari.compare:run_compare",
+    summarize="mlscale.rl.atari.terminal:summarize_compare",
+    label=lambda config: "-".join(config.agents),
+    policy=ALWAYS_RECOMPUTE,
+)
+TRAIN = Command(
+    name="atari.train",
+    summary="Train a DQN agent on one game.",
+    examples=("mlscale atari train --agent dqn_mbe --game pong --out runs/pong",),
+    config_type=AtariTrainConfig,
+    run="mlscale.rl.dqn.atari.train:run",
+    summarize="mlscale.rl.dqn.terminal:summarize_atari_train",
+    details="With --games, --agents or --seeds, this runs `mlscale atari study`.",
+    presets=TRAIN_PRESETS,
+    default_preset=usual_preset,
+    label=lambda config: f"{config.agent}-{config.game}",
+    report=TrainingReport(
+        panels=(
+            Panel("Episode return", {"return": "return"}),
+            Panel("TD loss", {"loss": "loss"}),
+        ),
+        next_commands=("mlscale atari eval --ckpt RUN", "mlscale atari watch --ckpt RUN"),
+    ),
+)
+STUDY = Command(
+    name="atari.study",
+    summary="Train and compare agents over several games and seeds.",
+    examples=("mlscale atari study --games pong,breakout --agents dqn,dqn_mbe --seeds 3",),
+    config_type=AtariStudyConfig,
+    run="mlscale.rl.dqn.atari.study.run:run",
+    summarize="mlscale.rl.dqn.terminal:summarize_atari_study",
+    presets=STUDY_PRESETS,
+    default_preset=usual_study_preset,
+    label=lambda config: f"{'-'.join(config.agents)}-{config.games}",
+    policy=RunPolicy(nested_runs=("*-s*[0-9]",), nested_study="atari.train"),
+)
+EVAL = Command(
+    name="atari.eval",
+    summary="Evaluate an agent in the emulator and compute normalized scores.",
+    examples=("mlscale atari eval --agent dqn_mbe --metric hwr",),
+    config_type=EvalConfig,
+    run="mlscale.rl.atari.evaluate:run",
+    summarize="mlscale.rl.atari.terminal:summarize_eval",
+    presets=EVAL_PRESETS,
+    label=lambda config: config.agent or config.ckpt[0].name,
+    rewrite=_expand_eval_checkpoints,
+)
+WATCH = Command(
+    name="atari.watch",
+    summary="Record a video of an agent playing one episode.",
+    examples=("mlscale atari watch --agent dqn_mbe --game pong",),
+    config_type=WatchConfig,
+    run="mlscale.rl.atari.watch:run",
+    summarize="mlscale.rl.dqn.terminal:summarize_watch",
+    label=_get_watch_label,
+    rewrite=_select_watch_checkpoint,
+    policy=ALWAYS_RECOMPUTE,
+)
+
+COMMANDS = (GAMES, AGENTS, SCORE, COMPARE, TRAIN, STUDY, EVAL, WATCH)

@@ -1,0 +1,118 @@
+"""The declaration of a command."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from mlscale.core.report.panels import Panel
+from mlscale.core.run_files import RunPolicy
+
+ConfigT = TypeVar("ConfigT")
+
+ALWAYS_RECOMPUTE = RunPolicy(recomputes=True)
+"""Policy of commands that reuse nothing from an existing run directory."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingReport:
+    """Content of the generic HTML report of a training command.
+
+    Args:
+        panels: Curve panels that are shown first.
+        next_commands: Suggested follow-up commands, in which RUN stands for the run directory.
+        extra_sections: Reference to a function `(config, run, result)` that returns additional
+            report sections.
+    """
+
+    panels: tuple[Panel, ...] = ()
+    next_commands: tuple[str, ...] = ()
+    extra_sections: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command(Generic[ConfigT]):
+    """A command's help text, configuration, implementation and run directory behavior.
+
+    Functions that need heavy imports are given as "module:function" references and are imported
+    only when the command runs.
+
+    Args:
+        name: Name in results and run directories. "atari.eval" is `mlscale atari eval`.
+        summary: One sentence for the command list and for `--help`.
+        details: Additional paragraph for `--help`.
+        examples: Command lines shown at the end of `--help`.
+        config_type: Frozen dataclass whose fields become flags.
+        presets: Configuration factories by preset name.
+        default_preset: Selects a preset from the given options when `--preset` is omitted.
+        run: Reference to a function `(config, run)` that returns a `Result`.
+        summarize: Reference to a function `(document)` that yields summary blocks.
+        label: Returns the descriptive part of the default run directory's name.
+        rewrite: Adjusts an invocation before it runs, e.g. to select a variant of the command.
+        prepare: Called with the configuration before `run` is imported.
+        creates_run_dir: Whether to create a run directory even without `--out`.
+        distributed: Whether the processes of a torchrun launch share one run, owned by rank 0.
+        policy: Which files of an existing run directory are reused.
+        report: Content of the generic training report, if the command writes one.
+        hidden: Whether this is a variant that is reachable only through another command.
+    """
+
+    name: str
+    summary: str
+    details: str = ""
+    examples: tuple[str, ...] = ()
+    config_type: type[ConfigT]
+    presets: Mapping[str, Callable[[], ConfigT]] = field(default_factory=dict)
+    default_preset: Callable[[Mapping[str, Any]], str] | None = None
+    run: str = ""
+    summarize: str = ""
+    label: Callable[[ConfigT], str] = lambda config: "run"
+    rewrite: Callable[[Invocation[ConfigT]], Invocation[Any]] | None = None
+    prepare: Callable[[ConfigT], None] | None = None
+    creates_run_dir: bool = True
+    distributed: bool = False
+    policy: RunPolicy = field(default_factory=RunPolicy)
+    report: TrainingReport | None = None
+    hidden: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Invocation(Generic[ConfigT]):
+    """A request to run a command.
+
+    Args:
+        command: The command to run.
+        config: Its resolved configuration.
+        out: Run directory to create or resume. Default: a new directory under `runs/`.
+        overwrite: Whether to replace the run in `out` instead of resuming it.
+        working_dir: Directory against which the paths in `config` are resolved. Default: the
+            current directory.
+        notes: Messages to show before the run starts.
+    """
+
+    command: Command[ConfigT]
+    config: ConfigT
+    out: Path | None = None
+    overwrite: bool = False
+    working_dir: Path | None = None
+    notes: tuple[str, ...] = ()
+
+
+def import_reference(reference: str) -> Any:
+    """Import and return the object that a "module:attribute" reference names.
+
+    Garbage collection is paused meanwhile: importing PyTorch and Transformers creates about a
+    million long-lived objects, and scanning them repeatedly takes a tenth of the import time.
+    """
+    module_name, _, attribute = reference.partition(":")
+    gc_was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return getattr(importlib.import_module(module_name), attribute)
+    finally:
+        if gc_was_enabled:
+            gc.enable()

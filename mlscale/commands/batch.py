@@ -1,0 +1,57 @@
+"""`mlscale batch`: adaptive batch sizes."""
+
+from __future__ import annotations
+
+from mlscale.batching.config import (
+    PROBE_PRESETS,
+    STUDY_PRESETS,
+    TRAIN_PRESETS,
+    ProbeConfig,
+    StudyConfig,
+    TrainConfig,
+)
+from mlscale.commands.base import Command, TrainingReport
+from mlscale.core.report.panels import Panel
+
+TRAIN = Command(
+    name="batch.train",
+    summary="Train a model with an adaptive batch size.",
+    examples=("mlscale batch train --task digits --controller simigrad",),
+    config_type=TrainConfig,
+    run="mlscale.batching.training.run:run",
+    summarize="mlscale.batching.terminal:summarize_train",
+    presets=TRAIN_PRESETS,
+    label=lambda config: f"{config.task}-{config.controller}",
+    report=TrainingReport(
+        panels=(
+            Panel("Test loss", {"test_loss": "test loss"}),
+            Panel("Test accuracy", {"accuracy": "accuracy"}),
+            Panel(
+                "Batch size and gradient noise scale",
+                {"batch": "batch size", "noise_scale": "noise scale"},
+            ),
+        ),
+    ),
+)
+PROBE = Command(
+    name="batch.probe",
+    summary="Measure the gradient noise scale and predict batch size trade-offs.",
+    examples=("mlscale batch probe --task digits",),
+    config_type=ProbeConfig,
+    run="mlscale.batching.probe.run:run",
+    summarize="mlscale.batching.terminal:summarize_probe",
+    presets=PROBE_PRESETS,
+    label=lambda config: config.task,
+)
+STUDY = Command(
+    name="batch.study",
+    summary="Compare adaptive and fixed batch sizes over learning rates and seeds.",
+    examples=("mlscale batch study --task digits --seeds 3",),
+    config_type=StudyConfig,
+    run="mlscale.batching.study.run:run",
+    summarize="mlscale.batching.terminal:summarize_study",
+    presets=STUDY_PRESETS,
+    label=lambda config: config.task,
+)
+
+COMMANDS = (TRAIN, PROBE, STUDY)

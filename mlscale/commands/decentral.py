@@ -1,0 +1,95 @@
+"""`mlscale decentral`: decentralized SGD on a communication graph."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, TrainingReport
+from mlscale.core.report.panels import Panel
+from mlscale.core.run_files import RunPolicy
+from mlscale.core.torchrun import torchrun_world
+from mlscale.decentral.bench.config import BENCH_PRESETS, BenchConfig, ReportConfig
+from mlscale.decentral.graphs.config import GraphsConfig
+from mlscale.decentral.plan.config import PlanConfig
+from mlscale.decentral.training.config import REPLICA_MODULES, TRAIN_PRESETS, TrainConfig
+
+
+def _start_fork_server(config: TrainConfig) -> None:
+    """Let the replicas' fork server import torch in parallel with this process."""
+    from mlscale.core.engine.process import prepare_fork_server
+
+    if config.engine == "processes" and torchrun_world() is None:
+        prepare_fork_server(REPLICA_MODULES, num_threads=1)
+
+
+def _select_variant(invocation: Invocation[GraphsConfig]) -> Invocation[GraphsConfig]:
+    """With `--draw`, select the variant that writes a run directory."""
+    return replace(invocation, command=DRAWINGS) if invocation.config.draw else invocation
+
+
+TRAIN = Command(
+    name="decentral.train",
+    summary="Train with decentralized SGD on a communication graph.",
+    examples=("mlscale decentral train --graph exp --gpus 8",),
+    config_type=TrainConfig,
+    run="mlscale.decentral.training.run:run",
+    summarize="mlscale.decentral.terminal:summarize_train",
+    presets=TRAIN_PRESETS,
+    label=lambda config: f"{config.algorithm}-{config.graph}",
+    prepare=_start_fork_server,
+    distributed=True,
+    report=TrainingReport(
+        panels=(
+            Panel("Test accuracy", {"accuracy": "accuracy"}),
+            Panel("Loss", {"train_loss": "train", "test_loss": "test"}),
+            Panel("Consensus distance", {"disagreement": "consensus distance"}),
+        ),
+        next_commands=("mlscale decentral report RUN",),
+    ),
+)
+BENCH = Command(
+    name="decentral.bench",
+    summary="Compare graphs and algorithms with all-reduce over several seeds.",
+    examples=("mlscale decentral bench --graphs ring,exp --n 8 --seeds 3",),
+    config_type=BenchConfig,
+    run="mlscale.decentral.bench.run:run",
+    summarize="mlscale.decentral.terminal:summarize_bench",
+    presets=BENCH_PRESETS,
+    label=lambda config: config.task,
+    policy=RunPolicy(nested_runs=("unfinished/*",), nested_study="decentral.train"),
+)
+REPORT = Command(
+    name="decentral.report",
+    summary="Combine stored benchmarks and training runs in one report.",
+    examples=("mlscale decentral report runs/ring runs/exp",),
+    config_type=ReportConfig,
+    run="mlscale.decentral.bench.stored:run",
+    summarize="mlscale.decentral.terminal:summarize_bench",
+    label=lambda config: config.runs[0].name,
+    policy=ALWAYS_RECOMPUTE,
+)
+GRAPHS = Command(
+    name="decentral.graphs",
+    summary="List communication graphs with their degree and spectral gap.",
+    examples=("mlscale decentral graphs --n 16 --draw",),
+    config_type=GraphsConfig,
+    run="mlscale.decentral.graphs.run:run",
+    summarize="mlscale.decentral.terminal:summarize_graphs",
+    label=lambda config: "graphs",
+    rewrite=_select_variant,
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+DRAWINGS = replace(GRAPHS, name="decentral.drawings", creates_run_dir=True, hidden=True)
+PLAN = Command(
+    name="decentral.plan",
+    summary="Estimate the communication volume and time per step for each graph.",
+    examples=("mlscale decentral plan --params 350M --n 64",),
+    config_type=PlanConfig,
+    run="mlscale.decentral.plan.run:run",
+    summarize="mlscale.decentral.terminal:summarize_plan",
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+
+COMMANDS = (TRAIN, BENCH, REPORT, GRAPHS, DRAWINGS, PLAN)

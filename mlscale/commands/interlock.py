@@ -1,0 +1,46 @@
+"""`mlscale interlock`: pipeline parallelism with interlocking backpropagation."""
+
+from __future__ import annotations
+
+from mlscale.commands.base import Command
+from mlscale.interlock.config import (
+    BENCH_PRESETS,
+    TRAIN_PRESETS,
+    BenchConfig,
+    PlanConfig,
+    TrainConfig,
+)
+
+TRAIN = Command(
+    name="interlock.train",
+    summary="Train a network that is partitioned into pipeline stages.",
+    examples=("mlscale interlock train --strategy 2-wise --stages 4",),
+    config_type=TrainConfig,
+    run="mlscale.interlock.training.run:run",
+    summarize="mlscale.interlock.terminal:summarize_train",
+    presets=TRAIN_PRESETS,
+    label=lambda config: f"{config.task}-{config.strategy}",
+    distributed=True,
+)
+BENCH = Command(
+    name="interlock.bench",
+    summary="Compare the accuracy and throughput of pipeline strategies.",
+    examples=("mlscale interlock bench --stages 4 --seeds 3",),
+    config_type=BenchConfig,
+    run="mlscale.interlock.bench.run:run",
+    summarize="mlscale.interlock.terminal:summarize_bench",
+    presets=BENCH_PRESETS,
+    label=lambda config: f"{config.task}-{config.stages}",
+)
+PLAN = Command(
+    name="interlock.plan",
+    summary="Predict the throughput of each pipeline strategy.",
+    examples=("mlscale interlock plan --stages 8",),
+    config_type=PlanConfig,
+    run="mlscale.interlock.plan.run:run",
+    summarize="mlscale.interlock.terminal:summarize_plan",
+    label=lambda config: "plan",
+    creates_run_dir=False,
+)
+
+COMMANDS = (TRAIN, BENCH, PLAN)

@@ -1,0 +1,84 @@
+"""Convert the keyword arguments of `mlscale.run` to the options that the CLI would pass."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from mlscale.commands.resolution import get_tuple_item_type, parse_count
+from mlscale.core.config import field_types, to_dict, without_none
+from mlscale.core.errors import UserError, unknown_name
+
+if TYPE_CHECKING:
+    from mlscale.commands.base import Command
+
+
+def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Return JSON-like option values by dotted config key.
+
+    Each keyword is a config key or a flag name with underscores.
+
+    Raises:
+        UserError: If a keyword is unknown, or if two keywords set the same option.
+    """
+    known_options = dict(_iter_options(command.config_type))
+    options: dict[str, Any] = {}
+    keyword_by_key: dict[str, str] = {}
+    for keyword, value in _flatten(keywords):
+        if keyword not in known_options:
+            listing = f"see `mlscale {command.name.replace('.', ' ')} --help`"
+            raise unknown_name("option", keyword, known_options, listing=listing)
+        key, annotation = known_options[keyword]
+        if key in options:
+            raise UserError(f"{keyword_by_key[key]} and {keyword} set the same option")
+        keyword_by_key[key] = keyword
+        options[key] = _convert_value(value, annotation, keyword)
+    return options
+
+
+def _iter_options(config_type: Any, prefix: str = "") -> Iterator[tuple[str, tuple[str, Any]]]:
+    """Yield each accepted keyword with its config key and type annotation."""
+    for field in dataclasses.fields(config_type):
+        key, annotation = prefix + field.name, field_types(config_type)[field.name]
+        if dataclasses.is_dataclass(without_none(annotation)):
+            yield from _iter_options(without_none(annotation), f"{key}.")
+        yield key, (key, annotation)
+        if cli_name := field.metadata.get("cli_name"):
+            yield cli_name.replace("-", "_"), (key, annotation)
+
+
+def _flatten(keywords: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield dotted keywords and their values, expanding dictionaries and nested configurations."""
+    for keyword, value in keywords.items():
+        if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            yield from _flatten(to_dict(value), f"{prefix}{keyword}.")
+        elif isinstance(value, Mapping):
+            yield from _flatten(value, f"{prefix}{keyword}.")
+        else:
+            yield f"{prefix}{keyword}", value
+
+
+def _convert_value(value: Any, annotation: Any, keyword: str) -> Any:
+    """Convert paths, NumPy values and sequences. Type errors are left for `from_dict` to report."""
+    if hasattr(value, "tolist"):
+        value = value.tolist()
+    if value is None:
+        return None
+    is_sequence = isinstance(value, list | tuple | range)
+    item_type = get_tuple_item_type(annotation)
+    if item_type is not None and not isinstance(value, str):
+        items = value if is_sequence else [value]
+        return [_convert_value(item, item_type, keyword) for item in items]
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    value_type = without_none(annotation)
+    if value_type is str and is_sequence and all(isinstance(item, str) for item in value):
+        return ",".join(value)  # For example, games=["pong", "breakout"].
+    if value_type is int and isinstance(value, str | float):
+        try:
+            return parse_count(str(value))
+        except ValueError as error:
+            raise UserError(f"{keyword}: {error}") from None
+    return value

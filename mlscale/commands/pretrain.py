@@ -1,0 +1,145 @@
+"""`mlscale pretrain`: encoders with and without word-boundary information."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation, TrainingReport
+from mlscale.commands.state_files import (
+    CHECKPOINT_FILES,
+    MODEL_FILES,
+    TOKEN_ID_FILES,
+    TOKENIZER_FILES,
+    in_directory,
+)
+from mlscale.core.report.panels import Panel
+from mlscale.core.run_files import RunPolicy
+from mlscale.pretrain.finetune.config import PRESETS as FINETUNE_PRESETS
+from mlscale.pretrain.finetune.config import FinetuneConfig
+from mlscale.pretrain.predict.config import FillConfig, PredictConfig, written_to
+from mlscale.pretrain.study.config import PRESETS as STUDY_PRESETS
+from mlscale.pretrain.study.config import StudyConfig
+from mlscale.pretrain.training.config import PRESETS, RunConfig
+
+_CORPUS_FILES = (*TOKEN_ID_FILES, "chars.npy", "text.json")
+
+
+def _get_pretraining_state(prefix: str = "") -> tuple[str, ...]:
+    """Return the patterns of the files that a resumed pretraining run reuses."""
+    return (
+        f"{prefix}number_format.txt",
+        f"{prefix}tokenization.txt",
+        *in_directory(f"{prefix}text", _CORPUS_FILES),
+        *in_directory(f"{prefix}text/*", (*_CORPUS_FILES, *TOKENIZER_FILES)),
+        *in_directory(f"{prefix}model", MODEL_FILES),
+    )
+
+
+def _resolve_output_file(invocation: Invocation[PredictConfig]) -> Invocation[PredictConfig]:
+    """Interpret `--out` as the predictions file instead of a run directory."""
+    return replace(invocation, config=written_to(invocation.config, invocation.out), out=None)
+
+
+def _select_variant(invocation: Invocation[StudyConfig]) -> Invocation[StudyConfig]:
+    """With `--plan`, select the variant that only estimates the cost."""
+    return replace(invocation, command=STUDY_PLAN) if invocation.config.plan else invocation
+
+
+RUN = Command(
+    name="pretrain.run",
+    summary="Pretrain an encoder with masked language modeling.",
+    examples=("mlscale pretrain run --corpus corpus.txt --out runs/encoder",),
+    config_type=RunConfig,
+    run="mlscale.pretrain.training.run:run",
+    summarize="mlscale.pretrain.terminal:summarize_run",
+    presets=PRESETS,
+    label=lambda config: f"{config.scale}-{config.boundary}",
+    distributed=True,
+    policy=RunPolicy(state=_get_pretraining_state(), copies_inputs=True),
+    report=TrainingReport(
+        panels=(
+            Panel("Training loss", {"loss": "loss"}),
+            Panel("Validation NLL per character", {"validation_nll_per_char": "NLL"}),
+            Panel("Masked-token accuracy", {"accuracy": "accuracy"}),
+        ),
+        next_commands=(
+            "mlscale pretrain finetune RUN",
+            "mlscale pretrain fill un[MASK]able --ckpt RUN",
+        ),
+    ),
+)
+FINETUNE = Command(
+    name="pretrain.finetune",
+    summary="Fine-tune an encoder for classification, regression or tagging.",
+    examples=("mlscale pretrain finetune runs/encoder --task reviews.csv --out runs/classifier",),
+    config_type=FinetuneConfig,
+    run="mlscale.pretrain.finetune.run:run",
+    summarize="mlscale.pretrain.terminal:summarize_finetune",
+    presets=FINETUNE_PRESETS,
+    label=lambda config: Path(config.task).stem,
+    policy=RunPolicy(
+        state=(
+            *in_directory("unfinished/**", CHECKPOINT_FILES),
+            "number_format.txt",
+            "tokenization.txt",
+            *in_directory("kept/seed-*", (*MODEL_FILES, "README.md")),
+        )
+    ),
+)
+FILL = Command(
+    name="pretrain.fill",
+    summary="Predict masked tokens with a pretrained encoder.",
+    examples=("mlscale pretrain fill 'un[MASK]able' --ckpt runs/encoder",),
+    config_type=FillConfig,
+    run="mlscale.pretrain.predict.fill:run",
+    summarize="mlscale.pretrain.terminal:summarize_fill",
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+PREDICT = Command(
+    name="pretrain.predict",
+    summary="Predict labels with a fine-tuned model.",
+    examples=("mlscale pretrain predict runs/classifier texts.txt --out labels.csv",),
+    config_type=PredictConfig,
+    run="mlscale.pretrain.predict.run:run",
+    summarize="mlscale.pretrain.terminal:summarize_predict",
+    details="--out names the predictions file, e.g. labels.csv or labels.jsonl.",
+    rewrite=_resolve_output_file,
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+STUDY = Command(
+    name="pretrain.study",
+    summary="Measure the effect of word boundaries over a grid of encoders.",
+    examples=("mlscale pretrain study --plan",),
+    config_type=StudyConfig,
+    run="mlscale.pretrain.study.run:run",
+    summarize="mlscale.pretrain.terminal:summarize_study",
+    presets=STUDY_PRESETS,
+    label=lambda config: "-".join(config.scales),
+    rewrite=_select_variant,
+    policy=RunPolicy(
+        state=(
+            *_get_pretraining_state(),
+            *_get_pretraining_state("models/*/"),
+            "models/*/text",
+            *in_directory("tuning/**", CHECKPOINT_FILES),
+            *in_directory("models/*/tuning/**", CHECKPOINT_FILES),
+        ),
+        nested_runs=("models/*",),
+        nested_study="pretrain.run",
+        copies_inputs=True,
+    ),
+)
+STUDY_PLAN = replace(
+    STUDY,
+    name="pretrain.study_plan",
+    run="mlscale.pretrain.study.plan:run",
+    summarize="mlscale.pretrain.terminal:summarize_plan",
+    creates_run_dir=False,
+    policy=RunPolicy(),
+    hidden=True,
+)
+
+COMMANDS = (RUN, FINETUNE, FILL, PREDICT, STUDY, STUDY_PLAN)

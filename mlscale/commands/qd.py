@@ -1,0 +1,50 @@
+"""`mlscale qd`: quality-diversity search."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from mlscale.commands.base import Command, Invocation
+from mlscale.core.trust import is_of_others
+from mlscale.rl.qd.config import (
+    RUN_PRESETS,
+    STUDY_PRESETS,
+    RunConfig,
+    StudyConfig,
+    usual_preset,
+)
+
+
+def _trust_named_task(invocation: Invocation[RunConfig]) -> Invocation[RunConfig]:
+    """Trust a custom task that the user named. Resuming the run requires `--trust` again."""
+    config = invocation.config
+    if ":" in config.task and not is_of_others(config.task, Path("config.json")):
+        return replace(invocation, config=replace(config, trust=True))
+    return invocation
+
+
+RUN = Command(
+    name="qd.run",
+    summary="Run a quality-diversity search and plot the archive.",
+    examples=("mlscale qd run --task arm --evaluations 100k",),
+    config_type=RunConfig,
+    run="mlscale.rl.qd.run:run",
+    summarize="mlscale.rl.qd.terminal:summarize_run",
+    presets=RUN_PRESETS,
+    default_preset=usual_preset,
+    label=lambda config: config.task,
+    rewrite=_trust_named_task,
+)
+STUDY = Command(
+    name="qd.study",
+    summary="Measure the effect of the batch size on the final archive.",
+    examples=("mlscale qd study --seeds 5",),
+    config_type=StudyConfig,
+    run="mlscale.rl.qd.study.run:run",
+    summarize="mlscale.rl.qd.terminal:summarize_study",
+    presets=STUDY_PRESETS,
+    label=lambda config: "batches",
+)
+
+COMMANDS = (RUN, STUDY)

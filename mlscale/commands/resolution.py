@@ -1,0 +1,205 @@
+"""Resolve a command's configuration from its defaults, a preset, a JSON file and options.
+
+Precedence, from lowest to highest: defaults, preset, values detected in the environment (e.g. the
+torchrun world size), configuration file, explicit options.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import typing
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from mlscale.core.config import (
+    choices_of,
+    field_types,
+    from_dict,
+    get_display_name,
+    is_required,
+    to_dict,
+    without_none,
+)
+from mlscale.core.errors import UserError, unknown_name
+from mlscale.core.trust import check_file
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from _typeshed import DataclassInstance
+
+    from mlscale.commands.base import Command
+
+ConfigT = TypeVar("ConfigT", bound="DataclassInstance")
+
+COUNT_SUFFIXES = {"k": 1_000, "M": 1_000_000}
+
+
+def resolve_config(
+    command: Command[ConfigT],
+    options: Mapping[str, Any],
+    *,
+    preset: str | None = None,
+    config_file: Path | None = None,
+) -> ConfigT:
+    """Build and validate the configuration of a command.
+
+    Args:
+        command: The command to configure.
+        options: Explicit options by dotted config key, e.g. `{"learn.lr": 1e-3}`. Choices and
+            tuples may be given as command-line strings.
+        preset: Name of the preset to start from.
+        config_file: JSON file with config keys, such as a run's `config.json`.
+
+    Raises:
+        UserError: If the preset, a key or a value is invalid, or a required option is missing.
+    """
+    config_type = command.config_type
+    file_values = {}
+    if config_file is not None:
+        file_values = _read_config_file(config_file)
+        check_file(config_file, file_values, list(options))
+    nested_options = _nest(options)
+    values = _get_base_values(command, preset, {**file_values, **nested_options})
+    values |= _detect_values(config_type)
+    _merge(values, file_values, source=f"{config_file}: ")
+    _merge(values, _parse_strings(config_type, nested_options))
+    for field in dataclasses.fields(config_type):
+        if is_required(field) and field.name not in values:
+            raise UserError(f"{get_display_name(field)} is required", str(field.metadata["help"]))
+    return from_dict(config_type, values, where=str(config_file or "options"))
+
+
+def parse_count(text: str) -> int:
+    """Parse an integer that may be written as 400k, 2.5M or 1_000_000.
+
+    Raises:
+        ValueError: If the text is not a whole number.
+    """
+    number, factor = text.strip(), 1
+    if number[-1:] in COUNT_SUFFIXES:
+        number, factor = number[:-1], COUNT_SUFFIXES[number[-1]]
+    try:
+        value = Decimal(number) * factor
+        if value == value.to_integral_value():
+            return int(value)
+    except (ArithmeticError, ValueError):
+        pass
+    raise ValueError(f"expected an integer such as 400000 or 400k, got {text!r}")
+
+
+def get_tuple_item_type(annotation: Any) -> Any:
+    """Return `T` for an (optional) `tuple[T, ...]` annotation, and None for any other."""
+    annotation = without_none(annotation)
+    return typing.get_args(annotation)[0] if typing.get_origin(annotation) is tuple else None
+
+
+def _get_base_values(
+    command: Command[ConfigT], preset: str | None, overrides: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the values of the selected preset, on top of the defaults of nested configs."""
+    fields = dataclasses.fields(command.config_type)
+    values = {
+        field.name: to_dict(field.default)
+        for field in fields
+        if dataclasses.is_dataclass(field.default) and not isinstance(field.default, type)
+    }
+    if preset is not None:
+        if preset not in command.presets:
+            listing = f"presets: {', '.join(sorted(command.presets)) or 'none'}"
+            raise unknown_name("preset", preset, command.presets, listing=listing)
+        _merge(values, to_dict(command.presets[preset]()))
+    elif command.default_preset is not None:
+        values |= to_dict(command.presets[command.default_preset(overrides)]())
+        for field in filter(is_required, fields):  # An implicit preset does not supply these.
+            del values[field.name]
+    return values
+
+
+def _nest(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert dotted keys to nested dictionaries."""
+    nested: dict[str, Any] = {}
+    for key, value in options.items():
+        *parents, leaf = key.split(".")
+        target = nested
+        for parent in parents:
+            target = target.setdefault(parent, {})
+        target[leaf] = value
+    return nested
+
+
+def _detect_values(config_type: type[DataclassInstance]) -> dict[str, Any]:
+    """Return the values that fields detect in the environment."""
+    detected = {
+        field.name: field.metadata["found"]()
+        for field in dataclasses.fields(config_type)
+        if field.metadata.get("found")
+    }
+    return {name: value for name, value in detected.items() if value is not None}
+
+
+def _merge(base: dict[str, Any], update: Mapping[str, Any], source: str = "") -> None:
+    for key, value in update.items():
+        if not isinstance(base.get(key), dict):
+            base[key] = value
+        elif isinstance(value, dict):
+            _merge(base[key], value, source=f"{source}{key}: ")
+        else:  # Raise now: a later option could turn it back into an object and hide the mistake.
+            raise UserError(f"{source}{key} must be an object of settings, got {value!r}")
+
+
+def _read_config_file(path: Path) -> dict[str, Any]:
+    try:
+        values = json.loads(path.read_bytes())
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}") from None
+    except ValueError as error:
+        raise UserError(f"{path} is not valid JSON: {error}") from None
+    except RecursionError:
+        raise UserError(f"the JSON in {path} is nested too deeply") from None
+    if not isinstance(values, dict):
+        raise UserError(f"{path} must contain a JSON object of settings")
+    return values
+
+
+def _parse_strings(
+    config_type: type[DataclassInstance], options: Mapping[str, Any], prefix: str = ""
+) -> dict[str, Any]:
+    """Convert tuples and choices that are given as strings to their declared types."""
+    fields = {field.name: field for field in dataclasses.fields(config_type)}
+    parsed: dict[str, Any] = {}
+    for name, value in options.items():
+        annotation = field_types(config_type)[name]
+        item_type = get_tuple_item_type(annotation)
+        if isinstance(value, dict) and dataclasses.is_dataclass(annotation):
+            parsed[name] = _parse_strings(annotation, value, f"{prefix}{name}.")  # type: ignore[arg-type]
+        elif item_type is not None and isinstance(value, str | list):
+            items = value.split(",") if isinstance(value, str) else value
+            display_name = get_display_name(fields[name], prefix)
+            parsed[name] = [
+                _parse_item(item, item_type, display_name)
+                for item in items
+                if not isinstance(item, str) or item.strip()
+            ]
+        else:
+            parsed[name] = _match_choice(value, annotation)
+    return parsed
+
+
+def _parse_item(item: Any, item_type: Any, display_name: str) -> Any:
+    if not isinstance(item, str):
+        return item
+    text = item.strip()
+    try:
+        return _match_choice(text, item_type) if choices_of(item_type) else item_type(text)
+    except ValueError:
+        raise UserError(f"{display_name}: expected {item_type.__name__}, got {text!r}") from None
+
+
+def _match_choice(value: Any, annotation: Any) -> Any:
+    """Return the choice that a string spells. Other values are left for `check_fields`."""
+    if not isinstance(value, str):
+        return value
+    return {str(choice): choice for choice in choices_of(annotation)}.get(value, value)

@@ -1,0 +1,74 @@
+"""`mlscale rl`: train DQN agents and compare exploration strategies."""
+
+from __future__ import annotations
+
+from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, TrainingReport
+from mlscale.core.report.panels import Panel
+from mlscale.rl.dqn.config import (
+    EvalConfig,
+    ExplorationConfig,
+    StudyConfig,
+    TrainConfig,
+    WatchConfig,
+)
+from mlscale.rl.dqn.presets import EXPLORE_PRESETS, STUDY_PRESETS, TRAIN_PRESETS
+
+TRAIN = Command(
+    name="rl.train",
+    summary="Train a DQN agent on a Gymnasium environment.",
+    examples=("mlscale rl train --env CartPole-v1 --agent dqn --out runs/cartpole",),
+    config_type=TrainConfig,
+    run="mlscale.rl.dqn.train:run",
+    summarize="mlscale.rl.dqn.terminal:summarize_train",
+    presets=TRAIN_PRESETS,
+    label=lambda config: f"{config.agent}-{config.env}",
+    report=TrainingReport(
+        panels=(
+            Panel("Episode return", {"return": "return"}),
+            Panel("TD loss", {"loss": "loss"}),
+        ),
+        next_commands=("mlscale rl eval RUN", "mlscale rl watch RUN"),
+    ),
+)
+EVAL = Command(
+    name="rl.eval",
+    summary="Evaluate the agent of a training run.",
+    examples=("mlscale rl eval runs/cartpole --episodes 20",),
+    config_type=EvalConfig,
+    run="mlscale.rl.dqn.evaluate:run",
+    summarize="mlscale.rl.dqn.terminal:summarize_eval",
+    label=lambda config: config.run.name,
+    policy=ALWAYS_RECOMPUTE,
+)
+WATCH = Command(
+    name="rl.watch",
+    summary="Record a video of the agent of a training run.",
+    examples=("mlscale rl watch runs/cartpole",),
+    config_type=WatchConfig,
+    run="mlscale.rl.dqn.watch:run",
+    summarize="mlscale.rl.dqn.terminal:summarize_watch",
+    label=lambda config: config.run.name,
+    policy=ALWAYS_RECOMPUTE,
+)
+EXPLORE = Command(
+    name="rl.explore",
+    summary="Measure how often exploration policies reach the goal.",
+    examples=("mlscale rl explore --env MountainCar-v0 --seeds 3",),
+    config_type=ExplorationConfig,
+    run="mlscale.rl.dqn.explore:run",
+    summarize="mlscale.rl.dqn.terminal:summarize_explore",
+    presets=EXPLORE_PRESETS,
+    label=lambda config: config.env,
+)
+STUDY = Command(
+    name="rl.study",
+    summary="Train and compare several agents over several seeds.",
+    examples=("mlscale rl study --env MountainCar-v0 --agents dqn,dqn_mbe --seeds 5",),
+    config_type=StudyConfig,
+    run="mlscale.rl.dqn.study.run:run",
+    summarize="mlscale.rl.dqn.terminal:summarize_study",
+    presets=STUDY_PRESETS,
+    label=lambda config: config.env,
+)
+
+COMMANDS = (TRAIN, EVAL, WATCH, EXPLORE, STUDY)

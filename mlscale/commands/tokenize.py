@@ -1,0 +1,85 @@
+"""`mlscale tokenize`: subword tokenizers with and without word-boundary markers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
+from mlscale.commands.state_files import (
+    TOKEN_ID_FILES,
+)
+from mlscale.core.run_files import RunPolicy
+from mlscale.tokenize.compare.config import PRESETS as COMPARE_PRESETS
+from mlscale.tokenize.compare.config import CompareConfig
+from mlscale.tokenize.encoding.config import EncodeConfig, written_to
+from mlscale.tokenize.evaluation.config import EvalConfig
+from mlscale.tokenize.tokenizer.export_config import ExportConfig
+from mlscale.tokenize.train.config import PRESETS as TRAIN_PRESETS
+from mlscale.tokenize.train.config import TrainConfig
+
+
+def _resolve_output_file(invocation: Invocation[EncodeConfig]) -> Invocation[EncodeConfig]:
+    """Allow `--out` to name the token ID file instead of the run directory."""
+    config, out = written_to(invocation.config, invocation.out)
+    return replace(invocation, config=config, out=out)
+
+
+def _get_train_label(config: TrainConfig) -> str:
+    return f"{'-'.join(config.model)}-{'-'.join(config.spaces)}-{config.vocab_size}"
+
+
+TRAIN = Command(
+    name="tokenize.train",
+    summary="Train BPE, WordPiece or Unigram tokenizers on a corpus.",
+    examples=("mlscale tokenize train --corpus corpus.txt --model bpe --out runs/bpe",),
+    config_type=TrainConfig,
+    run="mlscale.tokenize.train.run:run",
+    summarize="mlscale.tokenize.terminal:summarize_train",
+    presets=TRAIN_PRESETS,
+    label=_get_train_label,
+)
+EVAL = Command(
+    name="tokenize.eval",
+    summary="Evaluate tokenizers on morphological alignment and compression.",
+    examples=("mlscale tokenize eval runs/bpe runs/unigram --corpus corpus.txt",),
+    config_type=EvalConfig,
+    run="mlscale.tokenize.evaluation.run:run",
+    summarize="mlscale.tokenize.terminal:summarize_eval",
+    label=lambda config: config.tokenizers[0].name,
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+COMPARE = Command(
+    name="tokenize.compare",
+    summary="Compare tokenizers trained with and without word-boundary markers.",
+    examples=("mlscale tokenize compare --corpus corpus.txt",),
+    config_type=CompareConfig,
+    run="mlscale.tokenize.compare.run:run",
+    summarize="mlscale.tokenize.terminal:summarize_compare",
+    presets=COMPARE_PRESETS,
+    label=lambda config: "-".join(config.models),
+)
+EXPORT = Command(
+    name="tokenize.export",
+    summary="Export a tokenizer as a SentencePiece model.",
+    examples=("mlscale tokenize export runs/unigram unigram.model",),
+    config_type=ExportConfig,
+    run="mlscale.tokenize.tokenizer.export:run",
+    summarize="mlscale.tokenize.terminal:summarize_export",
+    creates_run_dir=False,
+    policy=ALWAYS_RECOMPUTE,
+)
+ENCODE = Command(
+    name="tokenize.encode",
+    summary="Encode a corpus into a memory-mappable file of token IDs.",
+    examples=("mlscale tokenize encode --tokenizer runs/bpe --corpus corpus.txt --out ids.bin",),
+    config_type=EncodeConfig,
+    run="mlscale.tokenize.encoding.run:run",
+    summarize="mlscale.tokenize.terminal:summarize_encode",
+    details="--out may name the output file itself, e.g. ids.bin or ids.parquet.",
+    label=lambda config: config.tokenizer.name,
+    rewrite=_resolve_output_file,
+    policy=RunPolicy(state=(*TOKEN_ID_FILES, "unfinished/*.npz", "unfinished/backend.json")),
+)
+
+COMMANDS = (TRAIN, EVAL, COMPARE, EXPORT, ENCODE)

@@ -1,0 +1,68 @@
+"""`mlscale walk`: legged locomotion with massively parallel PPO."""
+
+from __future__ import annotations
+
+from mlscale.commands.base import ALWAYS_RECOMPUTE, Command
+from mlscale.core.run_files import RunPolicy
+from mlscale.rl.walk.config import EvalConfig, ExportConfig, StudyConfig, TrainConfig, WatchConfig
+from mlscale.rl.walk.presets import STUDY_PRESETS, TRAIN_PRESETS
+
+
+def _get_train_label(config: TrainConfig) -> str:
+    label = config.robot.stem if config.robot else config.commands
+    return f"{label}-slopes" if config.slopes else label
+
+
+TRAIN = Command(
+    name="walk.train",
+    summary="Train a locomotion policy with PPO.",
+    examples=("mlscale walk train --out runs/walk",),
+    config_type=TrainConfig,
+    run="mlscale.rl.walk.train:run",
+    summarize="mlscale.rl.walk.terminal:summarize_train",
+    presets=TRAIN_PRESETS,
+    label=_get_train_label,
+    policy=RunPolicy(copies_inputs=True),
+)
+EVAL = Command(
+    name="walk.eval",
+    summary="Evaluate a policy's velocity tracking, falls and slope climbing.",
+    examples=("mlscale walk eval runs/walk",),
+    config_type=EvalConfig,
+    run="mlscale.rl.walk.evaluate:run",
+    summarize="mlscale.rl.walk.terminal:summarize_eval",
+    label=lambda config: config.run.name,
+    policy=ALWAYS_RECOMPUTE,
+)
+WATCH = Command(
+    name="walk.watch",
+    summary="Record a video of a trained policy.",
+    examples=("mlscale walk watch runs/walk --format gif",),
+    config_type=WatchConfig,
+    run="mlscale.rl.walk.watch:run",
+    summarize="mlscale.rl.walk.terminal:summarize_watch",
+    label=lambda config: config.run.name,
+    policy=ALWAYS_RECOMPUTE,
+)
+EXPORT = Command(
+    name="walk.export",
+    summary="Export a trained policy to ONNX.",
+    examples=("mlscale walk export runs/walk --out runs/walk-onnx",),
+    config_type=ExportConfig,
+    run="mlscale.rl.walk.export:run",
+    summarize="mlscale.rl.walk.terminal:summarize_export",
+    label=lambda config: config.run.name,
+    policy=ALWAYS_RECOMPUTE,
+)
+STUDY = Command(
+    name="walk.study",
+    summary="Compare numbers of parallel environments at a fixed batch size.",
+    examples=("mlscale walk study --seeds 3",),
+    config_type=StudyConfig,
+    run="mlscale.rl.walk.study.run:run",
+    summarize="mlscale.rl.walk.terminal:summarize_study",
+    presets=STUDY_PRESETS,
+    label=lambda config: f"batch{config.batch}",
+)
+
+COMMANDS = (TRAIN, EVAL, WATCH, EXPORT, STUDY)

@@ -1,0 +1,40 @@
+"""Terminal summaries of `mlscale qd`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.summary import (
+    Document,
+    SummaryBlock,
+    metrics_table,
+    short_table,
+    to_plain_text,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def summarize_run(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize what the archive is worth."""
+    metrics, protocol = document["metrics"], document["protocol"]
+    if not metrics:
+        return
+    yield metrics_table(metrics)
+    yield (
+        f"{protocol['task']}, {protocol['search']}: {protocol['evaluations']:,} evaluations in "
+        f"{protocol['generations']:,} generations, {protocol['cells']:,} cells"
+    )
+
+
+def summarize_study(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the batch sizes side by side, and what they show."""
+    from mlscale.rl.qd.study.report import batches_table
+
+    tables = document["tables"]
+    if not tables.get("batches"):
+        return
+    yield short_table(batches_table(tables["batches"]))
+    for title, text in tables["verdict"].items():
+        yield to_plain_text(f"{title}: {text}")

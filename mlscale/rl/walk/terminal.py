@@ -1,0 +1,65 @@
+"""Terminal summaries of `mlscale walk`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from mlscale.core.summary import (
+    Document,
+    StyledText,
+    SummaryBlock,
+    metrics_table,
+    short_table,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def summarize_train(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize the numbers of a training run."""
+    yield from _summarize_metrics(document)
+    protocol = document["protocol"]
+    yield (
+        f"{protocol['samples']:,} steps, {protocol['robots_x_steps']} an update: "
+        f"{protocol['cpu_s']:,.0f} CPU seconds in {document['elapsed_s']:,.0f} s"
+    )
+
+
+def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize an evaluation, with a line for each slope."""
+    from mlscale.rl.walk.evaluate import slopes_table
+
+    yield from _summarize_metrics(document)
+    rows, protocol = document["tables"].get("slopes"), document["protocol"]
+    if rows:
+        yield ""
+        yield short_table(slopes_table(rows))
+        yield f"a slope is managed where {protocol['managed_slopes']}"
+
+
+def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
+    """Say what the film is like."""
+    film = document["tables"]["film"]
+    yield f"{document['artifacts'][0]}: {film['length_s']:.1f} s"
+
+
+def summarize_export(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize what a controller has to know."""
+    for name, text in document["tables"]["metadata"].items():
+        yield StyledText(f"{name}: {text}", wrap=False)
+
+
+def summarize_study(document: Document) -> Iterator[SummaryBlock]:
+    """Summarize a line for each number of robots."""
+    from mlscale.rl.walk.study.report import splits_table
+
+    rows = document["tables"].get("splits")
+    if rows:
+        yield short_table(splits_table(rows))
+
+
+def _summarize_metrics(document: Document) -> Iterator[SummaryBlock]:
+    from mlscale.rl.walk.report import in_short
+
+    yield metrics_table(document["metrics"], in_short)
