@@ -69,7 +69,7 @@ def mlscale_eval(game: str, policy: str, episodes: int, number_format: str = "fl
     from mlscale.rl.atari.agents.number_format import acting_network
     from mlscale.rl.atari.play.episodes import play_episodes
     from mlscale.rl.atari.play.jobs import POLICY_THREADS
-    from mlscale.rl.atari.play.lanes import Episode, EpisodeStart, cut_into_stretches
+    from mlscale.rl.atari.play.lanes import Episode, EpisodeSeeds, split_into_chunks
     from mlscale.rl.atari.play.protocols import PROTOCOLS
 
     task = Task(game=game, action_ids=ALL_ACTIONS)
@@ -84,15 +84,15 @@ def mlscale_eval(game: str, policy: str, episodes: int, number_format: str = "fl
             return RandomAgent(task)
         return NetworkAgent(network, ALL_ACTIONS, task)
 
-    starts = [EpisodeStart(episode=n, emulator_seed=n, agent_seed=n) for n in range(episodes)]
+    starts = [EpisodeSeeds(episode=n, emulator_seed=n, agent_seed=n) for n in range(episodes)]
     began_s = time.perf_counter()
     played = play_episodes(
         game,
         PROTOCOLS["saber"],
-        cut_into_stretches(starts, episodes),
+        split_into_chunks(starts, episodes),
         make,
         num_actions=NUM_ACTIONS,
-        max_lanes=NUM_LANES,
+        max_envs=NUM_LANES,
     )
     frames = sum(event.frames for event in played if isinstance(event, Episode))
     return frames / (time.perf_counter() - began_s)

@@ -358,7 +358,8 @@ def test_a_bad_agent_file_leaves_no_run(capsys: Capture, folder: Path) -> None:
 )
 def test_training_several_games_or_seeds_is_a_study(typed, expected, monkeypatch):
     asked = []
-    monkeypatch.setattr("mlscale.cli.atari.execute", lambda *given, **_: asked.append(given))
+    monkeypatch.setattr("mlscale.cli.execute.run_and_print", lambda call, **_: asked.append(call))
     assert main.run_command(["atari", "train", *typed.split()]) == 0
-    ((study, config, _),) = asked
+    (invocation,) = asked
+    study, config = invocation.command.name, invocation.config
     assert (study, config.games, config.agents, config.seeds) == ("atari.study", *expected)

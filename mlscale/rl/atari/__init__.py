@@ -1,13 +1,13 @@
-"""Atari 2600 agents scored against human world records.
+"""Evaluate and score Atari 2600 agents against human world records.
 
-Papers: Toromanoff et al. 2019, "Is Deep Reinforcement Learning Really Superhuman on Atari?"
-(SABER: world records as the yardstick, no episode cap, a stuck limit); Machado et al. 2018
-(sticky actions, all 18 actions); Fan 2021, arXiv 2112.04145 (world-record-normalized scores
-and records broken); Agarwal et al. 2021 (interquartile mean and stratified intervals).
+References: Toromanoff et al. 2019, "Is Deep Reinforcement Learning Really Superhuman on Atari?"
+(SABER: world-record normalization, no episode cap, a no-reward timeout); Machado et al. 2018
+(sticky actions, full action set); Fan 2021, arXiv 2112.04145 (world-record-normalized scores and
+records broken); Agarwal et al. 2021 (interquartile mean and stratified bootstrap).
 
-Reproduced: the normalized scores, their aggregates and records broken of sixteen published
-score tables, and the SABER, Machado, Nature-DQN and ALE v5 evaluation protocols on the real
-emulator. Deviations: Surround has no registered world record in the shipped list and is
-skipped; five episodes a game by default where SABER asks for 100. Not known: several published
-tables come from unequal protocols, so their rows are not like for like (`data/agents.json`).
+The package reproduces the normalized scores, aggregates and records broken of sixteen published
+score tables, and implements the SABER, Machado, Nature DQN and ALE v5 evaluation protocols.
+Surround has no world record in the built-in list and is skipped. The default is five episodes per
+game, whereas SABER uses 100. The published tables use different protocols and are not directly
+comparable (see `data/agents.json`).
 """

@@ -1,4 +1,4 @@
-"""`mlscale atari score` and `atari compare`: the scores of a table, and agents side by side."""
+"""The `mlscale atari score` and `mlscale atari compare` commands."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ import numpy as np
 from mlscale.core.errors import UserError, unknown_name
 from mlscale.core.stored_runs import read_run
 from mlscale.core.trust import resume_command
-from mlscale.rl.atari.agents.registry import runnable_names
-from mlscale.rl.atari.measures.scoring import AgentRuns, keep_games
+from mlscale.rl.atari.agents.registry import list_runnable_agents
+from mlscale.rl.atari.measures.scoring import AgentRuns, filter_games
 from mlscale.rl.atari.published import (
     PublishedAgent,
-    find_published,
-    is_published,
-    published_agents,
-    published_scores,
+    find_published_agent,
+    get_published_scores,
+    is_published_agent,
+    load_published_agents,
 )
-from mlscale.rl.atari.records import find_reference
-from mlscale.rl.atari.report.labels import listed
-from mlscale.rl.atari.results import UNEQUAL_PROTOCOLS, outcome
+from mlscale.rl.atari.records import resolve_reference_scores
+from mlscale.rl.atari.report.labels import format_name_list, format_origin
+from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
 from mlscale.rl.atari.scores.sources import is_score_file
 from mlscale.rl.atari.scores.table import read_scores
 
@@ -33,124 +33,127 @@ if TYPE_CHECKING:
 
 
 def run_compare(config: CompareConfig, run: Run) -> Result:
-    """Score every named agent and set them side by side.
+    """Score the requested agents and compare them.
 
     Raises:
-        UserError: A name is neither a published agent, nor a table, nor a run.
+        UserError: A name is not a published agent, a score table or an evaluation run.
     """
-    reference = find_reference(config.records)
-    agents = [found for name in config.agents for found in find_runs(name, run, config)]
-    _check_names(agents)
-    agents = keep_games(agents, config.games)
+    reference = resolve_reference_scores(config.records)
+    agents = [agent for name in config.agents for agent in load_agent_scores(name, run, config)]
+    _check_unique_names(agents)
+    agents = filter_games(agents, config.games)
     if any(agent.origin.startswith("published") for agent in agents):
-        run.note(UNEQUAL_PROTOCOLS)
+        run.note(PROTOCOL_MISMATCH_NOTE)
     origins = {agent.origin for agent in agents if agent.origin.startswith("played")}
     if len(origins) > 1:
-        run.note(f"the evaluations were played differently: {'; '.join(sorted(origins))}")
-    title = listed([agent.agent for agent in agents], " against ")
-    return outcome(run, agents, config, reference, title=title)
+        run.note(
+            "the evaluations used different settings: "
+            f"{'; '.join(map(format_origin, sorted(origins)))}"
+        )
+    title = format_name_list([agent.agent for agent in agents], " vs. ")
+    return build_scoring_result(run, agents, config, reference, title=title)
 
 
-def find_runs(name: str, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
-    """Return the scores that `name` stands for.
+def load_agent_scores(name: str, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
+    """Load the scores of a published agent, an `atari eval` run, or a score file or directory.
 
-    Args:
-        name: A published agent, a run directory of `atari eval`, a score file or a directory
-            of them; `LABEL=NAME` gives one of them another name.
-        run: Gets a note on columns that were not used.
-        options: How to read score files.
+    `LABEL=NAME` renames the agent. Notes on skipped rows and columns are added to `run`.
 
     Raises:
-        UserError: It is none of these.
+        UserError: `name` matches no source of scores.
     """
-    label, _, rest = name.partition("=")
-    if label and rest and not Path(name).exists():
-        found = find_runs(rest, run, options)
-        if len(found) > 1:
-            raise UserError(f"{rest} holds {len(found)} agents; {label!r} can name one only")
-        return [dataclasses.replace(found[0], agent=label)]
+    label, _, source = name.partition("=")
+    if label and source and not Path(name).exists():
+        agents = load_agent_scores(source, run, options)
+        if len(agents) > 1:
+            raise UserError(
+                f"label {label!r} applies to a single agent, but {source} contains {len(agents)}"
+            )
+        return [dataclasses.replace(agents[0], agent=label)]
     path = Path(name)
     if path.is_file():
         return read_agents(path, run, options)
-    if is_published(name) and not (path / "result.json").exists():  # a folder may be called so
-        return [runs_of_published(find_published(name))]
+    if is_published_agent(name) and not (path / "result.json").exists():  # a run takes precedence
+        return [load_published_runs(find_published_agent(name))]
     if path.is_dir():
         if not (path / "result.json").exists() and any(map(is_score_file, path.rglob("*"))):
             return read_agents(path, run, options)
-        return [runs_of_evaluation(path)]
-    if name in runnable_names():
+        return [load_evaluation_runs(path)]
+    if name in list_runnable_agents():
         raise UserError(
-            f"agent {name!r} has no published scores; it is played, not looked up",
-            f"`mlscale atari eval --agent {name} --out DIR`, then compare DIR",
+            f"agent {name!r} has no published scores and must be evaluated first",
+            f"run `mlscale atari eval --agent {name} --out DIR`, then pass DIR to `atari compare`",
         )
-    choices = [agent.id for agent in published_agents()]
-    listing = "`mlscale atari agents` lists them; a score table or a run directory will do too"
+    choices = [agent.id for agent in load_published_agents()]
+    listing = "see `mlscale atari agents`, or pass a score table or a run directory"
     raise unknown_name("agent", name, choices, listing=listing)
 
 
-def runs_of_published(agent: PublishedAgent) -> AgentRuns:
-    """Return a published agent's scores: one number per game."""
+def load_published_runs(agent: PublishedAgent) -> AgentRuns:
+    """Load a published agent's score table as one run per game."""
     return AgentRuns(
         agent=agent.id,
-        scores={game: np.array([score]) for game, score in published_scores(agent).items()},
+        scores={game: np.array([score]) for game, score in get_published_scores(agent).items()},
         frames=agent.frames,
         origin=f"published: {agent.paper}",
         caveats=agent.caveats,
     )
 
 
-def runs_of_evaluation(path: Path) -> AgentRuns:
-    """Return the scores of a finished evaluation.
+def load_evaluation_runs(path: Path) -> AgentRuns:
+    """Load the per-seed scores of a completed `atari eval` run.
 
     Raises:
-        UserError: The directory holds no finished evaluation.
+        UserError: The directory is not a completed evaluation run.
     """
     stored = read_run(path)
     if stored.study != "atari.eval":
         raise UserError(
-            f"{path} holds a run of {stored.study}, not an evaluation",
-            "name the agents and score tables themselves",
+            f"{path} is a run of {stored.study}, not an evaluation",
+            "pass published agents, score tables or `atari eval` run directories",
         )
     if stored.status != "complete":
         raise UserError(
-            f"{path} holds no finished evaluation: it is {stored.status}",
-            f"`{resume_command(path, stored.config)}` finishes it",
+            f"the evaluation in {path} is not complete (status: {stored.status})",
+            f"finish it with `{resume_command(path, stored.config)}`",
         )
     (agent,) = stored.result["tables"]["agents"]
     return AgentRuns(
         agent=agent["agent"],
         scores={
             row["game"]: np.array(row.get("scores", [row["score"]]), dtype=float)
-            for row in agent["games"]  # a published agent that was named to `eval` has one score
+            for row in agent["games"]  # `eval` of a published agent stores a single score
         },
         frames=agent["frames"],
         origin=str(agent["origin"]),
     )
 
 
-def _check_names(agents: list[AgentRuns]) -> None:
+def _check_unique_names(agents: list[AgentRuns]) -> None:
     names = [agent.agent for agent in agents]
     for name in names:
         if names.count(name) > 1:
             raise UserError(
-                f"two of the agents are called {name!r}",
-                "give one another name: LABEL=NAME, as in first=RUN_DIRECTORY",
+                f"duplicate agent name {name!r}",
+                "rename one agent with LABEL=NAME, e.g. first=RUN_DIRECTORY",
             )
 
 
 def run_score(config: ScoreConfig, run: Run) -> Result:
-    """Score every agent of the table.
+    """Score every agent in a score table.
 
     Raises:
         UserError: The table or the record list is malformed.
     """
-    reference = find_reference(config.records)
-    agents = keep_games(read_agents(config.file, run, config), config.games)
-    return outcome(run, agents, config, reference, title=f"Scores of {config.file.name}")
+    reference = resolve_reference_scores(config.records)
+    agents = filter_games(read_agents(config.file, run, config), config.games)
+    return build_scoring_result(
+        run, agents, config, reference, title=f"Scores of {config.file.name}"
+    )
 
 
 def read_agents(file: Path, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
-    """Return the agents of a score table, saying what was assumed or left out."""
+    """Read the agents in a score file or directory, and add the reader's notes to `run`."""
     ignore_columns = [name.strip() for name in options.ignore_columns.split(",") if name.strip()]
     table = read_scores(file, score_column=options.score_column, ignore_columns=ignore_columns)
     for note in table.notes:

@@ -1,4 +1,4 @@
-"""Settings of the `mlscale atari` commands. Standard library only: `--help` imports this."""
+"""Configs of the `mlscale atari` commands. Imported by `--help`, so standard library only."""
 
 from __future__ import annotations
 
@@ -10,66 +10,93 @@ from mlscale.core.config import Seeded, check_fields, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 
-Headline = Literal["hwr", "hns", "saber", "all"]
+MetricChoice = Literal["hwr", "hns", "saber", "all"]
 SaberClip = Literal["upper", "both"]
 Ties = Literal["count", "strict"]
 ProtocolName = Literal["saber", "machado", "nature", "atari100k", "v5"]
 EngineName = Literal["local", "ray"]
 
-SABER_LIST = "saber-2019"
-SOME_GAMES = "Only these: atari57, atari100k, atari5, names with commas, or common."
+DEFAULT_RECORD_LIST = "saber-2019"
+GAME_FILTER_HELP = (
+    "Games to score: atari57, atari100k, atari5, comma-separated names, or common (games shared "
+    "by all agents). Default: all games with scores."
+)
+RECORDS_HELP = "World record list: saber-2019, or a file with the columns game,record."
+AGENT_HELP = (
+    "Agent to run: a registered name, module:factory, a training run directory, or a .pt2, .zip "
+    "or .cleanrl_model file."
+)
+PROTOCOL_HELP = "Evaluation protocol, which sets sticky actions, the action set and episode limits."
+FIRE_HELP = (
+    "Press FIRE for the agent after each reset and lost life. Default: match the agent's training."
+)
+DETERMINISTIC_HELP = "Use greedy actions for a Stable-Baselines3 or CleanRL policy."
+TRUST_HELP = "Allow loading agent files that can execute arbitrary code."
 FIVE_MINUTES_FRAMES = 18_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Conventions(Seeded):
-    """What every scoring command agrees on.
+class ScoringOptions(Seeded):
+    """Options shared by all commands that compute normalized scores.
 
-    None of these changes an episode, so a finished evaluation can be scored again under others.
+    They do not affect episodes, so a finished evaluation can be rescored with different values.
     """
 
-    metric: Headline = opt(
+    metric: MetricChoice = opt(
         "hwr",
-        help="Headline: world records, average human, SABER, or all of them.",
+        help=(
+            "Normalized score shown in tables and figures: hwr (human world record), hns "
+            "(average human), saber (hwr capped at 200%), or all."
+        ),
         may_change=True,
     )
     records: str = opt(
-        SABER_LIST,
-        help="Record list: saber-2019, or a FILE with game,record.",
+        DEFAULT_RECORD_LIST,
+        help=RECORDS_HELP,
         metavar="NAME|FILE",
         may_change=True,
     )
     saber_clip: SaberClip = opt(
-        "upper", help="Clip SABER at 200 % only, or at 0 and 200 % (both).", may_change=True
+        "upper",
+        help="SABER score clipping: upper caps it at 200%; both also clips negative scores to 0.",
+        may_change=True,
     )
-    ties: Ties = opt("count", help="Whether equalling a world record breaks it.", may_change=True)
+    ties: Ties = opt(
+        "count",
+        help="Whether tying a world record counts as breaking it (count) or not (strict).",
+        may_change=True,
+    )
     resamples: int = opt(
-        10_000, help="Bootstrap resamples for intervals.", ge=100, le=1_000_000, may_change=True
+        10_000,
+        help="Number of bootstrap resamples for 95% confidence intervals.",
+        ge=100,
+        le=1_000_000,
+        may_change=True,
     )
     report: bool = opt(
-        True, help="Write report.html, the figures and the tables as files.", may_change=True
+        True, help="Write report.html and export its figures and tables.", may_change=True
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GamesConfig(Seeded):
-    """Settings of `mlscale atari games`."""
+    """Config of `mlscale atari games`."""
 
     games: str = opt(
-        "atari57", help="atari57, atari100k, atari5, or names with commas.", metavar="GAMES"
+        "atari57",
+        help="Games to list: atari57, atari100k, atari5, or comma-separated names.",
+        metavar="GAMES",
     )
-    records: str = opt(
-        SABER_LIST, help="Record list: saber-2019, or a FILE with game,record.", metavar="NAME|FILE"
-    )
+    records: str = opt(DEFAULT_RECORD_LIST, help=RECORDS_HELP, metavar="NAME|FILE")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentsConfig(Seeded):
-    """Settings of `mlscale atari agents`."""
+    """Config of `mlscale atari agents`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ScoreFileOptions(Conventions):
+class ScoreFileOptions(ScoringOptions):
     """Options of the commands that read score files."""
 
     score_column: str = opt(
@@ -84,119 +111,151 @@ class ScoreFileOptions(Conventions):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreConfig(ScoreFileOptions):
-    """Settings of `mlscale atari score`."""
+    """Config of `mlscale atari score`."""
 
-    file: Path = opt(help="Score table, training log or directory; - reads stdin.", argument=True)
-    games: str = opt("", help=SOME_GAMES, metavar="GAMES")
+    file: Path = opt(
+        help="Score table, training log, or directory of either. Use - for standard input.",
+        argument=True,
+    )
+    games: str = opt("", help=GAME_FILTER_HELP, metavar="GAMES")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompareConfig(ScoreFileOptions):
-    """Settings of `mlscale atari compare`."""
+    """Config of `mlscale atari compare`."""
 
     agents: tuple[str, ...] = opt(
-        help="Published agents, score tables, run directories; LABEL=NAME.", argument=True
+        help=(
+            "Agents to compare: published agent names, score tables or evaluation run "
+            "directories. Use LABEL=NAME to rename one."
+        ),
+        argument=True,
     )
-    games: str = opt("", help=SOME_GAMES, metavar="GAMES")
+    games: str = opt("", help=GAME_FILTER_HELP, metavar="GAMES")
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and reject duplicate agents."""
         check_fields(self)
         if len(set(self.agents)) != len(self.agents):
-            raise UserError("the same agent is named twice", "name each once")
+            duplicate = next(name for name in self.agents if self.agents.count(name) > 1)
+            raise UserError(f"agent {duplicate!r} is listed twice", "list each agent once")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EvalConfig(Conventions):
-    """Settings of `mlscale atari eval`."""
+class EvalConfig(ScoringOptions):
+    """Config of `mlscale atari eval`."""
 
-    agent: str = opt(
-        "",
-        help="Agent: a name, module:factory, a training run, a .pt2, .zip or .cleanrl_model file.",
-        metavar="NAME|FILE|CODE",
-    )
+    agent: str = opt("", help=AGENT_HELP, metavar="NAME|FILE|CODE", section="Agent")
     ckpt: tuple[Path, ...] = opt(
         (),
-        help="Training runs, with commas, whose newest checkpoints play.",
+        help=(
+            "Comma-separated training run directories, one per game. The latest checkpoint of "
+            "each is evaluated."
+        ),
         metavar="RUN[,RUN]",
-        may_change=True,  # weights are known by their digest, not by where they lie
+        may_change=True,  # weights are identified by their hash, not their path
+        section="Agent",
     )
     games: str = opt(
-        "", help="atari57, atari100k, atari5 or names with commas; else all that the agent covers."
+        "",
+        help=(
+            "Games to evaluate: atari57, atari100k, atari5, or comma-separated names. Default: "
+            "all games that the agent supports."
+        ),
+        section="Episodes",
     )
-    protocol: ProtocolName = opt("saber", help="Conditions an episode is played under.")
-    fire: bool | None = opt(
-        None, help="Press FIRE after resets and lost lives; by default as in training."
+    protocol: ProtocolName = opt("saber", help=PROTOCOL_HELP, section="Episodes")
+    fire: bool | None = opt(None, help=FIRE_HELP, section="Episodes")
+    deterministic: bool = opt(False, help=DETERMINISTIC_HELP, flag=False)
+    episodes: int = opt(
+        5, help="Number of episodes per game and seed.", ge=1, may_change=True, section="Episodes"
     )
-    deterministic: bool = opt(
-        False, help="Take a policy's best action always, in place of sampling.", flag=False
+    seeds: int = opt(
+        1,
+        help="Number of evaluation seeds. Confidence intervals require at least three.",
+        ge=1,
+        may_change=True,
+        section="Episodes",
     )
-    episodes: int = opt(5, help="Episodes per game and seed.", ge=1, may_change=True)
-    seeds: int = opt(1, help="Seeds; three or more give intervals.", ge=1, may_change=True)
     max_frames: int | None = opt(
-        None, help="Frame cap in place of the protocol's, for a quick look.", ge=4
+        None,
+        help="Maximum emulator frames per episode. Default: the protocol's limit.",
+        ge=4,
+        section="Episodes",
     )
-    lanes: int = opt(16, help="Episodes played at once in a job.", ge=1, le=1024, may_change=True)
+    lanes: int = opt(
+        16,
+        help="Number of parallel environments per evaluation job.",
+        ge=1,
+        le=1024,
+        may_change=True,
+        cli_name="num-envs",
+        section="Execution",
+    )
     engine: EngineName = opt(
-        "local", help="Run jobs in local processes or on Ray.", may_change=True
+        "local",
+        help="Run evaluation jobs in local processes or on a Ray cluster.",
+        may_change=True,
+        section="Execution",
     )
     workers: int | None = opt(
-        None, help="Jobs at once; by default one for every two cores.", ge=1, may_change=True
+        None,
+        help="Number of worker processes. Default: one per two CPU cores.",
+        ge=1,
+        may_change=True,
+        section="Execution",
     )
     silence_limit_s: float = opt(
         120.0,
-        help="Kill a job silent for this long, in seconds.",
+        help="Heartbeat timeout in seconds, after which an unresponsive worker is killed.",
         gt=0,
         may_change=True,
         flag=False,
     )
-    device: str = opt("auto", help="auto, cpu, cuda, cuda:N or mps.", may_change=True)
-    trust: bool = opt(
-        False, help="Open agent files that may run code when loaded.", may_change=True
+    device: str = opt(
+        "auto",
+        help="Device for policy inference: auto, cpu, cuda, cuda:N or mps.",
+        may_change=True,
+        section="Execution",
     )
+    trust: bool = opt(False, help=TRUST_HELP, may_change=True, section="Agent")
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and require an agent or a checkpoint."""
         check_fields(self)
         check_device_name(self.device)
         if not self.agent and not self.ckpt:
-            raise UserError("--agent is required", "Agent: a name, a file or code; or --ckpt RUN.")
+            raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")
 
 
-def tiny() -> EvalConfig:
-    """Return an evaluation that ends in seconds: a quick look that everything works."""
+def make_tiny_eval_config() -> EvalConfig:
+    """Return the "tiny" evaluation preset, a smoke test that finishes in seconds."""
     return EvalConfig(agent="random", games="pong,breakout", episodes=2, max_frames=2_000)
 
 
-EVAL_PRESETS = {"tiny": tiny}
+EVAL_PRESETS = {"tiny": make_tiny_eval_config}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchConfig(Seeded):
-    """Settings of `mlscale atari watch`."""
+    """Config of `mlscale atari watch`."""
 
-    agent: str = opt(
-        "",
-        help="Agent: a name, module:factory, a training run, a .pt2, .zip or .cleanrl_model file.",
-        metavar="NAME|FILE|CODE",
+    agent: str = opt("", help=AGENT_HELP, metavar="NAME|FILE|CODE")
+    ckpt: Path | None = opt(
+        None, help="Training run directory whose latest checkpoint is used.", metavar="RUN"
     )
-    ckpt: Path | None = opt(None, help="Training run whose newest checkpoint plays.", metavar="RUN")
-    game: str = opt("", help="The game to play; the agent's, where it covers only one.")
-    protocol: ProtocolName = opt("saber", help="Conditions an episode is played under.")
-    fire: bool | None = opt(
-        None, help="Press FIRE after resets and lost lives; by default as in training."
-    )
-    deterministic: bool = opt(
-        False, help="Take a policy's best action always, in place of sampling.", flag=False
-    )
+    game: str = opt("", help="Game to play. Optional if the agent supports only one game.")
+    protocol: ProtocolName = opt("saber", help=PROTOCOL_HELP)
+    fire: bool | None = opt(None, help=FIRE_HELP)
+    deterministic: bool = opt(False, help=DETERMINISTIC_HELP, flag=False)
     max_frames: int = opt(
-        FIVE_MINUTES_FRAMES, help="Frames (60 a second) after which the episode is cut off.", ge=4
+        FIVE_MINUTES_FRAMES, help="Maximum episode length in emulator frames (60 per second).", ge=4
     )
-    format: Literal["mp4", "gif"] = opt("mp4", help="Kind of film; mp4 needs the extra video.")
-    trust: bool = opt(False, help="Open agent files that may run code when loaded.")
+    format: Literal["mp4", "gif"] = opt("mp4", help="Video format. mp4 requires the 'video' extra.")
+    trust: bool = opt(False, help=TRUST_HELP)
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and require an agent or a checkpoint."""
         check_fields(self)
         if not self.agent and not self.ckpt:
-            raise UserError("--agent is required", "Agent: a name, a file or code; or --ckpt RUN.")
+            raise UserError("--agent is required", "pass --agent NAME|FILE|CODE or --ckpt RUN")

@@ -1,4 +1,4 @@
-"""Identifies the ale-py build that a run used.
+"""Identify the ale-py build that a run used.
 
 A locally modified build reports the same version as the official wheel, so the version is not
 enough. Each process that works on a run adds its build to the run's `emulator.json`.
@@ -108,7 +108,7 @@ def record_build(run: Run, *, is_remote: bool = False) -> None:
 
 
 def read_build(run_dir: Path) -> EmulatorBuild:
-    """Return the build of a stored run.
+    """Return the ale-py build recorded for a stored run.
 
     A run that was resumed on several builds is "modified" if any of them was, and "official" only
     if all of them were. Fields in which the builds differ are None.

@@ -1,7 +1,7 @@
-"""`mlscale atari eval`: plays real episodes and scores them.
+"""The `mlscale atari eval` command: run episodes on the emulator and score them.
 
-An interrupted evaluation resumes after its last finished episode, and its result is that of an
-unbroken one.
+An interrupted evaluation resumes after its last recorded episode and gives the same result as an
+uninterrupted one.
 """
 
 from __future__ import annotations
@@ -23,18 +23,32 @@ from mlscale.core.files import to_json
 from mlscale.core.grid import Grid, run_grid
 from mlscale.core.report.exports import Table, to_csv
 from mlscale.core.results import Result
-from mlscale.rl.atari.agents.registry import CLEANRL, SB3, check_covered, find_agent
-from mlscale.rl.atari.compare import runs_of_published
+from mlscale.rl.atari.agents.registry import (
+    CLEANRL_SUFFIX,
+    SB3_SUFFIX,
+    check_games_supported,
+    find_agent,
+)
+from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import all_games, find_game, is_game, parse_games
-from mlscale.rl.atari.measures.scoring import ONE_TRAINING, AgentRuns, conventions
-from mlscale.rl.atari.play.fire import resolve_fire
-from mlscale.rl.atari.play.jobs import THREADS_PER_WORKER, WORK, make_jobs, resolve_protocol
+from mlscale.rl.atari.measures.scoring import (
+    FIXED_WEIGHTS_ORIGIN_SUFFIX,
+    AgentRuns,
+    describe_scoring_options,
+)
+from mlscale.rl.atari.play.fire import resolve_fire_reset
+from mlscale.rl.atari.play.jobs import (
+    EVAL_JOB_FUNCTION,
+    THREADS_PER_WORKER,
+    make_jobs,
+    resolve_protocol,
+)
 from mlscale.rl.atari.play.protocols import PROTOCOLS
-from mlscale.rl.atari.published import find_published, is_published
-from mlscale.rl.atari.records import find_reference
-from mlscale.rl.atari.results import UNEQUAL_PROTOCOLS, outcome
-from mlscale.rl.atari.scores.names import game_of_file
+from mlscale.rl.atari.published import find_published_agent, is_published_agent
+from mlscale.rl.atari.records import resolve_reference_scores
+from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE, build_scoring_result
+from mlscale.rl.atari.scores.names import find_game_in_path
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -44,7 +58,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.config import EvalConfig
-    from mlscale.rl.atari.records import Reference
+    from mlscale.rl.atari.records import ReferenceScores
 
     Weights = Mapping[str, Mapping[str, Any]]
 
@@ -53,45 +67,47 @@ WEIGHTS_FILE = "weights.json"
 
 
 def run(config: EvalConfig, run: Run) -> Result:
-    """Play the episodes that are missing and score all of them.
+    """Run all evaluation episodes that are not yet recorded, then score the agent.
 
     Raises:
-        UserError: Unknown agent, game or record list, or a damaged run directory.
-        WorkFailed: A job failed; `partial` holds the result of those that did not.
+        UserError: The agent, game or record list is unknown, or the run directory is corrupt.
+        WorkFailed: A job failed. `partial` holds the result of the completed jobs.
     """
-    reference = find_reference(config.records)
-    if is_published(config.agent) and not config.ckpt:
+    reference = resolve_reference_scores(config.records)
+    if is_published_agent(config.agent) and not config.ckpt:
         return _score_published(config, run, reference)
 
-    # The agent and its games; a resumed evaluation keeps its weights
-    config = _as_begun(config, run)
+    # Resolve the agent and its games. A resumed evaluation must use the same weights.
+    config = _restore_legacy_sb3_settings(config, run)
     entry = find_agent(
         config.agent,
         trust=config.trust,
         checkpoints=config.ckpt,
         deterministic=config.deterministic,
     )
-    games = _choose_games(config, entry.games) or _named_game(config.agent, run)
-    check_covered(games, entry.games, entry.name, entry.other_games)
+    games = _choose_games(config, entry.games) or _infer_games_from_filename(config.agent, run)
+    check_games_supported(games, entry.games, entry.name, entry.other_games)
     weights = {game: entry.weights[game] for game in games if game in entry.weights}
-    check_weights(run, weights)
+    check_weights_unchanged(run, weights)
 
     # One job per game and seed
-    run.device = _device(config.device, entry)
-    fire = resolve_fire(config.fire, entry, games, run)
+    run.device = _select_device(config.device, entry)
+    fire = resolve_fire_reset(config.fire, entry, games, run)
     grid = Grid(
-        work=WORK,
+        work=EVAL_JOB_FUNCTION,
         jobs=make_jobs(config, games, devices_for_jobs(run.device), entry.checkpoints, fire=fire),
-        key_of=_key_of,
-        is_done=lambda _, records: len(_counted(records, config)) == config.episodes,
+        key_of=_get_job_key,
+        is_done=lambda _, records: len(_index_episodes(records, config)) == config.episodes,
         what="jobs",
     )
-    num_finished = sum(len(_counted(own, config)) for own in grid.finished(run).values())
+    num_finished = sum(
+        len(_index_episodes(records, config)) for records in grid.finished(run).values()
+    )
     if entry.note:
         run.note(entry.note)
-    _note_conditions(config, run, num_finished)
+    _add_protocol_notes(config, run, num_finished)
 
-    # Play the episodes that are missing
+    # Run the remaining episodes
     engine = make_engine(
         config.engine,
         num_workers=config.workers,
@@ -102,34 +118,37 @@ def run(config: EvalConfig, run: Run) -> Result:
     progress = EvaluationProgress(run, num_finished, len(grid.jobs) * config.episodes)
 
     def begin() -> None:
-        keep_weights(run, weights)
+        save_weights_metadata(run, weights)
         record_build(run, is_remote=config.engine == "ray")
 
-    ended = run_grid(run, grid, engine, take=progress.take, begin=begin)
+    grid_result = run_grid(run, grid, engine, take=progress.update, begin=begin)
 
-    # Score all of them
+    # Score both new and previously recorded episodes
     protocol = dataclasses.asdict(resolve_protocol(config, fire=fire))
     protocol |= {"choice": entry.choice} if entry.choice else {}
     protocol |= {"weights": weights} if weights else {}
-    return ended.checked(_score(config, run, grid, reference, entry, protocol, ended.status))
+    return grid_result.checked(
+        _score_evaluation(config, run, grid, reference, entry, protocol, grid_result.status)
+    )
 
 
-def _as_begun(config: EvalConfig, run: Run) -> EvalConfig:
-    """Return the settings that finished episodes of a Stable-Baselines3 zip were played with.
+def _restore_legacy_sb3_settings(config: EvalConfig, run: Run) -> EvalConfig:
+    """Return the config that a resumed Stable-Baselines3 evaluation was started with.
 
-    Records that do not say so are of a version that took the best action and pressed no FIRE.
+    Episode records without a `fire` key come from a version that used greedy actions and never
+    pressed FIRE.
     """
-    if not config.agent.endswith(SB3) or not run.records or "fire" in run.records[0]:
+    if not config.agent.endswith(SB3_SUFFIX) or not run.records or "fire" in run.records[0]:
         return config
-    run.note("resumes as it was begun: the policy's best action, and no FIRE pressed for it")
+    run.note("resuming with the original settings: greedy actions and no automatic FIRE")
     return dataclasses.replace(config, fire=bool(config.fire), deterministic=True)
 
 
-def _device(name: str, entry: AgentEntry) -> str:
-    """Return the device to compute on; an agent without torch needs none to be looked for.
+def _select_device(name: str, entry: AgentEntry) -> str:
+    """Return the inference device, skipping auto-detection for agents that do not use torch.
 
     Raises:
-        UserError: The named device is not here.
+        UserError: The requested device is not available.
     """
     if name == "cpu" or (name == "auto" and not entry.uses_torch):
         return "cpu"
@@ -137,32 +156,32 @@ def _device(name: str, entry: AgentEntry) -> str:
 
 
 def _choose_games(config: EvalConfig, covered: Sequence[str] | None) -> list[str]:
-    """Return the games that are asked for, or those that are covered; none where both are open."""
+    """Return the games in `--games`, or else the agent's games. Empty if neither restricts them."""
     if config.games:
         return [game.rom_id for game in parse_games(config.games)]
     return list(covered or ())
 
 
-def _named_game(agent: str, run: Run) -> list[str]:
-    """Return the game that a policy's file is named after; all games for other agents."""
-    if Path(agent).suffix in (SB3, CLEANRL):
-        named = game_of_file(agent)
-        if named is not None and is_game(named):
-            game = find_game(named)
-            run.note(f"plays {game.display_name}, as the file is named; --games chooses another")
+def _infer_games_from_filename(agent: str, run: Run) -> list[str]:
+    """Return the game in a policy's file name, or all 57 games if there is none."""
+    if Path(agent).suffix in (SB3_SUFFIX, CLEANRL_SUFFIX):
+        game_name = find_game_in_path(agent)
+        if game_name is not None and is_game(game_name):
+            game = find_game(game_name)
+            run.note(f"inferred {game.display_name} from the file name; use --games to override")
             return [game.rom_id]
     return [game.rom_id for game in all_games()]
 
 
-def _key_of(record: Mapping[str, Any]) -> str:
-    """Return the key of an episode's job.
+def _get_job_key(record: Mapping[str, Any]) -> str:
+    """Return the `game/seed` job key of an episode record.
 
     Raises:
-        KeyError: It is not the record of an episode.
+        KeyError: The record is not a valid episode record.
     """
     counts = [record.get(name) for name in ("seed", "episode", "score", "frames")]
     if (
-        not all(type(count) is int for count in counts)  # JSON's true is an int to isinstance
+        not all(type(count) is int for count in counts)  # isinstance would accept bool
         or not all(isinstance(record.get(name), str) for name in ("game", "end"))
         or record["episode"] < 0
     ):
@@ -170,76 +189,78 @@ def _key_of(record: Mapping[str, Any]) -> str:
     return f"{record['game']}/{record['seed']}"
 
 
-def _counted(records: Sequence[Record], config: EvalConfig) -> dict[int, Record]:
-    """Return the episodes of a job that count, each once, by their number."""
+def _index_episodes(records: Sequence[Record], config: EvalConfig) -> dict[int, Record]:
+    """Index a job's records by episode, dropping duplicates and those beyond `--episodes`."""
     by_number = {int(record["episode"] or 0): record for record in records}
     return {number: r for number, r in by_number.items() if number < config.episodes}
 
 
-def _note_conditions(config: EvalConfig, run: Run, num_finished: int) -> None:
+def _add_protocol_notes(config: EvalConfig, run: Run, num_finished: int) -> None:
     protocol = PROTOCOLS[config.protocol]
     if num_finished:
-        run.note(f"{num_finished} episodes are finished already and are not played again")
-    wanted = protocol.reported_episodes
-    if wanted is not None and config.episodes * config.seeds < wanted:
+        run.note(f"skipping {num_finished} episodes that are already complete")
+    required = protocol.reported_episodes
+    if required is not None and config.episodes * config.seeds < required:
         run.note(
-            f"episodes per game and seed: {config.episodes}; the {protocol.name} protocol itself "
-            f"reports {wanted} (--episodes {wanted})"
+            f"episodes per game and seed: {config.episodes}; the {protocol.name} protocol "
+            f"specifies {required} (--episodes {required})"
         )
     if config.max_frames is not None:
-        run.note(f"episodes are cut off at {config.max_frames} frames, not by the protocol")
+        run.note(f"episodes are truncated at {config.max_frames} frames, overriding the protocol")
 
 
-def _score(
+def _score_evaluation(
     config: EvalConfig,
     run: Run,
     grid: Grid,
-    reference: Reference,
+    reference: ReferenceScores,
     entry: AgentEntry,
     protocol: dict[str, Any],
     status: Status,
 ) -> Result:
-    """Score each game and seed of which all episodes are finished."""
-    # The games and seeds of which no episode is missing
-    finished = {key: _counted(records, config) for key, records in grid.finished(run).items()}
+    """Score every (game, seed) pair whose episodes are all complete."""
+    finished = {
+        key: _index_episodes(records, config) for key, records in grid.finished(run).items()
+    }
     complete: dict[str, list[list[Record]]] = {}
     for job in sorted(grid.jobs, key=lambda job: (job.payload["game"], job.payload["seed"])):
         if len(finished[job.key]) == config.episodes:
             episodes = [finished[job.key][number] for number in range(config.episodes)]
             complete.setdefault(job.payload["game"], []).append(episodes)
     if not complete:  # nothing to score
-        described = protocol | conventions(config, reference)
-        return Result(study=run.study, protocol=described, status=status)
+        protocol_info = protocol | describe_scoring_options(config, reference)
+        return Result(study=run.study, protocol=protocol_info, status=status)
 
     # A seed's score is the mean of its episodes
     scores = {
         game: [float(np.mean([record["score"] for record in episodes])) for episodes in seeds]
         for game, seeds in complete.items()
     }
-    run.write("scores.csv", _episode_table(entry.name, complete))
+    run.write("scores.csv", _format_episodes_csv(entry.name, complete))
     agent = AgentRuns(
         agent=entry.name,
         scores={game: np.array(runs_R) for game, runs_R in scores.items()},
         frames=entry.train_frames,
         origin=f"played, protocol {protocol['name']}, {config.episodes} episodes a seed"
-        + (ONE_TRAINING if "weights" in protocol else ""),
+        + (FIXED_WEIGHTS_ORIGIN_SUFFIX if "weights" in protocol else ""),
     )
-    return outcome(
+    return build_scoring_result(
         run,
         [agent],
         config,
         reference,
-        title=f"{entry.name} under protocol {protocol['name']}",
+        title=f"{entry.name} (evaluation protocol: {protocol['name']})",
         protocol=protocol,
-        played={
-            game: _played(seeds) | {"scores": scores[game]} for game, seeds in complete.items()
+        episode_stats={
+            game: _summarize_episodes(seeds) | {"scores": scores[game]}
+            for game, seeds in complete.items()
         },
         status=status,
     )
 
 
-def _episode_table(agent: str, complete: Mapping[str, Sequence[Sequence[Record]]]) -> str:
-    """Return every counted episode as CSV: `mlscale atari score` reads it."""
+def _format_episodes_csv(agent: str, complete: Mapping[str, Sequence[Sequence[Record]]]) -> str:
+    """Format one row per episode as CSV that `mlscale atari score` can read."""
     return to_csv(
         Table.from_records(
             [
@@ -252,8 +273,8 @@ def _episode_table(agent: str, complete: Mapping[str, Sequence[Sequence[Record]]
     )
 
 
-def _played(seeds: Sequence[Sequence[Record]]) -> dict[str, Any]:
-    """Return what was played of a game: episodes, frames, how they ended."""
+def _summarize_episodes(seeds: Sequence[Sequence[Record]]) -> dict[str, Any]:
+    """Count a game's episodes, emulator frames and episode end reasons."""
     records = [record for episodes in seeds for record in episodes]
     ends = [str(record["end"]) for record in records]
     return {
@@ -263,15 +284,15 @@ def _played(seeds: Sequence[Sequence[Record]]) -> dict[str, Any]:
     }
 
 
-def _score_published(config: EvalConfig, run: Run, reference: Reference) -> Result:
-    """Score a published agent's shipped table in place of playing it."""
-    published = find_published(config.agent)
-    runs = runs_of_published(published)
+def _score_published(config: EvalConfig, run: Run, reference: ReferenceScores) -> Result:
+    """Score a published agent from its built-in score table, without running episodes."""
+    published = find_published_agent(config.agent)
+    runs = load_published_runs(published)
     chosen = _choose_games(config, list(runs.scores))
-    check_covered(chosen, list(runs.scores), config.agent)
-    run.note(f"{published.display_name} is published scores: no episode was played")
-    run.note(UNEQUAL_PROTOCOLS)
-    return outcome(
+    check_games_supported(chosen, list(runs.scores), config.agent)
+    run.note(f"using the published scores of {published.display_name}; no episodes were run")
+    run.note(PROTOCOL_MISMATCH_NOTE)
+    return build_scoring_result(
         run,
         [dataclasses.replace(runs, scores={game: runs.scores[game] for game in chosen})],
         config,
@@ -282,17 +303,17 @@ def _score_published(config: EvalConfig, run: Run, reference: Reference) -> Resu
 
 
 class EvaluationProgress:
-    """Tells the reporter how many episodes are done and how fast frames go by."""
+    """Reports completed episodes and emulator frames per second during an evaluation."""
 
     def __init__(self, run: Run, done: int, total: int) -> None:
         self._reporter = run.reporter
         self._done, self._total = done, total
-        self._recorded_frames: Counter[str] = Counter()  # by job, of its finished episodes
-        self._seen_frames: Counter[str] = Counter()  # by job, as it last said
-        self._began_s = time.monotonic()
+        self._recorded_frames: Counter[str] = Counter()  # per job, in completed episodes
+        self._seen_frames: Counter[str] = Counter()  # per job, from its last heartbeat
+        self._start_s = time.monotonic()
 
-    def take(self, event: Event) -> None:
-        """Take in an event of the engine."""
+    def update(self, event: Event) -> None:
+        """Update the progress display from a job event."""
         key = event.job.key
         if isinstance(event, Recorded):
             self._done += 1
@@ -300,59 +321,62 @@ class EvaluationProgress:
         elif isinstance(event, Progressed):
             self._seen_frames[key] = int(event.values["frames"] or 0)
         frames = (self._recorded_frames | self._seen_frames).total()
-        frames_per_s = frames / max(time.monotonic() - self._began_s, 1e-3)
+        frames_per_s = frames / max(time.monotonic() - self._start_s, 1e-3)
         game = find_game(key.partition("/")[0]).display_name
         text = f"{game}, {frames:,} frames, {frames_per_s:,.0f}/s"
         self._reporter.progress(self._done, self._total, text)
 
 
-def keep_weights(run: Run, weights: Weights) -> None:
-    """Write what is known of the weights, by game, into the run's directory.
+def save_weights_metadata(run: Run, weights: Weights) -> None:
+    """Merge the per-game weights metadata into the run's `weights.json`.
 
-    Games of earlier processes stay. To be called after `check_weights`, before the first new
-    episode is logged.
+    Call this after `check_weights_unchanged` and before logging the first new episode.
     """
     if weights:
-        kept = _read_weights(run) if run.records else {}
+        stored = _read_weights_metadata(run) if run.records else {}
         run.write(
             WEIGHTS_FILE,
-            to_json(kept | {game: dict(known) for game, known in weights.items()}) + "\n",
+            to_json(stored | {game: dict(metadata) for game, metadata in weights.items()}) + "\n",
         )
 
 
-def check_weights(run: Run, weights: Weights) -> None:
-    """Refuse other weights than those of the finished episodes.
+def check_weights_unchanged(run: Run, weights: Weights) -> None:
+    """Check that a resumed evaluation uses the same weights as its recorded episodes.
 
-    A training run may have continued, and a new version may ship other weights: episodes of two
-    agents must not end up in one score.
+    Training may have continued, or a new release may include different weights. Episodes of two
+    different agents must not be averaged into one score.
 
     Raises:
-        UserError: The weights of a game are others, or the file is damaged.
+        UserError: A game's weights have changed, or `weights.json` is corrupt.
     """
     if not run.records:
         return
-    kept = _read_weights(run)
+    stored = _read_weights_metadata(run)
     changed = [
         game
-        for game, known in weights.items()
-        if game in kept and kept[game]["sha256"] != known["sha256"]
+        for game, metadata in weights.items()
+        if game in stored and stored[game]["sha256"] != metadata["sha256"]
     ]
     if changed:
         raise UserError(
-            f"{run.path} was begun with other weights for {', '.join(changed)}",
-            "select them with --ckpt RUN/checkpoints/STEP, or start again with --overwrite",
+            f"the evaluation in {run.path} was started with different weights for "
+            f"{', '.join(changed)}",
+            "select the original weights with --ckpt RUN/checkpoints/STEP, or restart with "
+            "--overwrite",
         )
 
 
-def _read_weights(run: Run) -> dict[str, dict[str, Any]]:
-    """Return what the file says by game, each with its `sha256`; nothing without a file."""
+def _read_weights_metadata(run: Run) -> dict[str, dict[str, Any]]:
+    """Read the per-game metadata, including `sha256`, from `weights.json`. Empty if missing."""
     if run.path is None or not (run.path / WEIGHTS_FILE).exists():
         return {}
     try:
-        kept = json.loads((run.path / WEIGHTS_FILE).read_text(encoding="utf-8"))
-        return {game: {"sha256": known["sha256"]} | known for game, known in kept.items()}
+        stored = json.loads((run.path / WEIGHTS_FILE).read_text(encoding="utf-8"))
+        return {
+            game: {"sha256": metadata["sha256"]} | metadata for game, metadata in stored.items()
+        }
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise UserError(
-            f"{run.path / WEIGHTS_FILE} is damaged: {error}",
-            "start again in another directory with --out DIR",
+            f"{run.path / WEIGHTS_FILE} is corrupt: {error}",
+            "start a new evaluation with --out DIR",
         ) from None

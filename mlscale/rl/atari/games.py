@@ -1,6 +1,6 @@
-"""The 57 games: their names, and the random, human and record scores that ship with mlscale.
+"""The 57 Atari benchmark games, with their names and random, human and world record scores.
 
-Standard library only, since the command line imports this for its help.
+Imported by `--help`, so standard library only.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ BASELINE_SOURCES = {
     "record": "human world records of SABER (Toromanoff et al. 2019), as listed by DreamerV2",
 }
 
-GAME_LISTING = "mlscale atari games lists them"
+GAME_LISTING_HINT = "run `mlscale atari games` to list the games"
 
 ATARI_5 = ("battle_zone", "double_dunk", "name_this_game", "phoenix", "qbert")
 """Source: Aitchison et al. 2022, "Atari-5: Distilling the Arcade Learning Environment"."""
@@ -38,7 +38,7 @@ Source: Kaiser et al. 2020, "Model-Based Reinforcement Learning for Atari", tabl
 
 GAME_SETS = ("atari57", "atari100k", "atari5")
 
-# Where the printed name is more than the ROM id with its words capitalized.
+# Display names that are not simply the title-cased ROM ID.
 _DISPLAY_NAMES = {
     "hero": "H.E.R.O.",
     "jamesbond": "James Bond",
@@ -53,7 +53,7 @@ _DISPLAY_NAMES = {
     "yars_revenge": "Yars' Revenge",
 }
 
-# Spellings that papers use and that no rule leads back to the ROM id.
+# Spellings used in papers that do not normalize to the ROM ID.
 _ALIASES = {
     "jamesbond007": "jamesbond",
     "montezuma": "montezuma_revenge",
@@ -61,7 +61,7 @@ _ALIASES = {
     "upanddown": "up_n_down",
 }
 
-# ROM ids of the other games of the emulator, to tell them from misspellings.
+# ALE games outside the benchmark, listed to distinguish them from typos.
 _OTHER_ROMS = frozenset(
     (
         "adventure",
@@ -124,15 +124,15 @@ _SUFFIX = re.compile(r"(-ram)?(NoFrameskip|Deterministic)?-v\d+$", re.IGNORECASE
 
 @dataclass(frozen=True, slots=True)
 class Game:
-    """One game of the 57.
+    """One of the 57 Atari benchmark games.
 
     Attributes:
-        rom_id: The emulator's name, as in `up_n_down`.
-        ale_id: The Gymnasium id, as in `ALE/UpNDown-v5`.
-        display_name: The name in print, as in `Up'n Down`.
-        random: Score of random play, in game points.
-        human: Score of the human tester, in game points.
-        record: Human world record in game points, or None where none is registered.
+        rom_id: ALE ROM ID, e.g. `up_n_down`.
+        ale_id: Gymnasium environment ID, e.g. `ALE/UpNDown-v5`.
+        display_name: Human-readable name, e.g. `Up'n Down`.
+        random: Raw score of a random policy.
+        human: Raw score of the average human tester.
+        record: Raw score of the human world record, or None if there is no registered record.
     """
 
     rom_id: str
@@ -145,45 +145,45 @@ class Game:
 
 @functools.cache
 def all_games() -> tuple[Game, ...]:
-    """Return the 57 games in alphabetical order of their ROM ids."""
+    """Return the 57 benchmark games, sorted by ROM ID."""
     return tuple(
         Game(
             rom_id=row["game"],
             ale_id=row["ale_id"],
-            display_name=_display_name(row["game"]),
+            display_name=_get_display_name(row["game"]),
             random=float(row["random"]),
             human=float(row["human_average"]),
             record=float(row["human_world_record"]) if row["human_world_record"] else None,
         )
-        for row in shipped_rows()
+        for row in read_builtin_score_rows()
     )
 
 
 @functools.cache
-def shipped_rows() -> tuple[dict[str, str], ...]:
-    """Return the rows of the shipped `data/scores.csv` as text by column name."""
+def read_builtin_score_rows() -> tuple[dict[str, str], ...]:
+    """Read the rows of the built-in `data/scores.csv` as strings keyed by column name."""
     text = (importlib.resources.files(__package__) / "data" / "scores.csv").read_text("utf-8")
     return tuple(csv.DictReader(text.splitlines()))
 
 
-def _display_name(rom_id: str) -> str:
+def _get_display_name(rom_id: str) -> str:
     return _DISPLAY_NAMES.get(rom_id) or rom_id.replace("_", " ").title()
 
 
-def fold_name(name: str) -> str:
-    """Return what two spellings of one name share: lower-case letters and digits.
+def canonicalize_name(name: str) -> str:
+    """Reduce a game or agent name to lowercase letters and digits for matching.
 
-    The environment's prefix and version (`ALE/`, `NoFrameskip-v4`) go first.
+    Environment prefixes and version suffixes (`ALE/`, `NoFrameskip-v4`) are stripped first.
     """
     bare = _SUFFIX.sub("", _PREFIX.sub("", name.strip()))
     return re.sub(r"[^a-z0-9]", "", bare.lower())
 
 
 @functools.cache
-def _games_by_folded_name() -> dict[str, Game]:
+def _index_games_by_name() -> dict[str, Game]:
     games = {game.rom_id: game for game in all_games()}
     by_name = {
-        fold_name(name): game
+        canonicalize_name(name): game
         for game in games.values()
         for name in (game.rom_id, game.ale_id, game.display_name)
     }
@@ -191,58 +191,54 @@ def _games_by_folded_name() -> dict[str, Game]:
 
 
 def is_game(name: str) -> bool:
-    """Say whether `name` is a spelling of one of the 57 games."""
-    return fold_name(name) in _games_by_folded_name()
+    """Return whether `name` refers to one of the 57 benchmark games."""
+    return canonicalize_name(name) in _index_games_by_name()
 
 
-def is_other_game(name: str) -> bool:
-    """Say whether `name` is that of an Atari game outside the 57."""
-    return fold_name(name) in {fold_name(rom) for rom in _OTHER_ROMS}
+def is_non_benchmark_game(name: str) -> bool:
+    """Return whether `name` refers to an Atari game outside the 57-game benchmark."""
+    return canonicalize_name(name) in {canonicalize_name(rom) for rom in _OTHER_ROMS}
 
 
 def find_game(name: str) -> Game:
-    """Return the game that `name` spells.
-
-    Args:
-        name: ROM id, Gymnasium id of any version, or a name as papers print it.
+    """Look up a benchmark game by ROM ID, Gymnasium ID (any version) or display name.
 
     Raises:
-        UserError: No such game, or an Atari game outside the 57.
+        UserError: The game is unknown or is not part of the 57-game benchmark.
     """
-    game = _games_by_folded_name().get(fold_name(name))
+    game = _index_games_by_name().get(canonicalize_name(name))
     if game is not None:
         return game
-    if is_other_game(name):
+    if is_non_benchmark_game(name):
         raise UserError(
-            f"game {name!r} is not one of the 57",
-            "no random, human or record score ships for it; leave it out",
+            f"game {name!r} is not one of the 57 benchmark games",
+            "remove it; there are no built-in random, human or world record scores for it",
         )
     choices = [game.rom_id for game in all_games()]
-    raise unknown_name("game", name, choices, listing=GAME_LISTING)
+    raise unknown_name("game", name, choices, listing=GAME_LISTING_HINT)
 
 
 def parse_games(text: str) -> tuple[Game, ...]:
-    """Return the games that `text` names, each once, in the order given.
+    """Parse comma-separated game names and sets (`atari57`, `atari100k`, `atari5`).
 
-    Args:
-        text: Names separated by commas; `atari57`, `atari100k` and `atari5` stand for those sets.
+    Duplicates are dropped and the order is preserved.
 
     Raises:
-        UserError: A name is unknown or no name is given.
+        UserError: A name is unknown, or the list is empty.
     """
     chosen: dict[str, Game] = {}
     for name in filter(None, (part.strip() for part in text.split(","))):
-        for game in _game_set(name):
+        for game in _expand_game_set(name):
             chosen.setdefault(game.rom_id, game)
     if not chosen:
         raise UserError(
-            "no game is named", f"write {', '.join(GAME_SETS)} or names; {GAME_LISTING}"
+            "no games specified", f"pass {', '.join(GAME_SETS)} or game names; {GAME_LISTING_HINT}"
         )
     return tuple(chosen.values())
 
 
-def _game_set(name: str) -> tuple[Game, ...]:
-    match fold_name(name):
+def _expand_game_set(name: str) -> tuple[Game, ...]:
+    match canonicalize_name(name):
         case "atari57":
             return all_games()
         case "atari100k":
@@ -250,7 +246,7 @@ def _game_set(name: str) -> tuple[Game, ...]:
         case "atari5":
             return tuple(find_game(rom_id) for rom_id in ATARI_5)
         case folded if folded.startswith("atari"):
-            listing = f"sets of games: {', '.join(GAME_SETS)}"
-            raise unknown_name("set of games", name, GAME_SETS, listing=listing)
+            listing = f"available game sets: {', '.join(GAME_SETS)}"
+            raise unknown_name("game set", name, GAME_SETS, listing=listing)
         case _:
             return (find_game(name),)

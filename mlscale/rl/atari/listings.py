@@ -1,14 +1,14 @@
-"""`mlscale atari games` and `mlscale atari agents`: what there is to score and to play."""
+"""The `mlscale atari games` and `mlscale atari agents` listing commands."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.results import Result
-from mlscale.rl.atari.agents.registry import listed_agent, runnable_names
+from mlscale.rl.atari.agents.registry import find_builtin_agent, list_runnable_agents
 from mlscale.rl.atari.games import parse_games
-from mlscale.rl.atari.published import published_agents, published_scores
-from mlscale.rl.atari.records import find_reference
+from mlscale.rl.atari.published import get_published_scores, load_published_agents
+from mlscale.rl.atari.records import resolve_reference_scores
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 
 def run_games(config: GamesConfig, run: Run) -> Result:
-    """Return the games with their reference scores."""
-    reference = find_reference(config.records)
+    """List the selected games with their random, human and world record scores."""
+    reference = resolve_reference_scores(config.records)
     rows = [
         {
             "game": game.rom_id,
@@ -37,27 +37,27 @@ def run_games(config: GamesConfig, run: Run) -> Result:
 
 
 def run_agents(config: AgentsConfig, run: Run) -> Result:
-    """Return the agents: those that can be played, and those that are published tables."""
-    runnable = [_runnable(name) for name in runnable_names()]
+    """List the runnable agents and the agents with built-in published scores."""
+    runnable = [_describe_runnable_agent(name) for name in list_runnable_agents()]
     published = [
         {
             "agent": agent.id,
             "name": agent.display_name,
             "aliases": list(agent.aliases),
-            "games": len(published_scores(agent)),
+            "games": len(get_published_scores(agent)),
             "frames": agent.frames,
             "protocol": agent.protocol,
             "paper": agent.paper,
             "source": agent.source,
             "caveats": list(agent.caveats),
         }
-        for agent in published_agents()
+        for agent in load_published_agents()
     ]
     return Result(study=run.study, tables={"runnable": runnable, "published": published})
 
 
-def _runnable(name: str) -> dict[str, Any]:
-    entry = listed_agent(name)
+def _describe_runnable_agent(name: str) -> dict[str, Any]:
+    entry = find_builtin_agent(name)
     if entry is None:
         return {"agent": name, "description": "plug-in", "games": None, "frames": None}
     return {

@@ -1,8 +1,8 @@
-"""The published agents: one score per game, read from papers and their transcriptions.
+"""Built-in published Atari results: one score per agent and game, from papers and transcriptions.
 
-What each number is and how far to trust it is in `data/PROVENANCE.md`. The scores were
-measured under unequal protocols and have no spread, so they carry no interval. Standard library
-only.
+`data/PROVENANCE.md` documents the source and reliability of each number. The scores use different
+evaluation protocols and have no per-seed values, so they have no confidence intervals. Standard
+library only.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ import json
 from dataclasses import dataclass
 
 from mlscale.core.errors import unknown_name
-from mlscale.rl.atari.games import fold_name, shipped_rows
+from mlscale.rl.atari.games import canonicalize_name, read_builtin_score_rows
 
 
 @dataclass(frozen=True, slots=True)
 class PublishedAgent:
-    """A published score table and what is known about it.
+    """Metadata of a published agent's score table.
 
     Attributes:
-        id: The name on the command line.
-        aliases: Other names it answers to.
-        display_name: The name in print.
-        column: Its column in `data/scores.csv`.
-        paper: Where the scores were published.
-        frames: Training frames per game, or None where no source read states them.
-        protocol: How the scores were measured, in words.
-        source: Where the numbers were read.
-        caveats: What a reader of the scores must know.
+        id: Name used on the command line.
+        aliases: Alternative names.
+        display_name: Human-readable name.
+        column: Column name in `data/scores.csv`.
+        paper: Citation of the paper that reports the scores.
+        frames: Training frames per game, or None if no consulted source states them.
+        protocol: Description of the evaluation protocol.
+        source: Where the numbers were copied from.
+        caveats: Known problems with the scores.
     """
 
     id: str
@@ -44,8 +44,8 @@ class PublishedAgent:
 
 
 @functools.cache
-def published_agents() -> tuple[PublishedAgent, ...]:
-    """Return every published agent, in the order of the columns of `data/scores.csv`."""
+def load_published_agents() -> tuple[PublishedAgent, ...]:
+    """Load the metadata of all published agents, in the column order of `data/scores.csv`."""
     text = (importlib.resources.files(__package__) / "data" / "agents.json").read_text("utf-8")
     return tuple(
         PublishedAgent(
@@ -56,28 +56,28 @@ def published_agents() -> tuple[PublishedAgent, ...]:
 
 
 @functools.cache
-def _agents_by_folded_name() -> dict[str, PublishedAgent]:
+def _index_agents_by_name() -> dict[str, PublishedAgent]:
     return {
-        fold_name(name): agent
-        for agent in published_agents()
+        canonicalize_name(name): agent
+        for agent in load_published_agents()
         for name in (agent.id, agent.column, agent.display_name, *agent.aliases)
     }
 
 
-def is_published(name: str) -> bool:
-    """Say whether `name` is a spelling of a published agent."""
-    return fold_name(name) in _agents_by_folded_name()
+def is_published_agent(name: str) -> bool:
+    """Return whether `name` refers to an agent with built-in published scores."""
+    return canonicalize_name(name) in _index_agents_by_name()
 
 
-def find_published(name: str) -> PublishedAgent:
-    """Return the published agent that `name` spells: its id, alias, column or printed name.
+def find_published_agent(name: str) -> PublishedAgent:
+    """Look up a published agent by ID, alias, column name or display name.
 
     Raises:
-        UserError: No published agent is called that.
+        UserError: No published agent has that name.
     """
-    agent = _agents_by_folded_name().get(fold_name(name))
+    agent = _index_agents_by_name().get(canonicalize_name(name))
     if agent is None:
-        ids = [agent.id for agent in published_agents()]
+        ids = [agent.id for agent in load_published_agents()]
         raise unknown_name(
             "published agent", name, ids, listing=f"published agents: {', '.join(ids)}"
         )
@@ -85,11 +85,13 @@ def find_published(name: str) -> PublishedAgent:
 
 
 @functools.cache
-def _scores(column: str) -> dict[str, float]:
+def _read_score_column(column: str) -> dict[str, float]:
     # Adding zero turns the table's one "-0" into 0.
-    return {row["game"]: float(row[column]) + 0.0 for row in shipped_rows() if row[column]}
+    return {
+        row["game"]: float(row[column]) + 0.0 for row in read_builtin_score_rows() if row[column]
+    }
 
 
-def published_scores(agent: PublishedAgent) -> dict[str, float]:
-    """Return the agent's scores in game points by ROM id, without the games it has none for."""
-    return dict(_scores(agent.column))
+def get_published_scores(agent: PublishedAgent) -> dict[str, float]:
+    """Return a published agent's raw scores by ROM ID, omitting games without a score."""
+    return dict(_read_score_column(agent.column))

@@ -1,8 +1,7 @@
-"""Reference scores: what a game score is measured against.
+"""Reference scores (random, average human, world record) used to normalize game scores.
 
-`saber-2019` ships with mlscale; users may bring a list of records of their own. A result always
-names its list, since the same scores break many more records of one list than of another.
-Standard library only.
+`saber-2019` is built in, and users can supply a custom record list. Every result names its list,
+because the number of records broken depends strongly on it. Standard library only.
 """
 
 from __future__ import annotations
@@ -29,19 +28,19 @@ _COLUMNS = {
     "random": ("random", "randomscore"),
     "human": ("human", "humanscore", "humanaverage"),
 }
-_HINT = "write game,record[,random][,human]"
+_HINT = "expected the columns game,record[,random][,human]"
 
 
 @dataclass(frozen=True, slots=True)
-class Reference:
-    """Scores to measure against, in game points by ROM id.
+class ReferenceScores:
+    """Raw random, human and world record scores by ROM ID, used for normalization.
 
     Attributes:
-        name: The list's name, or the file it was read from.
-        random: Scores of random play, for all 57 games.
-        human: Scores of the human tester, for all 57 games.
-        record: World records, for the games that have one.
-        source: Where the numbers come from, in words.
+        name: Name of the built-in list, or of the file it was read from.
+        random: Random policy scores for all 57 games.
+        human: Average human scores for all 57 games.
+        record: World records of the games that have one.
+        source: Description of where the scores come from.
     """
 
     name: str
@@ -52,16 +51,16 @@ class Reference:
 
 
 @functools.cache
-def shipped_reference(name: str = "saber-2019") -> Reference:
-    """Return the reference scores that ship under `name`.
+def load_builtin_reference(name: str = "saber-2019") -> ReferenceScores:
+    """Load a built-in record list with its random and human scores.
 
     Raises:
-        UserError: There is no such list.
+        UserError: `name` is not a built-in record list.
     """
     if name not in RECORD_LISTS:
         listing = f"record lists: {', '.join(RECORD_LISTS)}"
         raise unknown_name("record list", name, RECORD_LISTS, listing=listing)
-    return Reference(
+    return ReferenceScores(
         name=name,
         random={game.rom_id: game.random for game in all_games()},
         human={game.rom_id: game.human for game in all_games()},
@@ -70,100 +69,104 @@ def shipped_reference(name: str = "saber-2019") -> Reference:
     )
 
 
-def find_reference(name: str) -> Reference:
-    """Return the record list `name`: a shipped one, or a file of the user's own.
+def resolve_reference_scores(name: str) -> ReferenceScores:
+    """Load the reference scores for `--records`, a built-in list name or a file path.
 
     Raises:
-        UserError: It is neither, or the file is malformed.
+        UserError: The list is unknown, or the file is malformed.
     """
     if name in RECORD_LISTS:
-        return shipped_reference(name)
+        return load_builtin_reference(name)
     path = Path(name)
     if path.exists() or path.suffix:
-        return read_reference(path)
-    listing = f"record lists: {', '.join(RECORD_LISTS)}, or a FILE with game,record"
+        return read_reference_file(path)
+    listing = f"record lists: {', '.join(RECORD_LISTS)}, or a file with the columns game,record"
     raise unknown_name("record list", name, RECORD_LISTS, listing=listing)
 
 
-def read_reference(path: Path) -> Reference:
-    """Read a list of records of the user's own.
-
-    A game that the file leaves out has no record. Blank cells are allowed.
+def read_reference_file(path: Path) -> ReferenceScores:
+    """Read a custom world record list. Missing games and blank cells mean "no record".
 
     Args:
-        path: CSV, TSV or JSON with the columns `game,record`, in game points, and perhaps
-            `random` and `human`, which then replace the shipped scores.
+        path: CSV, TSV or JSON file of raw scores with the columns `game,record`. Optional `random`
+            and `human` columns override the built-in scores.
 
     Raises:
-        UserError: The file cannot be read, a cell is malformed, a game is unknown or given
-            twice, or scores are not above random play.
+        UserError: The file cannot be read, a cell is malformed, a game is unknown or duplicated, or
+            a score does not exceed the random score.
     """
     known = [name for names in _COLUMNS.values() for name in names]
-    with open_table(path, known=known, flatten=_of_object) as table:
+    with open_table(path, known=known, flatten=_flatten_record_mapping) as table:
         columns = table.places(_COLUMNS)
         for name in ("game", "record"):
             if name not in columns:
                 table.refuse_mistyped(table.names, [name])
-                found = ", ".join(filter(None, table.names))
-                raise table.error(f"no column {name!r}", f"{_HINT}; columns found: {found}")
-        return _reference(table, columns)
+                available = ", ".join(filter(None, table.names))
+                raise table.error(
+                    f"missing column {name!r}", f"{_HINT}; columns found: {available}"
+                )
+        return _parse_reference_table(table, columns)
 
 
-def _of_object(document: dict[str, Any]) -> list[dict[str, Any]] | None:
-    """Return the records of `{"pong": 21, ...}`."""
+def _flatten_record_mapping(document: dict[str, Any]) -> list[dict[str, Any]] | None:
+    """Convert a `{"pong": 21, ...}` JSON object to rows. Return None for other layouts."""
     if not any(map(is_game, document)):
         return None
     return [{"game": game, "record": record} for game, record in document.items()]
 
 
-def _reference(table: Table, columns: Mapping[str, int]) -> Reference:
+def _parse_reference_table(table: Table, columns: Mapping[str, int]) -> ReferenceScores:
     given: dict[str, dict[str, float]] = {kind: {} for kind in ("record", "random", "human")}
     lines: dict[str, int] = {}
     for line, cells in table.rows():
         with table.errors_at(line):
             game = find_game(str(cells[columns["game"]] or "")).rom_id
         if game in lines:
-            raise table.error(f"game {game!r} is also in {table.unit} {lines[game]}", line=line)
+            raise table.error(
+                f"duplicate game {game!r}, first listed in {table.unit} {lines[game]}", line=line
+            )
         lines[game] = line
         for kind, values in given.items():
             value = None
             if kind in columns:
                 value = table.number(cells[columns[kind]], kind, line)
             if value is not None and not math.isfinite(value):
-                raise table.error(f"{kind} {value} is not finite", line=line)
+                raise table.error(f"{kind} score must be finite, got {value}", line=line)
             if value is not None:
                 values[game] = value
     if not given["record"]:
-        raise table.error("holds no records", _HINT)
-    shipped = shipped_reference()
-    reference = Reference(
+        raise table.error("no world records found", _HINT)
+    builtin = load_builtin_reference()
+    reference = ReferenceScores(
         name=table.name,
-        random={**shipped.random, **given["random"]},
-        human={**shipped.human, **given["human"]},
+        random={**builtin.random, **given["random"]},
+        human={**builtin.human, **given["human"]},
         record=given["record"],
-        source=_source(table, given),
+        source=_describe_sources(table, given),
     )
-    _check_order(table, reference, lines)
+    _check_above_random(table, reference, lines)
     return reference
 
 
-def _source(table: Table, given: Mapping[str, Mapping[str, float]]) -> str:
+def _describe_sources(table: Table, given: Mapping[str, Mapping[str, float]]) -> str:
     parts = [f"record: {table.name} ({len(given['record'])} games)"]
     for kind in ("random", "human"):
         num_given = len(given[kind])
-        own = f"{table.name} ({num_given} games), else " if num_given else ""
-        parts.append(f"{kind}: {own}{BASELINE_SOURCES[kind]}")
+        custom = f"{table.name} ({num_given} games), else " if num_given else ""
+        parts.append(f"{kind}: {custom}{BASELINE_SOURCES[kind]}")
     return "; ".join(parts)
 
 
-def _check_order(table: Table, reference: Reference, lines: Mapping[str, int]) -> None:
-    """Refuse scores that are not above random play, by which normalized scores divide."""
+def _check_above_random(table: Table, reference: ReferenceScores, lines: Mapping[str, int]) -> None:
+    """Check that human and record scores exceed the random score, as normalization requires."""
     for game, line in lines.items():
         low = reference.random[game]
         for kind, values in (("human", reference.human), ("record", reference.record)):
             if values.get(game, math.inf) <= low:
                 raise table.error(
-                    f"{kind} {values[game]:g} of {game!r} is not above its random score {low:g}",
-                    "scores are game points; normalised scores divide by the difference",
+                    f"{kind} score {values[game]:g} for {game!r} must exceed the random score "
+                    f"{low:g}",
+                    "use raw game scores; normalization divides by the difference from the "
+                    "random score",
                     line=line,
                 )

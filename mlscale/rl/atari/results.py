@@ -1,7 +1,4 @@
-"""The result of scoring some agents, made one way: tables, headline, notes and the report.
-
-Notes say what must be said beside scores: what was left out, what a number rests on.
-"""
+"""Build the result (tables, metrics, notes and report) of `atari score`, `compare` and `eval`."""
 
 from __future__ import annotations
 
@@ -11,73 +8,73 @@ from mlscale.core import stats
 from mlscale.core.results import Result
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.measures import atari5
-from mlscale.rl.atari.measures.improvement import MAX_AGENTS_IN_PAIRS
+from mlscale.rl.atari.measures.improvement import MAX_AGENTS_FOR_ALL_PAIRS
 from mlscale.rl.atari.measures.scoring import (
-    ONE_TRAINING,
+    FIXED_WEIGHTS_ORIGIN_SUFFIX,
     AgentRuns,
-    conventions,
-    headline_metrics,
+    collect_aggregate_metrics,
+    describe_scoring_options,
     score_agents,
 )
-from mlscale.rl.atari.report.labels import listed
+from mlscale.rl.atari.report.labels import format_name_list
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
-    from mlscale.rl.atari.config import Conventions
-    from mlscale.rl.atari.records import Reference
+    from mlscale.rl.atari.config import ScoringOptions
+    from mlscale.rl.atari.records import ReferenceScores
 
-UNEQUAL_PROTOCOLS = (
-    "published tables come from unequal protocols (starts, caps, training frames): "
-    "`mlscale atari agents` says which"
+PROTOCOL_MISMATCH_NOTE = (
+    "published scores use different evaluation protocols (start conditions, frame caps) and "
+    "training budgets; see `mlscale atari agents`"
 )
 MIN_SEEDS_FOR_COVERAGE = 10
-"""With fewer seeds of a game, a note warns that bootstrap intervals are too narrow."""
-VIDEO_PINBALL = (
-    "Video Pinball's random score is 0 in these references, as published means need it; other "
-    "tables have 16,256.9, so the HNS of freshly played scores of that game is too high"
+"""Below this many seeds per game, a note warns that bootstrap intervals are too narrow."""
+VIDEO_PINBALL_NOTE = (
+    "Video Pinball's random score is set to 0 to match published means; other tables use "
+    "16,256.9, so its HNS is overestimated in this evaluation"
 )
 
 
-def outcome(
+def build_scoring_result(
     run: Run,
     agents: Sequence[AgentRuns],
-    config: Conventions,
-    reference: Reference,
+    config: ScoringOptions,
+    reference: ReferenceScores,
     *,
     title: str,
     protocol: Mapping[str, Any] | None = None,
-    played: Mapping[str, Mapping[str, Any]] | None = None,
+    episode_stats: Mapping[str, Mapping[str, Any]] | None = None,
     status: Status = "complete",
 ) -> Result:
-    """Score agents and return the result, its report written.
+    """Score the agents, write the HTML report and return the result.
 
     Args:
-        run: Gets notes on what was left out, and the report.
-        agents: The agents, names all different.
-        config: Conventions of the scores.
-        reference: Random, human and record scores.
-        title: Title of the report.
-        protocol: How the episodes were played, where they were played here.
-        played: By ROM id, what to add to the game's row.
-        status: "failed" when some of the work is missing.
+        run: Receives the notes and the report files.
+        agents: Raw scores of each agent. Names must be unique.
+        config: Scoring options.
+        reference: Random, human and world record scores.
+        title: Report title.
+        protocol: Evaluation protocol, if the episodes were run by this command.
+        episode_stats: Episode statistics to add to each game's row, by ROM ID.
+        status: "failed" if some jobs did not complete.
 
     Raises:
-        UserError: An agent has no scores, or none that can be measured against anything.
+        UserError: An agent has no scores, or none of its games has reference scores.
     """
     run.reporter.progress(0, None, "scoring")
     tables = score_agents(agents, config, reference)
     for agent in tables["agents"]:
         for row in agent["games"]:
-            row |= (played or {}).get(row["game"], {})
-    for note in notes_on(tables, reference):
+            row |= (episode_stats or {}).get(row["game"], {})
+    for note in build_score_notes(tables, reference):
         run.note(note)
     result = Result(
         study=run.study,
-        metrics=headline_metrics(tables),
-        protocol={**(protocol or {}), **conventions(config, reference)},
+        metrics=collect_aggregate_metrics(tables),
+        protocol={**(protocol or {}), **describe_scoring_options(config, reference)},
         tables=tables,
         notes=tuple(
             f"{agent['agent']}: {caveat}"
@@ -87,7 +84,7 @@ def outcome(
         status=status,
     )
     if config.report and run.path is not None:
-        from mlscale.rl.atari.report.page import write_report
+        from mlscale.rl.atari.report.html_report import write_report
 
         write_report(run, result, title=title)
     return result
@@ -96,72 +93,72 @@ def outcome(
 Agent: TypeAlias = "Mapping[str, Any]"
 
 
-def notes_on(tables: Mapping[str, Any], reference: Reference) -> list[str]:
-    """Return the notes on the tables of `scoring.score_agents`."""
+def build_score_notes(tables: Mapping[str, Any], reference: ReferenceScores) -> list[str]:
+    """Build the warnings and caveats that accompany the tables of `scoring.score_agents`."""
     agents = tables["agents"]
     return [
-        *_on_normalised_scores(agents),
-        *_on_games(agents, reference),
-        *_on_intervals(agents),
-        *_on_unequal_games(agents),
-        *_on_references(agents, reference),
-        *_on_what_is_shown(tables),
-        *_on_caveats(agents),
+        *_note_normalized_input(agents),
+        *_note_missing_records(agents, reference),
+        *_note_confidence_intervals(agents),
+        *_note_different_games(agents),
+        *_note_reference_caveats(agents, reference),
+        *_note_table_scope(tables),
+        *_note_agent_caveats(agents),
     ]
 
 
-def _on_normalised_scores(agents: Sequence[Agent]) -> Iterator[str]:
-    found = [
+def _note_normalized_input(agents: Sequence[Agent]) -> Iterator[str]:
+    suspects = [
         (agent["agent"], row)
         for agent in agents
         if not str(agent["origin"]).startswith(("played", "published"))
-        and (row := example_of_normalised(agent["games"]))
+        and (row := detect_normalized_scores(agent["games"]))
     ]
-    if found:
-        _, row = found[0]
+    if suspects:
+        _, row = suspects[0]
         yield (
-            f"scores of {listed([name for name, _ in found])} are far below random play, as in "
-            f"{row['name']} ({row['score']:.4g}, random play {row['random']:,.0f}): if they are "
-            "normalised already, give the game points instead"
+            f"scores of {format_name_list([name for name, _ in suspects])} are far below a random "
+            "policy's, "
+            f"e.g. {row['name']} ({row['score']:.4g} vs. {row['random']:,.0f}); if they are "
+            "already normalized, pass raw scores instead"
         )
 
 
-def example_of_normalised(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
-    """Return a game whose score can hardly be game points, if many of an agent's are like it.
+def detect_normalized_scores(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
+    """Return an example game row if an agent's raw scores look already normalized, else None.
 
-    Games tell where random play scores hundreds of points, and Skiing, where it scores -17,098:
-    of the published agents one has one such game below half of random play. Ratios are below a
-    twentieth of it in most games, percent below half of it in many. A score of 0 tells nothing:
-    bad policies get it.
-
-    Args:
-        rows: An agent's games, with `score` and `random` in game points.
+    Only games whose random score is in the hundreds, and Skiing (-17,098), are informative. Among
+    the published agents, only one scores below half of the random score, in one such game.
+    Normalized ratios fall below 1/20 of the random score in most games, and percentages below half
+    of it in many. Zero scores are ignored because weak policies produce them.
     """
-    telling = [row for row in rows if row["score"] and _can_tell(row["random"])]
-    ratios = [row for row in telling if abs(row["score"]) < abs(row["random"]) / 20]
-    percent = [row for row in telling if abs(row["score"]) < abs(row["random"]) / 2]
-    if len(ratios) > len(telling) / 4 or (len(telling) >= 8 and len(percent) > len(telling) / 5):
+    informative = [row for row in rows if row["score"] and _is_informative_baseline(row["random"])]
+    ratios = [row for row in informative if abs(row["score"]) < abs(row["random"]) / 20]
+    percent = [row for row in informative if abs(row["score"]) < abs(row["random"]) / 2]
+    if len(ratios) > len(informative) / 4 or (
+        len(informative) >= 8 and len(percent) > len(informative) / 5
+    ):
         return min(percent, key=lambda row: abs(row["score"] / row["random"]))
     return None
 
 
-def _can_tell(random: float | None) -> bool:
+def _is_informative_baseline(random: float | None) -> bool:
     return random is not None and (random >= 100 or random <= -1000)
 
 
-def _on_games(agents: Sequence[Agent], reference: Reference) -> Iterator[str]:
+def _note_missing_records(agents: Sequence[Agent], reference: ReferenceScores) -> Iterator[str]:
     skipped = sorted({game for agent in agents for game in agent["without_record"]})
     if skipped:
         names = ", ".join(find_game(game).display_name for game in skipped)
-        yield f"no record in {reference.name} for {names}: left out of record metrics"
+        yield f"no record in {reference.name} for {names}: excluded from world record metrics"
 
 
-def _on_intervals(agents: Sequence[Agent]) -> Iterator[str]:
-    single = [agent["agent"] for agent in agents if not agent["num_resamples"]]
-    if single:
+def _note_confidence_intervals(agents: Sequence[Agent]) -> Iterator[str]:
+    without_intervals = [agent["agent"] for agent in agents if not agent["num_resamples"]]
+    if without_intervals:
         yield (
-            f"no intervals for {listed(single)}: they need at least "
-            f"{stats.MIN_RUNS_FOR_INTERVAL} seeds of every game"
+            f"no confidence intervals for {format_name_list(without_intervals)}: at least "
+            f"{stats.MIN_RUNS_FOR_INTERVAL} seeds per game are required"
         )
     few_seeds = [
         agent["agent"]
@@ -173,18 +170,20 @@ def _on_intervals(agents: Sequence[Agent]) -> Iterator[str]:
     ]
     if few_seeds:
         yield (
-            f"fewer than {MIN_SEEDS_FOR_COVERAGE} seeds for {listed(few_seeds)}: 95% bootstrap "
+            f"fewer than {MIN_SEEDS_FOR_COVERAGE} seeds for {format_name_list(few_seeds)}: 95% "
+            "bootstrap "
             "intervals are too narrow (simulated coverage: 73-91% with 3 seeds, 80-93% with 5)"
         )
-    fixed = [
+    fixed_weights = [
         agent["agent"]
         for agent in agents
-        if agent["num_resamples"] and str(agent["origin"]).endswith(ONE_TRAINING)
+        if agent["num_resamples"] and str(agent["origin"]).endswith(FIXED_WEIGHTS_ORIGIN_SUFFIX)
     ]
-    if fixed:
+    if fixed_weights:
         yield (
-            f"intervals of {listed(fixed)} are over evaluations of one training run a game: "
-            "others may differ by more"
+            f"confidence intervals of {format_name_list(fixed_weights)} cover evaluation seeds of "
+            "one "
+            "training run per game; variation between training runs may be larger"
         )
     reduced = [
         f"{agent['agent']} ({agent['num_resamples']})"
@@ -192,45 +191,49 @@ def _on_intervals(agents: Sequence[Agent]) -> Iterator[str]:
         if 0 < agent["num_resamples"] < agent["resamples_wanted"]
     ]
     if reduced:
-        yield f"fewer bootstrap resamples than asked for, over so many runs: {listed(reduced)}"
-
-
-def _on_unequal_games(agents: Sequence[Agent]) -> Iterator[str]:
-    if len({len(agent["record_games"]) for agent in agents}) > 1:
         yield (
-            "the agents have scores of different games, so their means are of unequal sets; "
-            "--games common keeps those that all have"
+            "bootstrap resamples reduced because of the large number of runs: "
+            f"{format_name_list(reduced)}"
         )
 
 
-def _on_references(agents: Sequence[Agent], reference: Reference) -> Iterator[str]:
+def _note_different_games(agents: Sequence[Agent]) -> Iterator[str]:
+    if len({len(agent["record_games"]) for agent in agents}) > 1:
+        yield (
+            "the agents cover different games, so their aggregates are not directly comparable; "
+            "use --games common to score only the shared games"
+        )
+
+
+def _note_reference_caveats(agents: Sequence[Agent], reference: ReferenceScores) -> Iterator[str]:
     if any(_has_video_pinball_zero(agent, reference) for agent in agents):
-        yield VIDEO_PINBALL
+        yield VIDEO_PINBALL_NOTE
     if any(atari5.PREDICTED in agent["aggregates"] for agent in agents):
-        yield atari5.CAVEAT
+        yield atari5.ATARI5_PREDICTION_NOTE
 
 
-def _on_what_is_shown(tables: Mapping[str, Any]) -> Iterator[str]:
+def _note_table_scope(tables: Mapping[str, Any]) -> Iterator[str]:
     if against := tables.get("improvement_against"):
         yield (
-            f"P(X > Y) compares each of {len(tables['agents'])} agents with "
-            f"{listed(against, ' and ')} alone, the first and the best; up to "
-            f"{MAX_AGENTS_IN_PAIRS} agents it compares all pairs"
+            f"P(X > Y) compares each of the {len(tables['agents'])} agents only with "
+            f"{format_name_list(against, ' and ')} (the first and the best); all pairs are "
+            "compared for up "
+            f"to {MAX_AGENTS_FOR_ALL_PAIRS} agents"
         )
     if "learning_curves" in tables:
         yield (
-            "several training steps were scored: the tables hold the last of each seed, the "
-            "learning curves are in the report and --json"
+            "the input has several training steps: tables use each seed's last score; see the "
+            "report or --json for learning curves"
         )
 
 
-def _on_caveats(agents: Sequence[Agent]) -> Iterator[str]:
+def _note_agent_caveats(agents: Sequence[Agent]) -> Iterator[str]:
     caveats = [agent["agent"] for agent in agents if agent["caveats"]]
     if caveats:
-        yield f"caveats on {listed(caveats)}: in the report and --json"
+        yield f"caveats apply to {format_name_list(caveats)}; see the report or --json"
 
 
-def _has_video_pinball_zero(agent: Agent, reference: Reference) -> bool:
+def _has_video_pinball_zero(agent: Agent, reference: ReferenceScores) -> bool:
     played = str(agent["origin"]).startswith("played")
     return (
         played and "video_pinball" in agent["hns_games"] and not reference.random["video_pinball"]

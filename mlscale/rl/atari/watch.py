@@ -1,9 +1,10 @@
-"""`mlscale atari watch`: plays one episode with an agent and films it.
+"""The `mlscale atari watch` command: record a video of one episode.
 
-The emulator hands out small gray frames or the screen, not both. So two of them play the same
-episode side by side, from the same seed and with the same actions, and every step is compared.
+The emulator returns either downscaled grayscale frames or the RGB screen, not both. Two emulators
+therefore run the episode in lockstep, with the same seed and actions, and are compared at every
+step.
 
-Letters: F stacked frames, H height, W width, C colors.
+Shape suffixes: F stacked frames, H height, W width, C color channels.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ from mlscale.core.seeding import derive_seed
 from mlscale.core.video import add_film, check_format, with_caption
 from mlscale.rl.atari.agents.actions import offered_actions
 from mlscale.rl.atari.agents.base import EpisodicAgent, Task
-from mlscale.rl.atari.agents.registry import check_covered, find_agent, make_agent
+from mlscale.rl.atari.agents.registry import check_games_supported, find_agent, make_agent
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.play.episodes import ask, check_actions
-from mlscale.rl.atari.play.fire import resolve_fire
-from mlscale.rl.atari.play.jobs import POLICY_THREADS, episode_start
-from mlscale.rl.atari.play.lanes import Lane
-from mlscale.rl.atari.play.protocols import FRAMES_PER_S, PROTOCOLS
-from mlscale.rl.atari.published import find_published, is_published
+from mlscale.rl.atari.play.episodes import call_agent, check_actions
+from mlscale.rl.atari.play.fire import resolve_fire_reset
+from mlscale.rl.atari.play.jobs import POLICY_THREADS, derive_episode_seeds
+from mlscale.rl.atari.play.lanes import AsyncAtariEnv
+from mlscale.rl.atari.play.protocols import ATARI_FPS, PROTOCOLS
+from mlscale.rl.atari.published import find_published_agent, is_published_agent
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,45 +41,45 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.base import Agent, AgentEntry
     from mlscale.rl.atari.config import WatchConfig
     from mlscale.rl.atari.games import Game
-    from mlscale.rl.atari.play.lanes import Episode, EpisodeStart
+    from mlscale.rl.atari.play.lanes import Episode, EpisodeSeeds
     from mlscale.rl.atari.play.protocols import Protocol
 
-REPORT_EVERY_SCENES = 50
+PROGRESS_INTERVAL_STEPS = 50
 
 
 def run(config: WatchConfig, run: Run) -> Result:
-    """Play the episode that an evaluation with the same seed plays first, and film it.
+    """Record a video of the first episode that `atari eval` would run with the same seed.
 
     Raises:
-        UserError: Unknown agent or game, or the extra `video` is missing.
-        WorkFailed: The agent raised, or the film could not be written.
+        UserError: The agent or game is unknown, or the `video` extra is not installed.
+        WorkFailed: The agent raised an exception, or the video could not be written.
     """
     check_format(config.format)
 
-    # Who plays what, and how
-    entry = _find_player(config)
+    # Resolve the agent, game and protocol
+    entry = _find_runnable_agent(config)
     game = _choose_game(config, entry)
     if entry.note:
         run.note(entry.note)
-    fire = resolve_fire(config.fire, entry, [game.rom_id], run)
-    protocol = _cap(PROTOCOLS[config.protocol], config.max_frames, fire=fire)
+    fire = resolve_fire_reset(config.fire, entry, [game.rom_id], run)
+    protocol = _apply_frame_cap(PROTOCOLS[config.protocol], config.max_frames, fire=fire)
 
-    # The agent and the episode are those of an evaluation with this seed
+    # Use the same seeds as `atari eval`
     limit_threads(POLICY_THREADS)
     action_ids = offered_actions(game.rom_id, protocol)
     seed = derive_seed(config.seed, "group", game.rom_id, 0)
     agent = make_agent(entry.factory, Task(game=game.rom_id, action_ids=action_ids, seed=seed))
-    start = episode_start(game.rom_id, config.seed, 0)
+    start = derive_episode_seeds(game.rom_id, config.seed, 0)
 
-    # Play and film it
+    # Run and record the episode
     run.rewind(0)
-    scenes = play_filmed(game.rom_id, protocol, start, agent, len(action_ids))
-    pictures_per_s = FRAMES_PER_S / protocol.frame_skip
-    about = Caption(game.display_name, f"{entry.name}, {config.protocol}", pictures_per_s)
-    film = add_film(run, _draw(scenes, about, protocol, run), config.format, pictures_per_s)
+    video_frames = record_episode(game.rom_id, protocol, start, agent, len(action_ids))
+    fps = ATARI_FPS / protocol.frame_skip
+    caption = VideoCaption(game.display_name, f"{entry.name}, {config.protocol}", fps)
+    video = add_film(run, _render_frames(video_frames, caption, protocol, run), config.format, fps)
     (episode,) = run.records
     if episode["end"] == "frame cap" and protocol.max_frames == config.max_frames:
-        run.note(f"the episode is cut off at {config.max_frames:,} frames (--max-frames)")
+        run.note(f"the episode was truncated at {config.max_frames:,} frames (--max-frames)")
 
     return Result(
         study=run.study,
@@ -90,15 +91,16 @@ def run(config: WatchConfig, run: Run) -> Result:
         | {"game": game.rom_id, "agent": entry.name}
         | ({"choice": entry.choice} if entry.choice else {})
         | ({"weights": entry.weights[game.rom_id]} if game.rom_id in entry.weights else {}),
-        tables={"episodes": run.records, "film": film.described(pictures_per_s)},
+        tables={"episodes": run.records, "film": video.described(fps)},
     )
 
 
-def _find_player(config: WatchConfig) -> AgentEntry:
-    if config.ckpt is None and is_published(config.agent):
+def _find_runnable_agent(config: WatchConfig) -> AgentEntry:
+    if config.ckpt is None and is_published_agent(config.agent):
         raise UserError(
-            f"{find_published(config.agent).display_name} is published scores: nothing can be seen",
-            "`mlscale atari agents` lists the agents that can be played",
+            f"cannot record {find_published_agent(config.agent).display_name}: only its published "
+            "scores are available, not its weights",
+            "run `mlscale atari agents` to list the runnable agents",
         )
     checkpoints = () if config.ckpt is None else (config.ckpt,)
     return find_agent(
@@ -111,68 +113,70 @@ def _find_player(config: WatchConfig) -> AgentEntry:
 
 def _choose_game(config: WatchConfig, entry: AgentEntry) -> Game:
     chosen = [find_game(config.game)] if config.game else []
-    check_covered([game.rom_id for game in chosen], entry.games, entry.name, entry.other_games)
+    check_games_supported(
+        [game.rom_id for game in chosen], entry.games, entry.name, entry.other_games
+    )
     if chosen:
         return chosen[0]
     if entry.games is None or len(entry.games) != 1:
         covered = "every game" if entry.games is None else ", ".join(entry.games)
-        raise UserError("--game is required", f"{entry.name} plays {covered}")
+        raise UserError("--game is required", f"{entry.name} supports {covered}")
     return find_game(entry.games[0])
 
 
-def _cap(protocol: Protocol, max_frames: int, *, fire: bool = False) -> Protocol:
-    """Return the protocol with the film's cap, where its own does not come first."""
+def _apply_frame_cap(protocol: Protocol, max_frames: int, *, fire: bool = False) -> Protocol:
+    """Return the protocol with its episode length limited to at most `max_frames`."""
     return dataclasses.replace(protocol, max_frames=min(protocol.max_frames, max_frames), fire=fire)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Caption:
-    """What is written above every scene.
+class VideoCaption:
+    """Text overlay shown above each video frame.
 
     Args:
-        game: The game as people call it.
-        player: Who plays, and how.
-        pictures_per_s: Scenes in a second of play.
+        game: Display name of the game.
+        player: Agent and protocol names.
+        fps: Video frames per second of game time.
     """
 
     game: str
     player: str
-    pictures_per_s: float
+    fps: float
 
-    def over(self, scene: Scene) -> NDArray[np.uint8]:
-        """Return the scene's screen with the caption."""
-        minutes, seconds = divmod(scene.frames // FRAMES_PER_S, 60)
-        end = scene.episode.end if scene.episode else f"frame {scene.frames:,}"
+    def render(self, frame: VideoFrame) -> NDArray[np.uint8]:
+        """Return the frame's RGB screen with the caption added."""
+        minutes, seconds = divmod(frame.frames // ATARI_FPS, 60)
+        end = frame.episode.end if frame.episode else f"frame {frame.frames:,}"
         rows = [
-            (self.game, f"score {scene.score:,}"),
+            (self.game, f"score {frame.score:,}"),
             (self.player, f"{end}  {minutes}:{seconds:02d}"),
         ]
-        return with_caption(scene.screen_HWC, rows)
+        return with_caption(frame.screen_HWC, rows)
 
 
-def _draw(
-    scenes: Iterator[Scene], about: Caption, protocol: Protocol, run: Run
+def _render_frames(
+    video_frames: Iterator[VideoFrame], caption: VideoCaption, protocol: Protocol, run: Run
 ) -> Iterator[NDArray[np.uint8]]:
-    """Yield the pictures of the film, the last for a second; log the episode at its end."""
-    for number, scene in enumerate(scenes):
-        picture = about.over(scene)
-        yield picture
-        if number % REPORT_EVERY_SCENES == 0:
-            run.reporter.progress(scene.frames, protocol.max_frames, f"score {scene.score:,}")
-        if scene.episode is not None:
-            run.log(dataclasses.asdict(scene.episode))
-            yield from itertools.repeat(picture, round(about.pictures_per_s))
+    """Yield captioned video frames, then log the episode and hold the last frame for one second."""
+    for index, frame in enumerate(video_frames):
+        image = caption.render(frame)
+        yield image
+        if index % PROGRESS_INTERVAL_STEPS == 0:
+            run.reporter.progress(frame.frames, protocol.max_frames, f"score {frame.score:,}")
+        if frame.episode is not None:
+            run.log(dataclasses.asdict(frame.episode))
+            yield from itertools.repeat(image, round(caption.fps))
 
 
-class Scene(NamedTuple):
-    """The game after an agent step, or before the first.
+class VideoFrame(NamedTuple):
+    """The screen and score after an agent step, or at the start of an episode.
 
     Attributes:
-        screen_HWC: (210, 160, 3) colors, 0..255: of each pixel the brighter of the step's last
-            two frames, as agents see it too, since many games draw things in turn.
-        score: Game points so far.
+        screen_HWC: (210, 160, 3) uint8 RGB screen, max-pooled over the step's last two frames like
+            the agent's observation, because many games draw sprites on alternate frames.
+        score: Raw score so far.
         frames: Emulator frames so far.
-        episode: The episode when it has ended, else None.
+        episode: The completed episode on the last frame, otherwise None.
     """
 
     screen_HWC: NDArray[np.uint8]
@@ -181,50 +185,49 @@ class Scene(NamedTuple):
     episode: Episode | None
 
 
-def play_filmed(
-    game: str, protocol: Protocol, start: EpisodeStart, agent: Agent, num_actions: int
-) -> Iterator[Scene]:
-    """Play one episode, yielding every scene of it.
-
-    Args:
-        game: ALE ROM id.
-        protocol: The conditions to play under.
-        start: The episode.
-        agent: Its `reset` is called here.
-        num_actions: How many action indices are legal.
+def record_episode(
+    game: str, protocol: Protocol, start: EpisodeSeeds, agent: Agent, num_actions: int
+) -> Iterator[VideoFrame]:
+    """Reset the agent and run one episode of a game (ROM ID), yielding a video frame per step.
 
     Raises:
-        WorkFailed: The agent raised, or returned something that is not a legal action.
+        WorkFailed: The agent raised an exception or returned an invalid action.
     """
-    with ThreadPoolExecutor(max_workers=2, thread_name_prefix="reset") as resetter:
-        player = Lane(game, protocol, resetter)
-        camera = Lane(game, protocol, resetter, colour=True)
-        for lane in (player, camera):
-            lane.take([start])
-        observation_FHW = player.first_observation()
-        yield Scene(camera.first_observation()[0], 0, 0, None)
-        _begin(agent, start)
+    with ThreadPoolExecutor(max_workers=2, thread_name_prefix="reset") as reset_pool:
+        agent_env = AsyncAtariEnv(game, protocol, reset_pool)
+        render_env = AsyncAtariEnv(game, protocol, reset_pool, rgb=True)
+        for env in (agent_env, render_env):
+            env.start_chunk([start])
+        observation_FHW = agent_env.first_observation()
+        yield VideoFrame(render_env.first_observation()[0], 0, 0, None)
+        _start_agent_episode(agent, start)
         episode = None
         while episode is None:
-            answer = ask(functools.partial(agent.act, observation_FHW[None]))
-            action = int(check_actions(answer, 1, num_actions)[0])
-            for lane in (player, camera):
-                lane.send(action)
-            observation_FHW, episode = player.receive()
-            screen_1HWC, filmed = camera.receive()
-            _check_same(player, camera, episode == filmed)
-            yield Scene(screen_1HWC[0], player.score, player.frames, episode)
+            output = call_agent(functools.partial(agent.act, observation_FHW[None]))
+            action = int(check_actions(output, 1, num_actions)[0])
+            for env in (agent_env, render_env):
+                env.send(action)
+            observation_FHW, episode = agent_env.receive()
+            screen_1HWC, rendered_episode = render_env.receive()
+            _check_in_sync(agent_env, render_env, episode == rendered_episode)
+            yield VideoFrame(screen_1HWC[0], agent_env.score, agent_env.frames, episode)
 
 
-def _begin(agent: Agent, start: EpisodeStart) -> None:
-    ask(lambda: agent.reset(1))
+def _start_agent_episode(agent: Agent, start: EpisodeSeeds) -> None:
+    call_agent(lambda: agent.reset(1))
     if isinstance(agent, EpisodicAgent):
-        ask(lambda: agent.begin(0, start.agent_seed))
+        call_agent(lambda: agent.begin(0, start.agent_seed))
 
 
-def _check_same(player: Lane, camera: Lane, ends_are_equal: bool) -> None:
-    if not ends_are_equal or (player.score, player.frames) != (camera.score, camera.frames):
+def _check_in_sync(
+    agent_env: AsyncAtariEnv, render_env: AsyncAtariEnv, ends_are_equal: bool
+) -> None:
+    if not ends_are_equal or (agent_env.score, agent_env.frames) != (
+        render_env.score,
+        render_env.frames,
+    ):
         raise RuntimeError(
-            f"the emulators have parted: score {player.score} and {camera.score} "
-            f"after {player.frames} and {camera.frames} frames"
+            f"the agent and render emulators diverged: scores {agent_env.score} and "
+            f"{render_env.score} "
+            f"after {agent_env.frames} and {render_env.frames} frames"
         )

@@ -1,1 +1,1 @@
-"""Agents that can be evaluated: the protocol they keep, how they are found, the shipped ones."""
+"""The Atari agent interface, the agent registry, built-in agents and policy file loaders."""

@@ -1,4 +1,4 @@
-"""Fitting a policy's own actions to the ones a protocol offers."""
+"""Map a policy's outputs to the action set of an evaluation protocol."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ ALL_ACTIONS = tuple(range(18))
 
 @dataclass(frozen=True, slots=True)
 class ActionSets:
-    """The actions of a game, as the ALE numbers them and in its order.
+    """A game's minimal and legal action sets, as ALE action IDs in ALE order.
 
     Args:
-        minimal: Those that mean something in the game.
-        legal: Those the emulator takes: all 18, save in Skiing, which has no fire button and
-            nine actions. The emulator hangs on any other.
+        minimal: Actions that have an effect in the game.
+        legal: Actions that the emulator accepts: all 18, except in Skiing, which has no fire button
+            and nine actions. The emulator hangs on any other action.
     """
 
     minimal: tuple[int, ...]
@@ -32,8 +32,8 @@ class ActionSets:
 
 
 @functools.cache
-def action_sets(game: str) -> ActionSets:
-    """Return the actions of `game`; asking the emulator takes about 0.1 s."""
+def get_action_sets(game: str) -> ActionSets:
+    """Query the emulator for a game's action sets. Takes about 0.1 s on the first call."""
     from ale_py import ALEInterface, LoggerMode, roms
 
     ALEInterface.setLoggerMode(LoggerMode.Error)
@@ -46,39 +46,40 @@ def action_sets(game: str) -> ActionSets:
 
 
 def offered_actions(game: str, protocol: Protocol) -> tuple[int, ...]:
-    """Return the actions a protocol offers in `game`."""
-    sets = action_sets(game)
+    """Return the ALE action IDs available in `game` under an evaluation protocol."""
+    sets = get_action_sets(game)
     return sets.legal if protocol.full_actions else sets.minimal
 
 
-def policy_actions(game: str, num_outputs: int) -> tuple[int, ...]:
-    """Return the ALE action behind each of a policy's outputs, recognized by how many there are.
+def infer_policy_actions(game: str, num_outputs: int) -> tuple[int, ...]:
+    """Infer the ALE action ID of each policy output from the number of outputs.
 
     Raises:
-        UserError: A policy for this game has either all 18 actions or the game's own.
+        UserError: The number matches neither the game's minimal action set nor the full set.
     """
-    sets = action_sets(game)
+    sets = get_action_sets(game)
     for actions in (sets.minimal, sets.legal, ALL_ACTIONS):
         if num_outputs == len(actions):
             return actions
     raise UserError(
-        f"the policy has {num_outputs} actions; {game} has {len(sets.minimal)} (or all 18)",
-        "was it trained for another game?",
+        f"the policy has {num_outputs} actions, but {game} has {len(sets.minimal)} (or the full "
+        "set of 18)",
+        "check that the policy was trained on this game",
     )
 
 
-def output_indices(policy_ids: Sequence[int], task: Task) -> tuple[list[int], list[int]]:
-    """Return which outputs of a policy are legal in a task, and the task's index of each.
+def map_policy_outputs(policy_ids: Sequence[int], task: Task) -> tuple[list[int], list[int]]:
+    """Return the policy outputs that are legal in a task, and the task's action index for each.
 
-    Args:
-        policy_ids: The ALE action behind each output.
-        task: What is offered.
+    `policy_ids` holds the ALE action ID of each policy output.
 
     Raises:
-        UserError: No action of the policy is offered.
+        UserError: None of the policy's actions is available in the task.
     """
-    index_of = {action: index for index, action in enumerate(task.action_ids)}
-    legal = [output for output, action in enumerate(policy_ids) if action in index_of]
+    action_to_index = {action: index for index, action in enumerate(task.action_ids)}
+    legal = [output for output, action in enumerate(policy_ids) if action in action_to_index]
     if not legal:
-        raise UserError(f"none of the policy's actions exists in {task.game} under this protocol")
-    return legal, [index_of[policy_ids[output]] for output in legal]
+        raise UserError(
+            f"none of the policy's actions is available in {task.game} under this protocol"
+        )
+    return legal, [action_to_index[policy_ids[output]] for output in legal]

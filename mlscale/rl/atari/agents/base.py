@@ -1,6 +1,8 @@
-"""What an agent is: something that, for a batch of observations, gives a batch of actions.
+"""The Atari agent interface, which maps a batch of observations to a batch of actions.
 
-Letters: N lanes (episodes played at once), F stacked frames, H height, W width.
+A "lane" in parameter names is one parallel environment, i.e. one row of the batch.
+
+Shape suffixes: N parallel environments, F stacked frames, H height, W width.
 """
 
 from __future__ import annotations
@@ -17,46 +19,46 @@ if TYPE_CHECKING:
 
 @runtime_checkable
 class Agent(Protocol):
-    """Plays `num_lanes` episodes at once, each in its own row of the batch."""
+    """An Atari agent that acts in `num_lanes` parallel environments, one per batch row."""
 
     def reset(self, num_lanes: int) -> None:
-        """Get ready to play in `num_lanes` lanes; called once, before anything else."""
+        """Prepare to act in `num_lanes` environments. Called once, before other methods."""
 
     def act(self, observations_NFHW: NDArray[np.uint8]) -> NDArray[np.integer[Any]]:
-        """Return one action per lane.
+        """Return one action per environment.
 
         Args:
-            observations_NFHW: (N, 4, 84, 84) gray frames, oldest first, range 0..255. The
-                array is reused between calls: copy what must outlive this one.
+            observations_NFHW: (N, 4, 84, 84) grayscale frames in [0, 255], oldest first. The array
+                is reused between calls, so copy anything that must persist.
 
         Returns:
-            (N,) integers, each an index into the task's `action_ids`. Rows of lanes that have
-            run out of episodes hold old frames; their actions are ignored.
+            (N,) indices into the task's `action_ids`. Rows of idle environments hold stale frames,
+            and their actions are ignored.
         """
 
 
 @runtime_checkable
 class EpisodicAgent(Agent, Protocol):
-    """An agent with state or randomness of its own per episode.
+    """An agent with per-episode state or randomness.
 
-    Drawing from the given seed makes each episode the same whichever lane plays it and whatever
-    was played before, which is what lets an interrupted evaluation resume exactly.
+    Seeding from `begin` makes an episode independent of the environment that runs it and of earlier
+    episodes, which lets an interrupted evaluation resume exactly.
     """
 
     def begin(self, lane: int, seed: int) -> None:
-        """Take note that a new episode begins in `lane`."""
+        """Start a new episode in environment `lane`, using `seed` for any randomness."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task:
-    """What an agent is made for.
+    """The game, action set, seed and device passed to an agent factory.
 
     Args:
-        game: ALE ROM id, as in "ms_pacman".
-        action_ids: The ALE action behind each action index (0 no-op, 1 fire, ...), so that a
-            policy trained on a game's own few actions can play with all 18.
-        seed: Seed of the run, for agents that are not episodic.
-        device: Torch device to compute on.
+        game: ALE ROM ID, e.g. "ms_pacman".
+        action_ids: ALE action ID of each action index (0 NOOP, 1 FIRE, ...). This lets a policy
+            trained on the minimal action set act in the full set.
+        seed: Random seed for agents that do not implement `begin`.
+        device: Torch device for inference.
     """
 
     game: str
@@ -66,7 +68,7 @@ class Task:
 
     @property
     def num_actions(self) -> int:
-        """How many action indices are legal."""
+        """Number of available actions."""
         return len(self.action_ids)
 
 
@@ -75,22 +77,22 @@ AgentFactory = Callable[[Task], Agent]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentEntry:
-    """A runnable agent as the registry knows it.
+    """Registry entry that describes a runnable agent.
 
     Args:
-        name: As on the command line.
-        factory: Makes the agent for a task; called once per group of lanes.
-        games: ROM ids it can play, or None for every game.
-        description: One line for listings.
-        train_frames: Emulator frames it was trained for, where known.
-        uses_torch: Whether it computes with torch, so that workers import it once for all.
-        fire: Whether FIRE was pressed for it in training, after resets and lost lives.
-        choice: How it chooses actions, in words, where `deterministic` decides on that.
-        note: What is said once before it plays, as that its weights cover some games only.
-        other_games: How a game that is not covered can be, for the error.
-        weights: By game, what is known of the weights it plays, `sha256` in any case; it goes
-            into the result, and an evaluation does not resume with other weights.
-        checkpoints: By game, the checkpoint it is played from, for an agent of training runs.
+        name: Name used on the command line.
+        factory: Creates the agent for a task. Called once per group of parallel environments.
+        games: Supported ROM IDs, or None for all games.
+        description: One-line description for listings.
+        train_frames: Training budget in emulator frames, if known.
+        uses_torch: Whether the agent uses torch, so that workers can preload it.
+        fire: Whether training wrappers pressed FIRE after resets and lost lives.
+        choice: Description of the action selection, if it depends on `deterministic`.
+        note: Message shown once before evaluation, e.g. that only some games are supported.
+        other_games: Hint shown in the error for an unsupported game.
+        weights: Weights metadata by game, including at least `sha256`. It is stored in the result,
+            and an evaluation cannot be resumed with different weights.
+        checkpoints: Checkpoint path by game, for agents loaded from training runs.
     """
 
     name: str

@@ -1,13 +1,13 @@
-"""CleanRL's `.cleanrl_model` files: weights of PyTorch, or of JAX as flax writes them.
+"""Load CleanRL `.cleanrl_model` files, which hold PyTorch or Flax (JAX) weights.
 
-The names of the weights say which network they are for. A file is read as numbers alone:
-whatever else a pickle in it may name is refused. Of a flax file, numbers, text, lists and mappings
-are all that can come out; nothing in it can run.
+The architecture is inferred from the parameter names. PyTorch files are loaded with
+`weights_only=True`. Flax files are decoded only to arrays, strings, lists and dicts. Neither can
+execute code.
 
 Sources: the MessagePack specification; flax/serialization.py for arrays (extension type 1) and
-single numbers (3).
+scalars (extension type 3).
 
-Letters: N frames, A actions, Z atoms of a distribution over returns.
+Shape suffixes: O outputs, I inputs, P pixels, C channels.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.errors import UserError, one_line
-from mlscale.rl.atari.agents.saved import SavedPolicy, policy_of
+from mlscale.rl.atari.agents.saved_policy import SavedPolicy, build_saved_policy
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,48 +27,52 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-    from mlscale.rl.atari.agents.known_networks import Layer, Stage
+    from mlscale.rl.atari.agents.architectures import ImpalaStageWeights, LayerWeights
 
     Tree = Mapping[str, Any]
 
-SUFFIX = ".cleanrl_model"
-EPSILON = 0.01  # the share of random actions at the end of CleanRL's training runs with values
-NATURE_PLACES = (0, 2, 4)  # of the convolutions in PyTorch's list of layers; 7 is the first linear
-IMPALA_PLACES = (0, 1, 2)  # of the residual stages; 5 is the first linear
-KINDS = (
-    "those of dqn_atari, c51_atari, ppo_atari, qdagger_dqn_atari_impalacnn and their JAX versions"
+CLEANRL_EVAL_EPSILON = 0.01  # final exploration rate of CleanRL's value-based agents
+NATURE_CONV_INDICES = (0, 2, 4)  # indices in `nn.Sequential`; the first linear layer is at 7
+IMPALA_STAGE_INDICES = (0, 1, 2)  # indices in `nn.Sequential`; the first linear layer is at 5
+SUPPORTED_MODELS_HINT = (
+    "supported CleanRL scripts: dqn_atari, c51_atari, ppo_atari, qdagger_dqn_atari_impalacnn and "
+    "their JAX versions"
 )
-MAX_DEPTH = 32
-ARRAY, NUMBER = 1, 3  # flax's extension types
-DTYPES = ("float16", "float32", "float64", "int32", "int64", "uint8", "uint32", "bool")
-# By first byte: how the value, or the length of what follows, is written.
-NUMBERS = {
+MAX_MSGPACK_DEPTH = 32
+FLAX_EXT_ARRAY, FLAX_EXT_SCALAR = 1, 3  # Flax's MessagePack extension types
+FLAX_ARRAY_DTYPES = ("float16", "float32", "float64", "int32", "int64", "uint8", "uint32", "bool")
+# MessagePack type byte -> `struct` format of the value, or of the payload length.
+MSGPACK_NUMBER_FORMATS = {
     0xCA: ">f", 0xCB: ">d", 0xCC: ">B", 0xCD: ">H", 0xCE: ">I", 0xCF: ">Q",
     0xD0: ">b", 0xD1: ">h", 0xD2: ">i", 0xD3: ">q",
 }  # fmt: skip
-BINARY = {0xC4: ">B", 0xC5: ">H", 0xC6: ">I"}
-TEXT = {0xD9: ">B", 0xDA: ">H", 0xDB: ">I"}
-LISTS = {0xDC: ">H", 0xDD: ">I"}
-MAPPINGS = {0xDE: ">H", 0xDF: ">I"}
-EXTENSIONS = {0xC7: ">B", 0xC8: ">H", 0xC9: ">I"}
-CONSTANTS = {0xC0: None, 0xC2: False, 0xC3: True}
+MSGPACK_BIN_FORMATS = {0xC4: ">B", 0xC5: ">H", 0xC6: ">I"}
+MSGPACK_STR_FORMATS = {0xD9: ">B", 0xDA: ">H", 0xDB: ">I"}
+MSGPACK_ARRAY_FORMATS = {0xDC: ">H", 0xDD: ">I"}
+MSGPACK_MAP_FORMATS = {0xDE: ">H", 0xDF: ">I"}
+MSGPACK_EXT_FORMATS = {0xC7: ">B", 0xC8: ">H", 0xC9: ">I"}
+MSGPACK_CONSTANTS = {0xC0: None, 0xC2: False, 0xC3: True}
 
 
-def read_cleanrl(path: Path) -> SavedPolicy:
-    """Return the policy in a CleanRL model file.
+def load_cleanrl_policy(path: Path) -> SavedPolicy:
+    """Load the policy from a CleanRL model file.
 
     Raises:
-        UserError: It is damaged, or holds a network that is not known.
+        UserError: The file is corrupt or has an unsupported architecture.
     """
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise UserError(f"{path} cannot be read: {error.strerror}") from None
-    # A mapping of MessagePack begins so; PyTorch's files begin with PK or, once, 0x80.
-    return _of_flax(path, data) if data[:1] and 0x81 <= data[0] < 0x90 else _of_torch(path, data)
+        raise UserError(f"cannot read {path}: {error.strerror}") from None
+    # A MessagePack map starts with 0x81-0x8F. PyTorch files start with "PK", or 0x80 if legacy.
+    return (
+        _load_flax_policy(path, data)
+        if data[:1] and 0x81 <= data[0] < 0x90
+        else _load_torch_policy(path, data)
+    )
 
 
-def _of_torch(path: Path, data: bytes) -> SavedPolicy:
+def _load_torch_policy(path: Path, data: bytes) -> SavedPolicy:
     import io
 
     import torch
@@ -76,22 +80,24 @@ def _of_torch(path: Path, data: bytes) -> SavedPolicy:
     try:
         saved = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
-        raise UserError(f"{path} cannot be loaded: {one_line(error)}") from None
+        raise UserError(f"cannot load {path}: {one_line(error)}") from None
     settings = saved.get("args") if isinstance(saved, dict) else None
     weights = saved["model_weights"] if settings and "model_weights" in saved else saved
-    if not isinstance(weights, dict) or not _is_known(weights):
-        raise UserError(f"{path} holds no network that can be played", f"those of {KINDS} can")
+    if not isinstance(weights, dict) or not _is_supported_state_dict(weights):
+        raise UserError(
+            f"{path} does not contain a supported CleanRL network", SUPPORTED_MODELS_HINT
+        )
     is_actor = "actor.weight" in weights
-    return policy_of(
-        lambda: _with_atoms(_torch_network(weights), settings),
+    return build_saved_policy(
+        lambda: _wrap_if_categorical(_build_torch_network(weights), settings),
         path,
-        gives_logits=is_actor,
-        epsilon=EPSILON,
+        outputs_logits=is_actor,
+        epsilon=CLEANRL_EVAL_EPSILON,
     )
 
 
-def _is_known(weights: Mapping[str, Tensor]) -> bool:
-    """Say whether these are all the weights of one of the networks, whose layers have no others."""
+def _is_supported_state_dict(weights: Mapping[str, Tensor]) -> bool:
+    """Return whether every parameter name belongs to a supported CleanRL architecture."""
     known = r"network\.(\d\.(conv|res_block[01]\.conv[01])|[024579])|actor|critic"
     names = [name for name in weights if name != "atoms"]
     return bool(names) and all(
@@ -99,173 +105,212 @@ def _is_known(weights: Mapping[str, Tensor]) -> bool:
     )
 
 
-def _torch_network(weights: Mapping[str, Tensor]) -> nn.Module:
-    from mlscale.rl.atari.agents.known_networks import Layer, Stage, impala, nature
+def _build_torch_network(weights: Mapping[str, Tensor]) -> nn.Module:
+    from mlscale.rl.atari.agents.architectures import (
+        ImpalaStageWeights,
+        LayerWeights,
+        build_impala_cnn,
+        build_nature_cnn,
+    )
 
-    def layer(name: str) -> Layer:
-        return Layer(weights[f"{name}.weight"], weights[f"{name}.bias"])
+    def layer(name: str) -> LayerWeights:
+        return LayerWeights(weights[f"{name}.weight"], weights[f"{name}.bias"])
 
-    def block(place: int, number: int) -> tuple[Layer, Layer]:
-        name = f"network.{place}.res_block{number}"
+    def block(stage_index: int, block_index: int) -> tuple[LayerWeights, LayerWeights]:
+        name = f"network.{stage_index}.res_block{block_index}"
         return layer(f"{name}.conv0"), layer(f"{name}.conv1")
 
-    last = "actor" if "actor.weight" in weights else None
+    head = "actor" if "actor.weight" in weights else None
     if "network.0.conv.weight" in weights:
         stages = [
-            Stage(layer(f"network.{place}.conv"), (block(place, 0), block(place, 1)))
-            for place in IMPALA_PLACES
+            ImpalaStageWeights(
+                layer(f"network.{stage_index}.conv"), (block(stage_index, 0), block(stage_index, 1))
+            )
+            for stage_index in IMPALA_STAGE_INDICES
         ]
-        return impala(stages, [layer("network.5"), layer(last or "network.7")], pads_late=False)
-    convolutions = [layer(f"network.{place}") for place in NATURE_PLACES]
-    return nature(convolutions, [layer("network.7"), layer(last or "network.9")])
+        return build_impala_cnn(
+            stages, [layer("network.5"), layer(head or "network.7")], same_padding=False
+        )
+    convolutions = [layer(f"network.{stage_index}") for stage_index in NATURE_CONV_INDICES]
+    return build_nature_cnn(convolutions, [layer("network.7"), layer(head or "network.9")])
 
 
-def _of_flax(path: Path, data: bytes) -> SavedPolicy:
+def _load_flax_policy(path: Path, data: bytes) -> SavedPolicy:
     try:
-        saved = read_flax(data)
+        saved = decode_flax_checkpoint(data)
     except ValueError as error:
-        raise UserError(f"{path} is no file of flax: {error}") from None
+        raise UserError(f"{path} is not a valid Flax checkpoint: {error}") from None
     settings, actor = saved.get("args"), None
     torso = saved["model_weights"] if settings and "model_weights" in saved else saved
-    if set(saved) == {"0", "1"}:  # PPO: a list of settings and parts, as flax writes lists
+    if set(saved) == {"0", "1"}:  # PPO saves [args, params]; Flax stores lists as dicts
         settings, torso, actor = None, saved["1"].get("0", {}), saved["1"].get("1", {})
     layers = torso.get("params") if isinstance(torso, dict) else None
     if not isinstance(layers, dict) or "Dense_0" not in layers:
-        raise UserError(f"{path} holds no network that can be played", f"those of {KINDS} can")
-    last = layers if actor is None else actor.get("params", {})
-    return policy_of(
-        lambda: _with_atoms(_flax_network(layers, last, is_actor=actor is not None), settings),
+        raise UserError(
+            f"{path} does not contain a supported CleanRL network", SUPPORTED_MODELS_HINT
+        )
+    head = layers if actor is None else actor.get("params", {})
+    return build_saved_policy(
+        lambda: _wrap_if_categorical(
+            _build_flax_network(layers, head, is_actor=actor is not None), settings
+        ),
         path,
-        gives_logits=actor is not None,
-        epsilon=EPSILON,
+        outputs_logits=actor is not None,
+        epsilon=CLEANRL_EVAL_EPSILON,
     )
 
 
-def _flax_network(layers: Tree, last: Tree, *, is_actor: bool) -> nn.Module:
-    """Return the network of flax's weights, whose convolutions have their channels last."""
-    from mlscale.rl.atari.agents.known_networks import impala, nature
+def _build_flax_network(layers: Tree, head: Tree, *, is_actor: bool) -> nn.Module:
+    """Build a PyTorch network from Flax parameters, which use the channels-last layout."""
+    from mlscale.rl.atari.agents.architectures import build_impala_cnn, build_nature_cnn
 
-    final = _dense(last["Dense_0" if is_actor else "Dense_1"])
+    final = _convert_dense(head["Dense_0" if is_actor else "Dense_1"])
     if "ConvSequence_0" in layers:
-        stages = [_stage(layers[f"ConvSequence_{number}"]) for number in IMPALA_PLACES]
+        stages = [_convert_stage(layers[f"ConvSequence_{index}"]) for index in IMPALA_STAGE_INDICES]
         channels = len(stages[-1].first.bias)
-        return impala(stages, [_dense(layers["Dense_0"], channels), final], pads_late=True)
-    convolutions = [_conv(layers[f"Conv_{number}"]) for number in range(3)]
+        return build_impala_cnn(
+            stages, [_convert_dense(layers["Dense_0"], channels), final], same_padding=True
+        )
+    convolutions = [_convert_conv(layers[f"Conv_{index}"]) for index in range(3)]
     channels = len(convolutions[-1].bias)
-    return nature(convolutions, [_dense(layers["Dense_0"], channels), final])
+    return build_nature_cnn(convolutions, [_convert_dense(layers["Dense_0"], channels), final])
 
 
-def _stage(weights: Tree) -> Stage:
-    from mlscale.rl.atari.agents.known_networks import Stage
+def _convert_stage(weights: Tree) -> ImpalaStageWeights:
+    from mlscale.rl.atari.agents.architectures import ImpalaStageWeights
 
-    def block(number: int) -> tuple[Layer, Layer]:
+    def block(number: int) -> tuple[LayerWeights, LayerWeights]:
         parts = weights[f"ResidualBlock_{number}"]
-        return _conv(parts["Conv_0"]), _conv(parts["Conv_1"])
+        return _convert_conv(parts["Conv_0"]), _convert_conv(parts["Conv_1"])
 
-    return Stage(_conv(weights["Conv_0"]), (block(0), block(1)))
-
-
-def _conv(weights: Tree) -> Layer:
-    return _layer(weights["kernel"].transpose(3, 2, 0, 1), weights["bias"])
+    return ImpalaStageWeights(_convert_conv(weights["Conv_0"]), (block(0), block(1)))
 
 
-def _dense(weights: Tree, channels: int = 1) -> Layer:
-    """Return a linear layer; its inputs were flattened with that many channels last."""
+def _convert_conv(weights: Tree) -> LayerWeights:
+    return _to_layer_weights(weights["kernel"].transpose(3, 2, 0, 1), weights["bias"])
+
+
+def _convert_dense(weights: Tree, channels: int = 1) -> LayerWeights:
+    """Convert a Flax dense layer, reordering its flattened inputs from channels-last."""
     kernel_IO = weights["kernel"]
     pixels_OPC = kernel_IO.T.reshape(kernel_IO.shape[1], -1, channels)
-    return _layer(pixels_OPC.swapaxes(1, 2).reshape(kernel_IO.shape[::-1]), weights["bias"])
+    return _to_layer_weights(
+        pixels_OPC.swapaxes(1, 2).reshape(kernel_IO.shape[::-1]), weights["bias"]
+    )
 
 
-def _layer(weight: Any, bias: Any) -> Layer:
+def _to_layer_weights(weight: Any, bias: Any) -> LayerWeights:
     import torch
 
-    from mlscale.rl.atari.agents.known_networks import Layer
+    from mlscale.rl.atari.agents.architectures import LayerWeights
 
-    return Layer(*(torch.from_numpy(np.array(part, np.float32)) for part in (weight, bias)))
+    return LayerWeights(*(torch.from_numpy(np.array(part, np.float32)) for part in (weight, bias)))
 
 
-def _with_atoms(network: nn.Module, settings: Tree | None) -> nn.Module:
-    """Return a network of values; C51's gives distributions over returns, and has settings."""
-    from mlscale.rl.atari.agents.known_networks import MeanOfAtoms
+def _wrap_if_categorical(network: nn.Module, settings: Tree | None) -> nn.Module:
+    """Wrap a C51 network, identified by its saved settings, so that it outputs Q-values."""
+    from mlscale.rl.atari.agents.architectures import CategoricalQNetwork
 
     if not settings:
         return network
-    low, high, num = (settings[name] for name in ("v_min", "v_max", "n_atoms"))
-    return MeanOfAtoms(network, float(low), float(high), int(num))
+    low, high, num_atoms = (settings[name] for name in ("v_min", "v_max", "n_atoms"))
+    return CategoricalQNetwork(network, float(low), float(high), int(num_atoms))
 
 
-def read_flax(data: bytes) -> Any:
-    """Return what a file holds: mappings as dictionaries, arrays as NumPy's.
+def decode_flax_checkpoint(data: bytes) -> Any:
+    """Decode a Flax MessagePack checkpoint to nested dicts of NumPy arrays.
 
     Raises:
-        ValueError: It is cut short, nested too deeply, or holds anything else.
+        ValueError: The data is truncated, is nested too deeply, or has an unsupported type.
     """
-    reader = _Reader(data)
-    value = reader.value(MAX_DEPTH)
-    if reader.place != len(data):
-        raise ValueError(f"{len(data) - reader.place} bytes are left over")
+    reader = _MsgpackReader(data)
+    value = reader.read_value(MAX_MSGPACK_DEPTH)
+    if reader.offset != len(data):
+        raise ValueError(f"{len(data) - reader.offset} trailing bytes after the MessagePack value")
     return value
 
 
-class _Reader:
-    """Takes values off the front of some bytes."""
+class _MsgpackReader:
+    """Sequential MessagePack decoder."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self.place = data, 0
+        self._data, self.offset = data, 0
 
-    def value(self, depth: int) -> Any:
-        """Return the next value, nested at most `depth` times."""
+    def read_value(self, depth: int) -> Any:
+        """Decode the next MessagePack value, allowing at most `depth` levels of nesting."""
         if depth == 0:
-            raise ValueError("it is nested too deeply")
-        first = self._number(">B")
-        if first < 0x80 or first >= 0xE0:
-            return first if first < 0x80 else first - 0x100
-        if first in CONSTANTS:
-            return CONSTANTS[first]
-        if first in NUMBERS:
-            return self._number(NUMBERS[first])
-        if first in BINARY:
-            return self._bytes(self._number(BINARY[first]))
-        return self._container(first, depth)
+            raise ValueError("MessagePack data is nested too deeply")
+        type_byte = self._read_number(">B")
+        if type_byte < 0x80 or type_byte >= 0xE0:
+            return type_byte if type_byte < 0x80 else type_byte - 0x100
+        if type_byte in MSGPACK_CONSTANTS:
+            return MSGPACK_CONSTANTS[type_byte]
+        if type_byte in MSGPACK_NUMBER_FORMATS:
+            return self._read_number(MSGPACK_NUMBER_FORMATS[type_byte])
+        if type_byte in MSGPACK_BIN_FORMATS:
+            return self._read_bytes(self._read_number(MSGPACK_BIN_FORMATS[type_byte]))
+        return self._read_container(type_byte, depth)
 
-    def _container(self, first: int, depth: int) -> Any:
-        """Return text, a list, a mapping or one of flax's own, by the first byte."""
-        if first in TEXT or 0xA0 <= first < 0xC0:
-            length = self._number(TEXT[first]) if first in TEXT else first & 0x1F
-            return self._bytes(length).decode()
-        if first in LISTS or 0x90 <= first < 0xA0:
-            length = self._number(LISTS[first]) if first in LISTS else first & 0x0F
-            return [self.value(depth - 1) for _ in range(length)]
-        if first in MAPPINGS or 0x80 <= first < 0x90:
-            length = self._number(MAPPINGS[first]) if first in MAPPINGS else first & 0x0F
-            return {self._key(depth): self.value(depth - 1) for _ in range(length)}
-        if first in EXTENSIONS or 0xD4 <= first < 0xD9:
-            length = self._number(EXTENSIONS[first]) if first in EXTENSIONS else 1 << first - 0xD4
-            return _flax_value(self._number(">b"), self._bytes(length), depth - 1)
-        raise ValueError(f"byte {first:#x} begins nothing")
+    def _read_container(self, type_byte: int, depth: int) -> Any:
+        """Decode a string, list, map or Flax extension value, given its type byte."""
+        if type_byte in MSGPACK_STR_FORMATS or 0xA0 <= type_byte < 0xC0:
+            length = (
+                self._read_number(MSGPACK_STR_FORMATS[type_byte])
+                if type_byte in MSGPACK_STR_FORMATS
+                else type_byte & 0x1F
+            )
+            return self._read_bytes(length).decode()
+        if type_byte in MSGPACK_ARRAY_FORMATS or 0x90 <= type_byte < 0xA0:
+            length = (
+                self._read_number(MSGPACK_ARRAY_FORMATS[type_byte])
+                if type_byte in MSGPACK_ARRAY_FORMATS
+                else type_byte & 0x0F
+            )
+            return [self.read_value(depth - 1) for _ in range(length)]
+        if type_byte in MSGPACK_MAP_FORMATS or 0x80 <= type_byte < 0x90:
+            length = (
+                self._read_number(MSGPACK_MAP_FORMATS[type_byte])
+                if type_byte in MSGPACK_MAP_FORMATS
+                else type_byte & 0x0F
+            )
+            return {self._read_key(depth): self.read_value(depth - 1) for _ in range(length)}
+        if type_byte in MSGPACK_EXT_FORMATS or 0xD4 <= type_byte < 0xD9:
+            length = (
+                self._read_number(MSGPACK_EXT_FORMATS[type_byte])
+                if type_byte in MSGPACK_EXT_FORMATS
+                else 1 << type_byte - 0xD4
+            )
+            return _decode_flax_extension(
+                self._read_number(">b"), self._read_bytes(length), depth - 1
+            )
+        raise ValueError(f"invalid MessagePack type byte {type_byte:#x}")
 
-    def _key(self, depth: int) -> str:
-        key = self.value(depth - 1)
+    def _read_key(self, depth: int) -> str:
+        key = self.read_value(depth - 1)
         if not isinstance(key, str):
-            raise ValueError("a name is no text")
+            raise ValueError(f"expected a string as map key, got {type(key).__name__}")
         return key
 
-    def _number(self, form: str) -> Any:
-        return struct.unpack(form, self._bytes(struct.calcsize(form)))[0]
+    def _read_number(self, struct_format: str) -> Any:
+        return struct.unpack(struct_format, self._read_bytes(struct.calcsize(struct_format)))[0]
 
-    def _bytes(self, length: int) -> bytes:
-        taken = self._data[self.place : self.place + length]
-        if len(taken) < length:
-            raise ValueError("it is cut short")
-        self.place += length
-        return taken
+    def _read_bytes(self, length: int) -> bytes:
+        chunk = self._data[self.offset : self.offset + length]
+        if len(chunk) < length:
+            raise ValueError("MessagePack data is truncated")
+        self.offset += length
+        return chunk
 
 
-def _flax_value(kind: int, content: bytes, depth: int) -> Any:
-    """Return an array or a single number: its shape, its type's name and its bytes, in a list."""
-    parts = _Reader(content).value(depth) if kind in (ARRAY, NUMBER) else None
+def _decode_flax_extension(kind: int, content: bytes, depth: int) -> Any:
+    """Decode a Flax array or scalar, stored as the list [shape, dtype name, bytes]."""
+    parts = (
+        _MsgpackReader(content).read_value(depth)
+        if kind in (FLAX_EXT_ARRAY, FLAX_EXT_SCALAR)
+        else None
+    )
     match parts:
-        case [list(shape), str(dtype), bytes(numbers)] if dtype in DTYPES:
+        case [list(shape), str(dtype), bytes(numbers)] if dtype in FLAX_ARRAY_DTYPES:
             array = np.frombuffer(numbers, dtype).reshape([int(size) for size in shape])
-            return array.item() if kind == NUMBER else array
-    raise ValueError(f"extension type {kind} holds no array of numbers")
+            return array.item() if kind == FLAX_EXT_SCALAR else array
+    raise ValueError(f"MessagePack extension type {kind} is not a numeric array")

@@ -1,7 +1,7 @@
-"""The number format and memory layout a network acts in.
+"""Prepare a policy network for inference in float32 or bfloat16.
 
-In bfloat16 a Nature CNN acts about twice as fast on CPUs that have the instructions. Its
-outputs stay in float32: action values often differ by less than bfloat16 can tell apart.
+In bfloat16, a Nature CNN runs about twice as fast on CPUs with native support. The output layer
+stays in float32 because Q-values often differ by less than bfloat16 can resolve.
 """
 
 from __future__ import annotations
@@ -16,35 +16,35 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-NumberFormat = Literal["float32", "bfloat16"]
+InferenceDtype = Literal["float32", "bfloat16"]
 
 
 def acting_network(network: nn.Module, number_format: str) -> Callable[[Tensor], Tensor]:
-    """Return a copy of a network that acts on uint8 frames in the given format.
+    """Return an inference copy of a network that takes uint8 frames and runs in the given dtype.
 
     Args:
-        network: From (N, ...) frames in 0..1 to (N, A) values; its last linear layer gives them.
-        number_format: "float32", or "bfloat16" for all layers but the last.
+        network: Maps (N, ...) frames in [0, 1] to (N, A) values, and ends with a linear layer.
+        number_format: "float32", or "bfloat16" for all layers except the last.
 
     Raises:
-        UserError: The network has no linear layer to end with.
+        UserError: bfloat16 is requested, but the network has no linear layer.
     """
     import torch
 
-    acting = copy.deepcopy(network).eval()
+    model = copy.deepcopy(network).eval()
     dtype = torch.float32
     if number_format == "bfloat16":
         dtype = torch.bfloat16
-        linears = [part for part in acting.modules() if isinstance(part, torch.nn.Linear)]
+        linears = [module for module in model.modules() if isinstance(module, torch.nn.Linear)]
         if not linears:
-            raise UserError("a network without a linear layer cannot act in bfloat16")
-        exact = copy.deepcopy(linears[-1].state_dict())
-        acting.to(dtype)
-        linears[-1].float().load_state_dict(exact)  # its weights were rounded with the others
+            raise UserError("bfloat16 inference requires a network that ends with a linear layer")
+        float32_state = copy.deepcopy(linears[-1].state_dict())
+        model.to(dtype)
+        linears[-1].float().load_state_dict(float32_state)  # undo the rounding to bfloat16
         linears[-1].register_forward_pre_hook(lambda _, inputs: (inputs[0].float(),))
 
     def act(frames: Tensor) -> Tensor:
-        values: Tensor = acting(frames.to(dtype).div_(255))
+        values: Tensor = model(frames.to(dtype).div_(255))
         return values
 
     return act

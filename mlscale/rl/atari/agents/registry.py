@@ -1,11 +1,10 @@
-"""Finding an agent: shipped ones, entry points, `module:factory`, files, training runs.
+"""Resolve agents from built-in names, entry points, `module:factory`, files and training runs.
 
-Packages add agents by name through the entry point group `mlscale.agents`; an entry point is an
-`AgentEntry` or a factory. Those of mlscale's own other packages come in the same way.
+Packages, including mlscale's own, register named agents in the entry point group `mlscale.agents`.
+Each entry point is an `AgentEntry` or a factory.
 
-A package says how the agents of its training runs are played through the entry point group
-`mlscale.agent_runs`: named after the study whose runs it plays, a function from the run
-directories, one a game, to an `AgentEntry`.
+The entry point group `mlscale.agent_runs` registers loaders for training runs. Each is named after
+its study and maps run directories, one per game, to an `AgentEntry`.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from importlib.metadata import EntryPoint
 
-    from mlscale.rl.atari.agents.saved import SavedPolicy
+    from mlscale.rl.atari.agents.saved_policy import SavedPolicy
 
     RunsLoader = Callable[[Sequence[Path]], AgentEntry]
 
-ENTRY_POINTS = "mlscale.agents"
-RUN_ENTRY_POINTS = "mlscale.agent_runs"
+AGENT_ENTRY_POINT_GROUP = "mlscale.agents"
+RUN_LOADER_ENTRY_POINT_GROUP = "mlscale.agent_runs"
 CHECKPOINTS = "checkpoints"
 
 
@@ -48,48 +47,50 @@ def _make_noop(task: Task) -> Agent:
     return NoopAgent(task)
 
 
-SHIPPED = {
+BUILTIN_AGENTS = {
     entry.name: entry
     for entry in (
         AgentEntry(
             name="random",
             factory=_make_random,
-            description="every action equally likely",
+            description="uniform random actions",
             train_frames=0,
         ),
         AgentEntry(
             name="noop",
             factory=_make_noop,
-            description="never touches the joystick",
+            description="always takes the no-op action",
             train_frames=0,
         ),
     )
 }
 
 
-def runnable_names() -> list[str]:
-    """Return the names of the agents that can be played: shipped ones, mlscale's own, plug-ins."""
-    points = [point for point in _entry_points().values() if point.name not in SHIPPED]
-    ordered = sorted(points, key=lambda point: (not _is_own(point), point.name))
-    return [*SHIPPED, *(point.name for point in ordered)]
+def list_runnable_agents() -> list[str]:
+    """List the names of all runnable agents: baselines, mlscale's trained agents, then plugins."""
+    points = [point for point in _get_entry_points().values() if point.name not in BUILTIN_AGENTS]
+    ordered = sorted(points, key=lambda point: (not _is_mlscale_entry_point(point), point.name))
+    return [*BUILTIN_AGENTS, *(point.name for point in ordered)]
 
 
-def listed_agent(name: str) -> AgentEntry | None:
-    """Return an agent of mlscale's own; None for a plug-in, which may be slow to import."""
-    if name in SHIPPED:
-        return SHIPPED[name]
-    point = _entry_points().get(name)
-    return find_agent(name) if point is not None and _is_own(point) else None
+def find_builtin_agent(name: str) -> AgentEntry | None:
+    """Return one of mlscale's agents by name, or None for a plugin, which may be slow to import."""
+    if name in BUILTIN_AGENTS:
+        return BUILTIN_AGENTS[name]
+    point = _get_entry_points().get(name)
+    return find_agent(name) if point is not None and _is_mlscale_entry_point(point) else None
 
 
-def _entry_points() -> dict[str, EntryPoint]:
-    """Return the agents of installed packages by name; mlscale's own cannot be replaced."""
-    points = importlib.metadata.entry_points(group=ENTRY_POINTS)
-    first_of_path_last = sorted(points, key=lambda point: not _is_own(point))[::-1]
-    return {point.name: point for point in first_of_path_last}
+def _get_entry_points() -> dict[str, EntryPoint]:
+    """Return the agent entry points by name. Plugins cannot override mlscale's agents."""
+    points = importlib.metadata.entry_points(group=AGENT_ENTRY_POINT_GROUP)
+    by_ascending_priority = sorted(points, key=lambda point: not _is_mlscale_entry_point(point))[
+        ::-1
+    ]
+    return {point.name: point for point in by_ascending_priority}
 
 
-def _is_own(point: EntryPoint) -> bool:
+def _is_mlscale_entry_point(point: EntryPoint) -> bool:
     return point.dist is not None and point.dist.name == "mlscale"
 
 
@@ -100,60 +101,63 @@ def find_agent(
     checkpoints: Sequence[Path] = (),
     deterministic: bool = False,
 ) -> AgentEntry:
-    """Return the agent called `name`.
+    """Resolve an agent name, file or training run to its registry entry.
 
     Args:
-        name: A shipped agent or an entry point, `module:factory`, a file (`.pt2` from
-            torch.export, `.zip` from Stable-Baselines3, `.cleanrl_model`) or a training run.
-        trust: Whether files whose loading runs pickle may be opened.
-        checkpoints: Training runs, or checkpoints of them, to play instead of shipped weights;
-            the name may then be empty.
-        deterministic: Whether the policy of another library takes its best action always.
+        name: A built-in agent, an entry point, `module:factory`, a training run, or a file (`.pt2`
+            from torch.export, `.zip` from Stable-Baselines3, `.cleanrl_model`).
+        trust: Allow files that are loaded with pickle.
+        checkpoints: Training runs or checkpoints to use instead of the built-in weights. If given,
+            `name` may be empty.
+        deterministic: Use greedy actions for a Stable-Baselines3 or CleanRL policy.
 
     Raises:
-        UserError: There is no such agent, or it cannot be loaded.
+        UserError: The agent is unknown or cannot be loaded.
     """
-    if deterministic and (checkpoints or Path(name).suffix not in (SB3, CLEANRL)):
+    if deterministic and (checkpoints or Path(name).suffix not in (SB3_SUFFIX, CLEANRL_SUFFIX)):
         raise UserError(
-            "deterministic is a setting for policies of Stable-Baselines3 and CleanRL alone",
-            "leave it out",
+            "the deterministic option applies only to Stable-Baselines3 and CleanRL policies",
+            "remove it from the config",
         )
     if checkpoints:
-        return _from_runs(name, checkpoints)
-    if name in SHIPPED:
-        return SHIPPED[name]
-    point = _entry_points().get(name)
+        return _load_named_run_agent(name, checkpoints)
+    if name in BUILTIN_AGENTS:
+        return BUILTIN_AGENTS[name]
+    point = _get_entry_points().get(name)
     if point is not None:
-        return _from_object(
+        return _to_agent_entry(
             name, _import_guarded(name, functools.partial(_load_entry_point, point))
         )
     path = Path(name)
-    if path.suffix in KINDS:
-        return agent_of_file(path, trust=trust, deterministic=deterministic)
-    if is_run(path):
-        return agent_of_runs([path])
+    if path.suffix in AGENT_FILE_SUFFIXES:
+        return load_agent_file(path, trust=trust, deterministic=deterministic)
+    if is_run_or_checkpoint(path):
+        return load_agent_from_runs([path])
     if path.exists():
         raise UserError(
-            f"{path} is not a kind of agent file",
-            f"files that can be played: {', '.join(KINDS)}, training runs; code: module:factory",
+            f"unsupported agent file type: {path}",
+            f"pass a file ending in {', '.join(AGENT_FILE_SUFFIXES)}, a training run directory, "
+            "or module:factory",
         )
     if ":" in name:
-        return _from_object(name, _import_guarded(name, functools.partial(_attribute, name)))
-    listing = "`mlscale atari agents` lists them; code of your own is named module:factory"
-    raise unknown_name("agent", name, runnable_names(), listing=listing)
+        return _to_agent_entry(
+            name, _import_guarded(name, functools.partial(_import_attribute, name))
+        )
+    listing = "see `mlscale atari agents`, or pass a custom agent as module:factory"
+    raise unknown_name("agent", name, list_runnable_agents(), listing=listing)
 
 
-def _from_runs(name: str, checkpoints: Sequence[Path]) -> AgentEntry:
-    entry = agent_of_runs(checkpoints)
+def _load_named_run_agent(name: str, checkpoints: Sequence[Path]) -> AgentEntry:
+    entry = load_agent_from_runs(checkpoints)
     if name and name != entry.name:
         raise UserError(
             f"{checkpoints[0]} trained agent {entry.name!r}, not {name!r}",
-            "leave --agent out, or name another run",
+            "omit --agent, or pass a different --ckpt",
         )
     return entry
 
 
-def _attribute(reference: str) -> Any:
+def _import_attribute(reference: str) -> Any:
     module, _, attribute = reference.partition(":")
     return getattr(import_user_module(module), attribute)
 
@@ -170,91 +174,88 @@ def _import_guarded(name: str, load: Any) -> Any:
         raise
     except (Exception, SystemExit) as error:  # a script may exit when it is imported
         raise UserError(
-            f"agent {name!r} cannot be imported: {one_line(error)}",
-            "name it module:factory, importable from here",
+            f"cannot import agent {name!r}: {one_line(error)}",
+            "use the form module:factory, with a module that is importable from the current "
+            "directory",
         ) from error
 
 
-def _from_object(name: str, found: Any) -> AgentEntry:
-    if isinstance(found, AgentEntry):
-        return found
-    if not callable(found):
+def _to_agent_entry(name: str, loaded: Any) -> AgentEntry:
+    if isinstance(loaded, AgentEntry):
+        return loaded
+    if not callable(loaded):
         raise UserError(
-            f"agent {name!r} is a {type(found).__name__}, not a factory",
+            f"agent {name!r} is a {type(loaded).__name__}, not a factory",
             "a factory takes a Task and returns an agent with reset() and act()",
         )
     return AgentEntry(
         name=name,
-        factory=found,
-        description="from code of your own",
+        factory=loaded,
+        description="custom agent",
         uses_torch="torch" in sys.modules,
     )
 
 
-def check_covered(
-    games: Sequence[str], covered: Sequence[str] | None, name: str, other_games: str = ""
+def check_games_supported(
+    games: Sequence[str], supported: Sequence[str] | None, name: str, other_games: str = ""
 ) -> None:
-    """Refuse games that an agent cannot play.
+    """Check that an agent supports every requested game.
 
     Args:
-        games: ROM ids; none for an agent without any game.
-        covered: Those it can play, None for all.
-        name: The agent's name.
-        other_games: How other games can be had.
+        games: Requested ROM IDs.
+        supported: ROM IDs that the agent supports, or None for all games.
+        name: Agent name for the error message.
+        other_games: Hint on how to obtain an agent for other games.
 
     Raises:
-        UserError: A game is not covered, or none is.
+        UserError: A game is not supported, or the agent supports no games.
     """
-    if covered is None:
+    if supported is None:
         return
-    if not covered:
+    if not supported:
         raise UserError(f"agent {name!r} has no trained weights in this version", other_games)
-    missing = [game for game in games if game not in covered]
+    missing = [game for game in games if game not in supported]
     if missing:
-        hint = f"it covers {', '.join(covered)}"
+        hint = f"supported games: {', '.join(supported)}"
         raise UserError(
-            f"agent {name!r} does not cover {', '.join(missing)}",
+            f"agent {name!r} does not support {', '.join(missing)}",
             f"{hint}; {other_games}" if other_games else hint,
         )
 
 
 def make_agent(factory: AgentFactory, task: Task) -> Agent:
-    """Return the agent a factory makes for `task`.
+    """Call an agent factory for `task` and validate the returned agent.
 
     Raises:
-        UserError: What it returns is no agent.
+        UserError: The returned object does not implement the agent interface.
     """
     agent = factory(task)
     if not isinstance(agent, Agent):
         raise UserError(
-            f"the factory returned a {type(agent).__name__} without reset() and act()",
-            "an agent has reset(num_lanes) and act(observations) -> actions",
+            f"the agent factory returned a {type(agent).__name__} without reset() and act()",
+            "an agent must implement reset(num_lanes) and act(observations) -> actions",
         )
     return agent
 
 
-KINDS = EXPORTED, SB3, CLEANRL = ".pt2", ".zip", ".cleanrl_model"
+TORCH_EXPORT_SUFFIX, SB3_SUFFIX, CLEANRL_SUFFIX = ".pt2", ".zip", ".cleanrl_model"
+AGENT_FILE_SUFFIXES = (TORCH_EXPORT_SUFFIX, SB3_SUFFIX, CLEANRL_SUFFIX)
 
 
-def agent_of_file(path: Path, *, trust: bool, deterministic: bool) -> AgentEntry:
-    """Return the agent in a file.
-
-    Args:
-        path: A file with one of the endings of `KINDS`.
-        trust: Whether a file whose loading runs pickle may be opened.
-        deterministic: Whether a policy takes its best action always.
+def load_agent_file(path: Path, *, trust: bool, deterministic: bool) -> AgentEntry:
+    """Load an agent from a `.pt2`, `.zip` or `.cleanrl_model` file.
 
     Raises:
-        UserError: It is not there, cannot be read, or needs to be trusted.
+        UserError: The file is missing or unreadable, or needs pickle and `trust` is false.
     """
     if not path.is_file():
         raise UserError(f"{path}: no such file")
     track_input(path)
-    if path.suffix == EXPORTED:
+    if path.suffix == TORCH_EXPORT_SUFFIX:
         if not trust:
             raise UserError(
-                f"loading {path} may run code that is inside it (it holds pickles)",
-                "if you trust where it comes from, add --trust",
+                f"loading {path} uses pickle and can execute arbitrary code",
+                "add --trust if you trust the file's source",
             )
         factory = functools.partial(_load_exported, path)
         return AgentEntry(
@@ -263,76 +264,73 @@ def agent_of_file(path: Path, *, trust: bool, deterministic: bool) -> AgentEntry
     policy = _read_policy(path, trust=trust)
     return AgentEntry(
         name=path.stem,
-        factory=functools.partial(policy.agent, deterministic=deterministic),
+        factory=functools.partial(policy.make_agent, deterministic=deterministic),
         description=f"from {path.name}",
         uses_torch=True,
-        fire=True,  # both libraries' wrappers for Atari press it
-        choice=policy.choice(deterministic),
+        fire=True,  # both libraries train with FireResetEnv
+        choice=policy.describe_action_choice(deterministic),
     )
 
 
 def _load_exported(path: Path, task: Task) -> Agent:
-    from mlscale.rl.atari.agents.exported import load_exported
+    from mlscale.rl.atari.agents.exported import load_exported_agent
 
-    return load_exported(path, task)
+    return load_exported_agent(path, task)
 
 
 def _read_policy(path: Path, *, trust: bool) -> SavedPolicy:
-    if path.suffix == SB3:
-        from mlscale.rl.atari.agents.sb3 import read_sb3
+    if path.suffix == SB3_SUFFIX:
+        from mlscale.rl.atari.agents.sb3 import load_sb3_policy
 
-        return read_sb3(path, trust=trust)
-    from mlscale.rl.atari.agents.cleanrl import read_cleanrl
+        return load_sb3_policy(path, trust=trust)
+    from mlscale.rl.atari.agents.cleanrl import load_cleanrl_policy
 
-    return read_cleanrl(path)
+    return load_cleanrl_policy(path)
 
 
-def is_run(path: Path) -> bool:
-    """Say whether a path is a run directory, or a checkpoint of one."""
-    return (_run_of(path) / "result.json").is_file()
+def is_run_or_checkpoint(path: Path) -> bool:
+    """Return whether a path is a run directory or one of its checkpoints."""
+    return (_get_run_dir(path) / "result.json").is_file()
 
 
 def find_checkpoint(path: Path) -> tuple[Path, int]:
-    """Return the run and the step that a path stands for.
-
-    Args:
-        path: A run directory, for its newest checkpoint, or one of its `checkpoints/STEP`.
+    """Resolve `RUN` (latest checkpoint) or `RUN/checkpoints/STEP` to a run directory and step.
 
     Raises:
         UserError: The run has no checkpoint.
     """
-    run = _run_of(path)
+    run = _get_run_dir(path)
     if run != path:
         return run, int(path.name)
     steps = checkpoint_steps(run / CHECKPOINTS)
     if not steps:
-        raise UserError(f"{path} has no checkpoint yet", "name a run that was trained further")
+        raise UserError(
+            f"{path} has no checkpoint yet",
+            "train until the first checkpoint is saved, or pass another run",
+        )
     return run, steps[-1]
 
 
-def _run_of(path: Path) -> Path:
+def _get_run_dir(path: Path) -> Path:
     is_checkpoint = path.parent.name == CHECKPOINTS and path.name.isdigit()
     return path.parent.parent if is_checkpoint else path
 
 
-def agent_of_runs(paths: Sequence[Path]) -> AgentEntry:
-    """Return the agent that some training runs trained, one game each.
-
-    Args:
-        paths: Run directories of one study, or checkpoints of them; at least one.
+def load_agent_from_runs(paths: Sequence[Path]) -> AgentEntry:
+    """Load an agent from one or more training runs or checkpoints of one study, one per game.
 
     Raises:
-        UserError: One is no run, or of a study that trains no agent.
+        UserError: A path is not a run, or its study does not train Atari agents.
     """
-    studies = {read_run(_run_of(path)).study: path for path in paths}
+    studies = {read_run(_get_run_dir(path)).study: path for path in paths}
     if len(studies) > 1:
-        raise UserError(f"the runs are of different studies: {', '.join(sorted(studies))}")
+        raise UserError(f"the runs must come from one study, got {', '.join(sorted(studies))}")
     ((study, path),) = studies.items()
-    points = importlib.metadata.entry_points(group=RUN_ENTRY_POINTS, name=study)
+    points = importlib.metadata.entry_points(group=RUN_LOADER_ENTRY_POINT_GROUP, name=study)
     if not points:
         raise UserError(
-            f"{path} holds a run of {study}, which trains no agent for these games",
-            "name a run directory of `mlscale atari train`",
+            f"{path} is a run of {study}, which does not train an Atari agent",
+            "pass a run directory created by `mlscale atari train`",
         )
     loader: RunsLoader = next(iter(points)).load()
     return loader(paths)

@@ -1,8 +1,8 @@
-"""Stable-Baselines3 policies (`model.save` zips) trained on 84x84 frames, four stacked.
+"""Load Stable-Baselines3 policies (`model.save` zips) trained on four stacked 84x84 frames.
 
-A zip holds weights, and pickles of everything else. The usual networks are put together from the
-weights alone, whichever version saved them. For others the library itself has to load the zip,
-which runs what the pickles say: on `--trust` only.
+A zip contains weights and pickled settings. Default `CnnPolicy` networks are rebuilt from the
+weights only, for any library version. Custom networks are loaded by Stable-Baselines3 itself, which
+unpickles the file and therefore requires `--trust`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,11 @@ import zipfile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError, one_line
-from mlscale.rl.atari.agents.saved import FRAMES_SHAPE, SavedPolicy, policy_of
+from mlscale.rl.atari.agents.saved_policy import (
+    STACKED_FRAMES_SHAPE,
+    SavedPolicy,
+    build_saved_policy,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -22,23 +26,23 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-COMMON = "stable_baselines3.common.policies"
-VALUES = ("DQN", "QRDQN")
-OWN_ACTOR_TORSO = "pi_features_extractor"  # since 1.7, which may part it from the critic's
-DEEPER_ACTORS = ("mlp_extractor.policy_net.0", "mlp_extractor.shared_net.0")
-NATURE_CNN = "<class 'stable_baselines3.common.torch_layers.NatureCNN'>"
-PIP = {"stable_baselines3": "mlscale[sb3]", "sb3_contrib": "sb3-contrib"}
+ACTOR_CRITIC_POLICY_MODULE = "stable_baselines3.common.policies"
+VALUE_BASED_ALGORITHMS = ("DQN", "QRDQN")
+ACTOR_FEATURES_EXTRACTOR = "pi_features_extractor"  # may differ from the critic's since SB3 1.7
+ACTOR_MLP_LAYERS = ("mlp_extractor.policy_net.0", "mlp_extractor.shared_net.0")
+NATURE_CNN_CLASS_REPR = "<class 'stable_baselines3.common.torch_layers.NatureCNN'>"
+PIP_REQUIREMENT_BY_PACKAGE = {"stable_baselines3": "mlscale[sb3]", "sb3_contrib": "sb3-contrib"}
 
 
-class Algorithm(NamedTuple):
-    """What an algorithm's zips look like.
+class Sb3AlgorithmSpec(NamedTuple):
+    """How to recognize and load the zip files of a Stable-Baselines3 algorithm.
 
     Attributes:
-        policies: The module of its policies.
-        setting: A setting that those further down have not.
-        package: Where its class is.
-        head: Name of the last layers' weights.
-        torso: Name of the other layers' weights.
+        policies: Module that defines the algorithm's policy classes.
+        setting: A saved setting that distinguishes it from the algorithms listed after it.
+        package: Package that provides the algorithm class.
+        head: Parameter name prefix of the output layer.
+        torso: Parameter name prefix of the features extractor.
     """
 
     policies: str
@@ -48,71 +52,78 @@ class Algorithm(NamedTuple):
     torso: str
 
 
-ALGORITHMS = {
-    "DQN": Algorithm(
+SB3_ALGORITHMS = {
+    "DQN": Sb3AlgorithmSpec(
         "stable_baselines3.dqn.policies",
         "exploration_rate",
         "stable_baselines3",
         "q_net.q_net.0",
         "q_net.features_extractor",
     ),
-    "QRDQN": Algorithm(
+    "QRDQN": Sb3AlgorithmSpec(
         "sb3_contrib.qrdqn.policies",
         "exploration_rate",
         "sb3_contrib",
         "quantile_net.quantile_net.0",
         "quantile_net.features_extractor",
     ),
-    "PPO": Algorithm(COMMON, "clip_range", "stable_baselines3", "action_net", "features_extractor"),
-    "A2C": Algorithm(
-        COMMON, "normalize_advantage", "stable_baselines3", "action_net", "features_extractor"
+    "PPO": Sb3AlgorithmSpec(
+        ACTOR_CRITIC_POLICY_MODULE,
+        "clip_range",
+        "stable_baselines3",
+        "action_net",
+        "features_extractor",
+    ),
+    "A2C": Sb3AlgorithmSpec(
+        ACTOR_CRITIC_POLICY_MODULE,
+        "normalize_advantage",
+        "stable_baselines3",
+        "action_net",
+        "features_extractor",
     ),
 }
 
 
-def read_sb3(path: Path, *, trust: bool) -> SavedPolicy:
-    """Return the policy in a Stable-Baselines3 zip.
-
-    Args:
-        path: The zip.
-        trust: Whether the library may load it, where its network is none of the usual.
+def load_sb3_policy(path: Path, *, trust: bool) -> SavedPolicy:
+    """Load the policy from a Stable-Baselines3 zip. Custom networks require `trust`.
 
     Raises:
-        UserError: It is no policy for these frames, or needs the library or trust.
+        UserError: The policy is not an Atari frame policy, or it has a custom network and `trust`
+            is false.
     """
     data, weights = _read_zip(path)
-    name = _algorithm_of(path, data)
+    name = _infer_algorithm(path, data)
     _check_spaces(path, data)
     epsilon = float(data.get("exploration_rate") or 0.0)
-    if _is_usual(name, data, weights):
-        return policy_of(
-            lambda: _network(name, data, weights),
+    if _is_default_cnn_policy(name, data, weights):
+        return build_saved_policy(
+            lambda: _build_default_network(name, data, weights),
             path,
-            gives_logits=name not in VALUES,
+            outputs_logits=name not in VALUE_BASED_ALGORITHMS,
             epsilon=epsilon,
         )
     if not trust:
         raise UserError(
-            f"{path} has a network of its own kind: loading that may run code that is inside it",
-            "if you trust where it comes from, add --trust",
+            f"{path} has a custom network, and loading it can execute arbitrary code",
+            "add --trust if you trust the file's source",
         )
     return SavedPolicy(
-        network_on=lambda device: _load_with_library(path, name, data, device),
-        num_actions=_num_actions(data),
-        gives_logits=name not in VALUES,
+        load_network=lambda device: _load_with_library(path, name, data, device),
+        num_actions=_get_num_actions(data),
+        outputs_logits=name not in VALUE_BASED_ALGORITHMS,
         epsilon=epsilon,
     )
 
 
 def _read_zip(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Return the settings, pickled ones as they are, and the policy's weights."""
+    """Read a Stable-Baselines3 zip's JSON settings (without unpickling) and policy weights."""
     import torch
 
     try:
         with zipfile.ZipFile(path) as archive:
             data = json.loads(archive.read("data"))
             if not isinstance(data, dict):
-                raise TypeError("its data is no JSON object")
+                raise TypeError("the 'data' entry is not a JSON object")
             content = io.BytesIO(archive.read("policy.pth"))
     except (OSError, ValueError, KeyError, TypeError, zipfile.BadZipFile) as error:
         raise UserError(f"{path} is not a Stable-Baselines3 model: {error}") from None
@@ -120,105 +131,113 @@ def _read_zip(path: Path) -> tuple[dict[str, Any], dict[str, Tensor]]:
         weights = torch.load(content, map_location="cpu", weights_only=True)
         return data, dict(weights)
     except Exception as error:  # noqa: BLE001 - torch raises many kinds for a bad file
-        raise UserError(f"{path} cannot be loaded: {one_line(error)}") from None
+        raise UserError(f"cannot load {path}: {one_line(error)}") from None
 
 
-def _algorithm_of(path: Path, data: Mapping[str, Any]) -> str:
-    """Return the algorithm a zip was saved by, which it does not name."""
+def _infer_algorithm(path: Path, data: Mapping[str, Any]) -> str:
+    """Infer the algorithm from a zip's policy class and settings, since its name is not saved."""
     policy_class = data.get("policy_class")
     module = policy_class.get("__module__") if isinstance(policy_class, dict) else None
     if module is None:
-        raise UserError(f"{path} is not a Stable-Baselines3 model: it names no policy")
-    for name, algorithm in ALGORITHMS.items():
+        raise UserError(f"{path} is not a Stable-Baselines3 model: policy_class is missing")
+    for name, algorithm in SB3_ALGORITHMS.items():
         if module == algorithm.policies and algorithm.setting in data:
             return name
     raise UserError(
-        f"{path} was saved by {module}", f"algorithms that can be played: {', '.join(ALGORITHMS)}"
+        f"{path} uses the unsupported policy module {module}",
+        f"supported algorithms: {', '.join(SB3_ALGORITHMS)}",
     )
 
 
 def _check_spaces(path: Path, data: Mapping[str, Any]) -> None:
-    """Refuse a policy of other observations or actions, as far as the file says them in words."""
-    seen, actions = data.get("observation_space") or {}, data.get("action_space") or {}
-    shape = seen.get("_shape", seen.get("shape"))
-    if shape is not None and tuple(shape) != FRAMES_SHAPE:
+    """Validate the observation and action spaces using the zip's plain-text metadata."""
+    observations, actions = data.get("observation_space") or {}, data.get("action_space") or {}
+    shape = observations.get("_shape", observations.get("shape"))
+    if shape is not None and tuple(shape) != STACKED_FRAMES_SHAPE:
         raise UserError(
-            f"{path} sees observations of shape {tuple(shape)}, not {FRAMES_SHAPE}",
-            "train it on AtariWrapper with four stacked frames",
+            f"{path} expects observations of shape {tuple(shape)}, not {STACKED_FRAMES_SHAPE}",
+            "train the policy with AtariWrapper and four stacked frames",
         )
     if not str(actions.get("n", "")).isdecimal():
-        kind = str(actions.get(":type:", "something else")).strip("<>")
-        raise UserError(f"{path} acts in {kind}, not in a discrete set of actions")
+        kind = str(actions.get(":type:", "unknown")).strip("<>")
+        raise UserError(f"{path} must have a discrete action space, got {kind}")
 
 
-def _num_actions(data: Mapping[str, Any]) -> int:
+def _get_num_actions(data: Mapping[str, Any]) -> int:
     return int(data["action_space"]["n"])
 
 
-def _is_usual(name: str, data: Mapping[str, Any], weights: Mapping[str, Tensor]) -> bool:
-    """Say whether the network is the one of `CnnPolicy` with its default layers."""
-    chosen = data.get("policy_kwargs") or {}
-    algorithm = ALGORITHMS[name]
-    deeper = (f"{algorithm.head[:-1]}2", *DEEPER_ACTORS)
+def _is_default_cnn_policy(
+    name: str, data: Mapping[str, Any], weights: Mapping[str, Tensor]
+) -> bool:
+    """Return whether the network is `CnnPolicy` with its default architecture."""
+    policy_kwargs = data.get("policy_kwargs") or {}
+    algorithm = SB3_ALGORITHMS[name]
+    hidden_layers = (f"{algorithm.head[:-1]}2", *ACTOR_MLP_LAYERS)
     return (
-        chosen.get("features_extractor_class", NATURE_CNN) == NATURE_CNN
-        and chosen.get("normalize_images", True) is True
+        policy_kwargs.get("features_extractor_class", NATURE_CNN_CLASS_REPR)
+        == NATURE_CNN_CLASS_REPR
+        and policy_kwargs.get("normalize_images", True) is True
         and f"{algorithm.torso}.cnn.0.weight" in weights
-        and not any(f"{layer}.weight" in weights for layer in deeper)
+        and not any(f"{layer}.weight" in weights for layer in hidden_layers)
     )
 
 
-def _network(name: str, data: Mapping[str, Any], weights: Mapping[str, Tensor]) -> nn.Module:
-    """Return the usual network, from frames in 0..1 to values or logits."""
-    from mlscale.rl.atari.agents.known_networks import Layer, nature
+def _build_default_network(
+    name: str, data: Mapping[str, Any], weights: Mapping[str, Tensor]
+) -> nn.Module:
+    """Build the default `CnnPolicy` network, which maps frames in [0, 1] to Q-values or logits."""
+    from mlscale.rl.atari.agents.architectures import LayerWeights, build_nature_cnn
 
-    algorithm = ALGORITHMS[name]
+    algorithm = SB3_ALGORITHMS[name]
     torso = algorithm.torso
-    if name not in VALUES and f"{OWN_ACTOR_TORSO}.cnn.0.weight" in weights:
-        torso = OWN_ACTOR_TORSO
+    if name not in VALUE_BASED_ALGORITHMS and f"{ACTOR_FEATURES_EXTRACTOR}.cnn.0.weight" in weights:
+        torso = ACTOR_FEATURES_EXTRACTOR
     names = [f"{torso}.{part}" for part in ("cnn.0", "cnn.2", "cnn.4", "linear.0")]
     *convolutions, hidden, last = (
-        Layer(weights[f"{layer}.weight"], weights[f"{layer}.bias"])
+        LayerWeights(weights[f"{layer}.weight"], weights[f"{layer}.bias"])
         for layer in (*names, algorithm.head)
     )
-    if name == "QRDQN":  # an action's value is the mean of its quantiles, and that is linear too
-        num_actions = _num_actions(data)
-        last = Layer(*(part.reshape(-1, num_actions, *part.shape[1:]).mean(dim=0) for part in last))
-    return nature(convolutions, (hidden, last))
+    if name == "QRDQN":  # Q is the mean over quantiles, so fold it into the linear head
+        num_actions = _get_num_actions(data)
+        last = LayerWeights(
+            *(part.reshape(-1, num_actions, *part.shape[1:]).mean(dim=0) for part in last)
+        )
+    return build_nature_cnn(convolutions, (hidden, last))
 
 
 def _load_with_library(
     path: Path, name: str, data: Mapping[str, Any], device: str
 ) -> Callable[[Tensor], Tensor]:
-    """Return the network as the library builds it, unpickling what the file holds.
+    """Load a custom network with Stable-Baselines3, which unpickles the file.
 
     Raises:
-        UserError: The library is missing, or cannot load the file.
+        UserError: The library is not installed or cannot load the file.
     """
-    package = ALGORITHMS[name].package
+    package = SB3_ALGORITHMS[name].package
     try:
         algorithm = getattr(importlib.import_module(package), name)
     except ImportError:
         raise UserError(
-            f"{path} has a network of its own kind, which needs {package}",
-            f"pip install '{PIP[package]}'",
+            f"{path} has a custom network, which requires {package}",
+            f"pip install '{PIP_REQUIREMENT_BY_PACKAGE[package]}'",
         ) from None
     import numpy as np
     from gymnasium.spaces import Box, Discrete
 
-    # What another version or Python pickled may not read back, and playing needs none of it.
+    # Inference does not need these objects, which may fail to unpickle across versions.
     replaced = {
-        "observation_space": Box(0, 255, FRAMES_SHAPE, dtype=np.uint8),
-        "action_space": Discrete(_num_actions(data)),
+        "observation_space": Box(0, 255, STACKED_FRAMES_SHAPE, dtype=np.uint8),
+        "action_space": Discrete(_get_num_actions(data)),
         "learning_rate": 0.0,
-        **dict.fromkeys(("lr_schedule", "clip_range", "exploration_schedule"), _nothing),
+        **dict.fromkeys(("lr_schedule", "clip_range", "exploration_schedule"), _zero_schedule),
     }
     try:
         model = algorithm.load(
             path, device=device, custom_objects=replaced, buffer_size=1, optimize_memory_usage=False
         )
     except Exception as error:  # noqa: BLE001 - unpickling a foreign file may raise anything
-        raise UserError(f"{path} cannot be loaded: {one_line(error)}") from None
+        raise UserError(f"cannot load {path}: {one_line(error)}") from None
     policy = model.policy
     policy.set_training_mode(False)
     if name == "DQN":
@@ -228,6 +247,6 @@ def _load_with_library(
     return lambda frames: policy.get_distribution(frames).distribution.logits
 
 
-def _nothing(progress: float) -> float:
-    """Stand for a schedule of training."""
+def _zero_schedule(progress: float) -> float:
+    """Return 0, as a placeholder for training schedules that inference does not use."""
     return 0.0

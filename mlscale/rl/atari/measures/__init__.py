@@ -1,1 +1,1 @@
-"""From scores to normalized ones, aggregates and their intervals."""
+"""Normalized Atari scores, their aggregates and bootstrap confidence intervals."""

@@ -1,14 +1,14 @@
-"""The median over 57 games, predicted from the scores of five.
+"""Predict the median human-normalized score over 57 games from the five Atari-5 games.
 
-log10(1 + M) is a weighted sum of log10(1 + max(0, x)) over the five games, where M is the
-predicted median and x a game's score, both human-normalized in percent; there is no intercept.
+log10(1 + M) is a weighted sum of log10(1 + max(0, x)) over the five games, without an intercept. M
+is the predicted median and x is a game's score, both human-normalized in percent.
 
-Source: Aitchison, Sweetser and Hutter 2023, "Atari-5: Distilling the Arcade Learning
-Environment down to Five Games". The weights are those its authors compute with
-(maitchison/PPO, tools/plot_util.py); a least-squares fit to the 44 algorithms of
-maitchison/Atari-5 dataset.csv that have all five games gives the same to 15 digits.
+Source: Aitchison, Sweetser and Hutter 2023, "Atari-5: Distilling the Arcade Learning Environment
+down to Five Games". The weights are from the authors' code (maitchison/PPO, tools/plot_util.py). A
+least-squares fit to the 44 algorithms in maitchison/Atari-5 dataset.csv that have all five games
+matches them to 15 digits.
 
-Shape letters: B resamples; G the five games; N runs of all of them, game after game.
+Shape suffixes: B resamples, G the five games, N runs concatenated over games.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import numpy as np
 
 from mlscale.core import stats
 from mlscale.rl.atari.games import find_game
-from mlscale.rl.atari.measures.metrics import Aggregate, normalise
+from mlscale.rl.atari.measures.aggregates import AggregateScore, normalize_scores
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.stats import FloatArray
 
-WEIGHTS = {
+ATARI5_REGRESSION_WEIGHTS = {
     "battle_zone": 0.3819751237831753,
     "double_dunk": 0.0679099488887574,
     "name_this_game": 0.310804148620847,
@@ -36,53 +36,53 @@ WEIGHTS = {
     "qbert": 0.08048518286466755,
 }
 PREDICTED = "atari57_median_predicted"
-CAVEAT = (
-    "atari57_median_predicted is the Atari-5 regression (Aitchison et al. 2023): off by 10.4 % on "
-    "average in cross-validation, and fitted to algorithms with medians of 53 % or more, so "
-    "lower predictions are extrapolated"
+ATARI5_PREDICTION_NOTE = (
+    "atari57_median_predicted uses the Atari-5 regression (Aitchison et al. 2023), which has a "
+    "mean cross-validation error of 10.4%; it was fitted to agents with medians of at least 53%, "
+    "so lower predictions are extrapolations"
 )
 
 
-def predicted_median(hns_BG: FloatArray) -> FloatArray:
-    """Return the predicted median HNS over 57 games.
+def predict_median_hns(hns_BG: FloatArray) -> FloatArray:
+    """Predict the median HNS over 57 games with the Atari-5 regression.
 
     Args:
-        hns_BG: (B, 5) human-normalized scores as ratios, games in the order of `WEIGHTS`.
+        hns_BG: (B, 5) human-normalized scores as ratios, in the game order of
+            `ATARI5_REGRESSION_WEIGHTS`.
 
     Returns:
-        (B,) ratios, at least 0: a game below random play counts as random play.
+        (B,) non-negative ratios. Scores below the random baseline are clipped to it.
     """
     logs_BG = np.log10(1 + 100 * np.maximum(hns_BG, 0))
-    predicted_B: FloatArray = (10 ** (logs_BG @ np.array(list(WEIGHTS.values()))) - 1) / 100
+    predicted_B: FloatArray = (
+        10 ** (logs_BG @ np.array(list(ATARI5_REGRESSION_WEIGHTS.values()))) - 1
+    ) / 100
     return predicted_B
 
 
-def predict(scores: Mapping[str, ArrayLike], *, num_resamples: int, seed: int) -> Aggregate | None:
-    """Return the predicted median of an agent, with its interval over runs.
+def predict_atari57_median(
+    scores: Mapping[str, ArrayLike], *, num_resamples: int, seed: int
+) -> AggregateScore | None:
+    """Predict an agent's Atari-57 median HNS and its bootstrap CI from raw per-run scores.
 
-    The shipped random and human scores are used, whatever the other metrics take: the weights
-    were fitted to them.
-
-    Args:
-        scores: Per game, its runs (R,) in raw game points.
-        num_resamples: Bootstrap resamples of the interval.
-        seed: Bootstrap seed.
+    This always uses the built-in random and human scores, because the regression was fitted to
+    them.
 
     Returns:
-        The prediction, or None unless the games are exactly the five.
+        The prediction, or None unless `scores` covers exactly the five Atari-5 games.
     """
-    if set(scores) != set(WEIGHTS):
+    if set(scores) != set(ATARI5_REGRESSION_WEIGHTS):
         return None
-    runs = [np.asarray(scores[game], dtype=np.float64) for game in WEIGHTS]
+    runs = [np.asarray(scores[game], dtype=np.float64) for game in ATARI5_REGRESSION_WEIGHTS]
     num_runs_G = np.array([runs_R.size for runs_R in runs])
-    games = [find_game(game) for game in WEIGHTS]
+    games = [find_game(game) for game in ATARI5_REGRESSION_WEIGHTS]
     random_G = np.array([game.random for game in games])
     human_G = np.array([game.human for game in games])
 
     def statistic(x_BN: FloatArray) -> FloatArray:
         means_BG = stats.game_means_rows(x_BN, num_runs_G)
-        return predicted_median(normalise(means_BG, random_G, human_G))[:, None]
+        return predict_median_hns(normalize_scores(means_BG, random_G, human_G))[:, None]
 
     value = float(statistic(np.concatenate(runs)[None])[0, 0])
     intervals = stats.bootstrap(runs, statistic, num_resamples=num_resamples, seed=seed)
-    return Aggregate(value, intervals.at(0) if intervals else None)
+    return AggregateScore(value, intervals.at(0) if intervals else None)

@@ -1,11 +1,9 @@
-"""Learning curves: scores by training frames, over the runs of a game and over all games.
+"""Per-game and aggregate learning curves: score as a function of training frames.
 
-Runs may have been measured at different frames. Between two points of a run its score lies on
-the straight line through them; before its first point and after its last one it has none. So a
-curve over several runs reaches from where the last of them begins to where the first one ends.
+Runs may be evaluated at different frames. Scores are interpolated linearly within a run and never
+extrapolated, so a curve over several runs covers only the range that all of them share.
 
-Shape letters: S seeds of one game; N runs of all games, game after game; P points in time;
-B resamples.
+Shape suffixes: S seeds of one game, N runs concatenated over games, P curve points, B resamples.
 """
 
 from __future__ import annotations
@@ -22,26 +20,26 @@ from mlscale.core.stats import FloatArray
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from mlscale.rl.atari.measures.metrics import Clip
+    from mlscale.rl.atari.measures.aggregates import SaberClipMode
     from mlscale.rl.atari.measures.scales import Scale
-    from mlscale.rl.atari.records import Reference
+    from mlscale.rl.atari.records import ReferenceScores
 
 FramesArray: TypeAlias = NDArray[np.int64]
 
-MAX_POINTS = 60
-"""Points of a curve that is shown; of more, evenly spaced ones are kept, and both ends."""
-MAX_RESAMPLES = 1_000
+MAX_CURVE_POINTS = 60
+"""Longer curves are subsampled evenly to this many points, keeping both endpoints."""
+MAX_CURVE_RESAMPLES = 1_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Curve:
-    """The scores of an agent on one game as training went on.
+    """An agent's raw scores on one game over the course of training.
 
     Attributes:
-        agent: The agent's name.
-        game: ROM id.
-        frames: (P,) training frames of each point, ascending.
-        scores: (S, P) game points, one row a seed; NaN where a seed has no point.
+        agent: Agent name.
+        game: ROM ID.
+        frames: (P,) training frames in ascending order.
+        scores: (S, P) raw scores, one row per seed. NaN where a seed was not evaluated.
     """
 
     agent: str
@@ -50,25 +48,25 @@ class Curve:
     scores: FloatArray
 
     def __post_init__(self) -> None:
-        """Check that the shapes fit and that every seed has a point."""
+        """Validate the curve's shapes and frame order, and require a score for every seed."""
         if self.scores.ndim != 2 or self.scores.shape[1:] != self.frames.shape:
             shapes = f"{self.frames.shape} frames, {self.scores.shape} scores"
             raise ValueError(f"expected (points,) frames and (seeds, points) scores, got {shapes}")
         if not (np.diff(self.frames) > 0).all():
-            raise ValueError("expected frames that ascend")
+            raise ValueError("learning curve frames must be strictly ascending")
         if not self.scores.size or np.isnan(self.scores).all(axis=1).any():
-            raise ValueError("expected a point of every seed")
+            raise ValueError("every seed of a learning curve must have at least one score")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Band:
-    """A curve over several runs, with its 95 % interval point by point.
+class ConfidenceBand:
+    """A learning curve aggregated over runs, with pointwise 95% confidence intervals.
 
     Attributes:
         frames: (P,) training frames.
-        value: (P,) the statistic.
-        low: (P,) lower bounds; None with fewer than 3 seeds of a game.
-        high: (P,) upper bounds; None with fewer than 3 seeds of a game.
+        value: (P,) values of the statistic.
+        low: (P,) lower bounds, or None if a game has fewer than 3 seeds.
+        high: (P,) upper bounds, or None if a game has fewer than 3 seeds.
     """
 
     frames: FramesArray
@@ -77,7 +75,7 @@ class Band:
     high: FloatArray | None
 
     def to_dict(self, name: str) -> dict[str, Any]:
-        """Return plain lists, the statistic under `name`."""
+        """Convert the band to JSON-serializable lists, storing the statistic under `name`."""
         return {
             "frames": self.frames.tolist(),
             name: self.value.tolist(),
@@ -86,127 +84,102 @@ class Band:
         }
 
 
-def learning_curves(
+def compute_learning_curves(
     curves: Sequence[Curve],
     scales: Sequence[Scale],
-    reference: Reference,
-    clip: Clip,
+    reference: ReferenceScores,
+    clip: SaberClipMode,
     *,
     num_resamples: int,
     seed: int,
 ) -> dict[str, Any]:
-    """Return the curves of some agents as plain data, for the result and its report.
-
-    Args:
-        curves: One per agent and game.
-        scales: The normalized scores to aggregate.
-        reference: Random, human and record scores.
-        clip: SABER's clip.
-        num_resamples: Bootstrap resamples wanted for the intervals.
-        seed: Bootstrap seed.
+    """Compute the `compute_learning_curves` result table from one curve per agent and game.
 
     Returns:
-        `aggregates`: per scale and agent the `iqm` over games, as ratios; `games`: per agent and
-        game the mean `score` over seeds, in game points; each with `frames`, `low` and `high`.
-        Those whose runs share fewer than two points in time are left out.
+        `aggregates` holds the normalized `iqm` over games for each scale and agent. `games` holds
+        the mean raw `score` over seeds for each agent and game. All rows have `frames`, `low` and
+        `high`. Curves whose runs share fewer than two points are omitted.
     """
-    drawn = {"num_resamples": min(num_resamples, MAX_RESAMPLES), "seed": seed}
+    bootstrap_kwargs = {"num_resamples": min(num_resamples, MAX_CURVE_RESAMPLES), "seed": seed}
     by_agent: dict[str, list[Curve]] = {}
     for curve in curves:
         by_agent.setdefault(curve.agent, []).append(curve)
     aggregates = [
         {"metric": scale.name, "agent": agent, **band.to_dict("iqm")}
         for scale in scales
-        for agent, own in by_agent.items()
-        if (band := iqm_band(own, scale, reference, clip, **drawn))
+        for agent, agent_curves in by_agent.items()
+        if (band := compute_iqm_band(agent_curves, scale, reference, clip, **bootstrap_kwargs))
     ]
     games = [
         {"agent": curve.agent, "game": curve.game, **band.to_dict("score")}
         for curve in curves
-        if (band := game_band(curve, **drawn))
+        if (band := compute_game_band(curve, **bootstrap_kwargs))
     ]
     return {"aggregates": aggregates, "games": games}
 
 
-def scores_at(curve: Curve, frames: int | None = None) -> FloatArray:
-    """Return each seed's score at its last point, for the tables.
+def get_final_scores(curve: Curve, frames: int | None = None) -> FloatArray:
+    """Return each seed's last raw score, optionally within a budget of `frames` training frames.
 
-    Args:
-        curve: The curve of a game.
-        frames: Take no point after so many training frames.
-
-    Returns:
-        (S,) game points, without the seeds that have no point by then.
+    Seeds with no score within the budget are omitted.
     """
-    by_then = curve.scores if frames is None else curve.scores[:, curve.frames <= frames]
-    return np.array([row_P[~np.isnan(row_P)][-1] for row_P in by_then if not np.isnan(row_P).all()])
+    within_budget_SP = curve.scores if frames is None else curve.scores[:, curve.frames <= frames]
+    return np.array(
+        [row_P[~np.isnan(row_P)][-1] for row_P in within_budget_SP if not np.isnan(row_P).all()]
+    )
 
 
-def game_band(curve: Curve, *, num_resamples: int, seed: int) -> Band | None:
-    """Return the mean over seeds of a game, in game points, by training frames.
+def compute_game_band(curve: Curve, *, num_resamples: int, seed: int) -> ConfidenceBand | None:
+    """Compute a game's mean raw score over seeds at each training step, with bootstrap CIs.
 
-    Args:
-        curve: The curve of the game.
-        num_resamples: Bootstrap resamples of the intervals.
-        seed: Bootstrap seed.
-
-    Returns:
-        The mean, or None where the seeds share fewer than two points in time.
+    Returns None if the seeds share fewer than two points.
     """
     frames_P = shared_frames([curve])
     if frames_P.size < 2:
         return None
     scores = [read_off(curve, frames_P)]
-    return _band(frames_P, scores, lambda x_BN: x_BN.mean(axis=-1), num_resamples, seed)
+    return _bootstrap_band(frames_P, scores, lambda x_BN: x_BN.mean(axis=-1), num_resamples, seed)
 
 
-def iqm_band(
+def compute_iqm_band(
     curves: Sequence[Curve],
     scale: Scale,
-    reference: Reference,
-    clip: Clip,
+    reference: ReferenceScores,
+    clip: SaberClipMode,
     *,
     num_resamples: int,
     seed: int,
-) -> Band | None:
-    """Return the interquartile mean over all runs of all games by training frames.
+) -> ConfidenceBand | None:
+    """Compute an agent's normalized IQM over all runs and games at each training step.
 
-    Args:
-        curves: One agent's curves, one a game.
-        scale: The normalized score to take the mean of.
-        reference: Random, human and record scores; games without them are left out.
-        clip: SABER's clip.
-        num_resamples: Bootstrap resamples; seeds are resampled within each game, whole runs.
-        seed: Bootstrap seed.
+    The bootstrap resamples whole runs within each game. Games without reference scores are skipped.
+    Returns None if the runs share fewer than two points.
 
-    Returns:
-        Ratios, or None where the runs share fewer than two points in time.
-
-    Source: Agarwal et al. 2021, section 4.3, at each point in time.
+    Source: Agarwal et al. 2021, section 4.3, applied pointwise.
     """
-    counted = [curve for curve in curves if scale.covers(curve.game, reference)]
-    frames_P = shared_frames(counted)
+    covered = [curve for curve in curves if scale.covers(curve.game, reference)]
+    frames_P = shared_frames(covered)
     if frames_P.size < 2:
         return None
-    ratios = [scale.of(c.game, read_off(c, frames_P), reference, clip) for c in counted]
-    return _band(frames_P, ratios, stats.iqm_rows, num_resamples, seed)
+    ratios = [scale.normalize(c.game, read_off(c, frames_P), reference, clip) for c in covered]
+    return _bootstrap_band(frames_P, ratios, stats.iqm_rows, num_resamples, seed)
 
 
 def shared_frames(curves: Sequence[Curve]) -> FramesArray:
-    """Return the points in time (P,) to show: those that lie within every run of the curves."""
+    """Return the (P,) training frames that lie within the range of every run of the curves."""
     runs = [curve.frames[~np.isnan(row_P)] for curve in curves for row_P in curve.scores]
     if not runs:
         return np.array([], dtype=np.int64)
     start, end = max(frames[0] for frames in runs), min(frames[-1] for frames in runs)
-    every: FramesArray = np.unique(np.concatenate(runs))
-    shared_P: FramesArray = every[(every >= start) & (every <= end)]
-    if shared_P.size > MAX_POINTS:
-        shared_P = shared_P[np.linspace(0, shared_P.size - 1, MAX_POINTS).round().astype(int)]
+    all_frames: FramesArray = np.unique(np.concatenate(runs))
+    shared_P: FramesArray = all_frames[(all_frames >= start) & (all_frames <= end)]
+    if shared_P.size > MAX_CURVE_POINTS:
+        shared_P = shared_P[np.linspace(0, shared_P.size - 1, MAX_CURVE_POINTS).round().astype(int)]
     return shared_P
 
 
 def read_off(curve: Curve, frames_P: FramesArray) -> FloatArray:
-    """Return each seed's score (S, P) at these frames, on straight lines between its points."""
+    """Linearly interpolate each seed's score at the given training frames. Returns (S, P)."""
     known_SP = ~np.isnan(curve.scores)
     return np.stack(
         [
@@ -216,17 +189,17 @@ def read_off(curve: Curve, frames_P: FramesArray) -> FloatArray:
     )
 
 
-def _band(
+def _bootstrap_band(
     frames_P: FramesArray,
     scores: Sequence[FloatArray],
     statistic: Callable[[FloatArray], FloatArray],
     num_resamples: int,
     seed: int,
-) -> Band:
-    """Return a statistic (B, N) -> (B,) of the runs of some games, (S, P) each, by frames."""
+) -> ConfidenceBand:
+    """Bootstrap a (B, N) -> (B,) statistic at each training step, from (S, P) scores per game."""
     x_PN = np.concatenate(scores).T.copy()
 
-    # Runs are resampled whole, as their numbers, so that all points in time see the same ones.
+    # Resample run indices, so that every training step uses the same resampled runs.
     def by_frames(run_BN: FloatArray) -> FloatArray:
         index_BN = run_BN.astype(np.intp)
         return np.stack([statistic(x_N[index_BN]) for x_N in x_PN], axis=-1)
@@ -235,4 +208,4 @@ def _band(
     games = np.split(run_N, np.cumsum([len(x_SP) for x_SP in scores])[:-1])
     intervals = stats.bootstrap(games, by_frames, num_resamples=num_resamples, seed=seed)
     low, high = (intervals.low, intervals.high) if intervals else (None, None)
-    return Band(frames_P, by_frames(run_N[None])[0], low, high)
+    return ConfidenceBand(frames_P, by_frames(run_N[None])[0], low, high)

@@ -1,13 +1,12 @@
-"""P(X > Y), the probability of improvement, for all pairs of many agents at once.
+"""Vectorized probability of improvement, P(X > Y), for many pairs of agents.
 
-Of two agents with R and S runs of a game, P is the mean over their R x S pairs of runs of 1, 1/2
-or 0: more, as many, or fewer points. A resample only changes how often each pair of runs counts.
-Agents with equal numbers of runs are resampled alike, so those counts are shared: one matrix
-product gives every resample of every pair of agents. The numbers are those of
-`stats.bootstrap_probability_of_improvement`, pair by pair.
+For agents with R and S runs of a game, P is the mean over all R x S run pairs of 1 (win), 1/2 (tie)
+or 0 (loss). A bootstrap resample changes only the multiplicity of each run pair. Agent pairs with
+the same run counts share these multiplicities, so one matrix product gives every resample of every
+pair. Results match `stats.bootstrap_probability_of_improvement`.
 
-Shape letters: R, S runs of one game of X and of Y; N runs of all games, X before Y; B resamples;
-Q pairs of runs of all games; K pairs of agents.
+Shape suffixes: R and S runs of X and Y on one game, N runs of all games (X first), B resamples, Q
+run pairs of all games, K agent pairs.
 """
 
 from __future__ import annotations
@@ -25,128 +24,127 @@ if TYPE_CHECKING:
 
     from mlscale.core.stats import FloatArray, IntArray
 
-Runs: TypeAlias = "Mapping[str, FloatArray]"
-"""An agent's runs (R,) of each game, on any scale: only their order counts."""
+RunScoresByGame: TypeAlias = "Mapping[str, FloatArray]"
+"""An agent's (R,) run scores by game. Any scale works, since only the ranking matters."""
 
-MAX_AGENTS_IN_PAIRS = 50
-"""Up to so many agents every pair is compared; of more, each with the first and the best."""
-MAX_RESAMPLES = 2_000
+MAX_AGENTS_FOR_ALL_PAIRS = 50
+"""With more agents than this, each is compared only with the first and the best agent."""
+MAX_IMPROVEMENT_RESAMPLES = 2_000
 MAX_RUN_PAIRS = 100_000
-"""With more pairs of runs, counting them costs more than sorting the runs of each resample."""
-BLOCK_CELLS = 1 << 22
+"""Above this many run pairs, sorting each resample is cheaper than counting pairs."""
+MAX_WIN_MATRIX_ELEMENTS = 1 << 22
 
 
 @dataclass(frozen=True, slots=True)
-class Opponents:
-    """Which agents are compared.
+class ComparisonPairs:
+    """The agent pairs for which the probability of improvement is computed.
 
     Attributes:
-        pairs: Places (i, j) of two agents, i before j.
-        against: Places of those that all others are compared with; None where all pairs are.
+        pairs: Agent indices (i, j) with i < j.
+        against: Indices of the reference agents, or None if all pairs are compared.
     """
 
     pairs: tuple[tuple[int, int], ...]
     against: tuple[int, ...] | None = None
 
 
-def opponents(num_agents: int, best: int) -> Opponents:
-    """Return the pairs of agents to compare: all, or of many those with the first or the best."""
-    every = itertools.combinations(range(num_agents), 2)
-    if num_agents <= MAX_AGENTS_IN_PAIRS:
-        return Opponents(tuple(every))
+def select_comparison_pairs(num_agents: int, best: int) -> ComparisonPairs:
+    """Select all agent pairs, or for many agents only the pairs with the first or best agent."""
+    all_pairs = itertools.combinations(range(num_agents), 2)
+    if num_agents <= MAX_AGENTS_FOR_ALL_PAIRS:
+        return ComparisonPairs(tuple(all_pairs))
     against = {0, best}
-    return Opponents(tuple(p for p in every if against & set(p)), tuple(sorted(against)))
+    return ComparisonPairs(tuple(p for p in all_pairs if against & set(p)), tuple(sorted(against)))
 
 
-def improvements(
-    agents: Sequence[tuple[str, Runs]],
+def compute_improvement_probabilities(
+    agents: Sequence[tuple[str, RunScoresByGame]],
     pairs: Sequence[tuple[int, int]],
     *,
     num_resamples: int,
     seed: int,
 ) -> list[dict[str, Any]]:
-    """Return P(X > Y) of pairs of agents, each in both orders, over the games both have.
-
-    Args:
-        agents: Names and runs.
-        pairs: Places (i, j) of two agents, i before j.
-        num_resamples: Bootstrap resamples wanted for the intervals.
-        seed: Bootstrap seed.
+    """Compute P(X > Y) and P(Y > X) over the shared games of each pair (i, j) of named agents.
 
     Returns:
-        Rows of `x`, `y`, `num_games`, `probability` and `ci95`, by the places of X and Y; the
-        probability is None without a common game, the interval with fewer than 3 runs.
+        Rows with `x`, `y`, `num_games`, `probability` and `ci95`, sorted by agent index.
+        `probability` is None without a shared game, and `ci95` is None with fewer than 3 runs.
     """
-    # Pairs with equal numbers of runs of each common game are resampled alike.
-    alike: dict[tuple[tuple[int, int], ...], list[tuple[int, int]]] = {}
+    # Pairs with the same run counts on each shared game can share bootstrap resamples.
+    pairs_by_shape: dict[tuple[tuple[int, int], ...], list[tuple[int, int]]] = {}
     for i, j in pairs:
         x, y = agents[i][1], agents[j][1]
         shape = tuple((x[game].size, y[game].size) for game in x if game in y)
-        alike.setdefault(shape, []).append((i, j))
-    found: dict[tuple[int, int], tuple[int, float | None, tuple[float, float] | None]] = {}
-    for shape, own in alike.items():
-        size = max(1, BLOCK_CELLS // max(1, sum(r * s for r, s in shape)))
-        for start in range(0, len(own), size):
-            block = own[start : start + size]
-            values = _compare(
+        pairs_by_shape.setdefault(shape, []).append((i, j))
+    results: dict[tuple[int, int], tuple[int, float | None, tuple[float, float] | None]] = {}
+    for shape, same_shape in pairs_by_shape.items():
+        size = max(1, MAX_WIN_MATRIX_ELEMENTS // max(1, sum(r * s for r, s in shape)))
+        for start in range(0, len(same_shape), size):
+            block = same_shape[start : start + size]
+            values = _compare_pairs(
                 [(agents[i][1], agents[j][1]) for i, j in block], shape, num_resamples, seed
             )
-            found |= {pair: (len(shape), *value) for pair, value in zip(block, values, strict=True)}
+            results |= {
+                pair: (len(shape), *value) for pair, value in zip(block, values, strict=True)
+            }
     rows = {}
-    for (i, j), (num_games, chance, interval) in found.items():
+    for (i, j), (num_games, probability, interval) in results.items():
         names = {"x": agents[i][0], "y": agents[j][0], "num_games": num_games}
-        rows[i, j] = names | {"probability": chance, "ci95": interval}
+        rows[i, j] = names | {"probability": probability, "ci95": interval}
         # Ties count half, so P(Y > X) is 1 - P(X > Y).
         rows[j, i] = names | {
             "x": agents[j][0],
             "y": agents[i][0],
-            "probability": None if chance is None else 1 - chance,
+            "probability": None if probability is None else 1 - probability,
             "ci95": (1 - interval[1], 1 - interval[0]) if interval else None,
         }
-    return [rows[places] for places in sorted(rows)]
+    return [rows[indices] for indices in sorted(rows)]
 
 
-def _compare(
-    pairs: Sequence[tuple[Runs, Runs]],
+def _compare_pairs(
+    pairs: Sequence[tuple[RunScoresByGame, RunScoresByGame]],
     shape: Sequence[tuple[int, int]],
     num_resamples: int,
     seed: int,
 ) -> list[tuple[float | None, tuple[float, float] | None]]:
-    """Return P(X > Y) and its interval for pairs of agents whose runs have the same shape."""
+    """Compute P(X > Y) and its confidence interval for agent pairs with identical run counts."""
     if not shape:
         return [(None, None)] * len(pairs)
     games = [[(x[game], y[game]) for game in x if game in y] for x, y in pairs]
-    drawn = {"num_resamples": min(num_resamples, MAX_RESAMPLES), "seed": seed}
+    bootstrap_kwargs = {
+        "num_resamples": min(num_resamples, MAX_IMPROVEMENT_RESAMPLES),
+        "seed": seed,
+    }
     if sum(r * s for r, s in shape) > MAX_RUN_PAIRS:
-        return [_compare_one(runs, drawn) for runs in games]
-    wins_QK = np.stack([_wins(runs) for runs in games], axis=-1)
-    x_Q, y_Q = _run_pairs(shape)
+        return [_compare_single_pair(runs, bootstrap_kwargs) for runs in games]
+    wins_QK = np.stack([_compute_weighted_wins(runs) for runs in games], axis=-1)
+    x_Q, y_Q = _index_run_pairs(shape)
     num_runs = [r for r, _ in shape] + [s for _, s in shape]
     num_all = sum(num_runs)
 
     def statistic(run_BN: FloatArray) -> FloatArray:
-        times_BN = _times(run_BN.astype(np.intp), num_all)
-        result: FloatArray = (times_BN[:, x_Q] * times_BN[:, y_Q]) @ wins_QK
+        counts_BN = _count_resampled_runs(run_BN.astype(np.intp), num_all)
+        result: FloatArray = (counts_BN[:, x_Q] * counts_BN[:, y_Q]) @ wins_QK
         return result
 
-    numbers = np.split(np.arange(float(num_all)), np.cumsum(num_runs)[:-1])
-    intervals = stats.bootstrap(numbers, statistic, **drawn)
+    run_indices = np.split(np.arange(float(num_all)), np.cumsum(num_runs)[:-1])
+    intervals = stats.bootstrap(run_indices, statistic, **bootstrap_kwargs)
     return [
-        (float(chance), intervals.at(k) if intervals else None)
-        for k, chance in enumerate(wins_QK.sum(axis=0))
+        (float(probability), intervals.at(k) if intervals else None)
+        for k, probability in enumerate(wins_QK.sum(axis=0))
     ]
 
 
-def _compare_one(
-    games: Sequence[tuple[FloatArray, FloatArray]], drawn: Mapping[str, int]
+def _compare_single_pair(
+    games: Sequence[tuple[FloatArray, FloatArray]], bootstrap_kwargs: Mapping[str, int]
 ) -> tuple[float, tuple[float, float] | None]:
     x, y = [x_R for x_R, _ in games], [y_S for _, y_S in games]
-    interval = stats.bootstrap_probability_of_improvement(x, y, **drawn)
+    interval = stats.bootstrap_probability_of_improvement(x, y, **bootstrap_kwargs)
     return stats.probability_of_improvement(x, y), interval.at(0) if interval else None
 
 
-def _wins(games: Sequence[tuple[FloatArray, FloatArray]]) -> FloatArray:
-    """Return for each pair of runs (Q,) whether X wins, a tie half, each game weighing the same."""
+def _compute_weighted_wins(games: Sequence[tuple[FloatArray, FloatArray]]) -> FloatArray:
+    """Return X's outcome (1, 1/2 or 0) in each of the (Q,) run pairs, weighting games equally."""
     wins = [
         (np.sign(np.subtract.outer(x_R, y_S)) + 1).ravel() / (2 * x_R.size * y_S.size * len(games))
         for x_R, y_S in games
@@ -154,8 +152,8 @@ def _wins(games: Sequence[tuple[FloatArray, FloatArray]]) -> FloatArray:
     return np.concatenate(wins)
 
 
-def _run_pairs(shape: Sequence[tuple[int, int]]) -> tuple[IntArray, IntArray]:
-    """Return the numbers (Q,) of the run of X and of the run of Y of each pair of runs."""
+def _index_run_pairs(shape: Sequence[tuple[int, int]]) -> tuple[IntArray, IntArray]:
+    """Return the (Q,) run indices of X and of Y for each run pair."""
     x_Q, y_Q = [], []
     num_x, num_y = 0, sum(r for r, _ in shape)
     for r, s in shape:
@@ -165,8 +163,8 @@ def _run_pairs(shape: Sequence[tuple[int, int]]) -> tuple[IntArray, IntArray]:
     return np.concatenate(x_Q), np.concatenate(y_Q)
 
 
-def _times(run_BN: IntArray, num_runs: int) -> FloatArray:
-    """Return how often each run (B, N) was drawn in each resample."""
+def _count_resampled_runs(run_BN: IntArray, num_runs: int) -> FloatArray:
+    """Count how many times each run appears in each bootstrap resample. Returns (B, N)."""
     num_rows = len(run_BN)
     flat = (run_BN + num_runs * np.arange(num_rows)[:, None]).ravel()
     counts = np.bincount(flat, minlength=num_rows * num_runs)

@@ -1,6 +1,6 @@
-"""The normalized scores that `--metric` chooses from, and what each is called where it is shown.
+"""The score normalizations that `--metric` selects from, with their display names.
 
-A scale's name begins the names of its aggregates: `hwrns` those of `hwrns_mean`, `hwrns_iqm`.
+A scale's name is the prefix of its aggregates' keys, e.g. `hwrns` in `hwrns_mean`.
 """
 
 from __future__ import annotations
@@ -10,64 +10,58 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.rl.atari.measures import metrics
+from mlscale.rl.atari.measures import aggregates
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Mapping
 
-    from mlscale.rl.atari.measures.metrics import Clip, FloatArray
-    from mlscale.rl.atari.records import Reference
+    from mlscale.rl.atari.measures.aggregates import FloatArray, SaberClipMode
+    from mlscale.rl.atari.records import ReferenceScores
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """A normalized score: 0 is random play.
+    """A score normalization in which a random policy scores 0.
 
     Attributes:
-        name: Its key in rows of games, and the first part of its aggregates' names.
-        title: Its short name in print.
-        full: What 1, or 100 %, is.
+        name: Key in per-game rows, and prefix of the aggregates' keys.
+        title: Abbreviation for display.
+        full: Description of the reference that corresponds to 1 (100%).
     """
 
     name: str
     title: str
     full: str
 
-    def covers(self, game: str, reference: Reference) -> bool:
-        """Say whether the reference scores of a game (ROM id) are known."""
-        return game in self._full_scores(reference) and game in reference.random
+    def covers(self, game: str, reference: ReferenceScores) -> bool:
+        """Return whether a game (ROM ID) has the reference scores that this normalization needs."""
+        return game in self._get_target_scores(reference) and game in reference.random
 
-    def of(self, game: str, scores: FloatArray, reference: Reference, clip: Clip) -> FloatArray:
-        """Return scores of a game that the scale covers as ratios.
+    def normalize(
+        self, game: str, scores: FloatArray, reference: ReferenceScores, clip: SaberClipMode
+    ) -> FloatArray:
+        """Normalize raw scores of a covered game (ROM ID) to ratios."""
+        low, high = reference.random[game], self._get_target_scores(reference)[game]
+        ratios = aggregates.normalize_scores(scores, np.array(low), np.array(high))
+        return aggregates.compute_saber_score(ratios, clip) if self.name == "saber" else ratios
 
-        Args:
-            game: ROM id.
-            scores: (...) game points.
-            reference: Random, human and record scores.
-            clip: SABER's clip.
-        """
-        low, high = reference.random[game], self._full_scores(reference)[game]
-        ratios = metrics.normalise(scores, np.array(low), np.array(high))
-        return metrics.saber(ratios, clip) if self.name == "saber" else ratios
-
-    def _full_scores(self, reference: Reference) -> Mapping[str, float]:
+    def _get_target_scores(self, reference: ReferenceScores) -> Mapping[str, float]:
         return reference.human if self.name == "hns" else reference.record
 
 
-HWRNS = Scale("hwrns", "HWRNS", "human world record")
-HNS = Scale("hns", "HNS", "average human")
-SABER = Scale("saber", "SABER", "human world record")
-SCALES = {scale.name: scale for scale in (HWRNS, SABER, HNS)}
+HWRNS_SCALE = Scale("hwrns", "HWRNS", "human world record")
+HNS_SCALE = Scale("hns", "HNS", "average human")
+SABER_SCALE = Scale("saber", "SABER", "human world record")
+SCORE_SCALES = {scale.name: scale for scale in (HWRNS_SCALE, SABER_SCALE, HNS_SCALE)}
 
-_BY_METRIC = {"hwr": (HWRNS,), "hns": (HNS,), "saber": (SABER,), "all": (HWRNS, SABER, HNS)}
+_BY_METRIC = {
+    "hwr": (HWRNS_SCALE,),
+    "hns": (HNS_SCALE,),
+    "saber": (SABER_SCALE,),
+    "all": (HWRNS_SCALE, SABER_SCALE, HNS_SCALE),
+}
 
 
 def scales_of(metric: str) -> tuple[Scale, ...]:
-    """Return the scales that a choice of `--metric` shows, the main one first."""
+    """Return the score normalizations shown for a `--metric` value, primary first."""
     return _BY_METRIC[metric]
-
-
-def names_of(scales: Iterable[Scale]) -> str:
-    """Return the scales' names for a sentence: "HWRNS, SABER and HNS"."""
-    *first, last = (scale.title for scale in scales)
-    return f"{', '.join(first)} and {last}" if first else last

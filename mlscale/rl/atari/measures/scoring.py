@@ -1,16 +1,15 @@
-"""From agents' raw scores to everything that is shown of them: `score`, `compare`, `eval` share it.
+"""Compute the result tables of `atari score`, `compare` and `eval` from raw scores.
 
-The outcome is plain data (`tables` of the result), so that the terminal, the report and a
-user's own script read the same numbers:
+The tables are plain data, so the terminal, the report and user scripts read the same numbers:
 
-- `agents`: one entry per agent: `agent`, `origin`, `caveats`, `frames`, `aggregates` (name to
-  value and ci95), `games` (one row per game), `record_games`, `hns_games`, `without_record`,
-  `learning_efficiency` (per frame), `game_days`;
-- `profiles`: `thresholds` and, per agent, the share of runs above each, with its interval, in
-  the normalized score that `metric` chose; with "all", `more_profiles` has the others;
-- `improvement`: P(X > Y) for ordered pairs of agents, over the games both have: of very many
-  agents those with the first and the best, `improvement_against`;
-- `learning_curves`: where scores of several training steps are known, see `curves`.
+- `agents`: one entry per agent with `agent`, `origin`, `caveats`, `frames`, `aggregates` (value and
+  ci95 by name), `games` (one row per game), `record_games`, `hns_games`, `without_record`,
+  `learning_efficiency` (per frame) and `game_days`.
+- `profiles`: performance profiles, i.e. each agent's fraction of runs above each of the
+  `thresholds`, for the selected `metric`. With "all", `more_profiles` holds the other metrics.
+- `improvement`: P(X > Y) for ordered agent pairs over their shared games. With many agents, only
+  pairs with the first and best agents (`improvement_against`) are included.
+- `compute_learning_curves`: present if several training steps were scored. See `curves`.
 """
 
 from __future__ import annotations
@@ -28,18 +27,28 @@ from mlscale.core import stats
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric
 from mlscale.rl.atari.games import find_game, parse_games
-from mlscale.rl.atari.measures import atari5, metrics
-from mlscale.rl.atari.measures.curves import Curve, learning_curves
-from mlscale.rl.atari.measures.improvement import improvements, opponents
-from mlscale.rl.atari.measures.scales import SABER, scales_of
+from mlscale.rl.atari.measures import aggregates as metrics
+from mlscale.rl.atari.measures import atari5
+from mlscale.rl.atari.measures.curves import Curve, compute_learning_curves
+from mlscale.rl.atari.measures.improvement import (
+    compute_improvement_probabilities,
+    select_comparison_pairs,
+)
+from mlscale.rl.atari.measures.scales import SABER_SCALE, scales_of
 
 if TYPE_CHECKING:
-    from mlscale.rl.atari.config import Conventions
+    from mlscale.rl.atari.config import ScoringOptions
     from mlscale.rl.atari.measures.scales import Scale
-    from mlscale.rl.atari.records import Reference
+    from mlscale.rl.atari.records import ReferenceScores
 
-EFFICIENCIES = ("hns_mean", "hns_median", "hwrns_mean", "hwrns_median", "saber_mean")
-UNITS = {
+LEARNING_EFFICIENCY_AGGREGATES = (
+    "hns_mean",
+    "hns_median",
+    "hwrns_mean",
+    "hwrns_median",
+    "saber_mean",
+)
+METRIC_UNITS = {
     "hns": "human-normalised",
     "chns": "human-normalised, clipped to 0..1",
     "hwrns": "record-normalised",
@@ -47,29 +56,30 @@ UNITS = {
     "records": "games",
     "atari57": "human-normalised",
 }
-HUMAN_FAMILIES = ("hns", "chns", "atari57")
+HUMAN_NORMALIZED_PREFIXES = ("hns", "chns", "atari57")
 PROFILE_THRESHOLDS = {
     "hwrns": np.logspace(-3, 1, 81),
     "saber": np.logspace(-3, 1, 81),
     "hns": np.logspace(-2, 2, 81),
 }
 
-ONE_TRAINING = ", one training a game"
-"""How the origin of scores ends whose seeds are all of the same weights."""
+FIXED_WEIGHTS_ORIGIN_SUFFIX = ", one training a game"
+"""Suffix of a stored `origin` whose seeds all evaluate the same trained weights."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentRuns:
-    """The raw scores of one agent.
+    """The raw per-seed scores of one agent.
 
     Args:
-        agent: Its name.
-        scores: Per ROM id, (R,) game points, one per seed.
-        frames: Training frames per game, where known.
-        origin: How the scores came about, in a few words.
-        caveats: What a reader must know of them.
-        curves: Their learning curves, one a game, where several training steps were scored;
-            `scores` are then those of one step.
+        agent: Agent name.
+        scores: (R,) raw scores by ROM ID, one per seed.
+        frames: Training frames per game, if known.
+        origin: Source of the scores. Starts with "played" for evaluations and "published" for
+            published agents.
+        caveats: Known problems with the scores.
+        curves: One learning curve per game, if several training steps were scored. `scores` then
+            holds a single step.
     """
 
     agent: str
@@ -80,40 +90,41 @@ class AgentRuns:
     curves: tuple[Curve, ...] = ()
 
 
-def keep_games(agents: Sequence[AgentRuns], games: str) -> list[AgentRuns]:
-    """Return the agents with only some of their games.
+def filter_games(agents: Sequence[AgentRuns], games: str) -> list[AgentRuns]:
+    """Restrict each agent's scores to the games selected by `--games`.
 
     Args:
-        agents: At least one.
-        games: As `parse_games` takes; "common" for the games that all have; all if empty.
+        agents: At least one agent.
+        games: Input for `parse_games`, "common" for the games shared by all agents, or empty to
+            keep all games.
 
     Raises:
-        UserError: A name is unknown, or an agent has none of the games.
+        UserError: A game is unknown, or an agent has none of the selected games.
     """
     if not games:
         return list(agents)
     if games == "common":
-        kept = set.intersection(*(set(agent.scores) for agent in agents))
+        selected = set.intersection(*(set(agent.scores) for agent in agents))
     else:
-        kept = {game.rom_id for game in parse_games(games)}
+        selected = {game.rom_id for game in parse_games(games)}
     for agent in agents:
-        if not kept.intersection(agent.scores):
+        if not selected.intersection(agent.scores):
             raise UserError(
-                f"agent {agent.agent!r} has scores of none of the games asked for",
-                f"it has {', '.join(sorted(agent.scores))}",
+                f"agent {agent.agent!r} has no scores for the selected games",
+                f"available games: {', '.join(sorted(agent.scores))}",
             )
     return [
         dataclasses.replace(
             agent,
-            scores={game: runs for game, runs in agent.scores.items() if game in kept},
-            curves=tuple(curve for curve in agent.curves if curve.game in kept),
+            scores={game: runs for game, runs in agent.scores.items() if game in selected},
+            curves=tuple(curve for curve in agent.curves if curve.game in selected),
         )
         for agent in agents
     ]
 
 
-def conventions(config: Conventions, reference: Reference) -> dict[str, Any]:
-    """Return what every number holds under, as it goes into the result's `protocol`."""
+def describe_scoring_options(config: ScoringOptions, reference: ReferenceScores) -> dict[str, Any]:
+    """Return the record list, SABER clip and tie rule to store in the result's `protocol`."""
     return {
         "records": reference.name,
         "references": reference.source,
@@ -123,33 +134,30 @@ def conventions(config: Conventions, reference: Reference) -> dict[str, Any]:
 
 
 def score_agents(
-    agents: Sequence[AgentRuns], config: Conventions, reference: Reference
+    agents: Sequence[AgentRuns], config: ScoringOptions, reference: ReferenceScores
 ) -> dict[str, Any]:
-    """Return the tables of the result for some agents.
-
-    Args:
-        agents: At least one, names all different.
-        config: Clip, ties, resamples and seed.
-        reference: Random, human and record scores.
+    """Compute the result tables for one or more uniquely named agents.
 
     Raises:
-        UserError: An agent has no scores, or none that can be measured against anything.
+        UserError: An agent has no scores, or none of its games has reference scores.
     """
     scales = scales_of(config.metric)
-    described = [_describe(runs, config, reference) for runs in agents]
-    profiles, *more_profiles = (_profiles(agents, scale, config, reference) for scale in scales)
+    agent_rows = [build_agent_row(runs, config, reference) for runs in agents]
+    profiles, *more_profiles = (
+        _compute_profiles(agents, scale, config, reference) for scale in scales
+    )
     tables = {
-        "agents": described,
+        "agents": agent_rows,
         "profiles": profiles,
         **({"more_profiles": more_profiles} if more_profiles else {}),
-        **_improvements(agents, described, scales[0], config, reference),
+        **_build_improvement_tables(agents, agent_rows, scales[0], config, reference),
     }
-    # An agent may have been given another name since its curves were read.
+    # The agent may have been relabeled since its curves were read.
     curves = [
         dataclasses.replace(curve, agent=runs.agent) for runs in agents for curve in runs.curves
     ]
     if curves:
-        tables["learning_curves"] = learning_curves(
+        tables["learning_curves"] = compute_learning_curves(
             curves,
             scales,
             reference,
@@ -160,28 +168,31 @@ def score_agents(
     return tables
 
 
-def headline_metrics(tables: Mapping[str, Any]) -> dict[str, Metric]:
-    """Return every aggregate as a metric; with several agents, as `agent/aggregate`."""
-    found: dict[str, Metric] = {}
+def collect_aggregate_metrics(tables: Mapping[str, Any]) -> dict[str, Metric]:
+    """Convert every aggregate to a `Metric`, keyed as `agent/aggregate` for several agents."""
+    by_key: dict[str, Metric] = {}
     for agent in tables["agents"]:
         prefix = f"{agent['agent']}/" if len(tables["agents"]) > 1 else ""
         for name, aggregate in agent["aggregates"].items():
             family = name.split("_")[0]
-            counted = agent["hns_games"] if family in HUMAN_FAMILIES else agent["record_games"]
-            found[prefix + name] = Metric(
+            games = (
+                agent["hns_games"] if family in HUMAN_NORMALIZED_PREFIXES else agent["record_games"]
+            )
+            by_key[prefix + name] = Metric(
                 value=aggregate["value"],
-                unit=UNITS[family],
-                n=len(counted),
+                unit=METRIC_UNITS[family],
+                n=len(games),
                 ci95=tuple(aggregate["ci95"]) if aggregate["ci95"] else None,
             )
-    return found
+    return by_key
 
 
-def _describe(runs: AgentRuns, config: Conventions, reference: Reference) -> dict[str, Any]:
+def build_agent_row(
+    runs: AgentRuns, config: ScoringOptions, reference: ReferenceScores
+) -> dict[str, Any]:
     if not runs.scores:
         raise UserError(f"agent {runs.agent!r} has no scores")
 
-    # Every metric of every game, and their aggregates
     scored = metrics.score_agent(
         runs.scores,
         random=reference.random,
@@ -192,13 +203,14 @@ def _describe(runs: AgentRuns, config: Conventions, reference: Reference) -> dic
         num_resamples=config.resamples,
         seed=config.seed,
     )
-    predicted = atari5.predict(runs.scores, num_resamples=config.resamples, seed=config.seed)
-    found = {**scored.aggregates, **({atari5.PREDICTED: predicted} if predicted else {})}
+    predicted = atari5.predict_atari57_median(
+        runs.scores, num_resamples=config.resamples, seed=config.seed
+    )
+    all_aggregates = {**scored.aggregates, **({atari5.PREDICTED: predicted} if predicted else {})}
 
-    # As plain data, for the result document
     aggregates = {
         name: {"value": aggregate.value, "ci95": aggregate.ci95}
-        for name, aggregate in found.items()
+        for name, aggregate in all_aggregates.items()
     }
     return {
         "agent": runs.agent,
@@ -206,18 +218,18 @@ def _describe(runs: AgentRuns, config: Conventions, reference: Reference) -> dic
         "caveats": list(runs.caveats),
         "frames": runs.frames,
         "aggregates": aggregates,
-        "games": [_game_row(game, reference) for game in scored.games],
+        "games": [_build_game_row(game, reference) for game in scored.games],
         "hns_games": list(scored.hns_games),
         "record_games": list(scored.record_games),
         "without_record": list(scored.without_record),
         "num_resamples": scored.num_resamples,
         "resamples_wanted": config.resamples,
-        "learning_efficiency": _efficiency(aggregates, runs.frames),
-        "game_days": metrics.game_days(runs.frames) if runs.frames else None,
+        "learning_efficiency": _compute_efficiencies(aggregates, runs.frames),
+        "game_days": metrics.frames_to_game_days(runs.frames) if runs.frames else None,
     }
 
 
-def _game_row(game: metrics.GameMetrics, reference: Reference) -> dict[str, Any]:
+def _build_game_row(game: metrics.GameMetrics, reference: ReferenceScores) -> dict[str, Any]:
     return {
         "game": game.game,
         "name": find_game(game.game).display_name,
@@ -237,34 +249,36 @@ def _game_row(game: metrics.GameMetrics, reference: Reference) -> dict[str, Any]
     }
 
 
-def _efficiency(aggregates: Mapping[str, Any], frames: int | None) -> dict[str, float] | None:
-    """Return the aggregates per training frame, or None where the frames are not known."""
+def _compute_efficiencies(
+    aggregates: Mapping[str, Any], frames: int | None
+) -> dict[str, float] | None:
+    """Return each aggregate per training frame, or None if the training budget is unknown."""
     if not frames:
         return None
     return {
-        name: metrics.learning_efficiency(aggregates[name]["value"], frames)
-        for name in EFFICIENCIES
+        name: metrics.compute_learning_efficiency(aggregates[name]["value"], frames)
+        for name in LEARNING_EFFICIENCY_AGGREGATES
         if name in aggregates
     }
 
 
-def _profiles(
-    agents: Sequence[AgentRuns], scale: Scale, config: Conventions, reference: Reference
+def _compute_profiles(
+    agents: Sequence[AgentRuns], scale: Scale, config: ScoringOptions, reference: ReferenceScores
 ) -> dict[str, Any]:
-    """Return the share of runs above each threshold of a normalized score, agent by agent."""
+    """Compute each agent's performance profile: the fraction of runs above each threshold."""
     thresholds_T = PROFILE_THRESHOLDS[scale.name]
     curves = []
     for runs in agents:
-        normalised = list(_on_scale(runs, scale, config, reference).values())
-        if not normalised:
+        normalized = list(_normalize_runs(runs, scale, config, reference).values())
+        if not normalized:
             continue
         intervals = stats.bootstrap_performance_profile(
-            normalised, thresholds_T, num_resamples=min(config.resamples, 2_000), seed=config.seed
+            normalized, thresholds_T, num_resamples=min(config.resamples, 2_000), seed=config.seed
         )
         curves.append(
             {
                 "agent": runs.agent,
-                "share": stats.performance_profile(normalised, thresholds_T).tolist(),
+                "share": stats.performance_profile(normalized, thresholds_T).tolist(),
                 "low": intervals.low.tolist() if intervals else None,
                 "high": intervals.high.tolist() if intervals else None,
             }
@@ -272,42 +286,42 @@ def _profiles(
     return {"metric": scale.name, "thresholds": thresholds_T.tolist(), "curves": curves}
 
 
-def _improvements(
+def _build_improvement_tables(
     agents: Sequence[AgentRuns],
-    described: Sequence[Mapping[str, Any]],
+    agent_rows: Sequence[Mapping[str, Any]],
     scale: Scale,
-    config: Conventions,
-    reference: Reference,
+    config: ScoringOptions,
+    reference: ReferenceScores,
 ) -> dict[str, Any]:
-    """Return P(X > Y) of the pairs of agents to compare, and whom all others are compared with.
+    """Compute the `improvement` table and, for many agents, `improvement_against`.
 
-    HNS and HWRNS keep the order of game points. SABER does not: beyond its clip runs are equal.
+    HNS and HWRNS preserve the order of raw scores. SABER does not, because clipped runs tie.
     """
-    on_scale = [
-        _on_scale(runs, scale, config, reference) if scale is SABER else runs.scores
+    comparable = [
+        _normalize_runs(runs, scale, config, reference) if scale is SABER_SCALE else runs.scores
         for runs in agents
     ]
-    iqms = [agent["aggregates"].get(f"{scale.name}_iqm") for agent in described]
+    iqms = [agent["aggregates"].get(f"{scale.name}_iqm") for agent in agent_rows]
     best = max(range(len(agents)), key=lambda k: iqms[k]["value"] if iqms[k] else -math.inf)
-    chosen = opponents(len(agents), best)
-    rows = improvements(
-        [(runs.agent, scores) for runs, scores in zip(agents, on_scale, strict=True)],
-        chosen.pairs,
+    selection = select_comparison_pairs(len(agents), best)
+    rows = compute_improvement_probabilities(
+        [(runs.agent, scores) for runs, scores in zip(agents, comparable, strict=True)],
+        selection.pairs,
         num_resamples=config.resamples,
         seed=config.seed,
     )
-    if chosen.against is None:
+    if selection.against is None:
         return {"improvement": rows}
-    against = [agents[k].agent for k in chosen.against]
+    against = [agents[k].agent for k in selection.against]
     return {"improvement": rows, "improvement_against": against}
 
 
-def _on_scale(
-    runs: AgentRuns, scale: Scale, config: Conventions, reference: Reference
+def _normalize_runs(
+    runs: AgentRuns, scale: Scale, config: ScoringOptions, reference: ReferenceScores
 ) -> dict[str, stats.FloatArray]:
-    """Return an agent's runs (R,) of each game that the scale covers, as ratios."""
+    """Normalize an agent's (R,) run scores for each game that the scale covers."""
     return {
-        game: scale.of(game, runs_R, reference, config.saber_clip)
+        game: scale.normalize(game, runs_R, reference, config.saber_clip)
         for game, runs_R in runs.scores.items()
         if scale.covers(game, reference)
     }

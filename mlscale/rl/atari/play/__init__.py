@@ -1,1 +1,1 @@
-"""Real episodes: protocols, emulators side by side, and jobs that play."""
+"""Run Atari evaluation episodes: protocols, parallel emulators and worker jobs."""

@@ -1,10 +1,10 @@
-"""Playing episodes: two groups of lanes, one emulating while the agent acts for the other.
+"""Run episodes in two groups of environments, overlapping emulation with policy inference.
 
-Letters: N lanes of a group, F stacked frames, H height, W width.
+A group's batch size stays constant even when some environments are idle. A network's outputs change
+in the last bits with the batch size (measured for a float32 Nature CNN), and an episode must not
+depend on which other episodes are still running.
 
-A group's batch always has the same number of rows, whichever of its lanes are playing: the
-last bits of a network's output change with the batch size (measured for a Nature CNN in
-float32), and an episode must not depend on which other episodes are still under way.
+Shape suffixes: N environments in a group, F stacked frames, H height, W width.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import numpy as np
 
 from mlscale.core.errors import MlscaleError, WorkFailed, one_line
 from mlscale.rl.atari.agents.base import EpisodicAgent
-from mlscale.rl.atari.play.lanes import Episode, Lane
+from mlscale.rl.atari.play.lanes import AsyncAtariEnv, Episode
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -27,19 +27,19 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.rl.atari.agents.base import Agent
-    from mlscale.rl.atari.play.lanes import Stretch
+    from mlscale.rl.atari.play.lanes import EpisodeChunk
     from mlscale.rl.atari.play.protocols import Protocol
 
 OBSERVATION_SHAPE = (4, 84, 84)
-PULSE_EVERY_S = 1.0
+HEARTBEAT_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Pulse:
-    """A sign of life between episodes.
+class RolloutHeartbeat:
+    """Periodic progress event emitted while episodes are running.
 
     Args:
-        frames: Emulator frames played so far, unfinished episodes included.
+        frames: Emulator frames so far, including unfinished episodes.
     """
 
     frames: int
@@ -48,162 +48,166 @@ class Pulse:
 def play_episodes(
     game: str,
     protocol: Protocol,
-    stretches: Sequence[Stretch],
+    chunks: Sequence[EpisodeChunk],
     make_agent: Callable[[int], Agent],
     *,
     num_actions: int,
-    max_lanes: int,
-) -> Iterator[Episode | Pulse]:
-    """Play episodes of one game, yielding each as it ends and a pulse about once a second.
+    max_envs: int,
+) -> Iterator[Episode | RolloutHeartbeat]:
+    """Run episodes of one game, yielding completed episodes and about one heartbeat per second.
 
     Args:
-        game: ALE ROM id.
-        protocol: The conditions to play under.
-        stretches: The episodes to play; those of a stretch are yielded together.
-        make_agent: Makes the agent of a group of lanes, given the group's number.
-        num_actions: How many action indices are legal.
-        max_lanes: Most episodes to play at once; half of it is the size of an agent's batch,
-            also where fewer episodes are left.
+        game: ALE ROM ID.
+        protocol: Evaluation protocol.
+        chunks: Episodes to run. The episodes of a chunk are yielded together.
+        make_agent: Creates the agent for an environment group, given the group index.
+        num_actions: Number of available actions.
+        max_envs: Maximum number of parallel environments. The agent's batch size is always half of
+            this, rounded up.
 
     Raises:
-        WorkFailed: The agent raised, or returned something that is not a batch of legal actions.
+        WorkFailed: The agent raised an exception or returned invalid actions.
     """
-    queue = deque(stretches)
-    num_lanes = min(max_lanes, len(queue))
-    if num_lanes == 0:
+    queue = deque(chunks)
+    num_envs = min(max_envs, len(queue))
+    if num_envs == 0:
         return
-    with ThreadPoolExecutor(max_workers=2, thread_name_prefix="reset") as resetter:
-        # Making an emulator holds Python's lock and seeding it does not, so the two overlap
-        lanes = []
-        for _ in range(num_lanes):
-            lanes.append(Lane(game, protocol, resetter))
-            lanes[-1].take(queue.popleft())
-        num_rows, middle = -(-max_lanes // 2), -(-num_lanes // 2)
+    with ThreadPoolExecutor(max_workers=2, thread_name_prefix="reset") as reset_pool:
+        # Creating an emulator holds the GIL but seeding does not, so the two can overlap.
+        envs = []
+        for _ in range(num_envs):
+            envs.append(AsyncAtariEnv(game, protocol, reset_pool))
+            envs[-1].start_chunk(queue.popleft())
+        batch_size, middle = -(-max_envs // 2), -(-num_envs // 2)
         groups = [
-            Group(half, make_agent(number), num_actions, num_rows)
-            for number, half in enumerate((lanes[:middle], lanes[middle:]))
+            EnvGroup(half, make_agent(group_index), num_actions, batch_size)
+            for group_index, half in enumerate((envs[:middle], envs[middle:]))
             if half
         ]
-        yield from _alternate(groups, queue)
+        yield from _step_groups(groups, queue)
 
 
-def _alternate(groups: list[Group], queue: deque[Stretch]) -> Iterator[Episode | Pulse]:
-    """Turn by turn, collect a group's step, act for it and send it off again."""
-    pulsed_s = time.monotonic()
+def _step_groups(
+    groups: list[EnvGroup], queue: deque[EpisodeChunk]
+) -> Iterator[Episode | RolloutHeartbeat]:
+    """Step the environment groups alternately until every episode is complete."""
+    last_heartbeat_s = time.monotonic()
     while queue or any(group.busy for group in groups):
         for group in groups:
             yield from group.collect(queue)
             group.send()
         if not any(group.playing for group in groups):
             resets = [reset for group in groups for reset in group.resets]
-            wait(resets, timeout=PULSE_EVERY_S, return_when=FIRST_COMPLETED)
-        if time.monotonic() - pulsed_s >= PULSE_EVERY_S:
-            pulsed_s = time.monotonic()
-            yield Pulse(sum(group.frames for group in groups))
+            wait(resets, timeout=HEARTBEAT_INTERVAL_S, return_when=FIRST_COMPLETED)
+        if time.monotonic() - last_heartbeat_s >= HEARTBEAT_INTERVAL_S:
+            last_heartbeat_s = time.monotonic()
+            yield RolloutHeartbeat(sum(group.frames for group in groups))
 
 
-class Group:
-    """Lanes that act together, with the agent that plays them.
+class EnvGroup:
+    """A batch of parallel environments controlled by one agent.
 
     Args:
-        lanes: The lanes, one row of the batch each.
-        agent: Its `reset` is called here.
-        num_actions: How many action indices are legal.
-        num_rows: Rows of the batch, at least one per lane; the others stay black.
+        lanes: The environments, one per batch row.
+        agent: The agent, which is reset here.
+        num_actions: Number of available actions.
+        num_rows: Batch size, at least the number of environments. Extra rows are zero-padded.
     """
 
-    def __init__(self, lanes: list[Lane], agent: Agent, num_actions: int, num_rows: int) -> None:
-        self._lanes = lanes
+    def __init__(
+        self, envs: list[AsyncAtariEnv], agent: Agent, num_actions: int, batch_size: int
+    ) -> None:
+        self._envs = envs
         self._agent = agent
         self._num_actions = num_actions
-        self._observations_NFHW = np.zeros((num_rows, *OBSERVATION_SHAPE), dtype=np.uint8)
+        self._observations_NFHW = np.zeros((batch_size, *OBSERVATION_SHAPE), dtype=np.uint8)
         self._finished_frames = 0
-        ask(lambda: agent.reset(num_rows))
+        call_agent(lambda: agent.reset(batch_size))
 
     @property
     def playing(self) -> bool:
-        """Whether any lane is in the middle of an episode."""
-        return any(lane.playing for lane in self._lanes)
+        """Whether any environment has an episode in progress."""
+        return any(env.playing for env in self._envs)
 
     @property
     def resets(self) -> list[Any]:
-        """The resets under way."""
-        return [lane.resetting for lane in self._lanes if lane.resetting is not None]
+        """Futures of the pending environment resets."""
+        return [env.resetting for env in self._envs if env.resetting is not None]
 
     @property
     def busy(self) -> bool:
-        """Whether any lane plays or is about to."""
+        """Whether any environment is running an episode or resetting."""
         return self.playing or bool(self.resets)
 
     @property
     def frames(self) -> int:
         """Emulator frames played so far."""
-        return self._finished_frames + sum(lane.frames for lane in self._lanes if lane.playing)
+        return self._finished_frames + sum(env.frames for env in self._envs if env.playing)
 
-    def collect(self, queue: deque[Stretch]) -> list[Episode]:
-        """Take in each lane's step or finished reset; return the episodes that are done with."""
+    def collect(self, queue: deque[EpisodeChunk]) -> list[Episode]:
+        """Collect each environment's step or finished reset, and return the completed episodes."""
         done = []
-        for row, lane in enumerate(self._lanes):
-            if lane.playing:
-                self._observations_NFHW[row], episode = lane.receive()
-                if rest := lane.release():
-                    queue.append(rest)
+        for row, env in enumerate(self._envs):
+            if env.playing:
+                self._observations_NFHW[row], episode = env.receive()
+                if remaining := env.release_remaining():
+                    queue.append(remaining)
                 if episode is not None:
                     self._finished_frames += episode.frames
-                    done += lane.end_episode(episode)
-            elif lane.resetting is not None and lane.resetting.done():
-                self._observations_NFHW[row] = lane.first_observation()
-                self._announce(row, lane)
-            if queue and not lane.playing and lane.resetting is None:
-                lane.take(queue.popleft())
+                    done += env.end_episode(episode)
+            elif env.resetting is not None and env.resetting.done():
+                self._observations_NFHW[row] = env.first_observation()
+                self._start_agent_episode(row, env)
+            if queue and not env.playing and env.resetting is None:
+                env.start_chunk(queue.popleft())
         return done
 
-    def _announce(self, row: int, lane: Lane) -> None:
+    def _start_agent_episode(self, row: int, env: AsyncAtariEnv) -> None:
         agent = self._agent
-        if isinstance(agent, EpisodicAgent) and lane.start is not None:
-            seed = lane.start.agent_seed
-            ask(lambda: agent.begin(row, seed))
+        if isinstance(agent, EpisodicAgent) and env.start is not None:
+            seed = env.start.agent_seed
+            call_agent(lambda: agent.begin(row, seed))
 
     def send(self) -> None:
-        """Ask the agent for actions and start the lanes' next step."""
+        """Query the agent for actions and start the next step in every active environment."""
         if not self.playing:
             return
-        answer = ask(lambda: self._agent.act(self._observations_NFHW))
-        num_rows = len(self._observations_NFHW)
-        actions_N = check_actions(answer, num_rows, self._num_actions)
-        for action, lane in zip(actions_N.tolist(), self._lanes, strict=False):
-            if lane.playing:
-                lane.send(action)
+        output = call_agent(lambda: self._agent.act(self._observations_NFHW))
+        batch_size = len(self._observations_NFHW)
+        actions_N = check_actions(output, batch_size, self._num_actions)
+        for action, env in zip(actions_N.tolist(), self._envs, strict=False):
+            if env.playing:
+                env.send(action)
 
 
-def ask(question: Callable[[], Any]) -> Any:
-    """Return what the agent answers.
+def call_agent(method: Callable[[], Any]) -> Any:
+    """Call an agent method and return its result.
 
     Raises:
-        WorkFailed: It raised.
+        WorkFailed: The agent raised an exception.
     """
     try:
-        return question()
+        return method()
     except MlscaleError:
         raise
     except Exception as error:
         raise WorkFailed(
-            f"the agent raised {one_line(error)}", "run again with --debug to see where"
+            f"the agent raised {one_line(error)}", "rerun with --debug for the traceback"
         ) from error
 
 
-def check_actions(answer: Any, num_lanes: int, num_actions: int) -> NDArray[np.integer[Any]]:
-    """Return the agent's answer as an array of legal action indices.
+def check_actions(output: Any, num_envs: int, num_actions: int) -> NDArray[np.integer[Any]]:
+    """Validate an agent's output and return it as an array of action indices.
 
-    The emulator hangs for ever on an action it does not know, so this comes before it.
+    This must run before stepping, because the emulator hangs on an invalid action.
 
     Raises:
-        WorkFailed: The answer has the wrong shape or type, or an action is out of range.
+        WorkFailed: The output has the wrong shape or dtype, or an action is out of range.
     """
-    actions_N: NDArray[np.integer[Any]] = np.asarray(answer)
-    if actions_N.shape != (num_lanes,):
+    actions_N: NDArray[np.integer[Any]] = np.asarray(output)
+    if actions_N.shape != (num_envs,):
         raise WorkFailed(
-            f"the agent returned actions of shape {actions_N.shape}, not ({num_lanes},)",
+            f"the agent returned actions of shape {actions_N.shape}, not ({num_envs},)",
             "act() must return one action per observation",
         )
     if not np.issubdtype(actions_N.dtype, np.integer):
@@ -212,9 +216,9 @@ def check_actions(answer: Any, num_lanes: int, num_actions: int) -> NDArray[np.i
             "act() must return action indices",
         )
     if actions_N.min() < 0 or actions_N.max() >= num_actions:
-        wrong = actions_N[(actions_N < 0) | (actions_N >= num_actions)][0]
+        invalid = actions_N[(actions_N < 0) | (actions_N >= num_actions)][0]
         raise WorkFailed(
-            f"the agent returned action {wrong}; legal here: 0 to {num_actions - 1}",
+            f"the agent returned action {invalid}; expected 0 to {num_actions - 1}",
             "task.action_ids lists the actions of the game and protocol",
         )
     return actions_N

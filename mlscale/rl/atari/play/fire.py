@@ -1,7 +1,7 @@
-"""FIRE pressed for the agent, as in the training of agents that never learned to press it.
+"""Press FIRE automatically for agents that were trained with `FireResetEnv`.
 
-Many libraries train behind wrappers that start every life themselves: some games stand still
-until FIRE is pressed, Breakout among them. Such a policy may wait for ever where nobody does.
+Some games, such as Breakout, do not start a life until FIRE is pressed. Many libraries press it in
+a training wrapper, so their policies never learn to and can stall indefinitely without it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
-from mlscale.rl.atari.agents.actions import action_sets, offered_actions
+from mlscale.rl.atari.agents.actions import get_action_sets, offered_actions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -18,70 +18,66 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.play.protocols import Protocol
 
-NOOP, FIRE = 0, 1  # as the ALE numbers them
+NOOP_ACTION, FIRE_ACTION = 0, 1  # ALE action IDs
 
 
-def pressed_actions(game: str) -> tuple[int, ...]:
-    """Return the ALE actions that start a life in `game`; none where FIRE means nothing.
+def get_fire_reset_actions(game: str) -> tuple[int, ...]:
+    """Return the ALE actions that start a life in `game`, or () if FIRE has no effect there.
 
-    The wrappers press a policy's actions 1 and 2, and only in games whose action 1 is FIRE.
+    Like `FireResetEnv`, this uses actions 1 and 2 of the minimal set, provided action 1 is FIRE.
     """
-    _, *others = action_sets(game).minimal
-    return tuple(others[:2]) if others[0] == FIRE and len(others) > 1 else ()
+    _, *others = get_action_sets(game).minimal
+    return tuple(others[:2]) if others[0] == FIRE_ACTION and len(others) > 1 else ()
 
 
-class FirePresses:
-    """What is pressed for the agent in place of its own actions, one agent step each.
+class FireResetOverride:
+    """Replaces the agent's actions with the FIRE sequence after a reset or a lost life.
 
-    Args:
-        game: ALE ROM id.
-        protocol: The conditions played under; without `fire` nothing is pressed.
+    Each forced action takes one agent step. Has no effect unless `protocol.fire` is set.
 
-    Source: FireResetEnv and EpisodicLifeEnv of Stable-Baselines3, which CleanRL took over.
+    Source: FireResetEnv and EpisodicLifeEnv of Stable-Baselines3, which CleanRL also uses.
     """
 
     def __init__(self, game: str, protocol: Protocol) -> None:
-        pressed = pressed_actions(game) if protocol.fire else ()
+        pressed = get_fire_reset_actions(game) if protocol.fire else ()
         offered = offered_actions(game, protocol) if pressed else ()
         self._first = [offered.index(action) for action in pressed]
-        self._after_life = [offered.index(NOOP), *self._first] if pressed else []
-        self._waiting: deque[int] = deque()
+        self._after_life = [offered.index(NOOP_ACTION), *self._first] if pressed else []
+        self._pending: deque[int] = deque()
         self._lives = 0
 
     def begin(self, lives: int) -> None:
-        """Take note that an episode begins with so many lives."""
-        self._waiting = deque(self._first)
+        """Queue the FIRE sequence at the start of an episode."""
+        self._pending = deque(self._first)
         self._lives = lives
 
-    def take(self, lives: int) -> None:
-        """Take note of the lives left after a step."""
-        if 0 < lives < self._lives:  # at none the game is over, or about to be
-            self._waiting = deque(self._after_life)
+    def update(self, lives: int) -> None:
+        """Track the remaining lives after a step, and queue the FIRE sequence if one was lost."""
+        if 0 < lives < self._lives:  # zero lives means game over
+            self._pending = deque(self._after_life)
         self._lives = lives
 
-    def instead_of(self, action: int) -> int:
-        """Return the action index to play where the agent chose `action`."""
-        return self._waiting.popleft() if self._waiting else action
+    def override(self, action: int) -> int:
+        """Return the next forced action if one is queued, otherwise the agent's `action`."""
+        return self._pending.popleft() if self._pending else action
 
 
-def resolve_fire(asked: bool | None, entry: AgentEntry, games: Iterable[str], run: Run) -> bool:
-    """Return whether FIRE is pressed for an agent, and say so where nobody asked for it.
+def resolve_fire_reset(
+    requested: bool | None, entry: AgentEntry, games: Iterable[str], run: Run
+) -> bool:
+    """Decide whether to press FIRE for an agent, and add a note if this is enabled implicitly.
 
-    Args:
-        asked: What the user wants; None for what the agent was trained with.
-        entry: The agent.
-        games: ROM ids of the games it is to play.
-        run: Whose note it is.
+    `requested` is the value of `--fire`, where None follows the agent's training setup.
     """
-    if not (entry.fire if asked is None else asked):
+    if not (entry.fire if requested is None else requested):
         return False
-    if not any(pressed_actions(game) for game in games):
-        if asked:
-            run.note("--fire changes nothing: FIRE has no meaning in the chosen games")
+    if not any(get_fire_reset_actions(game) for game in games):
+        if requested:
+            run.note("--fire has no effect: the selected games do not use FIRE to start a life")
         return False
-    if asked is None:
+    if requested is None:
         run.note(
-            f"FIRE is pressed for {entry.name} after resets and lost lives, as in its training; "
-            "--no-fire leaves that to the agent"
+            f"pressing FIRE for {entry.name} after resets and lost lives, as in its training; use "
+            "--no-fire to disable this"
         )
     return True

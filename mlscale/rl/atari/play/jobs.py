@@ -1,7 +1,7 @@
-"""The jobs of an evaluation: one per game and seed, a record per finished episode.
+"""Evaluation jobs: one job per game and seed, which emits one record per episode.
 
-Episodes depend on (agent, game, protocol, seed, episode number) and on how many are asked for,
-not on timing, so a job resumes after its last record and loses only what it was playing.
+An episode depends on the agent, game, protocol, seed, episode index and episode count, but not on
+timing. A job can therefore resume after its last record and loses only the episodes in progress.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from mlscale.core.seeding import derive_seed
 from mlscale.rl.atari.agents.actions import offered_actions
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.registry import find_agent, make_agent
-from mlscale.rl.atari.play.episodes import Pulse, play_episodes
-from mlscale.rl.atari.play.lanes import EpisodeStart, cut_into_stretches
+from mlscale.rl.atari.play.episodes import RolloutHeartbeat, play_episodes
+from mlscale.rl.atari.play.lanes import EpisodeSeeds, split_into_chunks
 from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
 
 if TYPE_CHECKING:
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.base import Agent
     from mlscale.rl.atari.config import EvalConfig
 
-WORK = "mlscale.rl.atari.play.jobs:play_job"
+EVAL_JOB_FUNCTION = "mlscale.rl.atari.play.jobs:play_job"
 THREADS_PER_WORKER = 2  # one emulates while the other acts
-POLICY_THREADS = 1  # a second one would wait, spinning, for the core the emulators are on
+POLICY_THREADS = 1  # a second thread would spin-wait for the emulators' core
 
 
 def make_jobs(
@@ -40,28 +40,30 @@ def make_jobs(
     *,
     fire: bool = False,
 ) -> list[Job]:
-    """Return one job per game and seed.
+    """Create one evaluation job per game and seed.
 
     Args:
-        config: What to play, how often and under which conditions.
-        games: ROM ids.
-        devices: Torch devices of the policy, which jobs take turns on.
-        checkpoints: By game, what plays it where that is a checkpoint. Jobs get the step:
-            the newest one may be another by the time they begin.
-        fire: Whether FIRE is pressed for the agent.
+        config: Evaluation config.
+        games: ROM IDs.
+        devices: Inference devices, assigned to jobs round-robin.
+        checkpoints: Checkpoint path by game. Each path pins a step, because a newer checkpoint may
+            be saved before the job starts.
+        fire: Whether to press FIRE for the agent.
     """
     protocol = resolve_protocol(config, fire=fire)
     seeds = range(config.seed, config.seed + config.seeds)
-    named = {game: [str(path.resolve())] for game, path in (checkpoints or {}).items()}
+    checkpoints_by_game = {
+        game: [str(path.resolve())] for game, path in (checkpoints or {}).items()
+    }
     return [
         Job(
             key=f"{game}/{seed}",
             payload={
-                "agent": "" if game in named else config.agent,
-                "checkpoints": named.get(game, []),
+                "agent": "" if game in checkpoints_by_game else config.agent,
+                "checkpoints": checkpoints_by_game.get(game, []),
                 "trust": config.trust,
                 "deterministic": config.deterministic,
-                "device": devices[number % len(devices)],
+                "device": devices[index % len(devices)],
                 "game": game,
                 "seed": seed,
                 "episodes": config.episodes,
@@ -69,17 +71,12 @@ def make_jobs(
                 "protocol": dataclasses.asdict(protocol),
             },
         )
-        for number, (game, seed) in enumerate(itertools.product(games, seeds))
+        for index, (game, seed) in enumerate(itertools.product(games, seeds))
     ]
 
 
 def resolve_protocol(config: EvalConfig, *, fire: bool = False) -> Protocol:
-    """Return the protocol, with the user's frame cap where there is one.
-
-    Args:
-        config: Which protocol.
-        fire: Whether FIRE is pressed for the agent.
-    """
+    """Return the configured evaluation protocol with `--max-frames` and `fire` applied."""
     protocol = dataclasses.replace(PROTOCOLS[config.protocol], fire=fire)
     if config.max_frames is None:
         return protocol
@@ -87,24 +84,24 @@ def resolve_protocol(config: EvalConfig, *, fire: bool = False) -> Protocol:
     return dataclasses.replace(protocol, name=name, max_frames=config.max_frames)
 
 
-def episode_start(game: str, seed: int, number: int) -> EpisodeStart:
-    """Return the episode of that number in an evaluation of a game with a seed."""
-    return EpisodeStart(
-        episode=number,
-        emulator_seed=derive_seed(seed, "emulator", game, number),
-        agent_seed=derive_seed(seed, "agent", game, number),
+def derive_episode_seeds(game: str, seed: int, episode: int) -> EpisodeSeeds:
+    """Derive the emulator and agent seeds of an episode from the game, seed and episode index."""
+    return EpisodeSeeds(
+        episode=episode,
+        emulator_seed=derive_seed(seed, "emulator", game, episode),
+        agent_seed=derive_seed(seed, "agent", game, episode),
     )
 
 
 def play_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Play the episodes of one game and seed that are not finished; see `Work`."""
+    """Run the unfinished episodes of one game and seed. Implements the engine's `Work` protocol."""
     game, seed = payload["game"], payload["seed"]
     protocol = Protocol(**payload["protocol"])
     checkpoints = [Path(path) for path in payload["checkpoints"]]
 
-    # The agent, made anew for each group of lanes
+    # Each group of environments gets its own agent instance.
     entry = find_agent(
         payload["agent"],
         trust=payload["trust"],
@@ -114,7 +111,7 @@ def play_job(
     limit_threads(POLICY_THREADS)
     action_ids = offered_actions(game, protocol)
 
-    def agent_of(group: int) -> Agent:
+    def make_group_agent(group: int) -> Agent:
         task = Task(
             game=game,
             action_ids=action_ids,
@@ -123,23 +120,23 @@ def play_job(
         )
         return make_agent(entry.factory, task)
 
-    # The episodes that are missing; their seeds depend on their numbers alone
-    how = {"fire": protocol.fire} if entry.choice else {}
+    # Episode seeds depend only on the episode index, so completed episodes can be skipped.
+    extra_fields = {"fire": protocol.fire} if entry.choice else {}
     done = {record["episode"] for record in finished}
-    numbers = [number for number in range(payload["episodes"]) if number not in done]
-    starts = [episode_start(game, seed, number) for number in numbers]
-    played = play_episodes(
+    remaining = [episode for episode in range(payload["episodes"]) if episode not in done]
+    starts = [derive_episode_seeds(game, seed, episode) for episode in remaining]
+    events = play_episodes(
         game,
         protocol,
-        cut_into_stretches(starts, payload["episodes"]),
-        agent_of,
+        split_into_chunks(starts, payload["episodes"]),
+        make_group_agent,
         num_actions=len(action_ids),
-        max_lanes=min(payload["lanes"], payload["episodes"]),
+        max_envs=min(payload["lanes"], payload["episodes"]),
     )
 
-    # A record for each that ends, and signs of life in between
-    for event in played:
-        if isinstance(event, Pulse):
+    # Emit a record per episode, with heartbeats in between.
+    for event in events:
+        if isinstance(event, RolloutHeartbeat):
             yield Progress({"frames": event.frames})
         else:
-            yield {"game": game, "seed": seed, **dataclasses.asdict(event), **how}
+            yield {"game": game, "seed": seed, **dataclasses.asdict(event), **extra_fields}

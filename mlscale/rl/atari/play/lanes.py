@@ -1,20 +1,17 @@
-"""A lane: one emulator on its own thread, playing one stretch of episodes after another.
+"""Asynchronous Atari environments that run episodes in chunks.
 
-Each lane is an `AtariVectorEnv` of a single environment, so that it has its own C++ thread and
-can be reset alone: no lane waits for another, and none plays on without an episode.
-Measured beside one vector environment of eight, eight lanes are as fast. Resets, slow when they
-seed the emulator, happen on a helper thread while the other lanes play.
+Each environment is a single-instance `AtariVectorEnv`, so it has its own C++ thread and can be
+reset independently: none waits for another or runs without an episode. Eight of them measured as
+fast as one vector environment of size eight. Seeded resets are slow and run on a helper thread.
 
-Stretches: episodes that one lane plays in a row from a single emulator seed.
+A chunk is a sequence of episodes that one environment runs from a single emulator seed. Seeding
+reloads the ROM, which takes about 90 ms of CPU time in ale-py 0.12.1, as long as a short episode.
+Large evaluations therefore continue the emulator's random stream within a chunk until it reaches
+`MAX_CHUNK_FRAMES`. The rest of the chunk is then reseeded and runs in any free environment.
 
-Seeding makes the emulator load its ROM anew, about 90 ms of CPU time in ale-py 0.12.1, as much
-as a short episode takes to play. So where many episodes are asked for, some share a seed: a
-stretch continues in the emulator's own random stream until it has lasted `STRETCH_FRAMES`. What is
-left of it then starts afresh, from its next episode's seed and in whichever lane is free.
-
-Which episodes share a seed depends on their numbers and lengths alone, never on timing, so the
-same command gives the same episodes. A stretch's episodes are handed over together when it ends:
-what is recorded is never played again, and an interruption costs at most one stretch a lane.
+Chunk boundaries depend only on episode indices and lengths, never on timing, so results are
+reproducible. A chunk's episodes are reported together when it ends. Recorded episodes are never
+rerun, and an interruption loses at most one chunk per environment.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from mlscale.rl.atari.play.fire import FirePresses
+from mlscale.rl.atari.play.fire import FireResetOverride
 from mlscale.rl.atari.play.score import EpisodeScore
 
 if TYPE_CHECKING:
@@ -37,21 +34,21 @@ if TYPE_CHECKING:
 
     from mlscale.rl.atari.play.protocols import Protocol
 
-STRETCH_FRAMES = 20_000
-MAX_STRETCH_EPISODES = 8
-STRETCHES_WANTED = 16  # so many at least, for the lanes to share
+MAX_CHUNK_FRAMES = 20_000
+MAX_CHUNK_EPISODES = 8
+MIN_EPISODE_CHUNKS = 16  # enough to keep the parallel environments busy
 SCREEN_SHAPE = (210, 160)  # (H, W) px, the same in all 57 games
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EpisodeStart:
-    """An episode to play.
+class EpisodeSeeds:
+    """The index and random seeds of an evaluation episode.
 
     Args:
-        episode: Its number within the seed, from 0.
-        emulator_seed: Seed of sticky actions and no-op starts, 31 bits; used by the first
-            episode of a stretch.
-        agent_seed: Seed for what the agent draws.
+        episode: Zero-based episode index within the evaluation seed.
+        emulator_seed: 31-bit seed for sticky actions and no-op starts. Used only by the first
+            episode of a chunk.
+        agent_seed: Seed for the agent's action sampling.
     """
 
     episode: int
@@ -59,106 +56,108 @@ class EpisodeStart:
     agent_seed: int
 
 
-Stretch = Sequence[EpisodeStart]
+EpisodeChunk = Sequence[EpisodeSeeds]
 
 
-def cut_into_stretches(starts: Sequence[EpisodeStart], num_episodes: int) -> list[Stretch]:
-    """Return the episodes in stretches.
+def split_into_chunks(starts: Sequence[EpisodeSeeds], num_episodes: int) -> list[EpisodeChunk]:
+    """Group episodes into chunks that share an emulator seed.
 
     Args:
-        starts: The episodes that are still to be played, in ascending order.
-        num_episodes: How many were asked for in all; the same cuts come of any part of them.
+        starts: Remaining episodes in ascending order.
+        num_episodes: Total number of episodes requested. Chunk boundaries depend on this, not on
+            which episodes remain.
     """
-    length = min(MAX_STRETCH_EPISODES, max(1, num_episodes // STRETCHES_WANTED))
-    parts = itertools.groupby(starts, key=lambda start: start.episode // length)
-    return [list(part) for _, part in parts]
+    length = min(MAX_CHUNK_EPISODES, max(1, num_episodes // MIN_EPISODE_CHUNKS))
+    chunks = itertools.groupby(starts, key=lambda start: start.episode // length)
+    return [list(chunk) for _, chunk in chunks]
 
 
-End = Literal["game over", "frame cap", "stuck"]
+EpisodeEndReason = Literal["game over", "frame cap", "stuck"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Episode:
-    """A finished episode.
+    """The result of a completed episode.
 
     Args:
-        episode: Its number within the seed, from 0.
-        score: Game points, undiscounted, unclipped, counter roll-over repaired.
-        frames: Emulator frames played, no-op starts included.
-        end: What ended it.
+        episode: Zero-based episode index within the evaluation seed.
+        score: Undiscounted, unclipped return, corrected for score counter rollover.
+        frames: Emulator frames, including no-op starts.
+        end: Why the episode ended.
     """
 
     episode: int
     score: int
     frames: int
-    end: End
+    end: EpisodeEndReason
 
 
-class Lane:
-    """One emulator and the episode it is playing.
+class AsyncAtariEnv:
+    """A single emulator with asynchronous steps and resets, and the state of its episode.
 
     Args:
-        game: ALE ROM id.
-        protocol: The conditions to play under.
-        resetter: Runs resets off the main thread.
-        colour: Whether its observations are the screen for people to see (see `make_emulator`).
+        game: ALE ROM ID.
+        protocol: Evaluation protocol.
+        resetter: Executor that runs resets off the main thread.
+        rgb: Return full-size RGB screens instead of agent observations (see `make_emulator`).
     """
 
     def __init__(
-        self, game: str, protocol: Protocol, resetter: Executor, *, colour: bool = False
+        self, game: str, protocol: Protocol, resetter: Executor, *, rgb: bool = False
     ) -> None:
-        self._env = make_emulator(game, protocol, colour=colour)
+        self._env = make_emulator(game, protocol, rgb=rgb)
         self._score = EpisodeScore(game, protocol)
-        self._fire = FirePresses(game, protocol)
-        self._resetter = resetter
+        self._fire = FireResetOverride(game, protocol)
+        self._reset_pool = resetter
         self._reset: Future[Any] | None = None
         self._action_1 = np.zeros(1, dtype=np.int64)
-        self._rest: deque[EpisodeStart] = deque()
-        self._held: list[Episode] = []
+        self._remaining: deque[EpisodeSeeds] = deque()
+        self._completed: list[Episode] = []
         self._seeded_frames = 0
-        self.start: EpisodeStart | None = None
+        self.start: EpisodeSeeds | None = None
         self.playing = False
 
-    def take(self, stretch: Stretch) -> None:
-        """Start a stretch: seed the emulator for its first episode."""
-        self._rest = deque(stretch)
+    def start_chunk(self, chunk: EpisodeChunk) -> None:
+        """Start a chunk of episodes by seeding the emulator for the first one."""
+        self._remaining = deque(chunk)
         self._seeded_frames = 0
         self._begin(seeded=True)
 
     def _begin(self, *, seeded: bool) -> None:
-        self.start = self._rest.popleft()
+        self.start = self._remaining.popleft()
         seed_1 = np.array([self.start.emulator_seed]) if seeded else None
-        self._reset = self._resetter.submit(self._env.reset, seed=seed_1)
+        self._reset = self._reset_pool.submit(self._env.reset, seed=seed_1)
 
     def end_episode(self, episode: Episode) -> list[Episode]:
-        """Go on with the stretch, or return its episodes when nothing is left of it."""
-        self._held.append(episode)
+        """Start the chunk's next episode, or return all of its episodes if this was the last."""
+        self._completed.append(episode)
         self._seeded_frames += episode.frames
-        if self._rest:
+        if self._remaining:
             self._begin(seeded=False)
             return []
-        held, self._held = self._held, []
-        return held
+        completed, self._completed = self._completed, []
+        return completed
 
-    def release(self) -> Stretch:
-        """Give away what is left of a stretch that has lasted long enough; it is seeded anew.
+    def release_remaining(self) -> EpisodeChunk:
+        """Give up the chunk's remaining episodes once it reaches its frame limit.
 
-        To be asked after every step, so that no episode continues a stretch beyond its limit.
+        Call this after every step, so that no episode starts beyond the limit. The returned
+        episodes form a new chunk with a new seed.
         """
-        if not self._rest or self._seeded_frames + self.frames < STRETCH_FRAMES:
+        if not self._remaining or self._seeded_frames + self.frames < MAX_CHUNK_FRAMES:
             return []
-        rest, self._rest = self._rest, deque()
-        return list(rest)
+        remaining, self._remaining = self._remaining, deque()
+        return list(remaining)
 
     @property
     def resetting(self) -> Future[Any] | None:
-        """The reset under way, if any."""
+        """The future of the pending reset, if any."""
         return self._reset
 
     def first_observation(self) -> NDArray[np.uint8]:
-        """Return the first (F, H, W) observation of the episode, waiting for the reset."""
+        """Wait for the reset and return the episode's first (F, H, W) observation."""
         if self._reset is None:
-            raise RuntimeError("no reset is under way")
+            raise RuntimeError("first_observation() called without a pending reset")
         observation_1FHW, info = self._reset.result()
         self._reset = None
         self.playing = True
@@ -168,29 +167,26 @@ class Lane:
         return first_FHW
 
     def send(self, action: int) -> None:
-        """Start one agent step: the emulator's thread plays it while the caller continues.
-
-        Where the protocol has FIRE pressed for the agent, that comes in place of its action.
-        """
-        self._action_1[0] = self._fire.instead_of(action)
+        """Start one agent step asynchronously. A queued FIRE action overrides `action`."""
+        self._action_1[0] = self._fire.override(action)
         self._env.send(self._action_1)
 
     @property
     def frames(self) -> int:
-        """Emulator frames of the episode so far."""
+        """Emulator frames in the current episode so far."""
         return self._score.frames
 
     @property
     def score(self) -> int:
-        """Game points of the episode so far."""
+        """Raw score of the current episode so far."""
         return self._score.score
 
     def receive(self) -> tuple[NDArray[np.uint8], Episode | None]:
         """Wait for the step and return the (F, H, W) observation, and the episode if it ended."""
         observation_1FHW, reward_1, terminated_1, truncated_1, info = self._env.recv()
         self._score.take(int(reward_1[0]), int(info["episode_frame_number"][0]))
-        self._fire.take(int(info["lives"][0]))
-        end: End | None = None
+        self._fire.update(int(info["lives"][0]))
+        end: EpisodeEndReason | None = None
         if terminated_1[0]:
             end = "game over"
         elif truncated_1[0]:
@@ -199,9 +195,9 @@ class Lane:
             end = "stuck"
         return observation_1FHW[0], self._finish(end) if end else None
 
-    def _finish(self, end: End) -> Episode:
+    def _finish(self, end: EpisodeEndReason) -> Episode:
         if self.start is None:
-            raise RuntimeError("no episode is being played")
+            raise RuntimeError("cannot finish an episode that was never started")
         self.playing = False
         return Episode(episode=self.start.episode, score=self.score, frames=self.frames, end=end)
 
@@ -212,24 +208,25 @@ def make_emulator(
     num_envs: int = 1,
     num_threads: int = 1,
     *,
-    colour: bool = False,
+    rgb: bool = False,
 ) -> Any:
-    """Return ale-py's vector environment set to a protocol, its training defaults switched off.
+    """Create an ale-py vector environment configured for an evaluation protocol.
 
-    Reward clipping and fire-on-reset are on by default there; both would change scores.
+    ale-py enables reward clipping and fire-on-reset by default. Both change scores and are
+    disabled.
 
     Args:
-        game: ALE ROM id.
-        protocol: The conditions to play under.
-        num_envs: N episodes side by side.
-        num_threads: Threads that emulate.
-        colour: Observations (N, 1, 210, 160, 3), the newest screen in colors, in place of
-            (N, 4, 84, 84), four small gray ones.
+        game: ALE ROM ID.
+        protocol: Evaluation protocol.
+        num_envs: Number of parallel environments, N.
+        num_threads: Number of emulator threads.
+        rgb: Return the latest RGB screen, (N, 1, 210, 160, 3), instead of four stacked grayscale
+            frames, (N, 4, 84, 84).
     """
     from ale_py.vector_env import AtariVectorEnv
 
     height, width = SCREEN_SHAPE
-    look: dict[str, Any] = {
+    rgb_kwargs: dict[str, Any] = {
         "grayscale": False,
         "stack_num": 1,
         "img_height": height,
@@ -248,5 +245,5 @@ def make_emulator(
         reward_clipping=False,
         use_fire_reset=False,
         episodic_life=False,
-        **(look if colour else {}),
+        **(rgb_kwargs if rgb else {}),
     )

@@ -1,34 +1,34 @@
-"""Evaluation protocols: what an episode is, how the emulator is set, what is reported.
+"""Atari evaluation protocols: emulator settings, episode limits and episode counts.
 
-Sources: Toromanoff et al. 2019 (SABER) and its authors' parameter table; Machado et al. 2018 as
-used since (frame skip 4); the DQN-era protocol of DQN Zoo; the code of the Atari 100k benchmark's
-agents; the defaults of the `ALE/*-v5` ids.
+Sources: Toromanoff et al. 2019 (SABER) and the authors' parameter table; Machado et al. 2018, with
+the now-standard frame skip of 4; DQN Zoo; the code of Atari 100k agents; the defaults of the
+`ALE/*-v5` environments.
 """
 
 from __future__ import annotations
 
 import dataclasses
 
-FRAMES_PER_S = 60
-UNCAPPED_FRAMES = 21_600_000  # 100 hours: no cap in effect (0 would end the episode at once)
+ATARI_FPS = 60
+UNCAPPED_FRAMES = 21_600_000  # 100 hours: effectively unlimited (0 would end it immediately)
 HALF_HOUR_FRAMES = 108_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Protocol:
-    """The conditions an episode is played under.
+    """An Atari evaluation protocol: emulator settings and episode termination rules.
 
     Args:
-        name: As on the command line.
-        sticky_prob: Probability that the emulator repeats the last action, each frame.
-        full_actions: Whether all 18 actions are offered, not the game's own few.
-        max_frames: Emulator frames after which an episode is cut off.
-        stuck_frames: Frames without any non-zero reward that end an episode, or None.
-        noop_max: Upper bound of the no-op frames at the start of an episode; 0 for none.
-        frame_skip: Emulator frames an action is held for.
-        reported_episodes: How many evaluation episodes the protocol itself asks for, if any.
-        fire: Whether FIRE is pressed for the agent after resets and lost lives.
-        source: Where this is defined.
+        name: Name used on the command line.
+        sticky_prob: Per-frame probability of repeating the previous action (sticky actions).
+        full_actions: Use all 18 actions instead of the game's minimal action set.
+        max_frames: Emulator frames after which an episode is truncated.
+        stuck_frames: End the episode after this many frames without a nonzero reward, if set.
+        noop_max: Maximum number of no-op frames at the start of an episode. 0 disables them.
+        frame_skip: Emulator frames per agent step.
+        reported_episodes: Number of evaluation episodes that the protocol specifies, if any.
+        fire: Press FIRE for the agent after resets and lost lives.
+        source: Citation of the protocol.
     """
 
     name: str
@@ -51,7 +51,7 @@ PROTOCOLS = {
             sticky_prob=0.25,
             full_actions=True,
             max_frames=UNCAPPED_FRAMES,
-            stuck_frames=5 * 60 * FRAMES_PER_S,
+            stuck_frames=5 * 60 * ATARI_FPS,
             reported_episodes=100,
             source="Toromanoff et al. 2019 (SABER)",
         ),

@@ -1,1 +1,1 @@
-"""The page of scores: figures, tables and what to bear in mind."""
+"""The Atari HTML report: figures, tables and caveats."""

@@ -1,6 +1,6 @@
-"""The normalized score of every game: bars for one agent, dots for several.
+"""Plot per-game normalized scores: a bar chart for one agent, a dot plot for several.
 
-An agent has the same color and marker in every figure of a report.
+Each agent has the same color and marker in every figure of a report.
 """
 
 from __future__ import annotations
@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from mlscale.core.figures import FAINT, INK, MUTED, add_legend, bare, look, short
 from mlscale.core.report.numbers import percent, tick
-from mlscale.rl.atari.report.ratio_axis import LogRange, axis_label, full_line, percent_decades
+from mlscale.rl.atari.report.ratio_axis import (
+    LogAxisRange,
+    draw_reference_line,
+    format_score_axis_label,
+    set_log_percent_ticks,
+)
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -21,11 +26,11 @@ if TYPE_CHECKING:
 
 Agent: TypeAlias = Mapping[str, Any]
 
-ROW_IN = 0.185
+GAME_ROW_HEIGHT_IN = 0.185
 
 
 def ranked_games(agents: Sequence[Agent], scale: Scale) -> list[tuple[str, list[float | None]]]:
-    """Return the games on a scale as (name, score by agent), the best of any agent last."""
+    """Return (game name, normalized score per agent) pairs, sorted by ascending best score."""
     names: dict[str, str] = {}
     values: dict[str, list[float | None]] = {}
     for k, agent in enumerate(agents):
@@ -37,38 +42,40 @@ def ranked_games(agents: Sequence[Agent], scale: Scale) -> list[tuple[str, list[
     return [(names[game], values[game]) for game in ranked]
 
 
-def games_span(agents: Sequence[Agent], scale: Scale) -> LogRange:
-    """Return the axis that the games of all agents are shown on."""
+def compute_games_axis_range(agents: Sequence[Agent], scale: Scale) -> LogAxisRange:
+    """Return the log axis range that covers the normalized game scores of all agents."""
     ranked = ranked_games(agents, scale)
-    return LogRange.of([value for _, values in ranked for value in values if value is not None])
+    return LogAxisRange.from_values(
+        [value for _, values in ranked for value in values if value is not None]
+    )
 
 
-def games_height(num_games: int) -> float:
-    """Return the height in inches of the figure over games."""
-    return ROW_IN * max(num_games, 4) + 1.2
+def get_games_figure_height(num_games: int) -> float:
+    """Return the height of the per-game score figure in inches."""
+    return GAME_ROW_HEIGHT_IN * max(num_games, 4) + 1.2
 
 
-def paint_games(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
-    """Paint a normalized score per game on a log axis: bars for one agent, dots for several."""
+def plot_game_scores(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
+    """Plot per-game normalized scores on a log axis: bars for one agent, dots for several."""
     games = ranked_games(agents, scale)
-    span = games_span(agents, scale)
+    span = compute_games_axis_range(agents, scale)
     axes = figure.add_subplot()
     bare(axes, grid="x")
     axes.set_xscale("log")
     if len(agents) == 1:
-        handles = _bars(axes, [float(values[0] or 0) for _, values in games], span, scale)
+        handles = _plot_bars(axes, [float(values[0] or 0) for _, values in games], span, scale)
     else:
-        handles = _dots(axes, agents, games, span)
-    handles += [full_line(axes, scale), *_strip(axes, span)]
+        handles = _plot_dots(axes, agents, games, span)
+    handles += [draw_reference_line(axes, scale), *_shade_off_scale_strip(axes, span)]
     axes.set_yticks(range(len(games)), [short(name) for name, _ in games], fontsize=8.5)
     axes.set_ylim(-0.7, len(games) - 0.3)
-    percent_decades(axes, span)
+    set_log_percent_ticks(axes, span)
     axes.tick_params(labeltop=len(games) > 25)
-    axes.set_xlabel(axis_label(scale))
+    axes.set_xlabel(format_score_axis_label(scale))
     add_legend(figure, handles)
 
 
-def _bars(axes: Axes, values: Sequence[float], span: LogRange, scale: Scale) -> list[Any]:
+def _plot_bars(axes: Axes, values: Sequence[float], span: LogAxisRange, scale: Scale) -> list[Any]:
     from matplotlib.patches import Patch
 
     reached, below = look(0).color, "#8fb8d6"
@@ -80,10 +87,12 @@ def _bars(axes: Axes, values: Sequence[float], span: LogRange, scale: Scale) -> 
         height=0.72,
         color=[reached if value >= 1 else below for _, value in shown],
     )
-    _triangles(axes, [y for y, value in enumerate(values) if value < span.floor], span, below)
+    _plot_off_scale_markers(
+        axes, [y for y, value in enumerate(values) if value < span.floor], span, below
+    )
     number_decades = 0.11 * math.log10(span.right / span.left)
     for y, value in enumerate(values):
-        # Past the line at 100 % where it would cross the number.
+        # Move the label past the 100% line if the two would overlap.
         start = value if value >= span.floor else span.floor
         crosses = -number_decades < math.log10(start) < 0
         axes.annotate(
@@ -106,20 +115,21 @@ def _bars(axes: Axes, values: Sequence[float], span: LogRange, scale: Scale) -> 
     ]
 
 
-def _dots(
+def _plot_dots(
     axes: Axes,
     agents: Sequence[Agent],
     games: Sequence[tuple[str, list[float | None]]],
-    span: LogRange,
+    span: LogAxisRange,
 ) -> list[Any]:
-    places = [
-        [None if value is None else span.place(value) for value in values] for _, values in games
+    positions = [
+        [None if value is None else span.get_position(value) for value in values]
+        for _, values in games
     ]
-    ends = [[place for place in row if place is not None] for row in places]
+    extents = [[position for position in row if position is not None] for row in positions]
     axes.hlines(
         range(len(games)),
-        [min(row) for row in ends],
-        [max(row) for row in ends],
+        [min(row) for row in extents],
+        [max(row) for row in extents],
         color=FAINT,
         linewidth=3,
         zorder=1,
@@ -127,9 +137,9 @@ def _dots(
     handles = []
     for k, agent in enumerate(agents):
         style = look(k)
-        # A little above one another, so that equal values do not hide each other.
-        lift = 0.4 * (0.5 - k / (len(agents) - 1))
-        values = [(y + lift, values[k]) for y, (_, values) in enumerate(games)]
+        # Offset agents vertically so that equal values remain visible.
+        offset = 0.4 * (0.5 - k / (len(agents) - 1))
+        values = [(y + offset, values[k]) for y, (_, values) in enumerate(games)]
         shown = [(y, value) for y, value in values if value is not None and value >= span.floor]
         handles += axes.plot(
             [value for _, value in shown],
@@ -143,12 +153,12 @@ def _dots(
             label=short(agent["agent"]),
         )
         low = [y for y, value in values if value is not None and value < span.floor]
-        _triangles(axes, low, span, style.color)
+        _plot_off_scale_markers(axes, low, span, style.color)
     return handles
 
 
-def _strip(axes: Axes, span: LogRange) -> list[Any]:
-    """Shade the strip and return its line of the legend, where there is a strip."""
+def _shade_off_scale_strip(axes: Axes, span: LogAxisRange) -> list[Any]:
+    """Shade the off-scale strip, if there is one, and return its legend handle."""
     from matplotlib.lines import Line2D
 
     axes.set_xlim(span.left, span.right * (1.6 if len(axes.patches) else 1))
@@ -168,10 +178,12 @@ def _strip(axes: Axes, span: LogRange) -> list[Any]:
     ]
 
 
-def _triangles(axes: Axes, rows: Sequence[float], span: LogRange, color: str) -> None:
-    """Mark the values off the scale: hollow, pointing off the axis, in the strip."""
+def _plot_off_scale_markers(
+    axes: Axes, rows: Sequence[float], span: LogAxisRange, color: str
+) -> None:
+    """Mark values below the axis range with hollow triangles in the off-scale strip."""
     axes.plot(
-        [span.strip] * len(rows),
+        [span.strip_center] * len(rows),
         rows,
         linestyle="",
         marker="<",

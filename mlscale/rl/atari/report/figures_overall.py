@@ -1,6 +1,6 @@
-"""Agents over all games: performance profiles, aggregates, efficiency, improvement.
+"""Plot cross-game summaries: performance profiles, aggregates, efficiency and P(X > Y).
 
-Painted from the tables of `scoring.score_agents`; data stay ratios, axes are in percent.
+The input is the tables of `scoring.score_agents`. Values are ratios, and axes show percent.
 """
 
 from __future__ import annotations
@@ -11,8 +11,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from mlscale.core.figures import MUTED, add_legend, bare, look, short
 from mlscale.core.report.numbers import compact, tick
-from mlscale.rl.atari.measures.scales import SCALES
-from mlscale.rl.atari.report.ratio_axis import LogRange, axis_label, full_line, percent_decades
+from mlscale.rl.atari.measures.scales import SCORE_SCALES
+from mlscale.rl.atari.report.ratio_axis import (
+    LogAxisRange,
+    draw_reference_line,
+    format_score_axis_label,
+    set_log_percent_ticks,
+)
 from mlscale.rl.atari.report.tables import COMPARED
 
 if TYPE_CHECKING:
@@ -23,13 +28,15 @@ if TYPE_CHECKING:
 
 Agent: TypeAlias = Mapping[str, Any]
 
-MAX_NUMBERED_COLUMNS = 12
+MAX_ANNOTATED_COLUMNS = 12
 
 
-def paint_profiles(figure: Figure, profiles: Mapping[str, Any], agents: Sequence[Agent]) -> None:
-    """Paint the share of runs above each normalized score, with 95 % bands where there are any."""
+def plot_performance_profiles(
+    figure: Figure, profiles: Mapping[str, Any], agents: Sequence[Agent]
+) -> None:
+    """Plot the fraction of runs above each normalized score, with 95% confidence bands if any."""
     order = [agent["agent"] for agent in agents]
-    thresholds, scale = profiles["thresholds"], SCALES[profiles["metric"]]
+    thresholds, scale = profiles["thresholds"], SCORE_SCALES[profiles["metric"]]
     axes = figure.add_subplot()
     axes.set_xscale("log")
     handles = []
@@ -46,45 +53,45 @@ def paint_profiles(figure: Figure, profiles: Mapping[str, Any], agents: Sequence
             linestyle=style.dashes,
             label=short(curve["agent"]),
         )
-    handles.append(full_line(axes, scale))
+    handles.append(draw_reference_line(axes, scale))
     axes.set_ylim(0, 1.02)
     axes.yaxis.set_major_formatter(lambda value, _: tick(value))
-    percent_decades(axes, LogRange(thresholds[0], thresholds[0], thresholds[-1]))
+    set_log_percent_ticks(axes, LogAxisRange(thresholds[0], thresholds[0], thresholds[-1]))
     axes.set_xlim(thresholds[0], thresholds[-1])
-    axes.set_xlabel(axis_label(scale))
-    axes.set_ylabel("share of runs above it")
+    axes.set_xlabel(format_score_axis_label(scale))
+    axes.set_ylabel("Fraction of runs with a higher score")
     add_legend(figure, handles)
 
 
-def has_efficiency(agent: Agent, scale: Scale) -> bool:
-    """Say whether an agent has both training frames and aggregates on a scale."""
+def has_efficiency_data(agent: Agent, scale: Scale) -> bool:
+    """Return whether an agent has both a training budget and aggregates on the given scale."""
     return bool(agent["frames"]) and f"{scale.name}_mean" in agent["aggregates"]
 
 
-def paint_efficiency(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
-    """Paint mean and median over games against training frames, for agents that have both."""
+def plot_learning_efficiency(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
+    """Plot the mean and median normalized score against training frames."""
     panels = figure.subplots(1, 2)
     for axes, name in zip(panels, ("mean", "median"), strict=True):
         points = [
             (agent["frames"], agent["aggregates"][f"{scale.name}_{name}"]["value"], k)
             for k, agent in enumerate(agents)
-            if has_efficiency(agent, scale)
+            if has_efficiency_data(agent, scale)
         ]
         axes.set_xscale("log")
         for frames, value, k in points:
             style = look(k)
             axes.plot(frames, value, marker=style.marker, color=style.color, markersize=8)
-        _spread_limits(axes, points)
-        _name_points(axes, points, agents)
-        axes.set_title(f"{name} {scale.title}")
-        axes.set_xlabel("training frames per game (log scale)")
+        _pad_axis_limits(axes, points)
+        _annotate_points(axes, points, agents)
+        axes.set_title(f"{name.capitalize()} {scale.title}")
+        axes.set_xlabel("Training frames per game (log scale)")
         axes.yaxis.set_major_formatter(lambda value, _: tick(value))
-        _frame_decades(axes)
+        _set_frame_ticks(axes)
     panels[0].set_ylabel(f"% of the {scale.full}")
 
 
-def _spread_limits(axes: Axes, points: Sequence[tuple[float, float, int]]) -> None:
-    """Leave room around the points for their names."""
+def _pad_axis_limits(axes: Axes, points: Sequence[tuple[float, float, int]]) -> None:
+    """Widen the axis limits to leave room for the point labels."""
     frames, values = [point[0] for point in points], [point[1] for point in points]
     room = 10 ** max(1.0, 0.35 * math.log10(max(frames) / min(frames)))
     axes.set_xlim(min(frames) / room, max(frames) * room)
@@ -92,24 +99,26 @@ def _spread_limits(axes: Axes, points: Sequence[tuple[float, float, int]]) -> No
     axes.set_ylim(low - 0.03 * (high - low), high + 0.12 * (high - low))
 
 
-def _frame_decades(axes: Axes) -> None:
-    """Label powers of ten in millions or billions of frames, no more of them than fit."""
+def _set_frame_ticks(axes: Axes) -> None:
+    """Label the training frames axis at powers of ten, skipping ticks that do not fit."""
     left, right = (math.log10(end) for end in axes.get_xlim())
     exponents = range(math.ceil(left), math.floor(right) + 1, math.ceil((right - left) / 5))
     axes.set_xticks([10.0**e for e in exponents], [compact(10.0**e) for e in exponents])
     axes.minorticks_off()
 
 
-def _name_points(
+def _annotate_points(
     axes: Axes, points: Sequence[tuple[float, float, int]], agents: Sequence[Agent]
 ) -> None:
-    """Write names beside points, no two on one line."""
+    """Label each point with its agent's name, moving labels vertically to avoid overlap."""
     bottom, top = axes.get_ylim()
     left, right = axes.get_xlim()
-    rising = sorted(points, key=lambda point: point[1])
+    sorted_points = sorted(points, key=lambda point: point[1])
     gap = 0.06 * (top - bottom)
-    heights = spread_apart([value for _, value, _ in rising], gap, bottom + gap / 2)
-    for (frames, value, k), height in zip(rising, heights, strict=True):
+    heights = spread_label_positions(
+        [value for _, value, _ in sorted_points], gap, bottom + gap / 2
+    )
+    for (frames, value, k), height in zip(sorted_points, heights, strict=True):
         is_left = frames <= math.sqrt(left * right)
         is_moved = abs(height - value) > gap / 3
         axes.annotate(
@@ -126,8 +135,8 @@ def _name_points(
         )
 
 
-def spread_apart(values: Sequence[float], gap: float, lowest: float) -> list[float]:
-    """Return rising values moved as little as will do to lie `gap` apart and above `lowest`."""
+def spread_label_positions(values: Sequence[float], gap: float, lowest: float) -> list[float]:
+    """Shift sorted label positions minimally so that they are `gap` apart and above `lowest`."""
     # Isotonic regression of value - k * gap: blocks that would overlap share their mean.
     blocks: list[tuple[float, int]] = []
     for k, value in enumerate(values):
@@ -141,18 +150,18 @@ def spread_apart(values: Sequence[float], gap: float, lowest: float) -> list[flo
     return [base + k * gap for k, base in enumerate(bases)]
 
 
-def forest_height(num_agents: int) -> float:
-    """Return the height in inches of the figure of aggregates."""
+def get_aggregates_figure_height(num_agents: int) -> float:
+    """Return the height of the aggregates figure in inches."""
     return 2 * (0.24 * num_agents + 0.75)
 
 
-def paint_forest(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
-    """Paint the aggregates of all agents with their 95 % intervals, one panel each."""
+def plot_aggregate_intervals(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
+    """Plot one panel per aggregate, showing each agent's value and 95% confidence interval."""
     shown = COMPARED[scale.name]
     panels = figure.subplots(2, len(shown) // 2, sharey=True)
     for axes, (name, title) in zip(panels.flat, shown.items(), strict=True):
         known = [(y, agent["aggregates"].get(name)) for y, agent in enumerate(agents)]
-        _intervals(axes, [(y, aggregate) for y, aggregate in known if aggregate])
+        _plot_intervals(axes, [(y, aggregate) for y, aggregate in known if aggregate])
         is_better_low = name.endswith("_gap")
         axes.set_title(title + " \N{DOWNWARDS ARROW}" * is_better_low, fontsize=9)
         axes.set_yticks(range(len(agents)), [short(agent["agent"]) for agent in agents])
@@ -164,45 +173,45 @@ def paint_forest(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
         axes.xaxis.set_major_formatter(lambda value, _: tick(value))
 
 
-def _intervals(axes: Axes, rows: Sequence[tuple[int, Mapping[str, Any]]]) -> None:
-    """Draw each row's value, and its interval where it has one, in few artists for many agents."""
-    spread = [(y, *aggregate["ci95"]) for y, aggregate in rows if aggregate["ci95"]]
-    if spread:
-        heights, lows, highs = zip(*spread, strict=True)
+def _plot_intervals(axes: Axes, rows: Sequence[tuple[int, Mapping[str, Any]]]) -> None:
+    """Plot values and confidence intervals, batching artists so that many agents stay fast."""
+    intervals = [(y, *aggregate["ci95"]) for y, aggregate in rows if aggregate["ci95"]]
+    if intervals:
+        heights, lows, highs = zip(*intervals, strict=True)
         colors = [look(y).color for y in heights]
         axes.hlines(heights, lows, highs, colors=colors, linewidth=1.8)
         for ends in (lows, highs):
             axes.scatter(ends, heights, s=81, marker="|", c=colors, linewidths=1.4)
     for marker in dict.fromkeys(look(y).marker for y, _ in rows):
-        alike = [(y, row["value"]) for y, row in rows if look(y).marker == marker]
+        points = [(y, row["value"]) for y, row in rows if look(y).marker == marker]
         axes.scatter(
-            [value for _, value in alike],
-            [y for y, _ in alike],
+            [value for _, value in points],
+            [y for y, _ in points],
             s=30,
             marker=marker,
-            c=[look(y).color for y, _ in alike],
+            c=[look(y).color for y, _ in points],
             zorder=2.5,
         )
 
 
-def improvement_height(num_agents: int) -> float:
-    """Return the height in inches of the matrix of improvements."""
+def get_improvement_figure_height(num_agents: int) -> float:
+    """Return the height of the probability of improvement heatmap in inches."""
     return max(min(0.55 * num_agents, 5.5), 0.16 * num_agents) + 1.3
 
 
-def paint_improvement(
+def plot_improvement_heatmap(
     figure: Figure,
     improvement: Sequence[Mapping[str, Any]],
     agents: Sequence[Agent],
     against: Sequence[str] | None = None,
 ) -> None:
-    """Paint P(X > Y) as a matrix, X by row and Y by column, for all Y or those of `against`.
+    """Plot P(X > Y) as a heatmap with X in rows and Y (all agents, or `against`) in columns.
 
-    Numbers stand in the cells as long as they fit; after that colors alone tell.
+    Cells are annotated if the numbers fit. Otherwise a color bar is shown.
     """
     rows = {agent["agent"]: y for y, agent in enumerate(agents)}
     columns = {name: x for x, name in enumerate(against or rows)}
-    has_numbers = len(columns) <= MAX_NUMBERED_COLUMNS
+    has_numbers = len(columns) <= MAX_ANNOTATED_COLUMNS
     grid = [[math.nan] * len(columns) for _ in rows]
     axes = figure.add_subplot()
     bare(axes)
@@ -211,10 +220,10 @@ def paint_improvement(
             y, x = rows[pair["x"]], columns[pair["y"]]
             grid[y][x] = pair["probability"]
             if has_numbers:
-                text = _probability(pair, with_interval=len(rows) <= 6)
+                text = _format_probability(pair, with_interval=len(rows) <= 6)
                 axes.text(x, y, text, ha="center", va="center", fontsize=8.5)
     axes.set_facecolor("#f2f2f2")
-    # The ends of the color map are left out: too dark for the numbers.
+    # Avoid the ends of the colormap, which are too dark for the annotations.
     image = axes.imshow(grid, cmap="RdBu", vmin=-0.4, vmax=1.4, aspect="auto")
     if not has_numbers:
         bar = figure.colorbar(image, ax=axes, format=lambda value, _: tick(value), shrink=0.5)
@@ -232,12 +241,12 @@ def paint_improvement(
         va="center" if is_long and not has_numbers else "top",
     )
     axes.set_yticks(range(len(rows)), [short(name) for name in rows])
-    axes.set_ylabel("X, by row")
-    axes.set_xlabel("Y, by column")
+    axes.set_ylabel("Agent X")
+    axes.set_xlabel("Agent Y")
 
 
-def _probability(row: Mapping[str, Any], *, with_interval: bool) -> str:
-    text = f"{100 * row['probability']:.0f} %"
+def _format_probability(row: Mapping[str, Any], *, with_interval: bool) -> str:
+    text = f"{100 * row['probability']:.0f}%"
     if with_interval and row["ci95"]:
         low, high = row["ci95"]
         text += f"\n{100 * low:.0f} to {100 * high:.0f}"

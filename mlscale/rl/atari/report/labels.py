@@ -1,7 +1,7 @@
-"""Names of agents and games where there is little room: on a terminal, in figures and tables.
+"""Short display labels for agents and games in terminal output, figures and tables.
 
-Names come from users' files, so they may hold anything and be of any length. Results and CSV
-files keep them whole.
+Names come from user files and can have any content and length. Results and CSV files keep the full
+names.
 """
 
 from __future__ import annotations
@@ -17,16 +17,22 @@ from mlscale.rl.atari.games import all_games
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-MAX_LETTERS = 22
-"""Two names beside the numbers of a comparison fit a terminal of 80 columns."""
-MAX_LISTED = 6
+MAX_LABEL_LENGTH = 22
+"""Keeps a comparison table with two agent names within an 80-column terminal."""
+MAX_LISTED_NAMES = 6
 _NAME_KEYS = ("agent", "x", "y")
+# Display wording for phrases in the stored `origin` and `protocol.choice` values.
+_STORED_PHRASE_LABELS = {
+    "played, protocol": "evaluated with protocol",
+    "episodes a seed": "episodes per seed",
+    "one training a game": "one training run per game",
+}
 
 
-def cut(name: str, limit: int = MAX_LETTERS) -> str:
-    """Return a name on one line, its middle left out where it is longer than `limit` letters.
+def truncate_name(name: str, limit: int = MAX_LABEL_LENGTH) -> str:
+    """Return a name on one line, eliding its middle if it exceeds `limit` characters.
 
-    Names of experiments often begin alike and differ at their end.
+    The end is kept because experiment names often share a prefix.
     """
     line = " ".join(visible(name).split()) or "(no name)"
     if len(line) <= limit:
@@ -35,26 +41,28 @@ def cut(name: str, limit: int = MAX_LETTERS) -> str:
     return f"{line[: limit - 1 - tail]}…{line[-tail:]}"
 
 
-def labels(names: Iterable[str]) -> dict[str, str]:
-    """Return a short label for each name; those that would be equal are numbered."""
-    found: dict[str, str] = {}
+def make_unique_labels(names: Iterable[str]) -> dict[str, str]:
+    """Map each name to a short label, numbering labels that would collide."""
+    label_by_name: dict[str, str] = {}
     taken: set[str] = set()
     for name in names:
-        label = cut(name)
-        numbered = (f"{cut(name, MAX_LETTERS - 4)} ({k})" for k in itertools.count(2))
+        label = truncate_name(name)
+        numbered = (
+            f"{truncate_name(name, MAX_LABEL_LENGTH - 4)} ({k})" for k in itertools.count(2)
+        )
         while label in taken:
             label = next(numbered)
         taken.add(label)
-        found[name] = label
-    return found
+        label_by_name[name] = label
+    return label_by_name
 
 
 def with_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the tables of a result with labels in place of agents' names.
+    """Return a copy of the result tables with agent names replaced by short labels.
 
-    An agent whose label is not its name keeps the name as `full_name`.
+    A shortened name is preserved as the agent's `full_name`.
     """
-    short = labels(agent["agent"] for agent in tables["agents"])
+    short = make_unique_labels(agent["agent"] for agent in tables["agents"])
 
     def relabel(value: Any) -> Any:
         if isinstance(value, dict):
@@ -66,50 +74,67 @@ def with_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
             return [relabel(inner) for inner in value]
         return value
 
-    found: dict[str, Any] = relabel(dict(tables))
-    for agent, original in zip(found["agents"], tables["agents"], strict=True):
+    relabeled: dict[str, Any] = relabel(dict(tables))
+    for agent, original in zip(relabeled["agents"], tables["agents"], strict=True):
         if agent["agent"] != original["agent"]:
             agent["full_name"] = original["agent"]
-    if "improvement_against" in found:
-        found["improvement_against"] = [short[name] for name in found["improvement_against"]]
-    return found
+    if "improvement_against" in relabeled:
+        relabeled["improvement_against"] = [
+            short[name] for name in relabeled["improvement_against"]
+        ]
+    return relabeled
 
 
-def legend_room(agents: Sequence[Mapping[str, Any]]) -> float:
-    """Return the inches a figure must be higher for a legend of more than two rows of names."""
+def get_extra_legend_height(agents: Sequence[Mapping[str, Any]]) -> float:
+    """Return the extra figure height, in inches, for a legend with more than two rows."""
     longest = max(len(agent["agent"]) for agent in agents)
     columns = max(1, int(WIDTH_IN / (0.56 + 0.077 * longest)))
     return 0.2 * max(0, math.ceil((len(agents) + 2) / columns) - 2)
 
 
-def listed(names: Sequence[str], joint: str = ", ") -> str:
-    """Return names for a sentence, the first few of many."""
-    shown = joint.join(cut(name) for name in names[:MAX_LISTED])
-    return shown if len(names) <= MAX_LISTED else f"{shown} and {len(names) - MAX_LISTED} more"
+def format_name_list(names: Sequence[str], separator: str = ", ") -> str:
+    """Join names for use in a message, abbreviating long lists with "and N more"."""
+    shown = separator.join(truncate_name(name) for name in names[:MAX_LISTED_NAMES])
+    return (
+        shown
+        if len(names) <= MAX_LISTED_NAMES
+        else f"{shown} and {len(names) - MAX_LISTED_NAMES} more"
+    )
+
+
+def format_origin(origin: str) -> str:
+    """Return the display text for an agent's stored `origin` value."""
+    if origin.startswith("played"):
+        for stored, label in _STORED_PHRASE_LABELS.items():
+            origin = origin.replace(stored, label)
+    return origin
 
 
 def counted_games(agents: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-    """Return which games count, by name: those that do or, of many, those that do not.
+    """Describe which games each agent's aggregates include, as {label: description}.
 
-    Agents with the same games share an entry, whose key names them where others differ.
+    Agents with the same games share an entry. If there are several entries, labels name the agents.
     """
-    alike: dict[str, list[str]] = {}
+    agents_by_games: dict[str, list[str]] = {}
     for agent in agents:
-        alike.setdefault(_counted(agent), []).append(agent["agent"])
+        agents_by_games.setdefault(_describe_agent_games(agent), []).append(agent["agent"])
     return {
-        "games counted" + ("" if len(names) == len(agents) else f", {listed(names)}"): counted
-        for counted, names in alike.items()
+        "games scored"
+        + ("" if len(names) == len(agents) else f", {format_name_list(names)}"): description
+        for description, names in agents_by_games.items()
     }
 
 
-def _counted(agent: Mapping[str, Any]) -> str:
+def _describe_agent_games(agent: Mapping[str, Any]) -> str:
     names = [row["game"] for row in agent["games"]]
     missing = [game.rom_id for game in all_games() if game.rom_id not in names]
     if not missing:
-        which = f"all {len(names)}"
+        game_list = f"all {len(names)}"
     else:
-        which = ", ".join(names) if len(names) <= len(missing) else f"all but {', '.join(missing)}"
+        game_list = (
+            ", ".join(names) if len(names) <= len(missing) else f"all except {', '.join(missing)}"
+        )
     if agent["without_record"]:
-        which += f" (no record: {', '.join(agent['without_record'])})"
+        game_list += f" (no record: {', '.join(agent['without_record'])})"
     num_records, num_humans = len(agent["record_games"]), len(agent["hns_games"])
-    return f"{num_records} for HWRNS, SABER and records, {num_humans} for HNS; {which}"
+    return f"{num_records} for HWRNS, SABER and records, {num_humans} for HNS; {game_list}"

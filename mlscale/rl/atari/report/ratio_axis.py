@@ -1,4 +1,4 @@
-"""The log axis of normalized scores that the Atari figures share: ratios, labeled in percent."""
+"""Logarithmic percent axis for normalized scores, shared by the Atari figures."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 
     from mlscale.rl.atari.measures.scales import Scale
 
-SMALLEST = 1e-5
-"""The least ratio a log axis is stretched for: 0.001 % of a record."""
+MIN_AXIS_RATIO = 1e-5
+"""Smallest normalized score that extends the log axis (0.001%)."""
 
 
 @dataclass(frozen=True, slots=True)
-class LogRange:
-    """A log axis with a strip at its left for what it cannot show.
+class LogAxisRange:
+    """Range of a log axis, with an optional strip on the left for off-scale values.
 
     Args:
-        left: Where the axis begins; less than `floor` when there is a strip.
-        floor: The decade where the scale begins: smaller values go into the strip.
-        right: Where the axis ends.
+        left: Left axis limit. Less than `floor` if there is a strip.
+        floor: Power of ten where the scale starts. Smaller values are drawn in the strip.
+        right: Right axis limit.
     """
 
     left: float
@@ -36,10 +36,10 @@ class LogRange:
     right: float
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> LogRange:
-        """Return the range that shows `values` and 1, the full mark."""
-        shown = [value for value in values if value >= SMALLEST]
-        # One decade below a value that is itself a power of ten, so that its bar has a length.
+    def from_values(cls, values: Sequence[float]) -> LogAxisRange:
+        """Return the axis range that covers `values` and the 100% reference line."""
+        shown = [value for value in values if value >= MIN_AXIS_RATIO]
+        # Start a decade below an exact power of ten, so that its bar has nonzero length.
         floor = 10.0 ** (math.ceil(math.log10(min([*shown, 0.5])) - 1e-9) - 1)
         right = max([*shown, 1.0]) * 1.5
         has_strip = any(value < floor for value in values)
@@ -48,37 +48,37 @@ class LogRange:
 
     @property
     def has_strip(self) -> bool:
-        """Whether there is a strip."""
+        """Whether the axis has a strip for off-scale values."""
         return self.left < self.floor
 
     @property
-    def strip(self) -> float:
-        """The middle of the strip."""
+    def strip_center(self) -> float:
+        """The x coordinate of the center of the off-scale strip."""
         return math.sqrt(self.left * self.floor)
 
-    def place(self, value: float) -> float:
-        """Return where a value is drawn: itself, or in the strip."""
-        return value if value >= self.floor else self.strip
+    def get_position(self, value: float) -> float:
+        """Return the x coordinate of a value, which is the strip's center if it is off-scale."""
+        return value if value >= self.floor else self.strip_center
 
 
-def axis_label(scale: Scale) -> str:
-    """Return what a log axis of normalized scores is called."""
+def format_score_axis_label(scale: Scale) -> str:
+    """Return the axis label for a normalized score on a log scale."""
     return f"{scale.title}, % of the {scale.full} (log scale)"
 
 
-def full_line(axes: Axes, scale: Scale) -> Any:
-    """Draw 100 %, the record or the human, and return its line of the legend."""
+def draw_reference_line(axes: Axes, scale: Scale) -> Any:
+    """Draw the 100% line (world record or average human) and return its legend handle."""
     from matplotlib.lines import Line2D
 
     axes.axvline(1.0, color=INK, linewidth=1.2, zorder=1.5, gid="full")
     return Line2D([], [], color=INK, linewidth=1.2, label=scale.full)
 
 
-def percent_decades(axes: Axes, span: LogRange) -> None:
-    """Label powers of ten as percent, no more of them than fit."""
+def set_log_percent_ticks(axes: Axes, span: LogAxisRange) -> None:
+    """Label a log axis at powers of ten in percent, skipping ticks that do not fit."""
     first, last = round(math.log10(span.floor)), math.floor(math.log10(span.right))
     step = math.ceil((last - first + 1) / 7)
-    # Counted from 100 %, so that it always has a label.
+    # Anchor the ticks at 100%, so that it is always labeled.
     exponents = [e for e in range(first, last + 1) if e % step == 0]
     axes.set_xticks([10.0**e for e in exponents], [tick(10.0**e) for e in exponents])
     minor = itertools.product(range(first, last + 1), range(2, 10))

@@ -1,6 +1,6 @@
-"""The tables of the Atari studies: for the report, and as CSV, Markdown and LaTeX.
+"""Build the Atari score tables for the report, the terminal and CSV, Markdown and LaTeX export.
 
-Ratios stay ratios in CSV; what people read is in percent.
+CSV files store normalized scores as ratios. All other tables show percent.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.exports import Table
 from mlscale.core.report.numbers import fixed, interval
 from mlscale.core.safe_text import visible
-from mlscale.rl.atari.report.labels import cut
+from mlscale.rl.atari.report.labels import format_origin, truncate_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 Agent: TypeAlias = Mapping[str, Any]
 Row: TypeAlias = Mapping[str, Any]
 
-STATISTICS = {"mean": "mean", "median": "median", "iqm": "IQM", "gap": "optimality gap"}
-SPECIAL = {
-    "hwrns_clipped_mean": "mean HWRNS capped at 100 %",
+STATISTIC_TITLES = {"mean": "mean", "median": "median", "iqm": "IQM", "gap": "optimality gap"}
+SPECIAL_AGGREGATE_TITLES = {
+    "hwrns_clipped_mean": "mean HWRNS capped at 100%",
     "records_broken": "world records broken",
-    "atari57_median_predicted": "median HNS of 57 games, predicted",
+    "atari57_median_predicted": "predicted Atari-57 median HNS",
 }
 COMPARED = {
     "hwrns": {
@@ -53,32 +53,32 @@ COMPARED = {
         "hns_gap": "optimality gap",
     },
 }
-"""By scale, the aggregates that agents are compared by, and what they are called side by side."""
-PER_FRAMES = 1_000_000
+"""The aggregates used to compare agents on each scale, with their column titles."""
+FRAMES_PER_MILLION = 1_000_000
 _TITLES = {"score": "score", "hns": "HNS %", "hwrns": "HWRNS %", "saber": "SABER %"}
 
 
-def aggregate_title(name: str) -> str:
-    """Return an aggregate's name in words: `hwrns_iqm` gives "IQM HWRNS"."""
-    if name in SPECIAL:
-        return SPECIAL[name]
+def format_aggregate_title(name: str) -> str:
+    """Return the display title of an aggregate key, e.g. "IQM HWRNS" for `hwrns_iqm`."""
+    if name in SPECIAL_AGGREGATE_TITLES:
+        return SPECIAL_AGGREGATE_TITLES[name]
     family, _, statistic = name.partition("_")
-    return f"{STATISTICS[statistic]} {family.upper()}"
+    return f"{STATISTIC_TITLES[statistic]} {family.upper()}"
 
 
-def is_count(name: str) -> bool:
-    """Say whether an aggregate counts games; the others are ratios, read as percent."""
+def is_count_aggregate(name: str) -> bool:
+    """Return whether an aggregate is a number of games rather than a normalized score."""
     return name == "records_broken"
 
 
-def games_counted(agent: Agent, name: str) -> int:
-    """Return how many games an aggregate is taken over."""
+def count_aggregate_games(agent: Agent, name: str) -> int:
+    """Return the number of games included in one of an agent's aggregates."""
     by_human = name.startswith(("hns", "chns", "atari57"))
     return len(agent["hns_games"] if by_human else agent["record_games"])
 
 
 def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
-    """Return one row per game and agent; a terminal shows scores on `scale` alone."""
+    """Build a table with one row per game and agent. The terminal shows only `scale`'s columns."""
 
     def short(title: str, *scales: str) -> str:
         return title if scale.name in scales else ""
@@ -88,21 +88,21 @@ def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
         Column("Agent"),
         Column("Score", "number", 1, short="score"),
         Column(
-            "HNS, %",
+            "HNS (%)",
             "percent",
             help="(score - random) / (human - random)",
-            short=short("HNS, %", "hns"),
+            short=short("HNS (%)", "hns"),
         ),
-        Column("HNS: 95 %", short=short("95 %", "hns")),
+        Column("HNS 95% CI", short=short("95% CI", "hns")),
         Column(
-            "HWRNS, %",
+            "HWRNS (%)",
             "percent",
             help="(score - random) / (record - random)",
-            short=short("HWRNS, %", "hwrns"),
+            short=short("HWRNS (%)", "hwrns"),
         ),
-        Column("HWRNS: 95 %", short=short("95 %", "hwrns")),
+        Column("HWRNS 95% CI", short=short("95% CI", "hwrns")),
         Column(
-            "SABER, %", "percent", help="HWRNS clipped at 200 %", short=short("SABER, %", "saber")
+            "SABER (%)", "percent", help="HWRNS capped at 200%", short=short("SABER (%)", "saber")
         ),
         Column("Record", "number", 1, short=short("record", "hwrns", "saber")),
         Column("Record broken", "yes_no"),
@@ -111,11 +111,11 @@ def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
         Column("Seeds", "number", 0),
         Column("Episodes", "number", 0),
         Column("Frames", "number", 0),
-        Column("Episodes ended by"),
+        Column("Episode end reasons"),
     )
-    return _table(
-        "Scores in game points, means over seeds; 100 % is the average human (HNS) or the "
-        "human world record (HWRNS, SABER)",
+    return _build_table(
+        "Raw scores averaged over seeds. 100% is the average human (HNS) or the human world "
+        "record (HWRNS, SABER)",
         columns,
         [
             (
@@ -123,9 +123,9 @@ def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
                 agent["agent"] if len(agents) > 1 else None,
                 row["score"],
                 row["hns"],
-                _interval(row.get("hns_ci95"), 1, 100),
+                _format_interval(row.get("hns_ci95"), 1, 100),
                 row["hwrns"],
-                _interval(row.get("hwrns_ci95"), 1, 100),
+                _format_interval(row.get("hwrns_ci95"), 1, 100),
                 row["saber"],
                 row["record"],
                 row["record_broken"],
@@ -134,7 +134,7 @@ def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
                 row["seeds"],
                 row.get("episodes"),
                 row.get("frames"),
-                _ends(row),
+                _format_end_reasons(row),
             )
             for agent in agents
             for row in agent["games"]
@@ -142,10 +142,10 @@ def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
     )
 
 
-def _table(
+def _build_table(
     caption: str, columns: Sequence[Column], rows: Sequence[tuple[Cell, ...]]
 ) -> SortableTable:
-    """Return a table without the columns that have nothing in any row."""
+    """Build a sortable table, dropping columns that are empty in every row."""
     kept = [k for k in range(len(columns)) if not rows or any(row[k] is not None for row in rows)]
     return SortableTable(
         caption=caption,
@@ -154,17 +154,17 @@ def _table(
     )
 
 
-def _interval(ends: Sequence[float] | None, digits: int, factor: int = 1) -> str | None:
+def _format_interval(ends: Sequence[float] | None, digits: int, factor: int = 1) -> str | None:
     return interval(ends, lambda end: fixed(factor * end, digits)) or None
 
 
-def _ends(row: Row) -> str | None:
+def _format_end_reasons(row: Row) -> str | None:
     ends = row.get("ends")
     return ", ".join(f"{end} {count}" for end, count in ends.items()) if ends else None
 
 
 def agents_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
-    """Return one row per agent: records broken, training, learning efficiency on a scale."""
+    """Build a table of each agent's records broken, training budget and learning efficiency."""
     has_full_names = any("full_name" in agent for agent in agents)
 
     def cells(agent: Agent) -> tuple[Cell, ...]:
@@ -173,49 +173,52 @@ def agents_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
         return (
             agent["agent"],
             broken["value"],
-            _interval(broken["ci95"], 0),
+            _format_interval(broken["ci95"], 0),
             len(agent["record_games"]),
-            frames / PER_FRAMES if frames else None,
+            frames / FRAMES_PER_MILLION if frames else None,
             agent["game_days"],
-            *(_scaled(efficiency.get(f"{scale.name}_{name}")) for name in ("mean", "median")),
-            visible(agent["origin"]),
-            cut(agent.get("full_name", agent["agent"]), 80) if has_full_names else None,
+            *(
+                _per_million_frames(efficiency.get(f"{scale.name}_{name}"))
+                for name in ("mean", "median")
+            ),
+            visible(format_origin(agent["origin"])),
+            truncate_name(agent.get("full_name", agent["agent"]), 80) if has_full_names else None,
         )
 
-    per_frames = f"{scale.title}, % per 1M frames"
-    return _table(
-        "Agents. Learning efficiency is the aggregate divided by training frames",
+    per_frames = f"{scale.title} per 1M frames (%)"
+    return _build_table(
+        "Agents. Learning efficiency is the aggregate score divided by the training frames",
         (
             Column("Agent", short="agent"),
-            Column(aggregate_title("records_broken"), "number", 0, short="records broken"),
-            Column("records broken: 95 %", short="95 %"),
-            Column("games with a record", "number", 0, short="of"),
-            Column("training frames, M", "number", 1, short="frames, M"),
-            Column("game time, days", "number", 1, "frames at 60 a second", "game days"),
-            Column(f"mean {per_frames}", "percent", 5, short=f"{scale.title} per 1M, %"),
-            Column(f"median {per_frames}", "percent", 5),
-            Column("scores from"),
-            Column("name in full", "long"),
+            Column("World records broken", "number", 0, short="records broken"),
+            Column("Records broken 95% CI", short="95% CI"),
+            Column("Games with a record", "number", 0, short="games"),
+            Column("Training frames (M)", "number", 1, short="frames (M)"),
+            Column("Game time (days)", "number", 1, "at 60 frames per second", "game days"),
+            Column(f"Mean {per_frames}", "percent", 5, short=f"{scale.title} % per 1M"),
+            Column(f"Median {per_frames}", "percent", 5),
+            Column("Source"),
+            Column("Full name", "long"),
         ),
         [cells(agent) for agent in agents],
     )
 
 
-def _scaled(per_frame: float | None) -> float | None:
-    return None if per_frame is None else per_frame * PER_FRAMES
+def _per_million_frames(per_frame: float | None) -> float | None:
+    return None if per_frame is None else per_frame * FRAMES_PER_MILLION
 
 
 def compared_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
-    """Return one row per agent with the aggregates by which agents are compared on a scale."""
+    """Build a table with one row per agent and one column per aggregate of a scale."""
     titles = COMPARED[scale.name]
 
     def short(title: str) -> str:
         return title.removesuffix(f" {scale.title}").removeprefix("optimality ")
 
-    return _table(
-        f"{scale.title} over games in percent; 100 % is the {scale.full}",
+    return _build_table(
+        f"{scale.title} aggregated over games, in percent. 100% is the {scale.full}",
         (
-            Column("Agent", short=f"{scale.title}, %"),
+            Column("Agent", short=f"{scale.title} (%)"),
             *(Column(title, "percent", short=short(title)) for title in titles.values()),
         ),
         [
@@ -228,33 +231,31 @@ def compared_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
 def aggregates_table(
     agents: Sequence[Agent], names: Collection[str] | None = None
 ) -> SortableTable:
-    """Return one row per aggregate and agent, with its interval; counts apart from ratios.
+    """Build a table with one row per normalized aggregate and agent, including its 95% CI.
 
-    Args:
-        agents: One or more.
-        names: The aggregates wanted; all when None.
+    `names` selects aggregates (default: all). Game counts such as records broken are excluded.
     """
     known = dict.fromkeys(name for agent in agents for name in agent["aggregates"])
-    return _table(
-        "Every aggregate over games, with its 95 % interval where there are enough seeds",
+    return _build_table(
+        "All aggregates over games, with 95% confidence intervals if there are enough seeds",
         (
             Column("Aggregate", short="aggregate"),
             Column("Agent", short="agent"),
-            Column("value, %", "percent", short="value, %"),
-            Column("from, %", "percent", short="95 % from"),
-            Column("to, %", "percent", short="95 % to"),
-            Column("games", "number", 0),
+            Column("Value (%)", "percent", short="value (%)"),
+            Column("95% CI lower (%)", "percent", short="95% CI low"),
+            Column("95% CI upper (%)", "percent", short="95% CI high"),
+            Column("Games", "number", 0),
         ),
         [
             (
-                aggregate_title(name),
+                format_aggregate_title(name),
                 agent["agent"] if len(agents) > 1 else None,
                 aggregate["value"],
                 *(aggregate["ci95"] or (None, None)),
-                games_counted(agent, name),
+                count_aggregate_games(agent, name),
             )
             for name in known
-            if not is_count(name) and (names is None or name in names)
+            if not is_count_aggregate(name) and (names is None or name in names)
             for agent in agents
             if (aggregate := agent["aggregates"].get(name))
         ],
@@ -262,20 +263,16 @@ def aggregates_table(
 
 
 def improvement_table(pairs: Sequence[Row]) -> SortableTable:
-    """Return one row per pair of agents: how likely the first does better than the second.
-
-    Args:
-        pairs: As in the table `improvement`.
-    """
+    """Build a table of P(X > Y) for each agent pair in the `improvement` result table."""
     title = "P(X > Y)"
-    return _table(
-        "Probability of improvement, with its 95 % interval where there are enough seeds",
+    return _build_table(
+        "Probability of improvement, with 95% confidence intervals if there are enough seeds",
         (
             Column("X", short="X"),
             Column("Y", short="Y"),
-            Column("games", "number", 0, short="games"),
+            Column("Games", "number", 0, short="games"),
             Column(title, "number", 3, short=title),
-            Column("95 %", short="95 %"),
+            Column("95% CI", short="95% CI"),
         ),
         [
             (
@@ -283,15 +280,15 @@ def improvement_table(pairs: Sequence[Row]) -> SortableTable:
                 pair["y"],
                 pair["num_games"],
                 pair["probability"],
-                _interval(pair["ci95"], 3),
+                _format_interval(pair["ci95"], 3),
             )
             for pair in pairs
         ],
     )
 
 
-def aggregates_data(agents: Sequence[Agent]) -> Table:
-    """Return every aggregate of every agent, ratios as ratios, for `aggregates.csv`."""
+def build_aggregates_csv_table(agents: Sequence[Agent]) -> Table:
+    """Build the `aggregates.csv` table of every agent's aggregates, as ratios."""
     return Table.from_records(
         [
             {
@@ -300,7 +297,7 @@ def aggregates_data(agents: Sequence[Agent]) -> Table:
                 "value": aggregate["value"],
                 "ci95_low": (aggregate["ci95"] or (None, None))[0],
                 "ci95_high": (aggregate["ci95"] or (None, None))[1],
-                "games": games_counted(agent, name),
+                "games": count_aggregate_games(agent, name),
             }
             for agent in agents
             for name, aggregate in agent["aggregates"].items()
@@ -308,33 +305,33 @@ def aggregates_data(agents: Sequence[Agent]) -> Table:
     )
 
 
-def games_data(agents: Sequence[Agent]) -> Table:
-    """Return one row per agent and game, ratios as ratios: `mlscale atari score` reads it too."""
-    measures = ("score", "random", "human", "record", "hns", "chns", "hwrns", "saber")
+def build_games_csv_table(agents: Sequence[Agent]) -> Table:
+    """Build the `games.csv` table (one row per agent and game), which `atari score` can read."""
+    metric_keys = ("score", "random", "human", "record", "hns", "chns", "hwrns", "saber")
     return Table.from_records(
         [
             {"agent": agent["agent"], "game": row["game"], "num_runs": row["seeds"]}
-            | {measure: row[measure] for measure in measures}
-            | {"record_broken": _yes_or_no(row["record_broken"])}
+            | {metric: row[metric] for metric in metric_keys}
+            | {"record_broken": _format_yes_no(row["record_broken"])}
             for agent in agents
             for row in agent["games"]
         ]
     )
 
 
-def games_print(agents: Sequence[Agent], scale: Scale) -> Table:
-    """Return one row per game, ratios in percent, for print; aggregates in the footer.
+def build_publication_table(agents: Sequence[Agent], scale: Scale) -> Table:
+    """Build the Markdown and LaTeX table: one row per game in percent, aggregates in the footer.
 
-    One agent has room for HNS and HWRNS; of several the scale alone is shown.
+    A single agent is shown with both HNS and HWRNS. Several agents are shown on `scale` only.
     """
     chosen = {"hns", "hwrns", scale.name} if len(agents) == 1 else {scale.name}
-    measures = [name for name in _TITLES if name == "score" or name in chosen]
+    metric_keys = [name for name in _TITLES if name == "score" or name in chosen]
 
-    def header(agent: Agent, measure: str) -> str:
-        name = _TITLES[measure]
+    def header(agent: Agent, metric: str) -> str:
+        name = _TITLES[metric]
         return f"{agent['agent']} {name}" if len(agents) > 1 else name
 
-    # A row a game
+    # One row per game
     records: dict[str, dict[str, Cell]] = {}
     for agent in agents:
         for row in agent["games"]:
@@ -342,21 +339,21 @@ def games_print(agents: Sequence[Agent], scale: Scale) -> Table:
                 row["game"],
                 {"game": row["name"], **{key: row[key] for key in ("random", "human", "record")}},
             )
-            for measure in measures:
-                record[header(agent, measure)] = _in_percent(row[measure], measure)
+            for metric in metric_keys:
+                record[header(agent, metric)] = _to_percent(row[metric], metric)
 
-    # The aggregates below
+    # Aggregates go in the footer
     footer = [
         {"game": title}
         | {
-            header(agent, measure): 100 * agent["aggregates"][f"{measure}_{name}"]["value"]
+            header(agent, metric): 100 * agent["aggregates"][f"{metric}_{name}"]["value"]
             for agent in agents
-            for measure in measures
-            if f"{measure}_{name}" in agent["aggregates"]
+            for metric in metric_keys
+            if f"{metric}_{name}" in agent["aggregates"]
         }
-        for name, title in STATISTICS.items()
+        for name, title in STATISTIC_TITLES.items()
     ]
-    if "hwrns" in measures:
+    if "hwrns" in metric_keys:
         broken: dict[str, Cell] = {"game": "records broken (games)"} | {
             header(agent, "hwrns"): int(agent["aggregates"]["records_broken"]["value"])
             for agent in agents
@@ -366,9 +363,9 @@ def games_print(agents: Sequence[Agent], scale: Scale) -> Table:
     return Table.from_records(list(records.values()), footer)
 
 
-def _in_percent(value: float | None, measure: str) -> float | None:
-    return value if value is None or measure == "score" else 100 * value
+def _to_percent(value: float | None, metric: str) -> float | None:
+    return value if value is None or metric == "score" else 100 * value
 
 
-def _yes_or_no(broken: bool | None) -> str | None:
+def _format_yes_no(broken: bool | None) -> str | None:
     return None if broken is None else "yes" if broken else "no"

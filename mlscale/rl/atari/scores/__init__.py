@@ -1,1 +1,1 @@
-"""Score tables of all kinds, read as runs of agents."""
+"""Read score tables and training logs in many formats as per-agent runs."""

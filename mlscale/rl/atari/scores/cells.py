@@ -1,4 +1,4 @@
-"""The cells of score tables: games, game points, seeds and training steps, however written."""
+"""Parse the cells of score tables: games, raw scores, seeds and training steps."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any
 
 from mlscale.core.data.numbers import is_missing, is_number
 from mlscale.core.data.tables import Table
-from mlscale.rl.atari.games import all_games, find_game, is_game, is_other_game
+from mlscale.rl.atari.games import all_games, find_game, is_game, is_non_benchmark_game
 from mlscale.rl.atari.scores.rollover import RolloverCheck
 from mlscale.rl.atari.scores.vocabulary import clean_name
 
-UNKNOWN = -1
-"""Training frames where a table does not say."""
-FRAMES_PER = {"frames": 1, "steps": 4, "iteration": 1_000_000}
-"""An agent's step is four frames; an iteration of Dopamine and of DQN Zoo a million."""
-MAX_SCORE = 1e15  # sums of scores this size lose no points of a real game
+UNKNOWN_FRAMES = -1
+"""Placeholder for training frames that a table does not specify."""
+FRAMES_PER_UNIT = {"frames": 1, "steps": 4, "iteration": 1_000_000}
+"""An agent step is four frames. A Dopamine or DQN Zoo iteration is one million frames."""
+MAX_ABS_SCORE = 1e15  # keeps float64 sums exact for any realistic score
 _SUMMARY = re.compile(
     r"(mean|median|iqm|average|avg|total|sum|std|optimality|superhuman|#|no\.|number|games?\b).*",
     re.IGNORECASE,
@@ -28,14 +28,14 @@ _COUNT = re.compile(r"([\d.]+)\s*([kmb])", re.IGNORECASE)
 
 
 @dataclass(slots=True)
-class Cells:
-    """Reads the cells of a table, and keeps count of what it leaves out.
+class CellParser:
+    """Parses the cells of a score table and counts the rows that it skips.
 
     Args:
-        table: The table.
-        skipped: Names in the game column that are none of the 57 games.
-        num_missing: Rows without a score.
-        rollovers: Scores that look like a counter rollover.
+        table: The table being read.
+        skipped: Names in the game column that are not among the 57 benchmark games.
+        num_missing: Number of rows without a score.
+        rollovers: Collects scores that look like a counter rollover.
     """
 
     table: Table
@@ -44,15 +44,15 @@ class Cells:
     rollovers: RolloverCheck = field(default_factory=RolloverCheck)
     _games: dict[str, int | None] = field(default_factory=dict)
 
-    def game(self, cell: Any, line: int) -> int | None:
-        """Return a game's place in `all_games()`; None for sums over games and for other ones.
+    def parse_game(self, cell: Any, line: int) -> int | None:
+        """Parse a game cell to an index into `all_games()`. None for summary rows and other games.
 
         Raises:
-            UserError: There is none, or it is likely mistyped.
+            UserError: The cell is blank or looks like a misspelled game.
         """
         name = "" if cell is None else str(cell).strip()
         if name not in self._games:
-            self._games[name] = self._place(clean_name(name), line)
+            self._games[name] = self._find_game_index(clean_name(name), line)
         if self._games[name] is None:
             self.skipped[name] += 1
         return self._games[name]
@@ -65,61 +65,63 @@ class Cells:
                 env_ids.setdefault(game, []).append(clean_name(name))
         return env_ids
 
-    def _place(self, name: str, line: int) -> int | None:
+    def _find_game_index(self, name: str, line: int) -> int | None:
         if not name:
-            raise self.table.error("blank game", "write the game's name", line=line)
-        if not is_game(name) and (_SUMMARY.fullmatch(name) or _is_other(name)):
+            raise self.table.error("blank game", "fill in the game name", line=line)
+        if not is_game(name) and (_SUMMARY.fullmatch(name) or _is_other_environment(name)):
             return None
         with self.table.errors_at(line):
             rom_id = find_game(name).rom_id
-        return next(place for place, game in enumerate(all_games()) if game.rom_id == rom_id)
+        return next(index for index, game in enumerate(all_games()) if game.rom_id == rom_id)
 
-    def score(self, cell: Any, line: int) -> float | None:
-        """Return game points, None where there are none; what stands after a ± is left out."""
+    def parse_score(self, cell: Any, line: int) -> float | None:
+        """Parse a raw score, ignoring any "± error" suffix. Returns None for an empty cell."""
         if isinstance(cell, str):
             cell = _SPREAD.sub("", cell)
         value = self.table.number(cell, "score", line)
         if value is None:
             return None
-        if not -MAX_SCORE <= value <= MAX_SCORE:
-            cause = "is not finite" if abs(value) == float("inf") else "is larger than any game's"
-            raise self.table.error(f"score {cell!r} {cause}", "is it game points?", line=line)
+        if not -MAX_ABS_SCORE <= value <= MAX_ABS_SCORE:
+            cause = "is not finite" if abs(value) == float("inf") else "is implausibly large"
+            raise self.table.error(
+                f"score {cell!r} {cause}", "expected a raw game score", line=line
+            )
         return value
 
-    def whole(self, what: str, cell: Any, line: int) -> int:
-        """Return a seed or an episode."""
-        value = self.table.number(cell, what, line)
+    def parse_int(self, column: str, cell: Any, line: int) -> int:
+        """Parse an integer cell, such as a seed or an episode index."""
+        value = self.table.number(cell, column, line)
         if value is None or not value.is_integer() or abs(value) >= 2**53:
             raise self.table.error(
-                f"{what} {cell!r} is not a whole number" if value is not None else f"blank {what}",
-                f"write a whole number, or drop the {what} column",
+                f"{column} {cell!r} is not an integer" if value is not None else f"blank {column}",
+                f"use an integer, or remove the {column} column",
                 line=line,
             )
         return int(value)
 
-    def frames(self, unit: str, cell: Any, line: int) -> int:
-        """Return training frames, `UNKNOWN` where none are given; `10M` is ten million.
+    def parse_frames(self, unit: str, cell: Any, line: int) -> int:
+        """Parse a training step cell, e.g. `10M`, to frames, or `UNKNOWN_FRAMES` if empty.
 
-        The first iteration, which is number 0, ends after a million frames.
+        Iterations are zero-based, so iteration 0 ends after one million frames.
         """
         short = _COUNT.fullmatch(cell.strip()) if isinstance(cell, str) else None
         if short:
             cell = float(short[1]) * {"k": 1e3, "m": 1e6, "b": 1e9}[short[2].lower()]
         value = self.table.number(cell, unit, line)
         if value is None:
-            return UNKNOWN
+            return UNKNOWN_FRAMES
         if not 0 <= value < 2**50:
-            raise self.table.error(f"{unit} {cell!r} is not a count", line=line)
-        return round((value + (unit == "iteration")) * FRAMES_PER[unit])
+            raise self.table.error(f"{unit} {cell!r} is not a valid non-negative count", line=line)
+        return round((value + (unit == "iteration")) * FRAMES_PER_UNIT[unit])
 
 
-def _is_other(name: str) -> bool:
-    """Say whether a name is that of another environment, not of a game mistyped."""
+def _is_other_environment(name: str) -> bool:
+    """Return whether a name is a non-benchmark environment rather than a misspelled game."""
     is_atari = "NoFrameskip" in name or name.startswith("ALE/")
-    return is_other_game(name) or (_OTHER_ENV.fullmatch(name) is not None and not is_atari)
+    return is_non_benchmark_game(name) or (_OTHER_ENV.fullmatch(name) is not None and not is_atari)
 
 
-def has_numbers(table: Table, column: list[Any]) -> bool:
-    """Say whether a column may hold scores: it has a number, or nothing at all."""
+def is_numeric_column(table: Table, column: list[Any]) -> bool:
+    """Return whether a column could hold scores, i.e. it contains a number or is empty."""
     cells = [cell for cell in column if not is_missing(cell)]
     return not cells or any(is_number(_SPREAD.sub("", str(cell)), table.decimal) for cell in cells)

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.header import fold
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import is_game
-from mlscale.rl.atari.scores.cells import has_numbers
+from mlscale.rl.atari.scores.cells import is_numeric_column
 from mlscale.rl.atari.scores.vocabulary import (
-    BOOKKEEPING,
-    HYPERPARAMETERS,
-    MEASUREMENTS,
-    NORMALIZED,
-    PROGRESS,
-    SCORES,
-    STATISTICS,
+    BOOKKEEPING_WORDS,
+    HYPERPARAMETER_WORDS,
+    MEASUREMENT_WORDS,
+    NORMALIZED_SCORE_PATTERN,
+    SCORE_WORDS,
+    STATISTIC_WORDS,
+    TRAINING_PROGRESS_WORDS,
     split_words,
 )
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.tables import Table
 
-COLUMNS: dict[str, tuple[str, ...]] = {
+COLUMN_NAMES_BY_ROLE: dict[str, tuple[str, ...]] = {
     "agent": ("agent", "algorithm", "algo", "method", "model", "exp_name", "agent_name"),
     "game": (
         "game", "game_name", "env", "env_id", "env_name", "environment", "environment_name", "rom",
@@ -50,8 +50,13 @@ COLUMNS: dict[str, tuple[str, ...]] = {
     "episode": ("episode", "episode_id", "ep"),
 }  # fmt: skip
 """Column names by role, in order of preference."""
-KNOWN = (*(name for names in COLUMNS.values() for name in names), "r", "l", "t")
-SAMPLE_ROWS = 100
+KNOWN_COLUMN_NAMES = (
+    *(name for names in COLUMN_NAMES_BY_ROLE.values() for name in names),
+    "r",
+    "l",
+    "t",
+)
+NUM_SAMPLE_ROWS = 100
 
 
 class NoScoresError(UserError):
@@ -62,13 +67,20 @@ class NoScoresError(UserError):
 def is_score_name(name: str) -> bool:
     """Return whether a column or scalar tag is named like a raw game score."""
     words = split_words(name)
-    is_other = words & (STATISTICS | {"loss", "losses"}) or NORMALIZED.fullmatch(name)
-    return fold(name) in map(fold, COLUMNS["score"]) or bool(words & SCORES and not is_other)
+    is_other = words & (STATISTIC_WORDS | {"loss", "losses"}) or NORMALIZED_SCORE_PATTERN.fullmatch(
+        name
+    )
+    return fold(name) in map(fold, COLUMN_NAMES_BY_ROLE["score"]) or bool(
+        words & SCORE_WORDS and not is_other
+    )
 
 
-def is_auxiliary(name: str) -> bool:
+def is_auxiliary_column(name: str) -> bool:
     """Return whether a column is named like a measurement or a setting, not like an agent."""
-    return bool(split_words(name) & (MEASUREMENTS | BOOKKEEPING | HYPERPARAMETERS | PROGRESS))
+    return bool(
+        split_words(name)
+        & (MEASUREMENT_WORDS | BOOKKEEPING_WORDS | HYPERPARAMETER_WORDS | TRAINING_PROGRESS_WORDS)
+    )
 
 
 def get_score_kind(name: str) -> str | None:
@@ -94,7 +106,7 @@ def choose_metric(source: str, names: Sequence[str], score_column: str) -> str:
     by_folded = {fold(name): name for name in names}
     if score_column in names:
         return score_column
-    for wanted in [score_column] if score_column else COLUMNS["score"]:
+    for wanted in [score_column] if score_column else COLUMN_NAMES_BY_ROLE["score"]:
         if fold(wanted) in by_folded and (score_column or wanted != "value"):
             return by_folded[fold(wanted)]
     candidates = [] if score_column else [name for name in names if is_score_name(name)]
@@ -109,23 +121,23 @@ def choose_metric(source: str, names: Sequence[str], score_column: str) -> str:
 
 def find_numeric_columns(table: Table, indices: Sequence[int]) -> list[int]:
     """Return those of the given columns that are named and can hold scores."""
-    rows = [row for _, row in itertools.islice(table.rows(), SAMPLE_ROWS)]
+    rows = [row for _, row in itertools.islice(table.rows(), NUM_SAMPLE_ROWS)]
     return [
         index
         for index in indices
-        if table.names[index] and has_numbers(table, [row[index] for row in rows])
+        if table.names[index] and is_numeric_column(table, [row[index] for row in rows])
     ]
 
 
-def find_roles(table: Table, score_column: str) -> dict[str, int]:
-    """Return the column index of each role in `COLUMNS`. Wide tables have no "score".
+def find_column_roles(table: Table, score_column: str) -> dict[str, int]:
+    """Return the column index of each role in `COLUMN_NAMES_BY_ROLE`. Wide tables have no "score".
 
     Raises:
         UserError: `score_column` is missing, or the score column is ambiguous.
     """
-    roles = table.places(COLUMNS)
+    roles = table.places(COLUMN_NAMES_BY_ROLE)
     if "game" not in roles and not table.names[0]:
-        first_cells = (str(row[0]) for _, row in itertools.islice(table.rows(), SAMPLE_ROWS))
+        first_cells = (str(row[0]) for _, row in itertools.islice(table.rows(), NUM_SAMPLE_ROWS))
         if any(map(is_game, first_cells)):
             roles["game"] = 0
     if score_column:
@@ -133,8 +145,8 @@ def find_roles(table: Table, score_column: str) -> dict[str, int]:
         if score_column in table.names:
             index = table.names.index(score_column)
         if index is None:
-            found = ", ".join(filter(None, table.names))
-            raise table.error(f"--score-column {score_column!r} not found", f"columns: {found}")
+            available = ", ".join(filter(None, table.names))
+            raise table.error(f"--score-column {score_column!r} not found", f"columns: {available}")
         return {role: other for role, other in roles.items() if other != index} | {"score": index}
     if "score" not in roles and not any(map(is_game, table.names)):
         index = _infer_score_column(table, roles)
@@ -147,17 +159,20 @@ def _infer_score_column(table: Table, roles: dict[str, int]) -> int | None:
     """Return the score column of a long table; None if the columns may be agents instead."""
     unused = [index for index in range(len(table.names)) if index not in roles.values()]
     numeric = {index: table.names[index] for index in find_numeric_columns(table, unused)}
-    normalized = [name for name in numeric.values() if NORMALIZED.fullmatch(name)]
+    normalized = [name for name in numeric.values() if NORMALIZED_SCORE_PATTERN.fullmatch(name)]
     candidates = [index for index, name in numeric.items() if is_score_name(name)]
-    agents = [name for name in numeric.values() if not is_auxiliary(name)]
+    agents = [name for name in numeric.values() if not is_auxiliary_column(name)]
     agents = [name for name in agents if name not in normalized]
     can_be_wide = "game" in roles and "agent" not in roles
     if len(candidates) == 1 and not (can_be_wide and (agents or len(numeric) == 1)):
         return candidates[0]
     if normalized and not candidates and not agents:
-        raise table.error(f"column {normalized[0]!r} is already normalized", "give the raw scores")
+        raise table.error(
+            f"column {normalized[0]!r} is already normalized", "pass raw scores instead"
+        )
     are_metrics = all(
-        split_words(numeric[index]) <= MEASUREMENTS | {"eval", "train", "test", "final", "last"}
+        split_words(numeric[index])
+        <= MEASUREMENT_WORDS | {"eval", "train", "test", "final", "last"}
         for index in candidates
     )
     if len(candidates) > 1 and (not can_be_wide or (normalized and are_metrics)):

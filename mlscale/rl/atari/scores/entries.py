@@ -10,8 +10,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-class Entry(NamedTuple):
-    """One score.
+class ScoreEntry(NamedTuple):
+    """One raw score read from a score table or training log.
 
     Attributes:
         line: Line or row number in the file.
@@ -37,8 +37,8 @@ class Entry(NamedTuple):
 
 
 @dataclass(slots=True)
-class Form:
-    """How to read the scores of a table.
+class TableLayout:
+    """The layout of a score table, and how to iterate over its scores.
 
     Attributes:
         entries: Yields every score; can be called repeatedly.
@@ -50,7 +50,7 @@ class Form:
         notes: Assumptions to report to the user.
     """
 
-    entries: Callable[[], Iterator[Entry]]
+    entries: Callable[[], Iterator[ScoreEntry]]
     long: dict[str, int] | None = None
     unused: tuple[int, ...] = ()
     has_seeds: bool = False

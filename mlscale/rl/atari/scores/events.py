@@ -46,7 +46,7 @@ def read_events(files: Sequence[Path]) -> EventLog:
     """
     if importlib.util.find_spec("tensorboard") is None:
         raise NoScoresError(
-            f"{files[0]}: reading event files needs the extra 'tensorboard'",
+            f"{files[0]}: reading event files requires the 'tensorboard' extra",
             "pip install 'mlscale[tensorboard]'",
         )
     from tensorboard.compat.proto import event_pb2
@@ -84,7 +84,7 @@ def _add_settings(log: EventLog, file: Path, table: bytes) -> None:
         earlier = log.settings.get(key, value)
         if earlier != value and key in _RUN_KEYS:
             raise UserError(
-                f"{file.parent} holds event files that differ in {key} ({earlier} and {value})",
+                f"{file.parent} contains event files that differ in {key} ({earlier} and {value})",
                 "give each training run its own directory",
             )
         log.settings[key] = value

@@ -15,23 +15,23 @@ import numpy as np
 from mlscale.core.data.header import fold
 from mlscale.core.data.tables import Table
 from mlscale.core.errors import UserError, one_line
-from mlscale.rl.atari.scores.cells import Cells
+from mlscale.rl.atari.scores.cells import CellParser
 from mlscale.rl.atari.scores.columns import NoScoresError, choose_metric, is_score_name
-from mlscale.rl.atari.scores.entries import Entry, Form
+from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
 from mlscale.rl.atari.scores.events import read_events
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from mlscale.rl.atari.scores.sources import Source
+    from mlscale.rl.atari.scores.sources import ScoreSource
 
 MONITOR_WINDOW = 100
 """Training episodes that are averaged into one score."""
 MAX_WORKER_DELAY_S = 600.0
 """A monitor that starts this long after another one has ended belongs to a different run."""
-GAME_HINT = "name the file or its directory for the game, e.g. dqn_pong.csv or pong/PPO_1/"
-RUN_HINT = "give each training run its own directory"
+GAME_IN_PATH_HINT = "put the game in the file or directory name, e.g. dqn_pong.csv or pong/PPO_1/"
+SEPARATE_RUNS_HINT = "give each training run its own directory"
 METRIC_NOTES = {
     fold("rollout/ep_rew_mean"): (
         "rollout/ep_rew_mean averages training episodes; it is the game score only if Monitor "
@@ -47,7 +47,7 @@ def _make_table(name: str, columns: tuple[str, ...], rows: Sequence[Sequence[Any
     return Table(name=name, unit="entry", names=columns, _rows=lambda *_: enumerate(rows, 1))
 
 
-def read_evaluations(path: Path) -> Table:
+def read_sb3_evaluations(path: Path) -> Table:
     """Read `evaluations.npz` as a table with one row per evaluation episode.
 
     Raises:
@@ -61,12 +61,12 @@ def read_evaluations(path: Path) -> Table:
         ]
     except (OSError, EOFError, ValueError, KeyError, TypeError, zipfile.BadZipFile) as error:
         raise UserError(
-            f"{path} holds no evaluations of Stable-Baselines3: {one_line(error)}"
+            f"{path} is not a Stable-Baselines3 evaluations file: {one_line(error)}"
         ) from None
     return _make_table(str(path), ("timesteps", "eval/mean_reward"), rows)
 
 
-def read_event_table(source: Source, score_column: str, notes: list[str]) -> Table:
+def read_event_table(source: ScoreSource, score_column: str, notes: list[str]) -> Table:
     """Read one scalar of a run's event files as a table, and add its settings to `source`.
 
     Raises:
@@ -91,10 +91,10 @@ def is_scalar_log(table: Table, roles: dict[str, int]) -> bool:
     return len(roles) > 1 and (is_export or "/" in table.names[roles["score"]])
 
 
-def scalar_log_form(
-    table: Table, cells: Cells, source: Source, score_index: int, steps: tuple[str, int]
-) -> Form:
-    """Read one run's metric. Values at the same step are episodes that ended together.
+def read_scalar_log_layout(
+    table: Table, cells: CellParser, source: ScoreSource, score_index: int, steps: tuple[str, int]
+) -> TableLayout:
+    """Read one training run's scalar log. Values at the same step are episodes that ended together.
 
     Raises:
         UserError: The game is unknown, or the log holds several runs.
@@ -102,40 +102,40 @@ def scalar_log_form(
     name = source.name.tag or table.names[score_index]
     env_id = source.game
     if env_id is None:
-        raise NoScoresError(f"{table.name}: cannot determine the game", GAME_HINT)
-    game = cells.game(env_id, 1)
+        raise NoScoresError(f"{table.name}: cannot determine the game", GAME_IN_PATH_HINT)
+    game = cells.parse_game(env_id, 1)
     points = [] if game is None else _read_points(table, cells, score_index, steps)
     if game is not None:
         cells.rollovers.add(game, np.array([score for *_, scores in points for score in scores]))
 
-    def entries() -> Iterator[Entry]:
+    def entries() -> Iterator[ScoreEntry]:
         for line, frames, scores in points:
             if game is not None:
-                yield Entry(line, "", game, 0, frames, 0, fmean(scores), env_id)
+                yield ScoreEntry(line, "", game, 0, frames, 0, fmean(scores), env_id)
 
     notes = [METRIC_NOTES[fold(name)]] if fold(name) in METRIC_NOTES else []
     if sum(map(is_score_name, table.names)) > 1:
         notes.append(f"scores are from {name}; --score-column chooses another column")
-    return Form(entries, score_name=name, notes=tuple(notes))
+    return TableLayout(entries, score_name=name, notes=tuple(notes))
 
 
 def _read_points(
-    table: Table, cells: Cells, score_index: int, steps: tuple[str, int]
+    table: Table, cells: CellParser, score_index: int, steps: tuple[str, int]
 ) -> list[tuple[int, int, list[float]]]:
     """Return the line, training frames and scores of each step of a log."""
     points: list[tuple[int, int, list[float]]] = []
     for line, row in table.rows():
-        score = cells.score(row[score_index], line)
+        score = cells.parse_score(row[score_index], line)
         if score is None:  # the logger writes a row whenever any metric is dumped
             continue
-        frames = cells.frames(steps[0], row[steps[1]], line)
+        frames = cells.parse_frames(steps[0], row[steps[1]], line)
         if points and frames < points[-1][1]:
             # A run that resumes from a checkpoint repeats only its most recent steps
             if frames <= (points[0][1] + points[-1][1]) / 2:
                 raise table.error(
-                    f"{table.names[steps[1]]} goes back to {row[steps[1]]}, so the log holds "
+                    f"{table.names[steps[1]]} goes back to {row[steps[1]]}, so the log contains "
                     "several runs",
-                    RUN_HINT,
+                    SEPARATE_RUNS_HINT,
                     line=line,
                 )
             points = [point for point in points if point[1] < frames]
@@ -145,7 +145,9 @@ def _read_points(
     return points
 
 
-def monitor_form(tables: Sequence[Table], cells: Cells, source: Source) -> Form:
+def read_monitor_layout(
+    tables: Sequence[Table], cells: CellParser, source: ScoreSource
+) -> TableLayout:
     """Read the monitor files of one run, one per parallel environment.
 
     A row is a training episode: its return, length in frames, and end time. A score is the mean
@@ -159,13 +161,16 @@ def monitor_form(tables: Sequence[Table], cells: Cells, source: Source) -> Form:
     saved_ids = (header.get("env_id") for header in headers)
     env_ids = {(source.game if saved in (None, "None") else saved) or "" for saved in saved_ids}
     if "" in env_ids:
-        raise first.error("cannot determine the game: the first line has no env_id", GAME_HINT)
+        raise first.error(
+            "cannot determine the game: the first line has no env_id", GAME_IN_PATH_HINT
+        )
     if len(env_ids) > 1:
         raise first.error(
-            f"its directory has monitors of other games: {', '.join(sorted(env_ids))}", RUN_HINT
+            f"the directory contains monitor files for several games: {', '.join(sorted(env_ids))}",
+            SEPARATE_RUNS_HINT,
         )
     env_id = env_ids.pop()
-    game = cells.game(env_id, 1)
+    game = cells.parse_game(env_id, 1)
 
     episodes = _read_episodes(tables, headers, cells)
     scores = [score for *_, score in episodes]
@@ -173,33 +178,39 @@ def monitor_form(tables: Sequence[Table], cells: Cells, source: Source) -> Form:
     if game is not None:
         cells.rollovers.add(game, np.array(scores))
 
-    def entries() -> Iterator[Entry]:
+    def entries() -> Iterator[ScoreEntry]:
         first_end = len(scores) % MONITOR_WINDOW or MONITOR_WINDOW
         for end in range(first_end, len(scores) + 1, MONITOR_WINDOW):
             if game is not None:
                 score = fmean(scores[max(0, end - MONITOR_WINDOW) : end])
-                yield Entry(end, "", game, 0, frames[end - 1], 0, score, env_id)
+                yield ScoreEntry(end, "", game, 0, frames[end - 1], 0, score, env_id)
 
-    return Form(entries, score_name="training episodes")
+    return TableLayout(entries, score_name="training episodes")
 
 
 def _read_episodes(
-    tables: Sequence[Table], headers: Sequence[dict[str, Any]], cells: Cells
+    tables: Sequence[Table], headers: Sequence[dict[str, Any]], cells: CellParser
 ) -> list[tuple[float, int, float]]:
     """Return the end time, length and return of all episodes, in the order in which they ended."""
     episodes: list[tuple[float, int, float]] = []
     last_start = max(header.get("t_start", 0.0) for header in headers)
     for table, header in zip(tables, headers, strict=True):
-        own, end_time = Cells(table), None
+        parser, end_time = CellParser(table), None
         for line, row in table.rows():
-            length, score = own.whole("length", row[1], line), own.score(row[0], line)
+            length, score = (
+                parser.parse_int("length", row[1], line),
+                parser.parse_score(row[0], line),
+            )
             end_time = header.get("t_start", 0.0) + (table.number(row[2], "time", line) or 0.0)
             if score is None:
                 cells.num_missing += 1
             else:
                 episodes.append((end_time, length, score))
         if end_time is not None and last_start > end_time + MAX_WORKER_DELAY_S:
-            raise table.error("ended before another monitor in its directory started", RUN_HINT)
+            raise table.error(
+                "this monitor file ended before another one in its directory started",
+                SEPARATE_RUNS_HINT,
+            )
     return sorted(episodes)
 
 

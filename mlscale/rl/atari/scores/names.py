@@ -10,25 +10,25 @@ from pathlib import Path
 
 from mlscale.core.data.tables import SUFFIXES
 from mlscale.core.data.text_files import PACKED
-from mlscale.rl.atari.games import fold_name, is_game, is_other_game
+from mlscale.rl.atari.games import canonicalize_name, is_game, is_non_benchmark_game
 from mlscale.rl.atari.scores.vocabulary import (
-    ALGORITHMS,
-    HYPERPARAMETERS,
-    PROGRESS,
+    ALGORITHM_WORDS,
+    HYPERPARAMETER_WORDS,
+    TRAINING_PROGRESS_WORDS,
     clean_name,
     split_words,
 )
 
-SEED = re.compile(r"(?<![a-z0-9])s(\d+)(?![a-z0-9]|\.\d)|seed[\W_]?(\d+)", re.IGNORECASE)
-TIMESTAMP = re.compile(
+SEED_PATTERN = re.compile(r"(?<![a-z0-9])s(\d+)(?![a-z0-9]|\.\d)|seed[\W_]?(\d+)", re.IGNORECASE)
+TIMESTAMP_PATTERN = re.compile(
     r"(?<![\d.])(?:20\d\d[-_./]?[01]\d[-_./]?[0-3]\d(?:[T_ -]{1,2}\d\d(?:[-_:.]?\d\d){1,2})?"
     r"|1[4-9]\d{8}(?:\d{3})?)(?:\.\d+)?(?!\d)"
     r"|(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)\d\d_\d\d-\d\d-\d\d"
 )
-RUN_NUMBER = re.compile(
+RUN_NUMBER_PATTERN = re.compile(
     r"(?<![a-z])(?:run|trial|rep|repeat|replicate)[\W_]?(\d+)(?![a-z0-9]|\.\d)", re.IGNORECASE
 )
-GENERIC_NAMES = frozenset(
+GENERIC_PATH_NAMES = frozenset(
     (
         "all",
         "atari",
@@ -61,7 +61,7 @@ GENERIC_NAMES = frozenset(
     )
 )
 """File and directory names that do not identify an agent."""
-MAX_PARENTS = 3
+MAX_PARENT_DIRS = 3
 """Directories above the given path that are searched for a game or an agent."""
 
 _SUFFIXES = sorted({".monitor", ".npz"} | SUFFIXES | PACKED, reverse=True)
@@ -118,7 +118,7 @@ def _find_game(text: str) -> tuple[int, int] | None:
         for length in range(min(len(words), 6), 0, -1)
         for first in range(len(words) - length + 1)
     ]
-    for is_known in (is_game, is_other_game):
+    for is_known in (is_game, is_non_benchmark_game):
         for start, end in spans:
             if is_known(text[start:end]):
                 suffix = _ENV_SUFFIX.match(text, end)
@@ -126,21 +126,25 @@ def _find_game(text: str) -> tuple[int, int] | None:
     return None
 
 
-def game_in(text: str) -> str | None:
+def find_game_in_name(text: str) -> str | None:
     """Return the game in a name such as `dqn_space_invaders.csv`."""
     span = _find_game(text)
     return text[span[0] : span[1]] if span else None
 
 
-def game_of_file(path: str) -> str | None:
+def find_game_in_path(path: str) -> str | None:
     """Return the game in the name of a file or of its two nearest directories."""
-    return next(filter(None, map(game_in, Path(path).parts[:-4:-1])), None)
+    return next(filter(None, map(find_game_in_name, Path(path).parts[:-4:-1])), None)
 
 
 def match_cleanrl_name(text: str) -> re.Match[str] | None:
     """Match CleanRL's run name, `{env_id}__{exp_name}__{seed}__{int(time.time())}`."""
     match = _CLEANRL_RUN.fullmatch(text)
-    return match if match and (game_in(match["game"]) or get_env_variant(match["game"])) else None
+    return (
+        match
+        if match and (find_game_in_name(match["game"]) or get_env_variant(match["game"]))
+        else None
+    )
 
 
 def get_env_variant(env_id: str) -> str | None:
@@ -151,17 +155,17 @@ def get_env_variant(env_id: str) -> str | None:
 
 def is_algorithm(word: str) -> bool:
     """Return whether a word of a file name is a well-known RL algorithm."""
-    return word.lower() in ALGORITHMS
+    return word.lower() in ALGORITHM_WORDS
 
 
-def is_setting(word: str) -> bool:
+def is_setting_word(word: str) -> bool:
     """Return whether a word of a file name gives a setting, e.g. `lr0.1`, `bs_32` or `10M`."""
-    names = HYPERPARAMETERS | PROGRESS | {"step", "steps", "frames"}
+    names = HYPERPARAMETER_WORDS | TRAINING_PROGRESS_WORDS | {"step", "steps", "frames"}
     has_value = any(char.isdigit() for char in word)
     return bool(_SETTING.fullmatch(word) or (has_value and split_words(word) & names))
 
 
-def parse_path(path: Path, root: Path | None = None, *, is_log: bool = False) -> RunName:
+def parse_score_path(path: Path, root: Path | None = None, *, is_log: bool = False) -> RunName:
     """Parse the path of a score file.
 
     Args:
@@ -174,20 +178,20 @@ def parse_path(path: Path, root: Path | None = None, *, is_log: bool = False) ->
     absolute = Path(os.path.abspath(path))  # noqa: PTH100 (symlinks keep their own names)
     depth = len(path.relative_to(root).parts) if root else 1
     parts = [clean_name(_ENDINGS.sub("", part)) for part in absolute.parts[1:]] or [""]
-    parts = parts[-(depth + MAX_PARENTS + 1) :]
+    parts = parts[-(depth + MAX_PARENT_DIRS + 1) :]
     parts = ["" if part == "ALE" else part for part in parts]  # ALE/Pong-v5 in a run name
     export = _TENSORBOARD_EXPORT.fullmatch(_COPY.sub("", parts[-1]))
     tag = export["tag"] if export else None
     if export:
         parts[-1] = export["run"]
-    game = next(filter(None, map(game_in, parts[::-1])), None)
+    game = next(filter(None, map(find_game_in_name, parts[::-1])), None)
     if game is None and is_log:
         game = next((match[0] for part in parts[::-1] if (match := _OTHER_ENV.search(part))), None)
     if root is None:
         if not is_log:
             given = parts[-len(path.parts) :]
-            game = next(filter(None, map(game_in, given[::-1])), None)
-            parts = given[-MAX_PARENTS - 1 :]
+            game = next(filter(None, map(find_game_in_name, given[::-1])), None)
+            parts = given[-MAX_PARENT_DIRS - 1 :]
         return RunName(agent=_find_agent(parts) or parts[-1], game=game, tag=tag)
 
     name = RunName(agent="", game=game, tag=tag)
@@ -200,10 +204,11 @@ def parse_path(path: Path, root: Path | None = None, *, is_log: bool = False) ->
             name = replace(name, directory_words=name.words)
     if name.seed is not None:
         stripped = [
-            part if match_cleanrl_name(part) else _remove(TIMESTAMP, part) for part in stripped
+            part if match_cleanrl_name(part) else _remove(TIMESTAMP_PATTERN, part)
+            for part in stripped
         ]
     agent = _find_agent(stripped) or parts[-1]
-    if name.seed is None and agent.lower() in GENERIC_NAMES:
+    if name.seed is None and agent.lower() in GENERIC_PATH_NAMES:
         agent = _find_agent(parts) or agent  # results/run1.csv and run2.csv may be anything
     return replace(name, agent=agent)
 
@@ -214,22 +219,24 @@ def _add_component(name: RunName, text: str, *, is_run: bool) -> tuple[RunName, 
     if cleanrl := match_cleanrl_name(text):
         words, _ = _split_name(cleanrl["agent"], None, keep_numbers=True)
         prefix, _ = _split_name(cleanrl["game"], name.game)
-        suffix, _ = _split_name(TIMESTAMP.sub("\0", cleanrl["time"] or ""), None)
+        suffix, _ = _split_name(TIMESTAMP_PATTERN.sub("\0", cleanrl["time"] or ""), None)
         words = [*name.words, *prefix, *words, *suffix]
         return replace(name, seed=int(cleanrl["seed"]), words=tuple(words)), text
 
     # Stable-Baselines3 numbers the runs of one log name: PPO_1, PPO_2
-    run_numbers = [int(number) for number in RUN_NUMBER.findall(text)]
+    run_numbers = [int(number) for number in RUN_NUMBER_PATTERN.findall(text)]
     if is_run and (counter := re.fullmatch(r"(.*?([^\W_]+))_(\d{1,3})", text)):
         label = f"{counter[2]}_0"
-        is_labeled = is_setting(label) or SEED.search(label) or RUN_NUMBER.search(label)
+        is_labeled = (
+            is_setting_word(label) or SEED_PATTERN.search(label) or RUN_NUMBER_PATTERN.search(label)
+        )
         if not is_labeled or not counter[2].isalpha():
             text = counter[1]
             run_numbers.append(int(counter[3]))
-    seeds = [int(short or long) for short, long in SEED.findall(text)]
+    seeds = [int(short or long) for short, long in SEED_PATTERN.findall(text)]
     seeds = list(dict.fromkeys(seeds if name.seed is None else [name.seed, *seeds]))
-    rest = _remove(RUN_NUMBER, _remove(SEED, text))
-    for regex in (SEED, RUN_NUMBER, TIMESTAMP, _SHARD):
+    rest = _remove(RUN_NUMBER_PATTERN, _remove(SEED_PATTERN, text))
+    for regex in (SEED_PATTERN, RUN_NUMBER_PATTERN, TIMESTAMP_PATTERN, _SHARD):
         text = regex.sub("\0", text)
     words, numbers = _split_name(text, name.game)
     outer_seeds = [f"seed{seed}" for seed in seeds[:-1]]  # e.g. a training and an evaluation seed
@@ -253,7 +260,7 @@ def _split_name(
 ) -> tuple[list[str], list[int]]:
     """Split a name into its words, without the game, and its unlabeled integers."""
     span = _find_game(text)
-    if span and game and fold_name(text[span[0] : span[1]]) == fold_name(game):
+    if span and game and canonicalize_name(text[span[0] : span[1]]) == canonicalize_name(game):
         before = re.sub(r"(?<![A-Za-z])ALE[\W_]*$", "", text[: span[0]])
         text = f"{before}\0{text[span[1] :]}"
     words: list[str] = []
@@ -267,7 +274,7 @@ def _split_name(
             numbers.append(int(word))
         elif word != "\0":
             words.append(word)
-        is_labeled = word.isalpha() and word.lower() not in ALGORITHMS | GENERIC_NAMES
+        is_labeled = word.isalpha() and word.lower() not in ALGORITHM_WORDS | GENERIC_PATH_NAMES
     return words, numbers
 
 

@@ -13,31 +13,36 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import all_games
-from mlscale.rl.atari.scores.cells import UNKNOWN
-from mlscale.rl.atari.scores.names import GENERIC_NAMES, get_env_variant, is_algorithm, is_setting
+from mlscale.rl.atari.scores.accumulate import RunStepMean
+from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
+from mlscale.rl.atari.scores.names import (
+    GENERIC_PATH_NAMES,
+    get_env_variant,
+    is_algorithm,
+    is_setting_word,
+)
 from mlscale.rl.atari.scores.settings import (
     ColumnValues,
     find_column_conflict,
     find_settings_conflict,
 )
-from mlscale.rl.atari.scores.sources import Source
-from mlscale.rl.atari.scores.totals import Total
-from mlscale.rl.atari.scores.vocabulary import ALGORITHMS, split_words
+from mlscale.rl.atari.scores.sources import ScoreSource
+from mlscale.rl.atari.scores.vocabulary import ALGORITHM_WORDS, split_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from mlscale.rl.atari.scores.settings import Value
+    from mlscale.rl.atari.scores.settings import CellValue
 
-SAME_STEPS = 0.05
+SAME_BUDGET_TOLERANCE = 0.05
 """Training runs whose lengths differ by less than this fraction count as equally long."""
 MIN_COPY_SCORES = 3
 """Distinct scores that two identical learning curves need to be reported as a likely copy."""
-SEED_HINT = (
+SEED_NAMING_HINT = (
     "if they are seeds, add seed1, seed2, ... to otherwise equal names; if not, score them "
     "separately or name them AGENT_GAME_seed1.csv"
 )
-RENAME_HINT = "give them different agent names, or score them separately"
+RENAME_AGENTS_HINT = "give them different agent names, or score them separately"
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -56,12 +61,12 @@ class ScoredRun:
         columns: Values of the unused columns that may be settings, by folded name.
     """
 
-    source: Source
+    source: ScoreSource
     file: str
     agent: str
     game: int
     seed: int | None
-    totals: list[Total]
+    totals: list[RunStepMean]
     env_ids: Collection[str] = ()
     score_kind: str | None = None
     columns: dict[str, ColumnValues] = field(default_factory=dict)
@@ -84,11 +89,11 @@ def group_runs(
     for run in runs:
         by_name.setdefault(run.agent or run.source.name.agent, []).append(run)
     groups: dict[str, dict[int, list[ScoredRun]]] = {}
-    for name, own_runs in by_name.items():
-        names = _split_agent(name, own_runs)
+    for name, agent_runs in by_name.items():
+        names = _split_agent(name, agent_runs)
         if len(set(names)) > 1:
             notes.append(f"separate agents by file path: {', '.join(dict.fromkeys(names))}")
-        for agent, run in zip(names, own_runs, strict=True):
+        for agent, run in zip(names, agent_runs, strict=True):
             groups.setdefault(agent, {}).setdefault(run.game, []).append(run)
 
     examples: dict[str, str] = {}
@@ -110,26 +115,26 @@ def _split_agent(name: str, runs: Sequence[ScoredRun]) -> list[str]:
     paths = {run.source.name for run in runs}
     common = set.intersection(*({word.lower() for word in path.words} for path in paths))
     extra = {path: [word for word in path.words if word.lower() not in common] for path in paths}
-    words = [word for own_words in extra.values() for word in own_words]
+    words = [word for path_words in extra.values() for word in path_words]
     by_game: dict[int, set[str]] = {}
     for run in runs:
         by_game.setdefault(run.game, set()).add("_".join(extra[run.source.name]).lower())
     would_pool = any(len(variants) > 1 for variants in by_game.values())
     is_from_path = not any(run.agent for run in runs)
-    is_named_loosely = is_from_path or (would_pool and not split_words(name) & ALGORITHMS)
-    is_generic = is_from_path and name.lower() in GENERIC_NAMES
+    is_named_loosely = is_from_path or (would_pool and not split_words(name) & ALGORITHM_WORDS)
+    is_generic = is_from_path and name.lower() in GENERIC_PATH_NAMES
     directories_differ = any(
-        word.lower() not in common | GENERIC_NAMES
+        word.lower() not in common | GENERIC_PATH_NAMES
         for path in paths
         for word in path.directory_words
     )
     if not (
-        (would_pool and any(map(is_setting, words)))
+        (would_pool and any(map(is_setting_word, words)))
         or (is_named_loosely and any(map(is_algorithm, words)))
         or (is_generic and directories_differ)
     ):
         return [name] * len(runs)
-    suffixes = {path: "_".join(dict.fromkeys(own_words)) for path, own_words in extra.items()}
+    suffixes = {path: "_".join(dict.fromkeys(path_words)) for path, path_words in extra.items()}
     prefix = "" if is_generic else f"{name}_"
     return [prefix + suffix if (suffix := suffixes[run.source.name]) else name for run in runs]
 
@@ -150,19 +155,21 @@ def _check_environments(subject: str, runs: Sequence[ScoredRun]) -> None:
         raise UserError(
             f"{_describe_files(first, second)}: {subject} mixes the environments "
             f"{first_id} and {second_id}",
-            RENAME_HINT,
+            RENAME_AGENTS_HINT,
         )
 
 
 def _check_columns(subject: str, runs: Sequence[ScoredRun]) -> None:
-    has_steps = all(run.totals[-1].frames != UNKNOWN for run in runs)
+    has_steps = all(run.totals[-1].frames != UNKNOWN_FRAMES for run in runs)
     for key in dict.fromkeys(key for run in runs for key in run.columns):
-        own_runs = [run for run in runs if key in run.columns]
-        values = find_column_conflict([run.columns[key] for run in own_runs], has_steps=has_steps)
+        column_runs = [run for run in runs if key in run.columns]
+        values = find_column_conflict(
+            [run.columns[key] for run in column_runs], has_steps=has_steps
+        )
         if values is None:
             continue
         first, second = (
-            next(run for run in own_runs if value in run.columns[key].counts) for value in values
+            next(run for run in column_runs if value in run.columns[key].counts) for value in values
         )
         name = first.columns[key].name
         raise UserError(
@@ -173,7 +180,7 @@ def _check_columns(subject: str, runs: Sequence[ScoredRun]) -> None:
         )
 
 
-def _format_value(value: Value) -> str:
+def _format_value(value: CellValue) -> str:
     return repr(value) if isinstance(value, str) else f"{value:.12g}"
 
 
@@ -193,7 +200,7 @@ def _check_files(subject: str, runs: Sequence[ScoredRun], ignore_keys: Collectio
         if seed is not None and (first := seen.setdefault(seed, run)).source is not run.source:
             raise UserError(
                 f"{first.file} and {run.file} both have seed {seed} of {subject}",
-                f"remove the duplicate, or {RENAME_HINT}",
+                f"remove the duplicate, or {RENAME_AGENTS_HINT}",
             )
 
 
@@ -225,9 +232,9 @@ def _find_conflict(
     words = [[word.lower() for word in name.words] for name in names]
     if words[0] != words[1]:
         different = sorted(set(words[0]) ^ set(words[1])) or ["the order of words"]
-        return f"the paths differ in more than a seed ({', '.join(different)})", SEED_HINT
+        return f"the paths differ in more than a seed ({', '.join(different)})", SEED_NAMING_HINT
     conflict = _find_number_conflict(first, second)
-    return (conflict, SEED_HINT) if conflict else None
+    return (conflict, SEED_NAMING_HINT) if conflict else None
 
 
 def _find_number_conflict(first: ScoredRun, second: ScoredRun) -> str | None:
@@ -263,7 +270,7 @@ def _check_budgets(subject: str, runs: Sequence[ScoredRun]) -> None:
         raise UserError(
             f"{_describe_files(short, long)}: seeds of {subject} were trained for different "
             f"numbers of frames ({frames[0]:,} and {frames[1]:,})",
-            RENAME_HINT,
+            RENAME_AGENTS_HINT,
         )
 
 
@@ -274,7 +281,7 @@ def _get_notes(subject: str, runs: Sequence[ScoredRun]) -> Iterator[tuple[str, s
         example = f"{runs[0].file} and {other.file}"
         yield "pooled", f"files of one agent and game are pooled as seeds, e.g. {example}"
     ends = [run.totals[-1].frames for run in runs]
-    if 0 <= min(ends) < (1 - SAME_STEPS) * max(ends):
+    if 0 <= min(ends) < (1 - SAME_BUDGET_TOLERANCE) * max(ends):
         yield (
             "ends",
             f"seeds end at different training steps, e.g. {min(ends):,} and {max(ends):,} frames "

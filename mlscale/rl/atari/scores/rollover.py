@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.rl.atari.games import all_games
-from mlscale.rl.atari.play.score import MARKS_READ_AS
+from mlscale.rl.atari.play.score import OVERFLOW_SYMBOL_SCORES
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -47,7 +47,7 @@ def _get_limits() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     has_negative = [rom_id in GAMES_WITH_NEGATIVE_SCORES for rom_id in rom_ids]
     return (
         np.where(has_negative, MIN_NEGATIVE_GAME_SCORE, MIN_SCORE),
-        np.array([MARKS_READ_AS.get(rom_id, np.nan) for rom_id in rom_ids]),
+        np.array([OVERFLOW_SYMBOL_SCORES.get(rom_id, np.nan) for rom_id in rom_ids]),
     )
 
 

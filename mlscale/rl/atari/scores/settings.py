@@ -17,24 +17,34 @@ from typing import TYPE_CHECKING, Any, Literal
 from mlscale.core.data.columns import NotPlain, column_blocks
 from mlscale.core.data.header import fold
 from mlscale.core.data.numbers import is_missing, parse_number
-from mlscale.rl.atari.scores import totals, vocabulary
-from mlscale.rl.atari.scores.columns import COLUMNS
-from mlscale.rl.atari.scores.names import RUN_NUMBER, SEED, TIMESTAMP, match_cleanrl_name
-from mlscale.rl.atari.scores.vocabulary import NORMALIZED, clean_name, get_last_word, split_words
+from mlscale.rl.atari.scores import accumulate, vocabulary
+from mlscale.rl.atari.scores.columns import COLUMN_NAMES_BY_ROLE
+from mlscale.rl.atari.scores.names import (
+    RUN_NUMBER_PATTERN,
+    SEED_PATTERN,
+    TIMESTAMP_PATTERN,
+    match_cleanrl_name,
+)
+from mlscale.rl.atari.scores.vocabulary import (
+    NORMALIZED_SCORE_PATTERN,
+    clean_name,
+    get_last_word,
+    split_words,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from mlscale.core.data.tables import Table
-    from mlscale.rl.atari.scores.cells import Cells
-    from mlscale.rl.atari.scores.entries import Form
+    from mlscale.rl.atari.scores.cells import CellParser
+    from mlscale.rl.atari.scores.entries import TableLayout
 
-Kind = Literal["measurement", "run", "progress", "scheduled", "setting", "unknown"]
-Value = float | str
+ColumnKind = Literal["measurement", "run", "progress", "scheduled", "setting", "unknown"]
+CellValue = float | str
 RunKey = tuple[str, int, int | None]
 """Agent, game and seed."""
 
-MAX_VALUES = 32
+MAX_SETTING_VALUES = 32
 """An unknown column with more distinct values than this in one run is a measurement."""
 _RUN_ID = re.compile(r"[a-z]+-[a-z]+-\d+|(?=.*\d)[0-9a-f-]{8,}|\d+:\d\d(:\d\d)?|\d+/\d+/\d+.*")
 """Weights & Biases' generated run names, hashes, clock times and dates."""
@@ -45,7 +55,7 @@ _SETTING_NAME = re.compile(
 """Folded names of settings that end like measurements."""
 _AMBIGUOUS_NAME = re.compile(r"n|level|(n|num|total|train|training)(time)?(steps|frames)")
 """Folded names that can be a setting or a measurement."""
-_LOGGING_WORDS = vocabulary.BOOKKEEPING | {
+_LOGGING_WORDS = vocabulary.BOOKKEEPING_WORDS | {
     "dir",
     "directory",
     "folder",
@@ -78,7 +88,7 @@ _LOGGING_WORDS = vocabulary.BOOKKEEPING | {
 
 
 @functools.lru_cache(maxsize=1024)
-def classify_column(name: str) -> Kind:
+def classify_column(name: str) -> ColumnKind:
     """Classify an unused column by its name."""
     words = split_words(name)
     if fold(name) in ("run", "runid", "trial"):
@@ -87,14 +97,14 @@ def classify_column(name: str) -> Kind:
         return "setting"
     if _AMBIGUOUS_NAME.fullmatch(fold(name)):
         return "unknown"
-    measurements = vocabulary.MEASUREMENTS | vocabulary.BOOKKEEPING
+    measurements = vocabulary.MEASUREMENT_WORDS | vocabulary.BOOKKEEPING_WORDS
     is_measurement = get_last_word(name) in measurements - {"id", "index", "idx", "hash", "value"}
-    if is_measurement or NORMALIZED.fullmatch(name) or "best" in words:
+    if is_measurement or NORMALIZED_SCORE_PATTERN.fullmatch(name) or "best" in words:
         return "measurement"
-    kinds: dict[Kind, frozenset[str]] = {
-        "scheduled": vocabulary.SCHEDULED,
-        "progress": vocabulary.PROGRESS,
-        "setting": vocabulary.HYPERPARAMETERS | vocabulary.CONDITIONS,
+    kinds: dict[ColumnKind, frozenset[str]] = {
+        "scheduled": vocabulary.SCHEDULED_HYPERPARAMETER_WORDS,
+        "progress": vocabulary.TRAINING_PROGRESS_WORDS,
+        "setting": vocabulary.HYPERPARAMETER_WORDS | vocabulary.EXPERIMENT_CONDITION_WORDS,
         "measurement": measurements,
     }
     return next((kind for kind, known in kinds.items() if words & known), "unknown")
@@ -115,12 +125,12 @@ class ColumnValues:
 
     name: str
     first_frames: int = 0
-    last: tuple[int, Value] | None = None
+    last: tuple[int, CellValue] | None = None
     changes_within_step: bool = False
     is_ordered: bool = True
-    counts: Counter[Value] = field(default_factory=Counter)
+    counts: Counter[CellValue] = field(default_factory=Counter)
 
-    def add(self, value: Value, frames: int) -> None:
+    def add(self, value: CellValue, frames: int) -> None:
         """Add the value of the run's next row."""
         if self.last is not None:
             self.is_ordered &= frames >= self.last[0]
@@ -130,7 +140,7 @@ class ColumnValues:
 
 
 def collect_columns(
-    cells: Cells, form: Form, ignore_columns: Collection[str]
+    cells: CellParser, form: TableLayout, ignore_columns: Collection[str]
 ) -> dict[RunKey, dict[str, ColumnValues]]:
     """Collect the values of the unused columns that may be settings.
 
@@ -154,7 +164,7 @@ def collect_columns(
                 values = ColumnValues(name, counts=Counter([_parse_value(table, cell, None)]))
                 by_run.setdefault((agent, game, None), {})[fold(name)] = values
             del names[index]
-        elif len(triples) > totals.ROWS_AT_ONCE and classify_column(name) == "unknown":
+        elif len(triples) > accumulate.ROWS_PER_CHUNK and classify_column(name) == "unknown":
             del names[index]
     keys = {index: fold(name) for index, name in names.items()}
     for entry in form.entries() if names else ():
@@ -163,7 +173,7 @@ def collect_columns(
             column = columns.get(keys[index])
             if column is None:
                 column = columns[keys[index]] = ColumnValues(name, entry.frames)
-            if len(column.counts) <= MAX_VALUES:
+            if len(column.counts) <= MAX_SETTING_VALUES:
                 cell = entry.row[index]
                 if classify_column(name) == "run":
                     column.add(str(cell), entry.frames)
@@ -175,11 +185,13 @@ def collect_columns(
 
 
 def _scan_large_table(
-    cells: Cells, form: Form, names: Mapping[int, str]
+    cells: CellParser, form: TableLayout, names: Mapping[int, str]
 ) -> dict[int, set[tuple[str, int, str]]]:
     """Return each column's distinct (agent, game, cell), without reading the table row by row."""
     table, roles = cells.table, form.long
-    is_large = table.text is not None and table.text.path.stat().st_size >= totals.FAST_FROM_BYTES
+    is_large = (
+        table.text is not None and table.text.path.stat().st_size >= accumulate.MIN_COLUMNAR_BYTES
+    )
     if not names or roles is None or not is_large:
         return {}
     import pyarrow as pa  # type: ignore[import-untyped]
@@ -189,11 +201,11 @@ def _scan_large_table(
     try:
         for block in column_blocks(table, texts=[*keys.values(), *names], numbers=()):
             for index, triples in distinct.items():
-                if len(triples) > totals.ROWS_AT_ONCE:
+                if len(triples) > accumulate.ROWS_PER_CHUNK:
                     continue
                 columns = {role: block[key] for role, key in keys.items()} | {"cell": block[index]}
                 for row in pa.table(columns).group_by(list(columns)).aggregate([]).to_pylist():
-                    game = cells.game(row["game"], 0) if row["game"].strip() else None
+                    game = cells.parse_game(row["game"], 0) if row["game"].strip() else None
                     if game is not None:
                         triples.add((clean_name(row.get("agent")), game, row["cell"]))
     except NotPlain:
@@ -201,7 +213,7 @@ def _scan_large_table(
     return distinct
 
 
-def _parse_value(table: Table, cell: Any, seed: str | None) -> Value:
+def _parse_value(table: Table, cell: Any, seed: str | None) -> CellValue:
     if is_missing(cell):
         return ""
     try:
@@ -224,7 +236,7 @@ def _mask_run_id(text: str, seed: str | None) -> str:
         return f"{cleanrl['game']}__{cleanrl['agent']}"
     if seed is not None and _RUN_ID.fullmatch(text):
         return "*"
-    for regex in (SEED, RUN_NUMBER, TIMESTAMP):
+    for regex in (SEED_PATTERN, RUN_NUMBER_PATTERN, TIMESTAMP_PATTERN):
         text = regex.sub("*", text)
     if seed is not None:
         text = re.sub(rf"(?<=[\W_])(?<!\d\.){seed}(?![^\W_]|\.\d)", "*", text)
@@ -233,7 +245,7 @@ def _mask_run_id(text: str, seed: str | None) -> str:
 
 def find_column_conflict(
     runs: Sequence[ColumnValues], *, has_steps: bool
-) -> tuple[Value, Value] | None:
+) -> tuple[CellValue, CellValue] | None:
     """Return two values that show that a column distinguishes rows which would be pooled.
 
     Args:
@@ -276,9 +288,9 @@ def _is_schedule(run: ColumnValues, *, has_steps: bool) -> bool:
 
 
 def _looks_like_setting(
-    runs: Sequence[ColumnValues], values: Sequence[Value], *, is_numeric: bool
+    runs: Sequence[ColumnValues], values: Sequence[CellValue], *, is_numeric: bool
 ) -> bool:
-    if any(len(run.counts) > MAX_VALUES for run in runs):
+    if any(len(run.counts) > MAX_SETTING_VALUES for run in runs):
         return False
     if not is_numeric:
         return not all(len(run.counts) == run.counts.total() > 2 for run in runs)  # row IDs
@@ -291,7 +303,7 @@ def _looks_like_setting(
     return min(num_runs.values()) > 1 or has_repeats or all(map(_is_round, values))
 
 
-def _is_round(value: Value) -> bool:
+def _is_round(value: CellValue) -> bool:
     """Return whether a number looks chosen: one significant digit, 0.95, 2.5e-4 or 256."""
     if isinstance(value, str) or not math.isfinite(value):
         return True
@@ -303,12 +315,12 @@ def find_settings_conflict(
     first: Mapping[str, Any], second: Mapping[str, Any], ignore_keys: Collection[str]
 ) -> str | None:
     """Return a key, other than the seed or a logging option, in which two configurations differ."""
-    ignored = {*map(fold, ignore_keys), *map(fold, COLUMNS["game"])}
+    ignored = {*map(fold, ignore_keys), *map(fold, COLUMN_NAMES_BY_ROLE["game"])}
     for key, value in first.items():
         if second.get(key, value) == value or fold(key) in ignored:
             continue
         words = split_words(key)
-        is_setting = words & {*vocabulary.HYPERPARAMETERS, "weights", "init", "pretrained"}
+        is_setting = words & {*vocabulary.HYPERPARAMETER_WORDS, "weights", "init", "pretrained"}
         if words & _LOGGING_WORDS and not is_setting:
             continue
         if _normalize_setting(value) != _normalize_setting(second[key]):
@@ -316,7 +328,7 @@ def find_settings_conflict(
     return None
 
 
-def _normalize_setting(value: Any) -> Value:
+def _normalize_setting(value: Any) -> CellValue:
     try:
         return float(value) if value == value else "nan"
     except (TypeError, ValueError):

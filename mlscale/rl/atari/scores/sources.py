@@ -14,14 +14,14 @@ from mlscale.core.errors import UserError, one_line
 from mlscale.core.stored_runs import read_run
 from mlscale.rl.atari.games import is_game
 from mlscale.rl.atari.scores.columns import is_score_name
-from mlscale.rl.atari.scores.names import RunName, get_env_variant, parse_path
+from mlscale.rl.atari.scores.names import RunName, get_env_variant, parse_score_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-EVALUATIONS = "evaluations.npz"
+SB3_EVALUATIONS_FILE = "evaluations.npz"
 """Written by Stable-Baselines3's `EvalCallback`."""
-CHARTS = (".vg.json", ".vl.json")
+VEGA_CHART_SUFFIXES = (".vg.json", ".vl.json")
 """Vega chart specifications, which Dopamine publishes next to its results."""
 _WORKER_MONITOR = re.compile(r"\d+\.monitor\.csv")
 _SETTINGS_FILE = re.compile(r"(args|config|h?params|hyperparameters)\.(json|ya?ml)")
@@ -31,7 +31,7 @@ _CONVENTIONS = ("records", "references", "saber_clip", "ties")
 
 
 @dataclass(slots=True, kw_only=True)
-class Source:
+class ScoreSource:
     """A score table, or the log files of one training run.
 
     Attributes:
@@ -65,13 +65,15 @@ def is_event_file(path: Path) -> bool:
 
 def is_score_file(path: Path) -> bool:
     """Return whether a file in a directory can hold scores."""
-    is_table = path.suffix.lower() in SUFFIXES | PACKED and not path.name.endswith(CHARTS)
+    is_table = path.suffix.lower() in SUFFIXES | PACKED and not path.name.endswith(
+        VEGA_CHART_SUFFIXES
+    )
     if _SETTINGS_FILE.fullmatch(path.name) or path.name.startswith(("._", "~$")):
         return False
-    return (is_table or path.name == EVALUATIONS or is_event_file(path)) and path.is_file()
+    return (is_table or path.name == SB3_EVALUATIONS_FILE or is_event_file(path)) and path.is_file()
 
 
-def find_sources(path: Path, score_column: str, notes: list[str]) -> list[Source]:
+def find_sources(path: Path, score_column: str, notes: list[str]) -> list[ScoreSource]:
     """Return the sources of scores at a path, each training run once.
 
     Args:
@@ -92,7 +94,7 @@ def find_sources(path: Path, score_column: str, notes: list[str]) -> list[Source
         notes.append(f"{first}{f' and {len(others)} more' if others else ''}: skipped, {reason}")
     if not sources:
         formats = "expected .csv, .tsv, .json, .parquet, .xlsx or TensorBoard event files"
-        raise UserError(f"{path} has no tables", notes[-1] if skipped else formats)
+        raise UserError(f"{path} contains no score tables", notes[-1] if skipped else formats)
     return sources
 
 
@@ -102,7 +104,9 @@ def _get_log_format(path: Path) -> str | None:
         return "events"
     if path.name == "monitor.csv" or _WORKER_MONITOR.fullmatch(path.name):
         return "monitor"
-    return path.name if path.name in (EVALUATIONS, "progress.csv", "progress.json") else None
+    return (
+        path.name if path.name in (SB3_EVALUATIONS_FILE, "progress.csv", "progress.json") else None
+    )
 
 
 def _walk(
@@ -112,7 +116,7 @@ def _walk(
     skipped: dict[str, list[Path]],
     *,
     has_tables_above: bool = False,
-) -> Iterator[Source]:
+) -> Iterator[ScoreSource]:
     try:
         entries = sorted(directory.iterdir())
     except OSError as error:
@@ -149,13 +153,13 @@ def _group_files(
     for file in filter(is_score_file, entries):
         by_format.setdefault(_get_log_format(file), []).append(file)
     groups = [[file] for file in by_format.pop(None, [])]
-    if EVALUATIONS in by_format:
+    if SB3_EVALUATIONS_FILE in by_format:
         groups = [group for group in groups if not group[0].name.endswith("monitor.csv")]
     if (groups or has_tables_above) and not score_column and "events" in by_format:
         skipped.setdefault("score tables take precedence", []).extend(by_format.pop("events"))
 
     # Stable-Baselines3 writes one run in up to five formats
-    formats = [EVALUATIONS, "monitor", "progress.csv", "progress.json", "events"]
+    formats = [SB3_EVALUATIONS_FILE, "monitor", "progress.csv", "progress.json", "events"]
     if score_column and score_column != "r":
         formats = formats[2:] + formats[:2]
     logs = [by_format[name] for name in formats if name in by_format]
@@ -173,13 +177,13 @@ def _is_score_tag(tag: str, score_column: str) -> bool:
     return is_score_name(tag)
 
 
-def _make_source(files: list[Path], root: Path | None) -> Source:
+def _make_source(files: list[Path], root: Path | None) -> ScoreSource:
     first = files[0]
     if _get_log_format(first) is None:
-        return Source(files=files, name=parse_path(first, root))
-    name = parse_path(first.parent, root, is_log=True)
+        return ScoreSource(files=files, name=parse_score_path(first, root))
+    name = parse_score_path(first.parent, root, is_log=True)
     monitors = sorted(first.parent.glob("*monitor.csv"))
-    return Source(
+    return ScoreSource(
         files=files, name=name, env_id=next(filter(None, map(_read_env_id, monitors[:1])), None)
     )
 
@@ -206,7 +210,7 @@ def _is_mlscale_run(directory: Path) -> bool:
 
 def _read_evaluation(
     directory: Path, root: Path, skipped: dict[str, list[Path]]
-) -> Iterator[Source]:
+) -> Iterator[ScoreSource]:
     """Yield the episode table of an `atari eval` run, with its protocol as the settings."""
     stored = read_run(directory)
     if stored.study == "atari.eval" and stored.status != "complete":
@@ -215,7 +219,7 @@ def _read_evaluation(
             "finish it with `mlscale runs resume`, or move it elsewhere",
         )
     if not (directory / "scores.csv").is_file():
-        skipped.setdefault("not an evaluation with played episodes", []).append(directory)
+        skipped.setdefault("the run has no evaluation episodes", []).append(directory)
         return
     protocol = stored.result.get("protocol", {})
     settings = {"protocol": protocol.get("name")}
@@ -223,8 +227,8 @@ def _read_evaluation(
     settings |= {key: stored.config.get(key) for key in ("episodes", "deterministic")}
     if "weights" not in protocol:
         settings["agent"] = stored.config.get("agent")
-    name = RunName(agent=parse_path(directory, root).agent)
-    yield Source(files=[directory / "scores.csv"], name=name, settings=_flatten(settings))
+    name = RunName(agent=parse_score_path(directory, root).agent)
+    yield ScoreSource(files=[directory / "scores.csv"], name=name, settings=_flatten(settings))
 
 
 def _read_settings(directory: Path) -> dict[str, Any]:

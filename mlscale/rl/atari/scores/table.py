@@ -1,6 +1,6 @@
 """Read score tables and training logs into the runs of each agent.
 
-`sources` finds the files, `forms` and `logs` parse them, and `pooling` groups runs into seeds.
+`sources` finds the files, `layouts` and `logs` parse them, and `pooling` groups runs into seeds.
 """
 
 from __future__ import annotations
@@ -16,18 +16,23 @@ import numpy as np
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import all_games, is_game
-from mlscale.rl.atari.measures.curves import Curve, scores_at
+from mlscale.rl.atari.measures.curves import Curve, get_final_scores
 from mlscale.rl.atari.measures.scoring import AgentRuns
-from mlscale.rl.atari.scores.cells import UNKNOWN, Cells
-from mlscale.rl.atari.scores.columns import KNOWN, NoScoresError, get_score_kind
-from mlscale.rl.atari.scores.forms import find_form
-from mlscale.rl.atari.scores.logs import read_evaluations, read_event_table
+from mlscale.rl.atari.scores.accumulate import (
+    AgentEncoder,
+    TooManyValuesError,
+    accumulate_table_scores,
+    iter_row_batches,
+)
+from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES, CellParser
+from mlscale.rl.atari.scores.columns import KNOWN_COLUMN_NAMES, NoScoresError, get_score_kind
+from mlscale.rl.atari.scores.layouts import detect_table_layout
+from mlscale.rl.atari.scores.logs import read_event_table, read_sb3_evaluations
 from mlscale.rl.atari.scores.names import RunName, get_env_variant
-from mlscale.rl.atari.scores.pooling import SAME_STEPS, ScoredRun, group_runs
+from mlscale.rl.atari.scores.pooling import SAME_BUDGET_TOLERANCE, ScoredRun, group_runs
 from mlscale.rl.atari.scores.settings import classify_column, collect_columns
-from mlscale.rl.atari.scores.sources import EVALUATIONS, find_sources, is_event_file
-from mlscale.rl.atari.scores.totals import Agents, TooMany, entries_in_arrays, read_totals
-from mlscale.rl.atari.scores.vocabulary import NORMALIZED, clean_name
+from mlscale.rl.atari.scores.sources import SB3_EVALUATIONS_FILE, find_sources, is_event_file
+from mlscale.rl.atari.scores.vocabulary import NORMALIZED_SCORE_PATTERN, clean_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -36,23 +41,23 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.core.data.tables import Table
-    from mlscale.rl.atari.scores.entries import Entry, Form
+    from mlscale.rl.atari.scores.accumulate import RunStepMean, ScoreAccumulator
+    from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
     from mlscale.rl.atari.scores.settings import RunKey
-    from mlscale.rl.atari.scores.sources import Source
-    from mlscale.rl.atari.scores.totals import Total, Totals
+    from mlscale.rl.atari.scores.sources import ScoreSource
 
-MAX_SUSPECTS = 100_000
+MAX_DUPLICATE_CANDIDATES = 100_000
 """Possibly duplicated rows that are checked per pass over the table, to bound memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScoreTable:
-    """What a score file, or a folder of them, holds.
+    """The agents and scores read from a score file or directory.
 
     Attributes:
-        source: Its name.
-        agents: The agents in the order in which they are named; at least one.
-        notes: What was assumed or left out, in plain words.
+        source: Name of the file or directory.
+        agents: At least one agent, in order of first appearance.
+        notes: Assumptions made and data skipped while reading.
     """
 
     source: str
@@ -88,16 +93,16 @@ def read_scores(
                 if str(path) == "-":
                     source.name = RunName(agent=name)
                 notes += [note for table in tables for note in table.notes]
-                cells = Cells(tables[0], skipped)
-                form = find_form(tables, cells, source, score_column)
-                own_runs, own_notes = _read_runs(source, form, cells, ignore_columns)
+                cells = CellParser(tables[0], skipped)
+                form = detect_table_layout(tables, cells, source, score_column)
+                source_runs, source_notes = _read_runs(source, form, cells, ignore_columns)
         except NoScoresError as error:
             if not is_event_file(source.files[0]):
                 raise
             unreadable.append(error)  # event files may hold only losses or hyperparameters
             continue
-        runs += own_runs
-        for note in own_notes:
+        runs += source_runs
+        for note in source_notes:
             files_by_note.setdefault(note, []).append(tables[0].name)
     if not runs:
         raise unreadable[0] if unreadable else _make_empty_error(name, skipped)
@@ -105,36 +110,41 @@ def read_scores(
     for note, (first, *others) in files_by_note.items():
         notes.append(f"{first}{f' and {len(others)} more' if others else ''}: {note}")
     groups = group_runs(runs, ignore_columns, notes)
-    agents = tuple(_agent_runs(agent, games, name) for agent, games in groups.items())
+    agents = tuple(_build_agent_runs(agent, games, name) for agent, games in groups.items())
     if skipped:
-        notes.append(f"{name}: left out, none of the 57 games: {_some([*skipped])}")
+        notes.append(
+            f"{name}: skipped, not among the 57 benchmark games: {_format_first_names([*skipped])}"
+        )
     return ScoreTable(name, agents, tuple(dict.fromkeys(notes)))
 
 
 def _make_empty_error(name: str, skipped: Collection[str]) -> UserError:
     if skipped:
-        return UserError(f"{name} holds no scores of the 57 games", f"found: {_some([*skipped])}")
-    return UserError(f"{name} holds no scores", "write rows with scores under the header")
+        return UserError(
+            f"{name} has no scores for the 57 benchmark games",
+            f"found: {_format_first_names([*skipped])}",
+        )
+    return UserError(f"{name} contains no scores", "add rows with scores below the header")
 
 
 @contextlib.contextmanager
-def _open_source(source: Source, score_column: str, notes: list[str]) -> Iterator[list[Table]]:
+def _open_source(source: ScoreSource, score_column: str, notes: list[str]) -> Iterator[list[Table]]:
     first = source.files[0]
     if is_event_file(first):
         yield [read_event_table(source, score_column, notes)]
-    elif first.name == EVALUATIONS:
-        yield [read_evaluations(first)]
+    elif first.name == SB3_EVALUATIONS_FILE:
+        yield [read_sb3_evaluations(first)]
     else:
-        known = (*KNOWN, score_column) if score_column else KNOWN
+        known = (*KNOWN_COLUMN_NAMES, score_column) if score_column else KNOWN_COLUMN_NAMES
         with contextlib.ExitStack() as stack:
             yield [
-                stack.enter_context(open_table(file, known=known, flatten=_of_objects))
+                stack.enter_context(open_table(file, known=known, flatten=_flatten_json_scores))
                 for file in source.files
             ]
 
 
-def _of_objects(document: dict[str, Any]) -> list[dict[str, Any]] | None:
-    """Return the records of `{agent: {game: scores}}` or `{game: scores}`, one score a seed."""
+def _flatten_json_scores(document: dict[str, Any]) -> list[dict[str, Any]] | None:
+    """Convert `{agent: {game: scores}}` or `{game: scores}` JSON to one record per seed."""
     if any(map(is_game, document)):
         document = {"": document}
     records = []
@@ -145,33 +155,33 @@ def _of_objects(document: dict[str, Any]) -> list[dict[str, Any]] | None:
     for agent, games in document.items():
         if not isinstance(games, dict) or not any(map(is_game, games)):
             return None
-        own = {"agent": agent} if agent else {}
+        agent_field = {"agent": agent} if agent else {}
         for game, scores in games.items():
             for seed, score in enumerate(scores if isinstance(scores, list) else [scores]):
-                record = {**own, "game": game, "score": score}
+                record = {**agent_field, "game": game, "score": score}
                 records.append(record | {"seed": seed} if has_lists else record)
     return records
 
 
-def _some(names: list[str]) -> str:
+def _format_first_names(names: list[str]) -> str:
     more = f" and {len(names) - 10} more" if len(names) > 10 else ""
     return ", ".join(names[:10]) + more
 
 
 def _read_runs(
-    source: Source, form: Form, cells: Cells, ignore_columns: Collection[str]
+    source: ScoreSource, form: TableLayout, cells: CellParser, ignore_columns: Collection[str]
 ) -> tuple[list[ScoredRun], list[str]]:
     """Return the runs in one source, and notes on what was assumed or skipped."""
     table = cells.table
     try:
-        agents, totals = read_totals(table, form, cells)
-    except TooMany as error:
-        raise table.error(str(error), "is the column the right one?") from None
-    notes = list(_notes(form, cells, agents))
-    _refuse_repeats(table, form, totals, source)
-    all_totals = list(totals.each())  # sorted by code, so agents keep the order of the file
-    if form.has_episodes and _are_lengths(all_totals):
-        all_totals = [total._replace(frames=UNKNOWN) for total in all_totals]
+        agents, totals = accumulate_table_scores(table, form, cells)
+    except TooManyValuesError as error:
+        raise table.error(str(error), "check that the seed and step columns are correct") from None
+    notes = list(_get_reader_notes(form, cells, agents))
+    _reject_duplicate_rows(table, form, totals, source)
+    all_totals = list(totals.iter_means())  # sorted by code, so agents keep the order of the file
+    if form.has_episodes and _frames_are_episode_lengths(all_totals):
+        all_totals = [total._replace(frames=UNKNOWN_FRAMES) for total in all_totals]
     columns = collect_columns(cells, form, ignore_columns)
     env_ids = cells.get_env_ids()
     env_ids_by_run: dict[RunKey, set[str]] = {}
@@ -180,7 +190,7 @@ def _read_runs(
             key = entry.agent, entry.game, entry.seed
             env_ids_by_run.setdefault(key, set()).add(clean_name(entry.env_id))
     runs = []
-    for (agent, game, seed), own_totals in itertools.groupby(all_totals, lambda total: total[:3]):
+    for (agent, game, seed), run_totals in itertools.groupby(all_totals, lambda total: total[:3]):
         key = agents[agent], game, seed
         runs.append(
             ScoredRun(
@@ -189,7 +199,7 @@ def _read_runs(
                 agent=agents[agent],
                 game=game,
                 seed=seed if form.has_seeds else None,
-                totals=list(own_totals),
+                totals=list(run_totals),
                 env_ids=sorted(env_ids_by_run.get(key, env_ids[game])),
                 score_kind=get_score_kind(form.score_name),
                 columns=columns.get((agents[agent], game, None), {}) | columns.get(key, {}),
@@ -212,49 +222,57 @@ def _check_implicit_seeds(table: Table, runs: Sequence[ScoredRun]) -> None:
             )
 
 
-def _are_lengths(totals: list[Total]) -> bool:
-    """Say whether frames are how long each episode was, which hardly any two have in common."""
+def _frames_are_episode_lengths(totals: list[RunStepMean]) -> bool:
+    """Return whether the frames column holds episode lengths, which are nearly all distinct."""
     num_runs = len({total[:3] for total in totals})
     return len(totals) > num_runs and sum(total.num_episodes for total in totals) < 2 * len(totals)
 
 
-def _notes(form: Form, cells: Cells, agents: list[str]) -> Iterator[str]:
-    """Yield what was left out, and names that may stand for one agent."""
+def _get_reader_notes(form: TableLayout, cells: CellParser, agents: list[str]) -> Iterator[str]:
+    """Yield notes on skipped data and on agent names that differ only in case."""
     yield from cells.rollovers.get_notes()
     yield from form.notes
-    if NORMALIZED.fullmatch(form.score_name):
+    if NORMALIZED_SCORE_PATTERN.fullmatch(form.score_name):
         yield f"{form.score_name} looks already normalized, but is read as raw scores"
     if unused := [name for index in form.unused if (name := cells.table.names[index])]:
         yield f"columns not used: {', '.join(unused)}"
     if cells.num_missing:
         unit = "row" if cells.num_missing == 1 else "rows"
-        yield f"left out, no score: {cells.num_missing:,} {unit}"
+        yield f"skipped {cells.num_missing:,} {unit} without a score"
     folded = Counter(name.casefold() for name in agents)
-    alike = [repr(name) for name in agents if folded[name.casefold()] > 1]
-    if alike:
-        yield f"taken for different agents: {', '.join(alike)}"
+    similar = [repr(name) for name in agents if folded[name.casefold()] > 1]
+    if similar:
+        yield (
+            f"names that differ only in case are treated as different agents: {', '.join(similar)}"
+        )
 
 
-def _refuse_repeats(table: Table, form: Form, totals: Totals, source: Source) -> None:
-    """Read the table again where rows may be given twice, and name two that are."""
-    suspects = totals.suspects()
-    for start in range(0, len(suspects), MAX_SUSPECTS):
-        some, agents = suspects[start : start + MAX_SUSPECTS], Agents(table)
-        seen: dict[tuple[Any, ...], Entry] = {}
-        for chunk, rows in entries_in_arrays(form, agents):
-            for place in np.flatnonzero(np.isin(totals.row_keys(rows), some)):
-                entry = chunk[place]
+def _reject_duplicate_rows(
+    table: Table, form: TableLayout, totals: ScoreAccumulator, source: ScoreSource
+) -> None:
+    """Reread the table to confirm suspected duplicate rows, and report the first pair."""
+    suspects = totals.find_duplicate_keys()
+    for start in range(0, len(suspects), MAX_DUPLICATE_CANDIDATES):
+        candidates, agents = suspects[start : start + MAX_DUPLICATE_CANDIDATES], AgentEncoder(table)
+        seen: dict[tuple[Any, ...], ScoreEntry] = {}
+        for chunk, rows in iter_row_batches(form, agents):
+            for index in np.flatnonzero(np.isin(totals.row_keys(rows), candidates)):
+                entry = chunk[index]
                 first = seen.setdefault(entry[1:6], entry)
                 if first is not entry:
-                    raise _repeat(table, form, first, entry, entry.agent or source.name.agent)
+                    raise _make_duplicate_error(
+                        table, form, first, entry, entry.agent or source.name.agent
+                    )
 
 
-def _repeat(table: Table, form: Form, first: Entry, entry: Entry, agent: str) -> UserError:
+def _make_duplicate_error(
+    table: Table, form: TableLayout, first: ScoreEntry, entry: ScoreEntry, agent: str
+) -> UserError:
     units = {"line": "lines", "row": "rows", "entry": "entries"}[table.unit]
-    what = f"agent {agent!r}, game {all_games()[entry.game].rom_id!r}, seed {entry.seed}"
-    hint = "number several seeds in a seed column, several episodes in an episode column"
+    subject = f"agent {agent!r}, game {all_games()[entry.game].rom_id!r}, seed {entry.seed}"
+    hint = "add a seed column for multiple seeds, or an episode column for multiple episodes"
     if form.has_episodes:
-        what, hint = f"{what}, episode {entry.episode}", "remove one of them"
+        subject, hint = f"{subject}, episode {entry.episode}", "remove one of them"
     different = [
         f"column {name!r}"
         for index in form.unused
@@ -265,15 +283,12 @@ def _repeat(table: Table, form: Form, first: Entry, entry: Entry, agent: str) ->
     if get_env_variant(str(first.env_id)) != get_env_variant(str(entry.env_id)):
         different.append(f"the environment ({first.env_id} and {entry.env_id})")
     if different:
-        what = f"{what}, but differ in {', '.join(different)}"
+        subject = f"{subject}, but differ in {', '.join(different)}"
         hint = "give them different agent names, or keep one of them"
-    return table.error(f"{units} {first.line} and {entry.line} both give {what}", hint)
+    return table.error(f"{units} {first.line} and {entry.line} both contain {subject}", hint)
 
 
-# What the scores of an agent come to
-
-
-def _agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> AgentRuns:
+def _build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> AgentRuns:
     scores: dict[str, NDArray[np.float64]] = {}
     curves: list[Curve] = []
     ends: list[int] = []
@@ -281,13 +296,13 @@ def _agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> A
         rom_id = all_games()[game].rom_id
         steps = sorted({total.frames for run in seeds for total in run.totals})
         if len(steps) > 1:
-            curve = _curve(agent, rom_id, steps, seeds)
+            curve = _build_curve(agent, rom_id, steps, seeds)
             curves.append(curve)
-            scores[rom_id] = scores_at(curve)
+            scores[rom_id] = get_final_scores(curve)
         else:
-            scores[rom_id] = np.array([_mean(run.totals) for run in seeds])
+            scores[rom_id] = np.array([_mean_over_episodes(run.totals) for run in seeds])
         ends.append(steps[-1])
-    same = min(ends) >= (1 - SAME_STEPS) * max(ends)
+    same = min(ends) >= (1 - SAME_BUDGET_TOLERANCE) * max(ends)
     return AgentRuns(
         agent=agent,
         scores=scores,
@@ -297,17 +312,17 @@ def _agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str) -> A
     )
 
 
-def _mean(totals: list[Total]) -> float:
+def _mean_over_episodes(totals: list[RunStepMean]) -> float:
     """Return the mean over all episodes of a run."""
-    return sum(one.mean * one.num_episodes for one in totals) / sum(
-        one.num_episodes for one in totals
+    return sum(total.mean * total.num_episodes for total in totals) / sum(
+        total.num_episodes for total in totals
     )
 
 
-def _curve(agent: str, game: str, steps: list[int], seeds: list[ScoredRun]) -> Curve:
-    places = {frames: place for place, frames in enumerate(steps)}
+def _build_curve(agent: str, game: str, steps: list[int], seeds: list[ScoredRun]) -> Curve:
+    step_index = {frames: index for index, frames in enumerate(steps)}
     score_SP = np.full((len(seeds), len(steps)), np.nan)
     for seed, run in enumerate(seeds):
         for total in run.totals:
-            score_SP[seed, places[total.frames]] = total.mean
+            score_SP[seed, step_index[total.frames]] = total.mean
     return Curve(agent=agent, game=game, frames=np.array(steps, np.int64), scores=score_SP)

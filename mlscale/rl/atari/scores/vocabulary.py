@@ -12,35 +12,39 @@ def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-ALGORITHMS = _words(
+ALGORITHM_WORDS = _words(
     "a2c a3c acer acktr agent57 apex bbf c51 curl d3qn ddqn der dqn dreamer dreamerv2 dreamerv3 "
     "drq efficientzero fqf impala iqn mdqn muzero ngu ppg ppo ppo2 pqn qdagger qrdqn r2d2 rainbow "
     "recurrentppo rnd sac spr trpo"
 )
-SCHEDULED = _words("lr learning eps epsilon exploration clip temperature temp alpha beta")
+SCHEDULED_HYPERPARAMETER_WORDS = _words(
+    "lr learning eps epsilon exploration clip temperature temp alpha beta"
+)
 """Hyperparameters that commonly change during a training run."""
-PROGRESS = _words("checkpoint ckpt snapshot epoch epochs iter iteration update updates")
+TRAINING_PROGRESS_WORDS = _words(
+    "checkpoint ckpt snapshot epoch epochs iter iteration update updates"
+)
 """Counters of training progress."""
-HYPERPARAMETERS = SCHEDULED | _words(
+HYPERPARAMETER_WORDS = SCHEDULED_HYPERPARAMETER_WORDS | _words(
     "gamma discount tau lambda lam coef batch bs buffer nstep nsteps envs layers depth width "
     "hidden dropout decay wd momentum sticky stack skip frameskip noop noops horizon ratio atoms "
     "quantiles budget limit cap prob probability"
 )
-CONDITIONS = _words(
+EXPERIMENT_CONDITION_WORDS = _words(
     "variant config configuration cfg setting settings condition ablation mode phase split stage "
     "protocol version difficulty flavor arch architecture network encoder backbone optimizer "
     "policy deterministic stochastic greedy group tag metric experiment exp agent algo algorithm "
     "method model type kind scale scaling shaping space normalize"
 )
-SCORES = _words("score scores return returns reward rewards rew points raw")
-STATISTICS = _words(
+SCORE_WORDS = _words("score scores return returns reward rewards rew points raw")
+STATISTIC_WORDS = _words(
     "std stdev stddev sd se sem stderr err error var variance ci low high lower upper min max "
     "count num n len length lengths clipped discounted intrinsic"
 )
 """Words that make a column something other than the game score itself."""
-MEASUREMENTS = (
-    SCORES
-    | STATISTICS
+MEASUREMENT_WORDS = (
+    SCORE_WORDS
+    | STATISTIC_WORDS
     | _words(
         "time times timestamp date datetime created updated started finished wall walltime runtime "
         "elapsed duration seconds sec secs minutes hours ms fps sps speed throughput memory mem "
@@ -51,13 +55,13 @@ MEASUREMENTS = (
         "fraction frac"
     )
 )
-BOOKKEEPING = _words(
+BOOKKEEPING_WORDS = _words(
     "seed seeds rng id uuid hash url link host hostname machine node worker lane pid job gpu cuda "
     "device user author note notes comment comments index idx unnamed video"
 )
 """Words for where and by whom a run was executed, which does not change what was measured."""
 
-NORMALIZED = re.compile(
+NORMALIZED_SCORE_PATTERN = re.compile(
     r"(.*[\W_])?(c?hns|hwrns)([\W_].*)?|.*normali[sz]ed.*|.*normed.*"
     r"|(.*[\W_])?norm[\W_]?(score|return|reward).*|.*(score|return|reward)[\W_]?norm",
     re.IGNORECASE,

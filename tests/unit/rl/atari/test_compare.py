@@ -13,8 +13,12 @@ from mlscale.core.runs import Run, open_run
 from mlscale.rl.atari import compare, evaluate
 from mlscale.rl.atari.config import CompareConfig, EvalConfig, ScoreConfig
 from mlscale.rl.atari.measures.scoring import AgentRuns
-from mlscale.rl.atari.published import find_published, published_agents, published_scores
-from mlscale.rl.atari.results import UNEQUAL_PROTOCOLS
+from mlscale.rl.atari.published import (
+    find_published_agent,
+    get_published_scores,
+    load_published_agents,
+)
+from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE
 
 TABLE = "agent,game,seed,score\na,pong,0,1\na,pong,1,3\nb,alien,0,10\n"
 
@@ -31,7 +35,7 @@ def quiet_run(config: Any = None) -> Run:
 
 
 def find(name: str) -> list[AgentRuns]:
-    return compare.find_runs(name, quiet_run(), CompareConfig(agents=(name,)))
+    return compare.load_agent_scores(name, quiet_run(), CompareConfig(agents=(name,)))
 
 
 def compared(*agents: str) -> tuple[Result, list[str]]:
@@ -56,14 +60,14 @@ def write_evaluation(out: str, rows: list[dict[str, Any]], **changes: Any) -> No
 @pytest.mark.parametrize("name", ["agent57", "Agent57", "AGENT-57"])
 def test_published_agents_are_found_by_any_spelling(name: str) -> None:
     (agent,) = find(name)
-    published = find_published("agent57")
+    published = find_published_agent("agent57")
     assert (agent.agent, agent.frames, agent.caveats) == (
         "agent57",
         100_000_000_000,
         published.caveats,
     )
     assert {game: score.tolist() for game, score in agent.scores.items()} == {
-        game: [score] for game, score in published_scores(published).items()
+        game: [score] for game, score in get_published_scores(published).items()
     }
 
 
@@ -116,7 +120,7 @@ def test_a_label_gives_another_name(folder: Path) -> None:
     (folder / "a=b.csv").write_text("agent,game,score\nc,pong,1\n")
     result, notes = compared("first=t.csv", "theirs=agent57", "t.csv", "a=b.csv")
     assert [agent["agent"] for agent in result.tables["agents"]] == ["first", "theirs", "a", "c"]
-    assert UNEQUAL_PROTOCOLS in notes
+    assert PROTOCOL_MISMATCH_NOTE in notes
     assert error_of("x=s.csv") == ("s.csv holds 2 agents; 'x' can name one only", None)
     assert error_of("x=xyzzy")[0] == "unknown agent 'xyzzy'"
     result, _ = compared("=agent57")
@@ -140,12 +144,12 @@ def test_side_by_side_in_the_order_they_were_named() -> None:
     agents = result.tables["agents"]
     assert [agent["agent"] for agent in agents] == ["muzero", "a", "b", "agent57"]
     assert len(result.tables["improvement"]) == 12
-    assert notes.count(UNEQUAL_PROTOCOLS) == 1
+    assert notes.count(PROTOCOL_MISMATCH_NOTE) == 1
 
 
 def test_tables_alone_are_not_told_of_unequal_protocols() -> None:
     _, notes = compared("s.csv")
-    assert UNEQUAL_PROTOCOLS not in notes
+    assert PROTOCOL_MISMATCH_NOTE not in notes
 
 
 @pytest.mark.parametrize(
@@ -210,7 +214,7 @@ def test_agents_of_one_name(folder: Path) -> None:
 
 
 def test_every_published_agent_can_be_compared() -> None:
-    names = [agent.id for agent in published_agents()]
+    names = [agent.id for agent in load_published_agents()]
     result, _ = compared(*names)
     assert [agent["agent"] for agent in result.tables["agents"]] == names
     pairs = {(row["x"], row["y"]): row["probability"] for row in result.tables["improvement"]}

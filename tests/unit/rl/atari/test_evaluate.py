@@ -15,10 +15,10 @@ from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.atari import evaluate
 from mlscale.rl.atari.agents.base import AgentEntry
-from mlscale.rl.atari.agents.registry import SHIPPED
+from mlscale.rl.atari.agents.registry import BUILTIN_AGENTS
 from mlscale.rl.atari.config import EvalConfig
-from mlscale.rl.atari.play.jobs import WORK
-from mlscale.rl.atari.published import find_published, published_scores
+from mlscale.rl.atari.play.jobs import EVAL_JOB_FUNCTION
+from mlscale.rl.atari.published import find_published_agent, get_published_scores
 
 QUICK = {"agent": "noop", "report": False, "resamples": 100, "games": "pong,alien", "episodes": 2}
 
@@ -44,7 +44,7 @@ class Script:
         self.finished: dict[str, list[Any]] = {}
 
     def run(self, work: str, jobs: Sequence[Job], finished: Mapping[str, Any]) -> Iterator[Any]:
-        assert work == WORK
+        assert work == EVAL_JOB_FUNCTION
         self.finished = {key: list(records) for key, records in finished.items()}
         for job in jobs:
             self.asked.append(job.key)
@@ -141,7 +141,9 @@ def test_a_zip_goes_on_as_its_episodes_were_played(
 
     def find(name: str, *, deterministic: Any, **_: Any) -> AgentEntry:
         asked.append(deterministic)
-        return dataclasses.replace(SHIPPED["noop"], name="p", fire=True, choice="as it likes")
+        return dataclasses.replace(
+            BUILTIN_AGENTS["noop"], name="p", fire=True, choice="as it likes"
+        )
 
     monkeypatch.setattr(evaluate, "find_agent", find)
     settings = config(agent="p.zip", games="breakout")
@@ -308,7 +310,10 @@ def test_a_lost_worker_is_said_and_costs_nothing(monkeypatch: pytest.MonkeyPatch
 @pytest.fixture
 def picky(monkeypatch: pytest.MonkeyPatch) -> None:
     entry = AgentEntry(
-        name="picky", factory=SHIPPED["noop"].factory, games=("pong", "alien"), train_frames=400
+        name="picky",
+        factory=BUILTIN_AGENTS["noop"].factory,
+        games=("pong", "alien"),
+        train_frames=400,
     )
     monkeypatch.setattr(evaluate, "find_agent", lambda name, **_: entry)
 
@@ -337,7 +342,7 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     def train(digest: str, games: tuple[str, ...] = ("pong", "alien")) -> None:
         entry = AgentEntry(
             name="learner",
-            factory=SHIPPED["noop"].factory,
+            factory=BUILTIN_AGENTS["noop"].factory,
             games=games,
             note="trained on 400 frames",
             other_games="train others",
@@ -451,7 +456,7 @@ def test_a_published_agent_is_looked_up_and_not_played(monkeypatch: pytest.Monke
     assert engine.asked == []
     assert result.protocol["name"] == "published"
     assert "Agent57 is published scores: no episode was played" in run.notes
-    scores = published_scores(find_published("agent57"))
+    scores = get_published_scores(find_published_agent("agent57"))
     assert {game: row["score"] for game, row in rows(result).items()} == pytest.approx(scores)
 
 
@@ -492,6 +497,6 @@ def test_progress_counts_episodes_and_frames(monkeypatch: pytest.MonkeyPatch) ->
 )
 def test_a_policy_plays_the_game_that_its_file_is_named_after(agent: str, games: Any) -> None:
     run = Run("atari.eval", config())
-    found = evaluate._named_game(agent, run)
+    found = evaluate._infer_games_from_filename(agent, run)
     assert found == games or len(found) == games
     assert len(run.notes) == (games != 57)

@@ -9,7 +9,7 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.rl.atari.config import EvalConfig
-from mlscale.rl.atari.evaluate import check_weights, keep_weights
+from mlscale.rl.atari.evaluate import check_weights_unchanged, save_weights_metadata
 
 
 def weights(**digests: str) -> dict[str, dict[str, Any]]:
@@ -24,45 +24,45 @@ def run(tmp_path: Path) -> Run:
 
 
 def test_the_same_weights_go_on(run: Run, tmp_path: Path) -> None:
-    check_weights(run, weights(pong="a"))  # nothing is known of them yet
-    keep_weights(run, weights(pong="a", alien="b"))
+    check_weights_unchanged(run, weights(pong="a"))  # nothing is known of them yet
+    save_weights_metadata(run, weights(pong="a", alien="b"))
     assert json.loads((tmp_path / "weights.json").read_text())["alien"]["sha256"] == "b"
-    check_weights(run, weights(pong="a", alien="b"))
-    check_weights(run, weights(pong="a", qbert="c"))  # a game added later is as good
+    check_weights_unchanged(run, weights(pong="a", alien="b"))
+    check_weights_unchanged(run, weights(pong="a", qbert="c"))  # a game added later is as good
 
 
 def test_a_game_added_later_is_kept_too(run: Run, tmp_path: Path) -> None:
     run.records.clear()
     for begun in (weights(pong="a"), weights(pong="a", alien="b"), weights(pong="a")):
-        check_weights(run, begun)
-        keep_weights(run, begun)
+        check_weights_unchanged(run, begun)
+        save_weights_metadata(run, begun)
         run.records.append({"game": "pong"})
     kept = json.loads((tmp_path / "weights.json").read_text())
     assert kept == weights(pong="a", alien="b")
     with pytest.raises(UserError, match=r"begun with other weights for alien$"):
-        check_weights(run, weights(pong="a", alien="changed"))
+        check_weights_unchanged(run, weights(pong="a", alien="changed"))
 
 
 def test_without_an_episode_other_weights_replace_those_of_before(run: Run, tmp_path: Path) -> None:
     run.records.clear()
-    keep_weights(run, weights(pong="a"))
-    keep_weights(run, weights(alien="b"))
+    save_weights_metadata(run, weights(pong="a"))
+    save_weights_metadata(run, weights(alien="b"))
     assert json.loads((tmp_path / "weights.json").read_text()) == weights(alien="b")
 
 
 def test_other_weights_do_not(run: Run, tmp_path: Path) -> None:
-    keep_weights(run, weights(pong="a", alien="b"))
+    save_weights_metadata(run, weights(pong="a", alien="b"))
     with pytest.raises(UserError) as caught:
-        check_weights(run, weights(pong="a", alien="c"))
+        check_weights_unchanged(run, weights(pong="a", alien="c"))
     assert caught.value.message == f"{tmp_path} was begun with other weights for alien"
     assert caught.value.hint is not None
     assert "--ckpt RUN/checkpoints/STEP" in caught.value.hint
     run.records.clear()  # of an evaluation that has not finished an episode nothing is mixed
-    check_weights(run, weights(alien="c"))
+    check_weights_unchanged(run, weights(alien="c"))
 
 
 def test_agents_without_weights_keep_no_file(run: Run, tmp_path: Path) -> None:
-    keep_weights(run, {})
+    save_weights_metadata(run, {})
     assert list(tmp_path.iterdir()) == []
 
 
@@ -70,4 +70,4 @@ def test_agents_without_weights_keep_no_file(run: Run, tmp_path: Path) -> None:
 def test_a_damaged_file(run: Run, tmp_path: Path, content: str) -> None:
     (tmp_path / "weights.json").write_text(content)
     with pytest.raises(UserError, match=r"weights\.json is damaged"):
-        check_weights(run, weights(pong="a"))
+        check_weights_unchanged(run, weights(pong="a"))

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari import games
-from mlscale.rl.atari.published import find_published, published_scores
+from mlscale.rl.atari.published import find_published_agent, get_published_scores
 
 LISTING = "mlscale atari games lists them"
 
@@ -51,12 +51,14 @@ def test_a_game_is_read_as_the_table_has_it() -> None:
 def test_every_spelling_finds_its_game_and_folding_is_idempotent(game: games.Game) -> None:
     for name in spellings(game):
         assert games.find_game(name) is game
-        assert games.fold_name(games.fold_name(name)) == games.fold_name(name)
+        assert games.canonicalize_name(games.canonicalize_name(name)) == games.canonicalize_name(
+            name
+        )
 
 
 @given(st.text())
 def test_folding_is_idempotent_on_any_text(name: str) -> None:
-    assert games.fold_name(games.fold_name(name)) == games.fold_name(name)
+    assert games.canonicalize_name(games.canonicalize_name(name)) == games.canonicalize_name(name)
 
 
 @pytest.mark.parametrize(
@@ -135,7 +137,7 @@ def test_sets_of_games_by_name() -> None:
     hundred = [game.rom_id for game in games.parse_games("Atari-100k")]
     assert len(hundred) == 26
     # The paper that set the benchmark scored 36 games, among them these.
-    assert set(hundred) <= set(published_scores(find_published("simple")))
+    assert set(hundred) <= set(get_published_scores(find_published_agent("simple")))
     with pytest.raises(UserError, match=r"^unknown set of games 'atari100'$") as caught:
         games.parse_games("atari100")
     assert (

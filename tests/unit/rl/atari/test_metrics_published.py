@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from mlscale.rl.atari.measures import metrics
+from mlscale.rl.atari.measures import aggregates as metrics
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -53,8 +53,8 @@ def score_column(
     column: str,
     *,
     record: Mapping[str, float] | None = None,
-    clip: metrics.Clip = "upper",
-    ties: metrics.Ties = "count",
+    clip: metrics.SaberClipMode = "upper",
+    ties: metrics.RecordTieRule = "count",
 ) -> metrics.AgentMetrics:
     table = columns()
     return metrics.score_agent(
@@ -109,7 +109,9 @@ def test_saber_without_the_lower_clip() -> None:
         ("dreamerv2_200m", "upper", "31.65"),
     ],
 )
-def test_saber_with_another_record_list(agent: str, clip: metrics.Clip, expected: str) -> None:
+def test_saber_with_another_record_list(
+    agent: str, clip: metrics.SaberClipMode, expected: str
+) -> None:
     # Two records here are hypothetical: this checks arithmetic, not a fact about the games.
     record = columns()["human_world_record"] | {"surround": 9.6, "double_dunk": 21.0}
     assert f"{percent(score_column(agent, record=record, clip=clip), 'saber_mean'):.2f}" == expected

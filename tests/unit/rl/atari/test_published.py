@@ -10,18 +10,18 @@ from mlscale.rl.atari import games, published
 
 def test_every_column_of_the_table_is_an_agent_and_the_other_way_round() -> None:
     reference = ["game", "ale_id", "random", "human_average", "human_world_record"]
-    columns = list(games.shipped_rows()[0])
-    assert columns == reference + [agent.column for agent in published.published_agents()]
+    columns = list(games.read_builtin_score_rows()[0])
+    assert columns == reference + [agent.column for agent in published.load_published_agents()]
 
 
 def test_ids_are_distinct_and_leave_dqn_to_the_runnable_agent() -> None:
     names = [
-        games.fold_name(name)
-        for agent in published.published_agents()
+        games.canonicalize_name(name)
+        for agent in published.load_published_agents()
         for name in {agent.id, *agent.aliases}
     ]
     assert len(names) == len(set(names)) == 17
-    assert not published.is_published("dqn")
+    assert not published.is_published_agent("dqn")
 
 
 @pytest.mark.parametrize(
@@ -38,13 +38,13 @@ def test_ids_are_distinct_and_leave_dqn_to_the_runnable_agent() -> None:
     ],
 )
 def test_agents_answer_to_ids_columns_and_printed_names(name: str, agent_id: str) -> None:
-    assert published.find_published(name).id == agent_id
-    assert published.is_published(name)
+    assert published.find_published_agent(name).id == agent_id
+    assert published.is_published_agent(name)
 
 
 def test_an_unknown_agent_is_an_error_with_a_near_miss_and_the_list() -> None:
     with pytest.raises(UserError, match=r"^unknown published agent 'agent56'$") as caught:
-        published.find_published("agent56")
+        published.find_published_agent("agent56")
     hint = caught.value.hint
     assert hint is not None
     assert hint.startswith("did you mean 'agent57'? published agents: dqn_200m, rainbow, impala, ")
@@ -55,23 +55,27 @@ def test_an_unknown_agent_is_an_error_with_a_near_miss_and_the_list() -> None:
     [("agent57", 57), ("dreamerv2", 55), ("simple", 36), ("gdi_h3", 56), ("gdi_i3", 49)],
 )
 def test_missing_games_are_left_out(agent_id: str, num_games: int) -> None:
-    assert len(published.published_scores(published.find_published(agent_id))) == num_games
+    assert (
+        len(published.get_published_scores(published.find_published_agent(agent_id))) == num_games
+    )
 
 
 def test_scores_are_the_tables_and_zero_has_no_sign() -> None:
-    assert published.published_scores(published.find_published("agent57"))["pong"] == 20.67
-    tennis = published.published_scores(published.find_published("rainbow"))["tennis"]
+    assert (
+        published.get_published_scores(published.find_published_agent("agent57"))["pong"] == 20.67
+    )
+    tennis = published.get_published_scores(published.find_published_agent("rainbow"))["tennis"]
     assert str(tennis) == "0.0"
 
 
 def test_scores_are_a_copy() -> None:
-    agent = published.find_published("agent57")
-    published.published_scores(agent).clear()
-    assert len(published.published_scores(agent)) == 57
+    agent = published.find_published_agent("agent57")
+    published.get_published_scores(agent).clear()
+    assert len(published.get_published_scores(agent)) == 57
 
 
 def human_normalised(agent_id: str) -> list[float]:
-    scores = published.published_scores(published.find_published(agent_id))
+    scores = published.get_published_scores(published.find_published_agent(agent_id))
     found = [(games.find_game(rom_id), score) for rom_id, score in scores.items()]
     return [100 * (score - game.random) / (game.human - game.random) for game, score in found]
 
@@ -91,7 +95,7 @@ def test_aggregates_meet_the_published_ones(agent_id: str, mean: float, median: 
 
 
 def test_frames_are_given_only_where_a_source_states_them() -> None:
-    frames = {agent.id: agent.frames for agent in published.published_agents()}
+    frames = {agent.id: agent.frames for agent in published.load_published_agents()}
     assert frames["r2d2"] == 10_000_000_000
     assert [agent_id for agent_id, value in frames.items() if value is None] == [
         "r2d2_bandit",
@@ -101,7 +105,7 @@ def test_frames_are_given_only_where_a_source_states_them() -> None:
 
 
 def test_every_agent_says_where_it_comes_from() -> None:
-    for agent in published.published_agents():
+    for agent in published.load_published_agents():
         assert agent.paper
         assert agent.protocol
         assert agent.source

@@ -8,14 +8,14 @@ from mlscale.core.errors import UserError
 from mlscale.rl.atari import records
 
 
-def read(folder: Path, text: str, name: str = "mine.csv") -> records.Reference:
+def read(folder: Path, text: str, name: str = "mine.csv") -> records.ReferenceScores:
     path = folder / name
     path.write_text(text, encoding="utf-8")
-    return records.read_reference(path)
+    return records.read_reference_file(path)
 
 
 def test_the_shipped_list_has_56_records_and_names_its_sources() -> None:
-    reference = records.shipped_reference("saber-2019")
+    reference = records.load_builtin_reference("saber-2019")
     assert reference.name == "saber-2019"
     assert (len(reference.random), len(reference.human), len(reference.record)) == (57, 57, 56)
     assert "surround" not in reference.record
@@ -25,7 +25,7 @@ def test_the_shipped_list_has_56_records_and_names_its_sources() -> None:
 
 def test_an_unknown_list_is_an_error_with_a_near_miss() -> None:
     with pytest.raises(UserError, match=r"^unknown record list 'saber2019'$") as caught:
-        records.shipped_reference("saber2019")
+        records.load_builtin_reference("saber2019")
     assert caught.value.hint == "did you mean 'saber-2019'? record lists: saber-2019"
 
 
@@ -40,7 +40,7 @@ def test_an_unknown_list_is_an_error_with_a_near_miss() -> None:
 )
 def test_records_of_ones_own_in_every_form(tmp_path: Path, text: str, name: str) -> None:
     reference = read(tmp_path, text, name)
-    shipped = records.shipped_reference()
+    shipped = records.load_builtin_reference()
     assert reference.name == str(tmp_path / name)
     assert reference.record == {"pong": 20.0, "breakout": 864.0}
     assert (reference.random, reference.human) == (shipped.random, shipped.human)
@@ -49,7 +49,7 @@ def test_records_of_ones_own_in_every_form(tmp_path: Path, text: str, name: str)
 
 def test_own_random_and_human_scores_replace_the_shipped_ones(tmp_path: Path) -> None:
     reference = read(tmp_path, "game,record,random,human\nalien,9000,100,\nqbert,,,20000\n")
-    shipped = records.shipped_reference()
+    shipped = records.load_builtin_reference()
     assert reference.record == {"alien": 9000.0}
     assert reference.random == {**shipped.random, "alien": 100.0}
     assert reference.human == {**shipped.human, "qbert": 20000.0}
@@ -58,7 +58,7 @@ def test_own_random_and_human_scores_replace_the_shipped_ones(tmp_path: Path) ->
 
 def test_the_shipped_table_reads_back_as_itself() -> None:
     path = Path(records.__file__).parent / "data" / "scores.csv"
-    shipped, reread = records.shipped_reference(), records.read_reference(path)
+    shipped, reread = records.load_builtin_reference(), records.read_reference_file(path)
     assert reread.record == shipped.record
     assert (reread.random, reread.human) == (shipped.random, shipped.human)
 

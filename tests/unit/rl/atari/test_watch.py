@@ -14,7 +14,7 @@ from mlscale.core.video import Film
 from mlscale.rl.atari import watch
 from mlscale.rl.atari.config import WatchConfig
 from mlscale.rl.atari.play.lanes import Episode
-from mlscale.rl.atari.watch import Scene
+from mlscale.rl.atari.watch import VideoFrame
 
 
 @pytest.fixture
@@ -56,19 +56,19 @@ def test_a_picture_a_step_and_a_second_at_the_end(shown: list[np.ndarray]) -> No
 
 
 def test_a_protocol_cap_that_comes_first_is_no_cut(shown: list[np.ndarray]) -> None:
-    assert watch._cap(watch.PROTOCOLS["nature"], 200_000).max_frames == 108_000
-    assert watch._cap(watch.PROTOCOLS["saber"], 200_000).max_frames == 200_000
+    assert watch._apply_frame_cap(watch.PROTOCOLS["nature"], 200_000).max_frames == 108_000
+    assert watch._apply_frame_cap(watch.PROTOCOLS["saber"], 200_000).max_frames == 200_000
 
 
 def test_the_caption_counts_minutes_of_play() -> None:
     written: list[Any] = []
-    caption = watch.Caption("Pong", "random, saber", 15)
+    caption = watch.VideoCaption("Pong", "random, saber", 15)
     screen = np.zeros((210, 160, 3), np.uint8)
     ended = Episode(episode=0, score=-21, frames=4_260, end="game over")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(watch, "with_caption", lambda picture, rows: written.append(rows))
-        caption.over(Scene(screen, 1_234, 3_599, None))
-        caption.over(Scene(screen, -21, 4_260, ended))
+        caption.render(VideoFrame(screen, 1_234, 3_599, None))
+        caption.render(VideoFrame(screen, -21, 4_260, ended))
     assert written == [
         [("Pong", "score 1,234"), ("random, saber", "frame 3,599  0:59")],
         [("Pong", "score -21"), ("random, saber", "game over  1:11")],

@@ -4,10 +4,10 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.agents.actions import (
-    action_sets,
+    get_action_sets,
+    infer_policy_actions,
+    map_policy_outputs,
     offered_actions,
-    output_indices,
-    policy_actions,
 )
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.play.protocols import PROTOCOLS
@@ -23,7 +23,7 @@ SKIING_LEGAL = (0, 2, 3, 4, 5, 6, 7, 8, 9)  # all without the button
     [("pong", PONG, ALL), ("skiing", SKIING, SKIING_LEGAL), ("alien", ALL, ALL)],
 )
 def test_action_sets(game: str, minimal: tuple[int, ...], legal: tuple[int, ...]) -> None:
-    sets = action_sets(game)
+    sets = get_action_sets(game)
     assert (sets.minimal, sets.legal) == (minimal, legal)
     assert offered_actions(game, PROTOCOLS["saber"]) == legal
     assert offered_actions(game, PROTOCOLS["machado"]) == legal
@@ -45,13 +45,13 @@ def test_action_sets(game: str, minimal: tuple[int, ...], legal: tuple[int, ...]
 def test_outputs_are_told_by_how_many_there_are(
     game: str, num_outputs: int, actions: tuple[int, ...]
 ) -> None:
-    assert policy_actions(game, num_outputs) == actions
+    assert infer_policy_actions(game, num_outputs) == actions
 
 
 @pytest.mark.parametrize(("game", "num_outputs", "own"), [("pong", 4, 6), ("alien", 6, 18)])
 def test_a_policy_of_another_game(game: str, num_outputs: int, own: int) -> None:
     with pytest.raises(UserError) as caught:
-        policy_actions(game, num_outputs)
+        infer_policy_actions(game, num_outputs)
     assert caught.value.message == (
         f"the policy has {num_outputs} actions; {game} has {own} (or all 18)"
     )
@@ -76,12 +76,12 @@ def test_which_outputs_are_legal_and_what_they_are_called(
     legal: list[int],
     indices: list[int],
 ) -> None:
-    assert output_indices(policy_ids, Task(game="x", action_ids=offered)) == (legal, indices)
+    assert map_policy_outputs(policy_ids, Task(game="x", action_ids=offered)) == (legal, indices)
 
 
 def test_a_policy_without_a_legal_action() -> None:
     with pytest.raises(UserError) as caught:
-        output_indices((1, 10), Task(game="skiing", action_ids=SKIING_LEGAL))
+        map_policy_outputs((1, 10), Task(game="skiing", action_ids=SKIING_LEGAL))
     assert caught.value.message == (
         "none of the policy's actions exists in skiing under this protocol"
     )

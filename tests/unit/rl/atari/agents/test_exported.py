@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.agents.actions import action_sets
+from mlscale.rl.atari.agents.actions import get_action_sets
 from mlscale.rl.atari.agents.base import Task
-from mlscale.rl.atari.agents.exported import load_exported
+from mlscale.rl.atari.agents.exported import load_exported_agent
 
 PONG = (0, 1, 3, 4, 11, 12)
 MINIMAL = Task(game="pong", action_ids=PONG)
@@ -69,10 +69,10 @@ def test_any_number_of_lanes_is_answered(
     tmp_path: Path, dynamic: bool, pixels: tuple[int, ...]
 ) -> None:
     path = save(tmp_path / "p.pt2", Policy(), dynamic=dynamic)
-    agent = load_exported(path, MINIMAL)
+    agent = load_exported_agent(path, MINIMAL)
     agent.reset(len(pixels))
     assert agent.act(frames(*pixels)).tolist() == list(pixels)
-    agent = load_exported(path, FULL)
+    agent = load_exported_agent(path, FULL)
     assert agent.act(frames(*pixels)).tolist() == [PONG[pixel] for pixel in pixels]
 
 
@@ -91,7 +91,7 @@ def test_a_fixed_batch_gives_what_each_row_alone_gives(tmp_path: Path) -> None:
             return values
 
     threes = torch.zeros((3, 4, 84, 84), dtype=torch.uint8)
-    agent = load_exported(save(tmp_path / "p.pt2", Network(), threes), MINIMAL)
+    agent = load_exported_agent(save(tmp_path / "p.pt2", Network(), threes), MINIMAL)
     generator = np.random.default_rng(0)
     frames_NFHW = generator.integers(256, size=(7, 4, 84, 84), dtype=np.uint8)
     frames_NFHW[generator.random(frames_NFHW.shape) < 0.99] = 0  # or all rows are much alike
@@ -103,20 +103,20 @@ def test_a_fixed_batch_gives_what_each_row_alone_gives(tmp_path: Path) -> None:
 
 
 def test_a_policy_of_eighteen_under_few_actions_takes_the_best_legal_one(tmp_path: Path) -> None:
-    agent = load_exported(save(tmp_path / "p.pt2", Policy(18), dynamic=True), MINIMAL)
+    agent = load_exported_agent(save(tmp_path / "p.pt2", Policy(18), dynamic=True), MINIMAL)
     # Outputs nearest to the pixel among 0, 1, 3, 4, 11, 12, which are called 0 to 5.
     assert agent.act(frames(17, 9, 11, 5)).tolist() == [5, 4, 4, 3]
 
 
 def test_skiing_has_nine_actions_to_choose_from(tmp_path: Path) -> None:
-    task = Task(game="skiing", action_ids=action_sets("skiing").legal)
-    agent = load_exported(save(tmp_path / "p.pt2", Policy(18), dynamic=True), task)
+    task = Task(game="skiing", action_ids=get_action_sets("skiing").legal)
+    agent = load_exported_agent(save(tmp_path / "p.pt2", Policy(18), dynamic=True), task)
     assert agent.act(frames(0, 1, 2, 9, 17)).tolist() == [0, 0, 1, 8, 8]
 
 
 def error_of(path: Path) -> tuple[str, str | None]:
     with pytest.raises(UserError) as caught:
-        load_exported(path, MINIMAL)
+        load_exported_agent(path, MINIMAL)
     assert "\n" not in caught.value.message
     return caught.value.message.replace(str(path), "p.pt2"), caught.value.hint
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from mlscale.rl.atari.agents.cleanrl import read_flax
+from mlscale.rl.atari.agents.cleanrl import decode_flax_checkpoint
 
 WRITTEN = (
     b"\x83\xa1w\xc7\x16\x01\x93\x92\x01\x02\xa7float32\xc4\x08\x00\x00\xc0?\x00\x00\x00\xc0"
@@ -14,7 +14,7 @@ WRITTEN = (
 
 
 def test_what_flax_wrote_reads_back() -> None:
-    read = read_flax(WRITTEN)
+    read = decode_flax_checkpoint(WRITTEN)
     weights = read.pop("w")
     assert weights.dtype == np.float32
     assert weights.tolist() == [[1.5, -2.0]]
@@ -38,4 +38,4 @@ def test_what_flax_wrote_reads_back() -> None:
 )
 def test_what_is_damaged_or_no_data(data: bytes, message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        read_flax(data)
+        decode_flax_checkpoint(data)

@@ -15,9 +15,13 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from mlscale.core.errors import UserError
+from mlscale.rl.atari.agents.architectures import (
+    ImpalaStageWeights,
+    LayerWeights,
+    build_impala_cnn,
+)
 from mlscale.rl.atari.agents.base import Task
-from mlscale.rl.atari.agents.known_networks import Layer, Stage, impala
-from mlscale.rl.atari.agents.registry import agent_of_file
+from mlscale.rl.atari.agents.registry import load_agent_file
 
 FRAMES_NFHW = np.random.default_rng(0).integers(256, size=(3, 4, 84, 84), dtype=np.uint8)
 SHAPES = ((3, 4, 8, 8), (2, 3, 4, 4), (2, 2, 3, 3), (5, 98))  # three convolutions, a hidden layer
@@ -55,7 +59,7 @@ def outputs(last: Pair = LAST) -> Tensor:
 
 def played(path: Path, **settings: Any) -> tuple[list[int], str]:
     """Return what the agent in a file does, and how it says that it chooses."""
-    entry = agent_of_file(path, **{"trust": False, "deterministic": True, **settings})
+    entry = load_agent_file(path, **{"trust": False, "deterministic": True, **settings})
     agent = entry.factory(TASK)
     agent.reset(3)
     assert entry.fire
@@ -141,7 +145,7 @@ def test_a_zip_plays_as_its_network_says_and_nothing_is_unpickled(kind: str, fol
 def test_policies_play_by_chance_as_their_library_plays_them(folder: Path) -> None:
     data, weights, expected = ZIPS["ppo before 1.7"]
     weights = {name: part * (0.01 if "action" in name else 1) for name, part in weights.items()}
-    entry = agent_of_file(
+    entry = load_agent_file(
         write_zip(folder / "p.zip", data, weights), trust=False, deterministic=False
     )
     assert entry.choice == "drawn from the policy's probabilities"
@@ -342,9 +346,11 @@ def test_residual_stages_pool_as_either_library_does(
     """Four pixels in a row are pooled by threes: 0 to 2 and 2 to 4, or -1 to 1 and 1 to 3."""
     same, none = torch.zeros((1, 1, 3, 3)), torch.zeros((1, 1, 3, 3))
     same[0, 0, 1, 1] = 1
-    quiet = Layer(none, torch.zeros(1))
-    stage = Stage(Layer(same, torch.zeros(1)), ((quiet, quiet), (quiet, quiet)))
+    quiet = LayerWeights(none, torch.zeros(1))
+    stage = ImpalaStageWeights(LayerWeights(same, torch.zeros(1)), ((quiet, quiet), (quiet, quiet)))
     row = torch.zeros((1, 1, 1, 4))
     row[..., bright] = 1
-    network = impala([stage], [Layer(torch.eye(2), torch.zeros(2))], pads_late=pads_late)
+    network = build_impala_cnn(
+        [stage], [LayerWeights(torch.eye(2), torch.zeros(2))], same_padding=pads_late
+    )
     assert network(row).tolist() == [expected]

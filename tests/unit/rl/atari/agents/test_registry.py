@@ -13,10 +13,10 @@ from mlscale.rl.atari.agents import exported, registry
 from mlscale.rl.atari.agents.base import AgentEntry, EpisodicAgent, Task
 from mlscale.rl.atari.agents.baselines import NoopAgent, RandomAgent
 from mlscale.rl.atari.agents.registry import (
-    check_covered,
+    check_games_supported,
     find_agent,
+    list_runnable_agents,
     make_agent,
-    runnable_names,
 )
 
 TASK = Task(game="pong", action_ids=tuple(range(18)))
@@ -107,16 +107,16 @@ def test_entry_points_are_listed_after_shipped_agents_which_they_cannot_replace(
     installed: str,
 ) -> None:
     plugins = ["alpha", "gone", "seven", "zeta"]
-    assert runnable_names() == ["random", "noop", "dqn", "dqn_mbe", *plugins]
-    assert find_agent("random") is registry.SHIPPED["random"]
+    assert list_runnable_agents() == ["random", "noop", "dqn", "dqn_mbe", *plugins]
+    assert find_agent("random") is registry.BUILTIN_AGENTS["random"]
     assert find_agent("dqn").description.startswith("DQN, ")
 
 
 def test_listing_imports_no_plug_in(installed: str) -> None:
-    assert [registry.listed_agent(name) for name in ("alpha", "gone", "nosuch")] == [None] * 3
+    assert [registry.find_builtin_agent(name) for name in ("alpha", "gone", "nosuch")] == [None] * 3
     assert installed not in sys.modules
     for name in ("random", "noop", "dqn", "dqn_mbe"):
-        entry = registry.listed_agent(name)
+        entry = registry.find_builtin_agent(name)
         assert entry is not None
         assert entry.name == name
 
@@ -241,7 +241,7 @@ def test_a_trusted_program_is_loaded_only_when_it_is_made(
         loaded.append((str(path), task))
         return NoopAgent(task)
 
-    monkeypatch.setattr(exported, "load_exported", load)
+    monkeypatch.setattr(exported, "load_exported_agent", load)
     (folder / "deep.q.pt2").touch()
     entry = find_agent("deep.q.pt2", trust=True)
     assert (entry.name, entry.uses_torch, entry.train_frames) == ("deep.q", True, None)
@@ -291,11 +291,11 @@ def test_a_name_like_no_other() -> None:
 def test_games_that_are_not_covered() -> None:
     def refused(*arguments: object) -> tuple[str, str | None]:
         with pytest.raises(UserError) as caught:
-            check_covered(*arguments)  # type: ignore[arg-type]
+            check_games_supported(*arguments)  # type: ignore[arg-type]
         return caught.value.message, caught.value.hint
 
-    check_covered(["pong"], None, "a", "train it")
-    check_covered(["pong"], ["alien", "pong"], "a", "train it")
+    check_games_supported(["pong"], None, "a", "train it")
+    check_games_supported(["pong"], ["alien", "pong"], "a", "train it")
     assert refused(["pong", "qbert"], ["alien", "pong"], "a", "train it") == (
         "agent 'a' does not cover qbert",
         "it covers alien, pong; train it",

@@ -11,7 +11,12 @@ from mlscale.core.results import Result
 from mlscale.core.runs import open_run
 from mlscale.rl.atari.agents import registry as runs
 from mlscale.rl.atari.agents.base import AgentEntry
-from mlscale.rl.atari.agents.registry import agent_of_runs, find_agent, find_checkpoint, is_run
+from mlscale.rl.atari.agents.registry import (
+    find_agent,
+    find_checkpoint,
+    is_run_or_checkpoint,
+    load_agent_from_runs,
+)
 from mlscale.rl.atari.config import AgentsConfig
 
 MakeRun = Callable[..., Path]
@@ -50,7 +55,7 @@ def installed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def error_of(*paths: Path) -> tuple[str, str | None]:
     with pytest.raises(UserError) as caught:
-        agent_of_runs(paths)
+        load_agent_from_runs(paths)
     return caught.value.message, caught.value.hint
 
 
@@ -58,18 +63,18 @@ def test_a_path_is_a_run_for_its_newest_checkpoint_or_a_checkpoint(make_run: Mak
     path = make_run("a")
     assert find_checkpoint(path) == (path, 40)
     assert find_checkpoint(path / "checkpoints" / "5") == (path, 5)
-    assert is_run(path)
-    assert is_run(path / "checkpoints" / "5")
-    assert not is_run(path / "checkpoints")
-    assert not is_run(path.parent)
+    assert is_run_or_checkpoint(path)
+    assert is_run_or_checkpoint(path / "checkpoints" / "5")
+    assert not is_run_or_checkpoint(path / "checkpoints")
+    assert not is_run_or_checkpoint(path.parent)
     with pytest.raises(UserError, match="has no checkpoint yet"):
         find_checkpoint(make_run("b", steps=()))
 
 
 def test_the_study_says_who_loads_its_runs(make_run: MakeRun) -> None:
     a, b = make_run("a"), make_run("b")
-    assert agent_of_runs([a, b]).description == "a b"
-    assert agent_of_runs([a / "checkpoints" / "5"]).description == "5"
+    assert load_agent_from_runs([a, b]).description == "a b"
+    assert load_agent_from_runs([a / "checkpoints" / "5"]).description == "5"
     assert find_agent(str(a)).description == "a"
     assert find_agent("mine", checkpoints=[a]).name == "mine"
     with pytest.raises(UserError) as caught:
@@ -86,4 +91,4 @@ def test_runs_that_trained_nothing_to_play(make_run: MakeRun, tmp_path: Path) ->
     )
     assert error_of(a, other)[0] == "the runs are of different studies: my.train, their.train"
     assert error_of(tmp_path / "gone")[0] == f"{tmp_path / 'gone'}: no such directory"
-    assert runs.RUN_ENTRY_POINTS == "mlscale.agent_runs"
+    assert runs.RUN_LOADER_ENTRY_POINT_GROUP == "mlscale.agent_runs"

@@ -5,12 +5,18 @@ import pytest
 
 from mlscale.core import stats
 from mlscale.rl.atari.measures import curves
-from mlscale.rl.atari.measures.curves import Curve, game_band, iqm_band, learning_curves, scores_at
-from mlscale.rl.atari.measures.scales import HNS, HWRNS, SABER
-from mlscale.rl.atari.records import Reference
+from mlscale.rl.atari.measures.curves import (
+    Curve,
+    compute_game_band,
+    compute_iqm_band,
+    compute_learning_curves,
+    get_final_scores,
+)
+from mlscale.rl.atari.measures.scales import HNS_SCALE, HWRNS_SCALE, SABER_SCALE
+from mlscale.rl.atari.records import ReferenceScores
 
 NAN = float("nan")
-REFERENCE = Reference(
+REFERENCE = ReferenceScores(
     name="mine",
     random={"alien": 0.0, "pong": 0.0},
     human={"alien": 10.0, "pong": 10.0},
@@ -26,7 +32,7 @@ def curve(game: str, frames: list[int], *rows: list[float], agent: str = "a") ->
 
 def test_a_games_curve_reaches_as_far_as_all_its_seeds() -> None:
     # The second seed begins at 2 and has no point at 3, where it is half way from 4 to 8.
-    band = game_band(
+    band = compute_game_band(
         curve("pong", [1, 2, 3, 4, 5], [0, 2, 4, 6, 9], [NAN, 4, NAN, 8, NAN]), **DRAWN
     )
     assert band is not None
@@ -38,7 +44,7 @@ def test_a_games_curve_reaches_as_far_as_all_its_seeds() -> None:
 def test_the_aggregate_is_the_iqm_of_all_runs_with_its_bootstrap_interval() -> None:
     alien = curve("alien", [10, 20], [1, 10], [2, 30], [3, 50])
     pong = curve("pong", [10, 15, 20], [0, 0, 10], [1, 0, 20], [2, 0, 60])
-    band = iqm_band([alien, pong], HNS, REFERENCE, "upper", **DRAWN)
+    band = compute_iqm_band([alien, pong], HNS_SCALE, REFERENCE, "upper", **DRAWN)
     assert band is not None
     assert band.frames.tolist() == [10, 15, 20]
     ends = [np.array([alien.scores[:, p], pong.scores[:, p]]) / 10 for p in (0, -1)]
@@ -49,7 +55,7 @@ def test_the_aggregate_is_the_iqm_of_all_runs_with_its_bootstrap_interval() -> N
     assert band.high is not None
     assert (band.low[2], band.high[2]) == pytest.approx(expected.at(0))
     # Pong has no record here: the record's scales are those of Alien alone.
-    alone = iqm_band([alien, pong], HWRNS, REFERENCE, "upper", **DRAWN)
+    alone = compute_iqm_band([alien, pong], HWRNS_SCALE, REFERENCE, "upper", **DRAWN)
     assert alone is not None
     assert alone.frames.tolist() == [10, 20]
     assert alone.value == pytest.approx([0.02, 0.3])
@@ -57,24 +63,26 @@ def test_the_aggregate_is_the_iqm_of_all_runs_with_its_bootstrap_interval() -> N
 
 def test_runs_that_share_no_time_have_no_curve() -> None:
     early, late = curve("pong", [1, 2], [1, 1]), curve("alien", [3, 4], [1, 1])
-    assert iqm_band([early, late], HNS, REFERENCE, "upper", **DRAWN) is None
-    assert iqm_band([early], HWRNS, REFERENCE, "upper", **DRAWN) is None  # no record
-    found = learning_curves([early, late], [HNS, SABER], REFERENCE, "upper", **DRAWN)
+    assert compute_iqm_band([early, late], HNS_SCALE, REFERENCE, "upper", **DRAWN) is None
+    assert compute_iqm_band([early], HWRNS_SCALE, REFERENCE, "upper", **DRAWN) is None  # no record
+    found = compute_learning_curves(
+        [early, late], [HNS_SCALE, SABER_SCALE], REFERENCE, "upper", **DRAWN
+    )
     assert [(row["metric"], row["agent"]) for row in found["aggregates"]] == [("saber", "a")]
     assert [row["game"] for row in found["games"]] == ["pong", "alien"]
 
 
 def test_long_curves_are_thinned_and_keep_their_ends() -> None:
     frames = curves.shared_frames([curve("pong", list(range(1000)), list(range(1000)))])
-    assert (frames.size, frames[0], frames[-1]) == (curves.MAX_POINTS, 0, 999)
+    assert (frames.size, frames[0], frames[-1]) == (curves.MAX_CURVE_POINTS, 0, 999)
     assert np.ptp(np.diff(frames)) <= 1
 
 
 def test_tables_take_the_last_point_or_that_of_a_given_time() -> None:
     known = curve("pong", [1, 2, 3], [5, 6, 7], [NAN, 8, NAN])
-    assert scores_at(known).tolist() == [7, 8]
-    assert scores_at(known, 2).tolist() == [6, 8]
-    assert scores_at(known, 1).tolist() == [5]
+    assert get_final_scores(known).tolist() == [7, 8]
+    assert get_final_scores(known, 2).tolist() == [6, 8]
+    assert get_final_scores(known, 1).tolist() == [5]
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,10 @@ import pytest
 
 from mlscale.core import stats
 from mlscale.rl.atari.measures import improvement
-from mlscale.rl.atari.measures.improvement import improvements, opponents
+from mlscale.rl.atari.measures.improvement import (
+    compute_improvement_probabilities,
+    select_comparison_pairs,
+)
 
 GENERATOR = np.random.default_rng(0)
 # Unequal numbers of runs, games that only some have, and many ties.
@@ -31,7 +34,7 @@ def test_all_pairs_are_those_of_stats(
     for name, value in limits.items():
         monkeypatch.setattr(improvement, name, value)
     pairs = list(itertools.combinations(range(len(AGENTS)), 2))
-    rows = improvements(AGENTS, pairs, num_resamples=300, seed=3)
+    rows = compute_improvement_probabilities(AGENTS, pairs, num_resamples=300, seed=3)
     places = [(row["x"], row["y"]) for row in rows]
     assert places == list(itertools.permutations("abcdef", 2))
     by_name, found = dict(AGENTS), dict(zip(places, rows, strict=True))
@@ -52,9 +55,9 @@ def test_all_pairs_are_those_of_stats(
 def test_many_agents_are_compared_with_the_first_and_the_best(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(improvement, "MAX_AGENTS_IN_PAIRS", 4)
-    assert opponents(4, best=2).pairs == tuple(itertools.combinations(range(4), 2))
-    assert opponents(4, best=2).against is None
-    many = opponents(5, best=2)
+    monkeypatch.setattr(improvement, "MAX_AGENTS_FOR_ALL_PAIRS", 4)
+    assert select_comparison_pairs(4, best=2).pairs == tuple(itertools.combinations(range(4), 2))
+    assert select_comparison_pairs(4, best=2).against is None
+    many = select_comparison_pairs(5, best=2)
     assert many.against == (0, 2)
     assert many.pairs == ((0, 1), (0, 2), (0, 3), (0, 4), (1, 2), (2, 3), (2, 4))

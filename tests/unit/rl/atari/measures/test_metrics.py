@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from mlscale.core import stats
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.measures import metrics
+from mlscale.rl.atari.measures import aggregates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -26,16 +26,18 @@ RECORD = {"pong": 100.0, "boxing": 30.0}
 
 
 def score_by_hand(
-    scores: Mapping[str, list[float]], clip: metrics.Clip = "upper"
-) -> metrics.AgentMetrics:
-    return metrics.score_agent(scores, random=RANDOM, human=HUMAN, record=RECORD, clip=clip)
+    scores: Mapping[str, list[float]], clip: aggregates.SaberClipMode = "upper"
+) -> aggregates.AgentMetrics:
+    return aggregates.score_agent(scores, random=RANDOM, human=HUMAN, record=RECORD, clip=clip)
 
 
 def test_every_value_by_hand() -> None:
     result = score_by_hand({"pong": [20.0, 30.0], "boxing": [0.0, 4.0]}, clip="both")
     pong, boxing = result.games
-    assert pong == metrics.GameMetrics("pong", 2, 25.0, 2.5, 1.0, 0.25, 0.25, record_broken=False)
-    assert boxing == metrics.GameMetrics(
+    assert pong == aggregates.GameMetrics(
+        "pong", 2, 25.0, 2.5, 1.0, 0.25, 0.25, record_broken=False
+    )
+    assert boxing == aggregates.GameMetrics(
         "boxing", 2, 2.0, -0.8, 0.0, -0.4, 0.0, record_broken=False
     )
     # Runs: HNS 2, 3, -1, -0.6 and HWRNS 0.2, 0.3, -0.5, -0.3.
@@ -75,8 +77,8 @@ def test_means_average_the_runs_before_clipping() -> None:
     ("score", "clip", "expected"),
     [(-0.5, "upper", -0.5), (-0.5, "both", 0.0), (1.5, "both", 1.5), (2.5, "upper", 2.0)],
 )
-def test_saber_clips(score: float, clip: metrics.Clip, expected: float) -> None:
-    assert metrics.saber(np.array([score]), clip)[0] == expected
+def test_saber_clips(score: float, clip: aggregates.SaberClipMode, expected: float) -> None:
+    assert aggregates.compute_saber_score(np.array([score]), clip)[0] == expected
 
 
 @pytest.mark.parametrize(
@@ -85,21 +87,24 @@ def test_saber_clips(score: float, clip: metrics.Clip, expected: float) -> None:
 )
 def test_records_and_ties(score: float, counted: bool, strict: bool) -> None:
     args = (np.array([score]), np.array([-10.0]), np.array([9.6]))
-    assert metrics.records_broken(*args, "count")[0] == counted
-    assert metrics.records_broken(*args, "strict")[0] == strict
+    assert aggregates.find_broken_records(*args, "count")[0] == counted
+    assert aggregates.find_broken_records(*args, "strict")[0] == strict
 
 
 @pytest.mark.parametrize(("score", "broken"), [(29.0, True), (30.0, True), (31.0, False)])
 def test_a_record_below_random_play_is_broken_from_below(score: float, broken: bool) -> None:
-    assert metrics.records_broken(np.array([score]), np.array([90.0]), np.array([30.0])) == broken
+    assert (
+        aggregates.find_broken_records(np.array([score]), np.array([90.0]), np.array([30.0]))
+        == broken
+    )
 
 
 def test_a_mean_of_runs_that_all_equal_the_record_is_a_tie() -> None:
     # The three runs add up to 0.30000000000000004.
     args = ({"pong": [0.1, 0.1, 0.1]},)
     references = {"random": {"pong": 0.0}, "human": {}, "record": {"pong": 0.1}}
-    counted = metrics.score_agent(*args, **references)
-    strict = metrics.score_agent(*args, **references, ties="strict")
+    counted = aggregates.score_agent(*args, **references)
+    strict = aggregates.score_agent(*args, **references, ties="strict")
     assert counted.aggregates["records_broken"].value == 1
     assert strict.aggregates["records_broken"].value == 0
     assert strict.games[0].record_broken is False
@@ -108,18 +113,20 @@ def test_a_mean_of_runs_that_all_equal_the_record_is_a_tie() -> None:
 def test_one_point_beyond_the_largest_record_is_no_tie() -> None:
     record = 89_218_328.0  # Video Pinball
     args = (np.array([record + 1 / 100]), np.array([0.0]), np.array([record]))
-    assert metrics.records_broken(*args, "strict")[0]
+    assert aggregates.find_broken_records(*args, "strict")[0]
 
 
 def test_learning_efficiency_is_a_ratio_per_frame() -> None:
-    assert metrics.learning_efficiency(96.0, 200_000_000) == pytest.approx(4.8e-7)
+    assert aggregates.compute_learning_efficiency(96.0, 200_000_000) == pytest.approx(4.8e-7)
     with pytest.raises(UserError, match="training frames must be positive, got 0"):
-        metrics.learning_efficiency(1.0, 0)
+        aggregates.compute_learning_efficiency(1.0, 0)
 
 
 def test_game_time_counts_sixty_frames_a_second() -> None:
-    assert metrics.game_days(108_000) == pytest.approx(0.5 / 24)  # the usual cap of 30 minutes
-    assert metrics.game_days(200e6) == pytest.approx(38.58, abs=0.005)
+    assert aggregates.frames_to_game_days(108_000) == pytest.approx(
+        0.5 / 24
+    )  # the usual cap of 30 minutes
+    assert aggregates.frames_to_game_days(200e6) == pytest.approx(38.58, abs=0.005)
 
 
 def test_intervals_are_those_of_the_normalized_scores() -> None:
@@ -147,7 +154,7 @@ def test_no_intervals_when_one_counted_game_has_two_runs() -> None:
 
 
 def test_missing_references_leave_a_game_out_of_what_needs_them() -> None:
-    result = metrics.score_agent(
+    result = aggregates.score_agent(
         {"pong": [50.0], "boxing": [15.0], "skiing": [1.0]},
         random=RANDOM,
         human={"pong": math.nan, "boxing": 20.0},
@@ -162,7 +169,7 @@ def test_missing_references_leave_a_game_out_of_what_needs_them() -> None:
 
 
 def test_an_aggregate_without_games_is_absent() -> None:
-    result = metrics.score_agent({"pong": [5.0]}, random=RANDOM, human=HUMAN, record={})
+    result = aggregates.score_agent({"pong": [5.0]}, random=RANDOM, human=HUMAN, record={})
     assert set(result.aggregates) == {
         f"{family}_{kind}"
         for family in ("hns", "chns")
@@ -184,7 +191,7 @@ def test_unusable_input_is_refused(
     scores: dict[str, list[float]], record: dict[str, float], message: str
 ) -> None:
     with pytest.raises(UserError, match=message):
-        metrics.score_agent(scores, random=RANDOM, human=HUMAN, record=record)
+        aggregates.score_agent(scores, random=RANDOM, human=HUMAN, record=record)
 
 
 points = st.floats(-1e6, 1e6, allow_subnormal=False)
@@ -196,14 +203,16 @@ def test_normalized_scores_do_not_depend_on_the_unit(
 ) -> None:
     triple = np.array([score, low, high])
     if abs(high - low) > 1:
-        plain = metrics.normalise(*triple[:, None])
-        moved = metrics.normalise(*(scale * triple + shift)[:, None])
+        plain = aggregates.normalize_scores(*triple[:, None])
+        moved = aggregates.normalize_scores(*(scale * triple + shift)[:, None])
         np.testing.assert_allclose(moved, plain, rtol=1e-6, atol=1e-6)
 
 
 @given(st.floats(-5, 5), st.floats(0, 5), st.sampled_from(["upper", "both"]))
-def test_a_better_score_never_lowers_saber(score: float, by: float, clip: metrics.Clip) -> None:
-    worse, better = metrics.saber(np.array([score, score + by]), clip)
+def test_a_better_score_never_lowers_saber(
+    score: float, by: float, clip: aggregates.SaberClipMode
+) -> None:
+    worse, better = aggregates.compute_saber_score(np.array([score, score + by]), clip)
     assert worse <= better <= 2
 
 
@@ -211,7 +220,7 @@ def test_a_game_that_counts_for_nothing_takes_no_intervals_away() -> None:
     runs = {"pong": [20.0, 30.0, 40.0], "surround": [1.0]}
     human = {**HUMAN, "surround": 6.5}
     random = {**RANDOM, "surround": -10.0}
-    result = metrics.score_agent(runs, random=random, human=human, record=RECORD)
+    result = aggregates.score_agent(runs, random=random, human=human, record=RECORD)
     assert result.aggregates["hns_mean"].ci95 is None  # Surround has one run, and counts here
     low, high = result.aggregates["hwrns_mean"].ci95 or (math.nan, math.nan)
     assert 0.2 <= low < 0.3 < high <= 0.4

@@ -11,22 +11,26 @@ from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, clean
 from mlscale.rl.atari.config import ScoreConfig
 from mlscale.rl.atari.measures.curves import Curve
-from mlscale.rl.atari.measures.scales import HNS, HWRNS
+from mlscale.rl.atari.measures.scales import HNS_SCALE, HWRNS_SCALE
 from mlscale.rl.atari.measures.scoring import (
-    ONE_TRAINING,
+    FIXED_WEIGHTS_ORIGIN_SUFFIX,
     AgentRuns,
-    conventions,
-    headline_metrics,
-    keep_games,
+    collect_aggregate_metrics,
+    describe_scoring_options,
+    filter_games,
     score_agents,
 )
-from mlscale.rl.atari.published import published_agents, published_scores
-from mlscale.rl.atari.records import Reference, find_reference, shipped_reference
-from mlscale.rl.atari.results import example_of_normalised, notes_on
+from mlscale.rl.atari.published import get_published_scores, load_published_agents
+from mlscale.rl.atari.records import (
+    ReferenceScores,
+    load_builtin_reference,
+    resolve_reference_scores,
+)
+from mlscale.rl.atari.results import build_score_notes, detect_normalized_scores
 
 CONFIG = ScoreConfig(file=Path("s.csv"), resamples=200)
 # Pong has no record here; random play is worth 0, the human 10, the record 100.
-REFERENCE = Reference(
+REFERENCE = ReferenceScores(
     name="mine",
     random={"alien": 0.0, "breakout": 0.0, "pong": 0.0},
     human={"alien": 10.0, "breakout": 10.0, "pong": 10.0},
@@ -240,13 +244,13 @@ def test_seeds_of_the_bootstrap_change_the_intervals_only() -> None:
 
 
 def test_metrics_of_one_agent_and_of_several() -> None:
-    one = headline_metrics(tables(runs(alien=[20, 20, 20], pong=[5, 5, 5])))
+    one = collect_aggregate_metrics(tables(runs(alien=[20, 20, 20], pong=[5, 5, 5])))
     assert one["hwrns_mean"] == Metric(0.2, "record-normalised", 1, (0.2, 0.2))
     assert one["hns_mean"] == Metric(1.25, "human-normalised", 2, (1.25, 1.25))
     assert one["chns_mean"] == Metric(0.75, "human-normalised, clipped to 0..1", 2, (0.75, 0.75))
     assert one["saber_mean"].unit == "record-normalised, clipped at 2"
     assert one["records_broken"] == Metric(0.0, "games", 1, (0.0, 0.0))
-    two = headline_metrics(tables(runs("x", alien=[20]), runs("y", alien=[40])))
+    two = collect_aggregate_metrics(tables(runs("x", alien=[20]), runs("y", alien=[40])))
     assert two["x/hwrns_mean"] == Metric(0.2, "record-normalised", 1, None)
     assert two["y/hwrns_mean"].value == 0.4
     assert len(two) == 2 * len(one)
@@ -255,37 +259,39 @@ def test_metrics_of_one_agent_and_of_several() -> None:
 def test_notes_say_what_is_missing_once() -> None:
     a = runs("a", alien=[1, 2] * 5, pong=[1] * 10)
     b = dataclasses.replace(runs("b", alien=[1], pong=[1]), caveats=("measured by hand",))
-    *notes, caveats = notes_on(tables(a, b), REFERENCE)
+    *notes, caveats = build_score_notes(tables(a, b), REFERENCE)
     assert notes == [
         "no record in mine for Pong: left out of record metrics",
         "no intervals for b: they need at least 3 seeds of every game",
     ]
     assert caveats.startswith("caveats on b: ")
-    assert notes_on(tables(runs(alien=[1, 2] * 5)), REFERENCE) == []
-    (note,) = notes_on(tables(runs(alien=[1, 2, 3] * 3)), REFERENCE)
+    assert build_score_notes(tables(runs(alien=[1, 2] * 5)), REFERENCE) == []
+    (note,) = build_score_notes(tables(runs(alien=[1, 2, 3] * 3)), REFERENCE)
     assert note.startswith("fewer than 10 seeds for a: 95% bootstrap intervals are too narrow")
-    played = dataclasses.replace(runs(alien=[1, 2] * 5), origin=f"played{ONE_TRAINING}")
-    (note,) = notes_on(tables(played), REFERENCE)
+    played = dataclasses.replace(
+        runs(alien=[1, 2] * 5), origin=f"played{FIXED_WEIGHTS_ORIGIN_SUFFIX}"
+    )
+    (note,) = build_score_notes(tables(played), REFERENCE)
     assert note.startswith("intervals of a are over evaluations of one training run a game")
 
 
 def test_scores_that_are_normalized_already_are_noticed() -> None:
     """All published tables tell points from ratios, and most from percent."""
-    reference = shipped_reference()
+    reference = load_builtin_reference()
 
     def example(scores: dict[str, float]) -> object:
         rows = [
             {"game": game, "score": score, "random": reference.random[game]}
             for game, score in scores.items()
         ]
-        return example_of_normalised(rows)
+        return detect_normalized_scores(rows)
 
     num_percent = 0
-    for agent in published_agents():
-        points = published_scores(agent)
-        for scale in (HNS, HWRNS):
+    for agent in load_published_agents():
+        points = get_published_scores(agent)
+        for scale in (HNS_SCALE, HWRNS_SCALE):
             ratios = {
-                game: float(scale.of(game, np.array(score), reference, "upper"))
+                game: float(scale.normalize(game, np.array(score), reference, "upper"))
                 for game, score in points.items()
                 if scale.covers(game, reference)
             }
@@ -301,11 +307,11 @@ def test_scores_that_are_normalized_already_are_noticed() -> None:
 
 
 def test_normalized_scores_are_said_of_tables_alone() -> None:
-    reference = shipped_reference()
+    reference = load_builtin_reference()
     table = runs("bbf", alien=[0.1503], pong=[0.7841], breakout=[6.63], atlantis=[4.19])
     for origin, said in (("s.csv", True), ("played here", False)):
         agent = dataclasses.replace(table, origin=origin)
-        first = notes_on(score_agents([agent], CONFIG, reference), reference)[0]
+        first = build_score_notes(score_agents([agent], CONFIG, reference), reference)[0]
         assert first.startswith("scores of bbf are far below random play, as in Atlantis") == said
 
 
@@ -314,30 +320,32 @@ def test_unequal_sets_of_games_are_said() -> None:
         "the agents have scores of different games, so their means are of unequal sets; "
         "--games common keeps those that all have"
     )
-    assert text in notes_on(
+    assert text in build_score_notes(
         tables(runs("a", alien=[1]), runs("b", alien=[1], breakout=[1])), REFERENCE
     )
-    assert text not in notes_on(tables(runs("a", alien=[1]), runs("b", alien=[1])), REFERENCE)
+    assert text not in build_score_notes(
+        tables(runs("a", alien=[1]), runs("b", alien=[1])), REFERENCE
+    )
 
 
 def test_the_unusual_random_score_of_video_pinball_is_said_of_fresh_scores_only() -> None:
     for origin, said in (("played here", True), ("published: x", False), ("s.csv", False)):
         agent = dataclasses.replace(runs(video_pinball=[1, 2, 3]), origin=origin)
-        reference = shipped_reference()
-        notes = notes_on(score_agents([agent], CONFIG, reference), reference)
+        reference = load_builtin_reference()
+        notes = build_score_notes(score_agents([agent], CONFIG, reference), reference)
         assert any(note.startswith("Video Pinball's random score is 0") for note in notes) == said
 
 
 def test_fewer_resamples_than_asked_for_are_said(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mlscale.core.stats.MAX_DRAWS", 1500)
-    assert notes_on(tables(runs(alien=[1, 2] * 5)), REFERENCE) == [
+    assert build_score_notes(tables(runs(alien=[1, 2] * 5)), REFERENCE) == [
         "fewer bootstrap resamples than asked for, over so many runs: a (150)"
     ]
 
 
 def test_every_number_names_its_conventions() -> None:
     config = dataclasses.replace(CONFIG, saber_clip="both", ties="strict")
-    assert conventions(config, REFERENCE) == {
+    assert describe_scoring_options(config, REFERENCE) == {
         "records": "mine",
         "references": "made up",
         "saber_clip": "both",
@@ -346,17 +354,17 @@ def test_every_number_names_its_conventions() -> None:
 
 
 def test_a_shipped_list_and_one_of_the_users_own(tmp_path: Path) -> None:
-    assert find_reference("saber-2019") == shipped_reference()
+    assert resolve_reference_scores("saber-2019") == load_builtin_reference()
     (tmp_path / "mine.csv").write_text("game,record\npong,5\n")
-    own = find_reference(str(tmp_path / "mine.csv"))
+    own = resolve_reference_scores(str(tmp_path / "mine.csv"))
     assert own.record == {"pong": 5.0}
-    assert own.random == shipped_reference().random
+    assert own.random == load_builtin_reference().random
 
 
 def test_a_file_without_an_ending_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine").write_text("game,record\npong,5\n")
-    assert find_reference("mine").record == {"pong": 5.0}
+    assert resolve_reference_scores("mine").record == {"pong": 5.0}
 
 
 @pytest.mark.parametrize(
@@ -374,20 +382,20 @@ def test_a_file_without_an_ending_is_found(tmp_path: Path, monkeypatch: pytest.M
 )
 def test_a_list_that_is_not_there(name: str, message: str, hint: str | None) -> None:
     with pytest.raises(UserError) as caught:
-        find_reference(name)
+        resolve_reference_scores(name)
     assert caught.value.message == message
     assert caught.value.hint == hint or str(caught.value.hint).startswith(str(hint))
 
 
 def test_games_can_be_chosen_or_those_in_common() -> None:
     a, b = runs("a", alien=[1], pong=[2]), runs("b", pong=[3], breakout=[4])
-    assert [set(agent.scores) for agent in keep_games([a, b], "common")] == [{"pong"}, {"pong"}]
-    assert [set(agent.scores) for agent in keep_games([a], "Alien,breakout")] == [{"alien"}]
-    assert keep_games([a, b], "") == [a, b]
+    assert [set(agent.scores) for agent in filter_games([a, b], "common")] == [{"pong"}, {"pong"}]
+    assert [set(agent.scores) for agent in filter_games([a], "Alien,breakout")] == [{"alien"}]
+    assert filter_games([a, b], "") == [a, b]
     with pytest.raises(UserError, match="'b' has scores of none of the games asked for"):
-        keep_games([a, b], "alien")
+        filter_games([a, b], "alien")
     with pytest.raises(UserError, match="unknown game 'pongg'"):
-        keep_games([a], "pongg")
+        filter_games([a], "pongg")
 
 
 def test_curves_follow_their_agent_and_its_games() -> None:
@@ -395,8 +403,10 @@ def test_curves_follow_their_agent_and_its_games() -> None:
         Curve("a", game, np.array([1, 2]), np.array([[0.0, 5.0]])) for game in ("pong", "alien")
     ]
     agent = dataclasses.replace(runs("b", alien=[5], pong=[5]), curves=tuple(steps))
-    document = tables(*keep_games([agent, runs("c", pong=[1])], "pong"))
+    document = tables(*filter_games([agent, runs("c", pong=[1])], "pong"))
     (curve,) = document["learning_curves"]["games"]
     assert (curve["agent"], curve["game"], curve["score"]) == ("b", "pong", [0, 5])
-    assert any(note.startswith("several training steps") for note in notes_on(document, REFERENCE))
+    assert any(
+        note.startswith("several training steps") for note in build_score_notes(document, REFERENCE)
+    )
     assert "learning_curves" not in tables(runs(alien=[1]))

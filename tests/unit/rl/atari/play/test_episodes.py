@@ -6,19 +6,19 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import WorkFailed
-from mlscale.rl.atari.agents.actions import action_sets, offered_actions
+from mlscale.rl.atari.agents.actions import get_action_sets, offered_actions
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.baselines import NoopAgent, RandomAgent
 from mlscale.rl.atari.play.episodes import check_actions, play_episodes
-from mlscale.rl.atari.play.lanes import Episode, EpisodeStart, make_emulator
+from mlscale.rl.atari.play.lanes import Episode, EpisodeSeeds, make_emulator
 from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
 
 SABER = PROTOCOLS["saber"]
 
 
-def starts(*numbers: int) -> list[EpisodeStart]:
+def starts(*numbers: int) -> list[EpisodeSeeds]:
     return [
-        EpisodeStart(episode=number, emulator_seed=1_000 + number, agent_seed=2_000 + number)
+        EpisodeSeeds(episode=number, emulator_seed=1_000 + number, agent_seed=2_000 + number)
         for number in numbers
     ]
 
@@ -26,7 +26,7 @@ def starts(*numbers: int) -> list[EpisodeStart]:
 def play(
     game: str,
     protocol: Protocol,
-    episodes: list[EpisodeStart],
+    episodes: list[EpisodeSeeds],
     agent=RandomAgent,
     max_lanes: int = 2,
     stretches=None,
@@ -38,7 +38,7 @@ def play(
         stretches or [[episode] for episode in episodes],
         lambda group: agent(task),
         num_actions=task.num_actions,
-        max_lanes=max_lanes,
+        max_envs=max_lanes,
     )
     return {event.episode: event for event in played if isinstance(event, Episode)}
 
@@ -64,10 +64,10 @@ def test_a_stretch_shares_one_seed_and_depends_on_nothing_else():
 
 def test_a_long_stretch_starts_afresh(monkeypatch):
     alone = play("breakout", SABER, starts(0, 1, 2))
-    monkeypatch.setattr("mlscale.rl.atari.play.lanes.STRETCH_FRAMES", alone[0].frames)
+    monkeypatch.setattr("mlscale.rl.atari.play.lanes.MAX_CHUNK_FRAMES", alone[0].frames)
     stretch = play("breakout", SABER, [], stretches=[starts(0, 1, 2)], max_lanes=1)
     assert (stretch[0], stretch[1]) == (alone[0], alone[1])  # the limit is met: 1 is seeded anew
-    monkeypatch.setattr("mlscale.rl.atari.play.lanes.STRETCH_FRAMES", alone[0].frames + 1)
+    monkeypatch.setattr("mlscale.rl.atari.play.lanes.MAX_CHUNK_FRAMES", alone[0].frames + 1)
     stretch = play("breakout", SABER, [], stretches=[starts(0, 1, 2)], max_lanes=1)
     assert stretch[1] != alone[1]
     assert stretch[2] == alone[2]  # two episodes are beyond the limit
@@ -82,7 +82,7 @@ def test_episodes_of_a_stretch_come_together():
         [starts(0, 1), starts(2)],
         lambda group: NoopAgent(task),
         num_actions=18,
-        max_lanes=2,
+        max_envs=2,
     )
     numbers = [event.episode for event in played if isinstance(event, Episode)]
     assert numbers in ([0, 1, 2], [2, 0, 1])
@@ -130,7 +130,7 @@ def test_the_protocol_sets_the_actions(protocol, num_actions):
 
 def test_skiing_has_no_fire_button_and_takes_nine_actions():
     capped = dataclasses.replace(SABER, max_frames=400)
-    assert action_sets("skiing").legal == (0, 2, 3, 4, 5, 6, 7, 8, 9)
+    assert get_action_sets("skiing").legal == (0, 2, 3, 4, 5, 6, 7, 8, 9)
     assert play("skiing", capped, starts(0))[0].frames == 400
 
 
@@ -190,11 +190,11 @@ class Pattern:
 )
 def test_an_answer_that_is_no_batch_of_actions(answer, message):
     with pytest.raises(WorkFailed, match=message):
-        check_actions(answer, num_lanes=2, num_actions=18)
+        check_actions(answer, num_envs=2, num_actions=18)
 
 
 def test_legal_answers_pass():
-    assert check_actions([0, 17], num_lanes=2, num_actions=18).tolist() == [0, 17]
+    assert check_actions([0, 17], num_envs=2, num_actions=18).tolist() == [0, 17]
 
 
 class Failing(NoopAgent):

@@ -13,12 +13,12 @@ from mlscale.rl.atari.agents.actions import offered_actions
 from mlscale.rl.atari.agents.base import Task
 from mlscale.rl.atari.agents.baselines import RandomAgent
 from mlscale.rl.atari.play.episodes import play_episodes
-from mlscale.rl.atari.play.lanes import Episode, EpisodeStart, Lane
+from mlscale.rl.atari.play.lanes import AsyncAtariEnv, Episode, EpisodeSeeds
 from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
-from mlscale.rl.atari.watch import Scene, play_filmed
+from mlscale.rl.atari.watch import VideoFrame, record_episode
 
 BOX = Image.Resampling.BOX
-START = EpisodeStart(episode=0, emulator_seed=1_000, agent_seed=2_000)
+START = EpisodeSeeds(episode=0, emulator_seed=1_000, agent_seed=2_000)
 
 
 class Witness(RandomAgent):
@@ -42,9 +42,9 @@ def task_of(game: str, protocol: Protocol) -> Task:
     return Task(game=game, action_ids=offered_actions(game, protocol))
 
 
-def film(game: str, protocol: Protocol, agent: Any) -> list[Scene]:
+def film(game: str, protocol: Protocol, agent: Any) -> list[VideoFrame]:
     num_actions = len(offered_actions(game, protocol))
-    scenes = play_filmed(game, protocol, START, agent, num_actions)
+    scenes = record_episode(game, protocol, START, agent, num_actions)
     return [scene._replace(screen_HWC=scene.screen_HWC.copy()) for scene in scenes]
 
 
@@ -65,7 +65,7 @@ def test_a_filmed_episode_is_the_one_that_is_evaluated(game: str, protocol: Prot
         [[START]],
         lambda group: RandomAgent(task),
         num_actions=task.num_actions,
-        max_lanes=1,
+        max_envs=1,
     )
     scenes = film(game, protocol, RandomAgent(task))
     *before, last = scenes
@@ -100,14 +100,14 @@ def test_each_scene_is_what_the_agent_saw(game: str) -> None:
 
 
 def test_emulators_that_part_are_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    class OtherSeed(Lane):
+    class OtherSeed(AsyncAtariEnv):
         def take(self, stretch: Any) -> None:
             (start,) = stretch
             colour = self._env.observation_space.shape[-1] == 3
             seed = start.emulator_seed + colour
             super().take([dataclasses.replace(start, emulator_seed=seed)])
 
-    monkeypatch.setattr(filmed, "Lane", OtherSeed)
+    monkeypatch.setattr(filmed, "AsyncAtariEnv", OtherSeed)
     protocol = capped("saber", 4_000)
     with pytest.raises(RuntimeError, match="the emulators have parted: score"):
         film("ms_pacman", protocol, RandomAgent(task_of("ms_pacman", protocol)))

@@ -9,7 +9,7 @@ import pytest
 from mlscale.core.engine.jobs import Progress
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play import jobs
-from mlscale.rl.atari.play.episodes import Pulse
+from mlscale.rl.atari.play.episodes import RolloutHeartbeat
 from mlscale.rl.atari.play.jobs import make_jobs, play_job
 from mlscale.rl.atari.play.lanes import Episode
 
@@ -79,7 +79,7 @@ def test_a_job_of_stretches_goes_on_to_the_records_of_an_unbroken_one() -> None:
 def test_a_finished_job_makes_neither_emulator_nor_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "make_agent", lambda *_: pytest.fail("made an agent"))
     monkeypatch.setattr(
-        "mlscale.rl.atari.play.episodes.Lane", lambda *_: pytest.fail("made an emulator")
+        "mlscale.rl.atari.play.episodes.AsyncAtariEnv", lambda *_: pytest.fail("made an emulator")
     )
     assert played(job(), [{"episode": 0}, {"episode": 1}]) == []
 
@@ -95,7 +95,7 @@ def starts_of(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
             seen.update(
                 starts=[start for part in starts for start in part], make_agent=make_agent, **named
             )
-            yield Pulse(frames=12)
+            yield RolloutHeartbeat(frames=12)
             yield Episode(episode=0, score=1, frames=4, end="stuck")
 
         with monkeypatch.context() as patch:

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 from mlscale.rl.atari.games import all_games
 from mlscale.rl.atari.play.protocols import PROTOCOLS
 from mlscale.rl.atari.play.score import (
-    COUNTER_MODULUS,
-    MARKS_READ_AS,
-    MAX_STEP_FRAC,
+    MAX_STEP_REWARD_FRACTION,
+    OVERFLOW_SYMBOL_SCORES,
+    SCORE_COUNTER_MODULUS,
     EpisodeScore,
-    unwrap,
-    without_marks,
+    correct_counter_rollover,
+    remove_overflow_reward,
 )
 
 SABER = PROTOCOLS["saber"]
@@ -84,46 +84,46 @@ MILLION = 1_000_000
     ],
 )
 def test_hand_computed(reward, modulus, expected):
-    assert unwrap(reward, modulus) == expected
+    assert correct_counter_rollover(reward, modulus) == expected
 
 
 def test_many_games_at_once():
     rewards_TG = [[-999_950, -99, -21], [100, -1, 21]]
-    repaired_TG = unwrap(np.array(rewards_TG, dtype=np.int32), [MILLION, 100, 0])
+    repaired_TG = correct_counter_rollover(np.array(rewards_TG, dtype=np.int32), [MILLION, 100, 0])
     np.testing.assert_array_equal(repaired_TG, [[50, 1, -21], [100, -1, 21]])
 
 
 def test_the_argument_is_left_alone():
     rewards = np.array([-999_950.0, 1.0])
-    unwrap(rewards, MILLION)
+    correct_counter_rollover(rewards, MILLION)
     np.testing.assert_array_equal(rewards, [-999_950, 1])
 
 
 def test_a_negative_modulus_is_refused():
     with pytest.raises(ValueError, match="modulus must not be negative, got -100"):
-        unwrap(1, -100)
+        correct_counter_rollover(1, -100)
 
 
-moduli = st.sampled_from(sorted(set(COUNTER_MODULUS.values())))
+moduli = st.sampled_from(sorted(set(SCORE_COUNTER_MODULUS.values())))
 
 
 @given(st.data(), moduli)
 def test_the_true_reward_comes_back_from_any_counter_value(data, modulus):
     before = data.draw(st.integers(0, modulus - 1))
-    reward = data.draw(st.integers(0, int(MAX_STEP_FRAC * modulus)))
-    assert unwrap((before + reward) % modulus - before, modulus) == reward
+    reward = data.draw(st.integers(0, int(MAX_STEP_REWARD_FRACTION * modulus)))
+    assert correct_counter_rollover((before + reward) % modulus - before, modulus) == reward
 
 
 @given(st.data(), moduli)
 def test_ordinary_rewards_pass_through(data, modulus):
-    largest_loss = (1 - MAX_STEP_FRAC) * modulus
+    largest_loss = (1 - MAX_STEP_REWARD_FRACTION) * modulus
     reward = data.draw(st.integers(-int(largest_loss) + 1, modulus))
-    assert unwrap(reward, modulus) == reward
+    assert correct_counter_rollover(reward, modulus) == reward
 
 
 def test_the_table_names_games_of_the_57():
-    assert COUNTER_MODULUS.keys() <= {game.rom_id for game in all_games()}
-    assert len(COUNTER_MODULUS) == 34
+    assert SCORE_COUNTER_MODULUS.keys() <= {game.rom_id for game in all_games()}
+    assert len(SCORE_COUNTER_MODULUS) == 34
 
 
 def bcd(*low_to_high):
@@ -294,11 +294,11 @@ SEEDS = {
 }
 
 
-@pytest.mark.parametrize(("game", "modulus"), COUNTER_MODULUS.items())
+@pytest.mark.parametrize(("game", "modulus"), SCORE_COUNTER_MODULUS.items())
 def test_the_emulator_rolls_over_and_the_repair_finds_the_true_reward(game, modulus):
     crossing = cross_limit(game, modulus, SEEDS[game])
     assert -modulus < crossing.raw_reward < -0.9 * modulus
-    assert unwrap(crossing.raw_reward, modulus) == crossing.true_reward
+    assert correct_counter_rollover(crossing.raw_reward, modulus) == crossing.true_reward
 
 
 @pytest.mark.parametrize(
@@ -315,7 +315,7 @@ def test_the_emulator_rolls_over_and_the_repair_finds_the_true_reward(game, modu
 def test_counters_that_stop_need_no_modulus(game, seed, raw_reward, game_over):
     crossing = cross_limit(game, MILLION, seed)
     assert (crossing.raw_reward, crossing.game_over) == (raw_reward, game_over)
-    assert game not in COUNTER_MODULUS
+    assert game not in SCORE_COUNTER_MODULUS
 
 
 @pytest.mark.parametrize(
@@ -331,4 +331,4 @@ def test_counters_that_stop_need_no_modulus(game, seed, raw_reward, game_over):
 def test_marks_of_a_full_counter_give_no_points(
     game: str, reward: int, score_before: int, expected: int
 ) -> None:
-    assert without_marks(reward, score_before, MARKS_READ_AS[game]) == expected
+    assert remove_overflow_reward(reward, score_before, OVERFLOW_SYMBOL_SCORES[game]) == expected

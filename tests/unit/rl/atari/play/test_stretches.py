@@ -4,15 +4,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.rl.atari.play.lanes import EpisodeStart, cut_into_stretches
+from mlscale.rl.atari.play.lanes import EpisodeSeeds, split_into_chunks
 
 
-def starts(numbers) -> list[EpisodeStart]:
-    return [EpisodeStart(episode=n, emulator_seed=n, agent_seed=n) for n in numbers]
+def starts(numbers) -> list[EpisodeSeeds]:
+    return [EpisodeSeeds(episode=n, emulator_seed=n, agent_seed=n) for n in numbers]
 
 
 def cuts(numbers, num_episodes: int) -> list[list[int]]:
-    return [[s.episode for s in part] for part in cut_into_stretches(starts(numbers), num_episodes)]
+    return [[s.episode for s in part] for part in split_into_chunks(starts(numbers), num_episodes)]
 
 
 @pytest.mark.parametrize(

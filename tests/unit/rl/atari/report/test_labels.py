@@ -1,6 +1,12 @@
 """Names of agents as labels: short, one line, each its own."""
 
-from mlscale.rl.atari.report.labels import MAX_LETTERS, cut, labels, listed, with_labels
+from mlscale.rl.atari.report.labels import (
+    MAX_LABEL_LENGTH,
+    format_name_list,
+    make_unique_labels,
+    truncate_name,
+    with_labels,
+)
 
 
 def test_labels_are_short_and_each_their_own() -> None:
@@ -16,7 +22,7 @@ def test_labels_are_short_and_each_their_own() -> None:
         "",
         " ",
     ]
-    found = labels(names)
+    found = make_unique_labels(names)
     assert list(found) == names
     assert found["dqn"] == "dqn"
     assert found[f"{long}, lr 1e-4"] == "my experime…e, lr 1e-4"
@@ -24,7 +30,7 @@ def test_labels_are_short_and_each_their_own() -> None:
     assert found["\u202eabc"] == r"\u202eabc"
     assert (found[""], found[" "]) == ("(no name)", "(no name) (2)")
     assert len(set(found.values())) == len(names)
-    assert max(map(len, found.values())) <= MAX_LETTERS
+    assert max(map(len, found.values())) <= MAX_LABEL_LENGTH
 
 
 def test_tables_take_labels_wherever_they_name_agents() -> None:
@@ -35,7 +41,7 @@ def test_tables_take_labels_wherever_they_name_agents() -> None:
         "improvement_against": [long],
         "profiles": {"thresholds": [1.0], "curves": [{"agent": long, "share": [0.5]}]},
     }
-    label = cut(long)
+    label = truncate_name(long)
     assert with_labels(tables) == {
         "agents": [{"agent": label, "origin": long, "full_name": long}, {"agent": "b"}],
         "improvement": [{"x": label, "y": "b", "ci95": (0.1, 0.2)}],
@@ -46,5 +52,5 @@ def test_tables_take_labels_wherever_they_name_agents() -> None:
 
 
 def test_of_many_names_the_first_are_listed() -> None:
-    assert listed(["a", "b"]) == "a, b"
-    assert listed([*"abcdefgh"]) == "a, b, c, d, e, f and 2 more"
+    assert format_name_list(["a", "b"]) == "a, b"
+    assert format_name_list([*"abcdefgh"]) == "a, b, c, d, e, f and 2 more"

@@ -18,16 +18,21 @@ from mlscale.core.results import Result
 from mlscale.core.runs import Run
 from mlscale.rl.atari.config import CompareConfig
 from mlscale.rl.atari.measures.curves import Curve
-from mlscale.rl.atari.measures.scales import HWRNS
-from mlscale.rl.atari.measures.scoring import AgentRuns, conventions, headline_metrics, score_agents
-from mlscale.rl.atari.records import find_reference
+from mlscale.rl.atari.measures.scales import HWRNS_SCALE
+from mlscale.rl.atari.measures.scoring import (
+    AgentRuns,
+    collect_aggregate_metrics,
+    describe_scoring_options,
+    score_agents,
+)
+from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report import figure_games, figures_overall
-from mlscale.rl.atari.report.page import write_report
+from mlscale.rl.atari.report.html_report import write_report
 from mlscale.rl.atari.report.tables import (
-    aggregate_title,
     aggregates_table,
+    build_publication_table,
     compared_table,
-    games_print,
+    format_aggregate_title,
     games_table,
     improvement_table,
 )
@@ -40,7 +45,7 @@ if TYPE_CHECKING:
 
 HOSTILE = "<script>alert(1)</script>"
 CONFIG = CompareConfig(agents=("a", "b"), resamples=100)
-REFERENCE = find_reference("saber-2019")
+REFERENCE = resolve_reference_scores("saber-2019")
 SEEDS = {
     "pong": np.array([10.0, 12.0, 14.0]),
     "breakout": np.array([-50.0, -40.0, -60.0]),  # below random play: off a log axis
@@ -55,8 +60,8 @@ def result_of(*agents: AgentRuns) -> Result:
     tables = score_agents(agents, CONFIG, REFERENCE)
     return Result(
         study="atari.compare",
-        metrics=headline_metrics(tables),
-        protocol=conventions(CONFIG, REFERENCE),
+        metrics=collect_aggregate_metrics(tables),
+        protocol=describe_scoring_options(CONFIG, REFERENCE),
         tables=tables,
     )
 
@@ -115,7 +120,7 @@ def test_everything_is_written(run: Run) -> None:
 def test_a_run_without_a_directory_draws_and_writes_nothing(
     result: Result, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.rl.atari.report.page.draw", None)
+    monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", None)
     run = Run("atari.compare", CONFIG)
     write_report(run, result, title="t")
     assert run.artifacts == []
@@ -173,13 +178,15 @@ def test_every_figure_shows_the_metric_chosen(
         figures[name] = " ".join(text.get_text() for text in texts)
         return "<svg/>"
 
-    monkeypatch.setattr("mlscale.rl.atari.report.page.draw", painted_text)
+    monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", painted_text)
     monkeypatch.setattr("mlscale.rl.atari.report.curves.draw", painted_text)
     config = dataclasses.replace(CONFIG, metric=metric)
     run = Run("atari.compare", config, tmp_path)
     agents = (dataclasses.replace(one("a"), curves=(CURVE,)), one("b"))
     tables = score_agents(agents, config, REFERENCE)
-    result = Result(study="atari.compare", tables=tables, protocol=conventions(config, REFERENCE))
+    result = Result(
+        study="atari.compare", tables=tables, protocol=describe_scoring_options(config, REFERENCE)
+    )
     write_report(run, result, title="t")
     of_points = {"improvement", "learning_by_game"}
     names = {"aggregates", f"{metric}_by_game", "profiles", "efficiency", f"learning_{metric}"}
@@ -196,7 +203,7 @@ def test_every_figure_shows_the_metric_chosen(
 def test_the_caption_speaks_of_the_gray_strip_only_where_there_is_one(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.rl.atari.report.page.draw", lambda *_, **__: "<svg/>")
+    monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", lambda *_, **__: "<svg/>")
     above = Run("atari.score", CONFIG, tmp_path)
     scores = {game: SEEDS[game] for game in ("pong", "alien")}
     write_report(
@@ -210,7 +217,7 @@ def test_the_caption_speaks_of_the_gray_strip_only_where_there_is_one(
 
 
 def test_the_conventions_are_in_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mlscale.rl.atari.report.page.draw", lambda *_, **__: "<svg/>")
+    monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", lambda *_, **__: "<svg/>")
     run = Run("atari.eval", CONFIG, tmp_path)
     protocol = {"full_actions": True, "reported": False, "stuck_frames": None, "max_frames": 5_000}
     write_report(run, dataclasses.replace(result_of(one()), protocol=protocol), title="t")
@@ -225,7 +232,7 @@ def test_the_conventions_are_in_words(tmp_path: Path, monkeypatch: pytest.Monkey
 
 def test_table_cells_are_the_tables_values(result: Result) -> None:
     agents = result.tables["agents"]
-    table = games_table(agents, HWRNS)
+    table = games_table(agents, HWRNS_SCALE)
     names = [column.name for column in table.columns]
     expected = [(agent["agent"], row) for agent in agents for row in agent["games"]]
     for cells, (agent, row) in zip(table.rows, expected, strict=True):
@@ -235,12 +242,12 @@ def test_table_cells_are_the_tables_values(result: Result) -> None:
         assert shown["HNS, %"] == row["hns"]
         assert shown["HWRNS, %"] == row["hwrns"]
         assert shown["Record broken"] is row["record_broken"]
-    assert "Agent" not in [column.name for column in games_table(agents[:1], HWRNS).columns]
+    assert "Agent" not in [column.name for column in games_table(agents[:1], HWRNS_SCALE).columns]
 
 
 def test_agents_are_compared_by_their_aggregates(result: Result) -> None:
     agents = result.tables["agents"]
-    first, _ = compared_table(agents, HWRNS).rows
+    first, _ = compared_table(agents, HWRNS_SCALE).rows
     names = ("hwrns_iqm", "hwrns_median", "hwrns_mean", "saber_mean", "hwrns_clipped_mean")
     assert first[:-1] == ("a", *(agents[0]["aggregates"][name]["value"] for name in names))
     every = aggregates_table(agents)
@@ -254,9 +261,9 @@ def test_agents_are_compared_by_their_aggregates(result: Result) -> None:
 
 def test_columns_of_an_evaluation_appear_where_there_are_any() -> None:
     (agent,) = result_of(one()).tables["agents"]
-    assert "Frames" not in [column.name for column in games_table([agent], HWRNS).columns]
+    assert "Frames" not in [column.name for column in games_table([agent], HWRNS_SCALE).columns]
     agent["games"][0] |= {"episodes": 6, "frames": 1200, "ends": {"cap": 2, "game over": 4}}
-    table = games_table([agent], HWRNS)
+    table = games_table([agent], HWRNS_SCALE)
     names = [column.name for column in table.columns]
     assert table.rows[0][names.index("Episodes")] == 6
     assert table.rows[0][names.index("Episodes ended by")] == "cap 2, game over 4"
@@ -270,7 +277,7 @@ def test_exports_hold_ratios_and_print_holds_percent(run: Run, result: Result) -
     assert float(rows["alien"]["hwrns"]) == agent["games"][2]["hwrns"]
     assert rows["alien"]["record_broken"] == "yes"
     assert rows["surround"]["hwrns"] == ""
-    printed = games_print(result.tables["agents"], HWRNS)
+    printed = build_publication_table(result.tables["agents"], HWRNS_SCALE)
     cell = printed.rows[2][printed.columns.index("a HWRNS %")]
     assert cell == 100 * agent["games"][2]["hwrns"]
     assert "<script" not in read(run, "games.md").replace("\\<script", "")
@@ -313,8 +320,8 @@ def test_agents_without_frames_or_records_have_no_such_figures(tmp_path: Path) -
 
 def test_bars_end_at_their_values_and_the_rest_is_marked_in_the_strip(result: Result) -> None:
     agents = result.tables["agents"][:1]
-    (axes,) = painted(figure_games.paint_games, agents, HWRNS).axes
-    games = figure_games.ranked_games(agents, HWRNS)
+    (axes,) = painted(figure_games.plot_game_scores, agents, HWRNS_SCALE).axes
+    games = figure_games.ranked_games(agents, HWRNS_SCALE)
     assert [name for name, _ in games] == ["Breakout", "Pong", "Alien"]
     bars = [patch for patch in axes.patches if patch.get_gid() != "strip"]
     ends = [bar.get_x() + bar.get_width() for bar in bars]
@@ -331,7 +338,7 @@ def test_bars_end_at_their_values_and_the_rest_is_marked_in_the_strip(result: Re
 
 def test_dots_show_every_value_of_every_agent(result: Result) -> None:
     agents = result.tables["agents"]
-    figure = painted(figure_games.paint_games, agents, HWRNS)
+    figure = painted(figure_games.plot_game_scores, agents, HWRNS_SCALE)
     (axes,) = figure.axes
     dots = [x for line in axes.lines if line.get_gid() is None for x in line.get_xdata()]
     marks = [x for line in axes.lines if line.get_gid() == "off-scale" for x in line.get_xdata()]
@@ -345,7 +352,9 @@ def test_dots_show_every_value_of_every_agent(result: Result) -> None:
 
 def test_profiles_have_bands_only_where_there_are_intervals(result: Result) -> None:
     figure = painted(
-        figures_overall.paint_profiles, result.tables["profiles"], result.tables["agents"]
+        figures_overall.plot_performance_profiles,
+        result.tables["profiles"],
+        result.tables["agents"],
     )
     (axes,) = figure.axes
     assert len(axes.collections) == 1
@@ -354,7 +363,7 @@ def test_profiles_have_bands_only_where_there_are_intervals(result: Result) -> N
 
 
 def test_efficiency_leaves_out_agents_of_unknown_frames(result: Result) -> None:
-    figure = painted(figures_overall.paint_efficiency, result.tables["agents"], HWRNS)
+    figure = painted(figures_overall.plot_learning_efficiency, result.tables["agents"], HWRNS_SCALE)
     for axes, name in zip(figure.axes, ("mean", "median"), strict=True):
         (line,) = axes.lines
         value = result.tables["agents"][0]["aggregates"][f"hwrns_{name}"]["value"]
@@ -363,7 +372,7 @@ def test_efficiency_leaves_out_agents_of_unknown_frames(result: Result) -> None:
 
 def test_improvement_is_read_by_row_against_column(result: Result) -> None:
     figure = painted(
-        figures_overall.paint_improvement,
+        figures_overall.plot_improvement_heatmap,
         result.tables["improvement"],
         result.tables["agents"],
     )
@@ -380,7 +389,7 @@ def test_improvement_is_read_by_row_against_column(result: Result) -> None:
 def test_of_many_agents_the_columns_are_those_that_all_are_compared_with(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("mlscale.rl.atari.measures.improvement.MAX_AGENTS_IN_PAIRS", 3)
+    monkeypatch.setattr("mlscale.rl.atari.measures.improvement.MAX_AGENTS_FOR_ALL_PAIRS", 3)
     agents = [
         AgentRuns(agent=name, scores={"pong": np.array([points])}, origin="test")
         for name, points in (("a", 1.0), ("b", 2.0), ("c", 9.0), ("d", 3.0))
@@ -388,7 +397,10 @@ def test_of_many_agents_the_columns_are_those_that_all_are_compared_with(
     tables = result_of(*agents).tables
     assert tables["improvement_against"] == ["a", "c"]
     (axes,) = painted(
-        figures_overall.paint_improvement, tables["improvement"], tables["agents"], ["a", "c"]
+        figures_overall.plot_improvement_heatmap,
+        tables["improvement"],
+        tables["agents"],
+        ["a", "c"],
     ).axes
     grid = axes.images[0].get_array()
     assert grid is not None
@@ -396,13 +408,13 @@ def test_of_many_agents_the_columns_are_those_that_all_are_compared_with(
 
 
 def test_spread_apart_moves_as_little_as_will_do() -> None:
-    spread = figures_overall.spread_apart
+    spread = figures_overall.spread_label_positions
     assert spread([0, 5, 9], 1, -10) == [0, 5, 9]
     assert spread([3, 3], 1, -10) == [2.5, 3.5]
     assert spread([0, 0.2, 0.4, 9], 1, 0) == [0, 1, 2, 9]
 
 
 def test_aggregate_titles() -> None:
-    assert aggregate_title("hwrns_iqm") == "IQM HWRNS"
-    assert aggregate_title("chns_gap") == "optimality gap CHNS"
-    assert aggregate_title("records_broken") == "world records broken"
+    assert format_aggregate_title("hwrns_iqm") == "IQM HWRNS"
+    assert format_aggregate_title("chns_gap") == "optimality gap CHNS"
+    assert format_aggregate_title("records_broken") == "world records broken"

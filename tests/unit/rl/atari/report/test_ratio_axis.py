@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from mlscale.rl.atari.report.ratio_axis import LogRange, percent_decades
+from mlscale.rl.atari.report.ratio_axis import LogAxisRange, set_log_percent_ticks
 
 
 @pytest.mark.parametrize(
@@ -20,13 +20,13 @@ from mlscale.rl.atari.report.ratio_axis import LogRange, percent_decades
     ],
 )
 def test_log_range(values: list[float], floor: float, has_strip: bool) -> None:
-    span = LogRange.of(values)
+    span = LogAxisRange.from_values(values)
     assert span.floor == pytest.approx(floor)
     assert span.has_strip is (span.left < span.floor) is has_strip
     assert span.right > max([*values, 1.0])
     for value in values:
-        assert span.place(value) == (value if value >= span.floor else span.strip)
-    assert span.left <= span.strip <= span.floor
+        assert span.get_position(value) == (value if value >= span.floor else span.strip_center)
+    assert span.left <= span.strip_center <= span.floor
 
 
 def test_percent_labels_never_crowd_and_keep_the_record() -> None:
@@ -36,7 +36,7 @@ def test_percent_labels_never_crowd_and_keep_the_record() -> None:
         for right in (2.0, 1e6):
             axes = Figure().add_subplot()
             axes.set_xscale("log")
-            percent_decades(axes, LogRange(floor, floor, right))
+            set_log_percent_ticks(axes, LogAxisRange(floor, floor, right))
             ticks = axes.get_xticks()
             assert 1.0 in ticks
             assert len(ticks) <= 7

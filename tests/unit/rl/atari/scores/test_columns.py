@@ -11,7 +11,7 @@ from mlscale.core.runs import Run
 from mlscale.rl.atari import compare
 from mlscale.rl.atari.config import CompareConfig, ScoreConfig
 from mlscale.rl.atari.games import all_games
-from mlscale.rl.atari.published import published_agents, published_scores
+from mlscale.rl.atari.published import get_published_scores, load_published_agents
 from mlscale.rl.atari.scores.table import read_scores
 
 Write = Callable[[Mapping[str, str]], Path]
@@ -129,7 +129,9 @@ def test_read_scores_flags_rollover(
 
 def test_read_scores_flags_only_overflowed_published_score(write: Write) -> None:
     rows = [f"random,{game.rom_id},{game.random}" for game in all_games()]
-    for agent in published_agents():
-        rows += [f"{agent.id},{game},{score}" for game, score in published_scores(agent).items()]
+    for agent in load_published_agents():
+        rows += [
+            f"{agent.id},{game},{score}" for game, score in get_published_scores(agent).items()
+        ]
     (note,) = read_scores(write({"t.csv": "\n".join(["agent,game,score", *rows])})).notes
     assert "1,666,665 is not possible in Kung-Fu Master" in note

@@ -13,7 +13,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import open_run
 from mlscale.rl.atari.config import EvalConfig, ScoreConfig
-from mlscale.rl.atari.scores import totals
+from mlscale.rl.atari.scores import accumulate
 from mlscale.rl.atari.scores.table import read_scores
 
 Write = Callable[[Mapping[str, str]], Path]
@@ -348,7 +348,7 @@ def test_read_scores_accepts_harmless_differences(write: Write, content: str) ->
 def test_read_scores_checks_tables_read_by_column(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(totals, "FAST_FROM_BYTES", 0)
+    monkeypatch.setattr(accumulate, "MIN_COLUMNAR_BYTES", 0)
     header = "agent,game,seed,lr,score\n"
     root = write({"a.csv": f"{header}a,qbert,0,0.1,-990000\na,qbert,1,0.1,2\n"})
     assert "rollover" in read_scores(root).notes[0]

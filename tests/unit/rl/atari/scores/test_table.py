@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
 from mlscale.rl.atari.games import all_games
-from mlscale.rl.atari.scores import totals as score_rows
-from mlscale.rl.atari.scores import totals as score_totals
+from mlscale.rl.atari.scores import accumulate as score_rows
+from mlscale.rl.atari.scores import accumulate as score_totals
 from mlscale.rl.atari.scores.table import ScoreTable, read_scores
 
 Plain = dict[str, tuple[dict[str, list[float]], int | None]]
@@ -232,10 +232,10 @@ def test_columns_and_rows_give_the_same(tmp_path: Path, monkeypatch: pytest.Monk
     by_rows = plain(read(tmp_path, large_table()))
     assert by_rows["a1"][0]["alien"] == [1.0, 2.0]
     assert by_rows["a1"][1] == 2_000_000
-    monkeypatch.setattr(score_rows, "FAST_FROM_BYTES", 0)
-    monkeypatch.setattr(score_totals, "MERGE_AT", 1)
+    monkeypatch.setattr(score_rows, "MIN_COLUMNAR_BYTES", 0)
+    monkeypatch.setattr(score_totals, "MIN_ROWS_TO_MERGE", 1)
     with monkeypatch.context() as patch:
-        patch.setattr(score_rows, "entries_in_arrays", None)  # nothing is read row by row
+        patch.setattr(score_rows, "iter_row_batches", None)  # nothing is read row by row
         assert list(plain(read(tmp_path, large_table())).items()) == list(by_rows.items())
     with pytest.raises(UserError, match="line 110: score 'x' is not a number"):
         read(tmp_path, large_table() + "a0,pong,0,0,x,1e6\n")
@@ -257,13 +257,13 @@ ROWS = st.lists(
 @settings(max_examples=50)
 def test_totals_are_those_of_a_loop(chunks: list[list[tuple[int, int, int, int]]]) -> None:
     expected: dict[tuple[int, int, int], list[int]] = {}
-    totals = score_totals.Totals()
+    totals = score_totals.ScoreAccumulator()
     for chunk in chunks:
         agent, game, seed, score = np.array(chunk, np.int64).T
-        rows = score_totals.Rows(agent, game, seed, seed * 0, None, score.astype(float))
+        rows = score_totals.RowBatch(agent, game, seed, seed * 0, None, score.astype(float))
         totals.add(rows)
         for *key, value in chunk:
             expected.setdefault((*key,), []).append(value)  # type: ignore[arg-type]
-    found = {one[:3]: (one.mean, one.num_episodes) for one in totals.each()}
+    found = {one[:3]: (one.mean, one.num_episodes) for one in totals.iter_means()}
     assert found == {key: (sum(x) / len(x), len(x)) for key, x in expected.items()}
-    assert len(totals.suspects()) == sum(len(x) > 1 for x in expected.values())
+    assert len(totals.find_duplicate_keys()) == sum(len(x) > 1 for x in expected.values())

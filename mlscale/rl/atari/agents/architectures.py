@@ -1,0 +1,143 @@
+"""Build the Nature CNN and the IMPALA CNN from checkpoint weights.
+
+Shape suffixes: O layer outputs, I layer inputs, H height, W width, N batch, A actions, Z atoms.
+
+Sources: Mnih et al. 2015 (Nature CNN); Espeholt et al. 2018 (IMPALA CNN).
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import nn
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch import Tensor
+
+NATURE_STRIDES = (4, 2, 1)
+MAX_POOL_KERNEL_SIZE, MAX_POOL_STRIDE = 3, 2
+
+
+class LayerWeights(NamedTuple):
+    """The weight and bias of a linear or convolutional layer.
+
+    Attributes:
+        weight: (O, I) for a linear layer, (O, I, H, W) for a convolution.
+        bias: (O,).
+    """
+
+    weight: Tensor
+    bias: Tensor
+
+
+class ImpalaStageWeights(NamedTuple):
+    """Weights of an IMPALA stage: one convolution, then two residual blocks of two convolutions."""
+
+    first: LayerWeights
+    blocks: tuple[tuple[LayerWeights, LayerWeights], tuple[LayerWeights, LayerWeights]]
+
+
+def build_nature_cnn(
+    convolutions: Sequence[LayerWeights], linear: Sequence[LayerWeights]
+) -> nn.Sequential:
+    """Build the Nature CNN: three convolutions, then linear layers, with ReLU in between.
+
+    Raises:
+        ValueError: `convolutions` does not have exactly three layers.
+    """
+    modules: list[nn.Module] = []
+    for layer, stride in zip(convolutions, NATURE_STRIDES, strict=True):
+        modules += [_build_conv(layer, stride), nn.ReLU()]
+    return nn.Sequential(*modules, nn.Flatten(), *_build_mlp_layers(linear))
+
+
+def build_impala_cnn(
+    stages: Sequence[ImpalaStageWeights], linear: Sequence[LayerWeights], *, same_padding: bool
+) -> nn.Sequential:
+    """Build the IMPALA CNN: residual stages followed by linear layers.
+
+    Args:
+        stages: Weights of the residual stages, usually three.
+        linear: Weights of the linear layers, each preceded by a ReLU.
+        same_padding: Use JAX's asymmetric "SAME" padding (bottom and right first) for max pooling.
+    """
+    modules = [_ImpalaStage(stage, same_padding=same_padding) for stage in stages]
+    return nn.Sequential(*modules, nn.Flatten(), nn.ReLU(), *_build_mlp_layers(linear))
+
+
+class CategoricalQNetwork(nn.Module):
+    """Computes Q-values as the expectation of a categorical return distribution (C51).
+
+    Args:
+        network: Maps frames to (N, A * Z) logits, Z atoms per action.
+        low: Value of the first atom (`v_min`).
+        high: Value of the last atom (`v_max`).
+        num_atoms: Number of atoms, Z.
+
+    Source: Bellemare et al. 2017.
+    """
+
+    def __init__(self, network: nn.Module, low: float, high: float, num_atoms: int) -> None:
+        super().__init__()
+        self._network = network
+        self._atoms_Z: Tensor
+        self.register_buffer("_atoms_Z", torch.linspace(low, high, num_atoms))
+
+    def forward(self, frames: Tensor) -> Tensor:
+        """Return (N, A) Q-values."""
+        logits_NAZ = self._network(frames).unflatten(1, (-1, len(self._atoms_Z)))
+        values_NA: Tensor = logits_NAZ.softmax(dim=2) @ self._atoms_Z
+        return values_NA
+
+
+def _build_mlp_layers(layers: Sequence[LayerWeights]) -> list[nn.Module]:
+    modules: list[nn.Module] = []
+    for layer in layers:
+        num_outputs, num_inputs = layer.weight.shape
+        modules += [_load_weights(nn.Linear(num_inputs, num_outputs), layer), nn.ReLU()]
+    return modules[:-1]
+
+
+def _build_conv(layer: LayerWeights, stride: int = 1, padding: int = 0) -> nn.Module:
+    num_outputs, num_inputs, size, _ = layer.weight.shape
+    return _load_weights(nn.Conv2d(num_inputs, num_outputs, size, stride, padding), layer)
+
+
+def _load_weights(module: nn.Module, layer: LayerWeights) -> nn.Module:
+    module.load_state_dict({"weight": layer.weight, "bias": layer.bias})
+    return module
+
+
+class _ImpalaStage(nn.Module):
+    """An IMPALA stage: a convolution, stride-2 max pooling and two residual blocks."""
+
+    def __init__(self, stage: ImpalaStageWeights, *, same_padding: bool) -> None:
+        super().__init__()
+        self._same_padding = same_padding
+        self._first = _build_conv(stage.first, padding=1)
+        self._blocks = nn.ModuleList(
+            nn.Sequential(
+                nn.ReLU(), _build_conv(conv0, padding=1), nn.ReLU(), _build_conv(conv1, padding=1)
+            )
+            for conv0, conv1 in stage.blocks
+        )
+
+    def forward(self, frames: Tensor) -> Tensor:
+        features = self._max_pool(self._first(frames))
+        for block in self._blocks:
+            features = features + block(features)
+        return features
+
+    def _max_pool(self, features: Tensor) -> Tensor:
+        pads: list[int] = []
+        for size in (features.shape[-1], features.shape[-2]):
+            missing = (
+                (-(-size // MAX_POOL_STRIDE) - 1) * MAX_POOL_STRIDE + MAX_POOL_KERNEL_SIZE - size
+            )
+            pads += [missing // 2, missing - missing // 2] if self._same_padding else [1, 1]
+        padded = nn.functional.pad(features, pads, value=-math.inf)
+        return nn.functional.max_pool2d(padded, MAX_POOL_KERNEL_SIZE, MAX_POOL_STRIDE)

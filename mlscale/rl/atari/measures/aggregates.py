@@ -1,0 +1,417 @@
+"""Normalized scores and aggregates of one Atari agent.
+
+For a raw score G, random score r, average human score h and world record w, HNS = (G - r) / (h - r)
+and HWRNS = (G - r) / (w - r). SABER is HWRNS capped at 2, so that no single game dominates the
+mean. All values are ratios, where 1 is the average human or the world record.
+
+Shape suffixes: G games, N runs concatenated over games, B resamples, K aggregates.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple, TypeAlias
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from mlscale.core import stats
+from mlscale.core.errors import UserError
+
+FloatArray: TypeAlias = NDArray[np.float64]
+BoolArray: TypeAlias = NDArray[np.bool_]
+SaberClipMode: TypeAlias = Literal["upper", "both"]
+"""SABER clipping mode: cap at 2 ("upper") or clip to [0, 2] ("both")."""
+RecordTieRule: TypeAlias = Literal["count", "strict"]
+"""Whether tying a world record counts as breaking it ("count") or not ("strict")."""
+
+SABER_CAP = 2.0
+RECORD_TIE_RTOL = 1e-12
+"""Tolerance for record ties: above float rounding, far below one point of the largest record."""
+
+
+@dataclass(frozen=True, slots=True)
+class GameMetrics:
+    """A game's mean raw `score` over runs and its normalized scores as ratios.
+
+    A value is None if a required reference score is missing. CHNS is HNS clipped to [0, 1].
+    Confidence intervals are for the mean over runs, and are None with fewer than 3 runs.
+    """
+
+    game: str
+    num_runs: int
+    score: float
+    hns: float | None
+    chns: float | None
+    hwrns: float | None
+    saber: float | None
+    record_broken: bool | None
+    score_ci95: tuple[float, float] | None = None
+    hns_ci95: tuple[float, float] | None = None
+    hwrns_ci95: tuple[float, float] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AggregateScore:
+    """A score aggregated over games, with a 95% CI if every game has at least 3 runs."""
+
+    value: float
+    ci95: tuple[float, float] | None
+
+
+@dataclass(frozen=True, slots=True)
+class AgentMetrics:
+    """Per-game and aggregate metrics of one agent.
+
+    Args:
+        games: Per-game metrics in input order.
+        aggregates: `{hns,chns,hwrns,saber}_{mean,median,iqm,gap}`, `hwrns_clipped_mean` and
+            `find_broken_records`. Aggregates with no eligible game are omitted.
+        hns_games: Games included in HNS and CHNS.
+        record_games: Games included in HWRNS, SABER and records broken.
+        without_human: Games that lack a random or human score.
+        without_record: Games that lack a random score or a world record.
+        num_resamples: Number of bootstrap resamples used, or 0 if there are no intervals.
+    """
+
+    games: tuple[GameMetrics, ...]
+    aggregates: Mapping[str, AggregateScore]
+    hns_games: tuple[str, ...]
+    record_games: tuple[str, ...]
+    without_human: tuple[str, ...]
+    without_record: tuple[str, ...]
+    num_resamples: int
+
+
+def normalize_scores(scores: FloatArray, low: FloatArray, high: FloatArray) -> FloatArray:
+    """Normalize raw scores linearly so that `low` maps to 0 and `high` to 1.
+
+    Args:
+        scores: (..., G) raw scores.
+        low: (G,) random scores.
+        high: (G,) average human scores for HNS, or world records for HWRNS.
+
+    Source: Mnih et al. 2015 (HNS); Toromanoff et al. 2019, SABER (HWRNS).
+    """
+    return (scores - low) / (high - low)
+
+
+def compute_saber_score(hwrns: FloatArray, clip: SaberClipMode = "upper") -> FloatArray:
+    """Cap HWRNS at 2 to obtain the SABER score. `clip="both"` also clips it at 0.
+
+    Several published means can be reproduced only without the lower clip.
+
+    Source: Toromanoff et al. 2019, SABER.
+    """
+    return np.clip(hwrns, *_get_saber_bounds(clip))
+
+
+def _get_saber_bounds(clip: SaberClipMode) -> tuple[float, float]:
+    return 0.0 if clip == "both" else -np.inf, SABER_CAP
+
+
+def find_broken_records(
+    scores: FloatArray, random: FloatArray, record: FloatArray, ties: RecordTieRule = "count"
+) -> BoolArray:
+    """Return a mask of the games whose human world record is broken (HWRB).
+
+    Raw scores are compared, and a difference within rounding error is a tie. In games where lower
+    scores are better, the record lies below the random score.
+
+    Args:
+        scores: (..., G) raw scores averaged over runs.
+        random: (G,) random scores.
+        record: (G,) world records.
+        ties: `count` requires HWRNS >= 1, and `strict` requires HWRNS > 1.
+
+    Source: Fan 2021, arXiv 2112.04145.
+    """
+    lead = (scores - record) * np.sign(record - random)
+    rounding = RECORD_TIE_RTOL * (np.abs(record) + np.abs(random))
+    return np.asarray(lead >= -rounding if ties == "count" else lead > rounding)
+
+
+def compute_learning_efficiency(aggregate: float, train_frames: int) -> float:
+    """Divide a normalized aggregate score (a ratio) by the number of training frames.
+
+    Raises:
+        UserError: `train_frames` is not positive.
+    """
+    if train_frames <= 0:
+        raise UserError(f"training frames must be positive, got {train_frames}")
+    return aggregate / train_frames
+
+
+def frames_to_game_days(frames: float) -> float:
+    """Convert emulator frames to days of game time at 60 frames per second."""
+    return frames / (60 * 3600 * 24)
+
+
+def score_agent(
+    scores: Mapping[str, ArrayLike],
+    *,
+    random: Mapping[str, float],
+    human: Mapping[str, float],
+    record: Mapping[str, float],
+    clip: SaberClipMode = "upper",
+    ties: RecordTieRule = "count",
+    num_resamples: int = stats.NUM_RESAMPLES,
+    seed: int = 0,
+) -> AgentMetrics:
+    """Compute the per-game and aggregate metrics of one agent.
+
+    Means, medians and records broken average each game's runs first. IQM and optimality gap (target
+    1) treat and clip each run separately. All intervals share the same resamples.
+
+    Args:
+        scores: (R,) raw run scores by game. R may differ between games.
+        random: Random score by game. NaN or missing if unknown.
+        human: Average human score by game. NaN or missing if unknown.
+        record: Human world record by game. NaN or missing if unknown.
+        clip: SABER clipping mode.
+        ties: Whether tying a record counts as breaking it.
+        num_resamples: Requested number of bootstrap resamples.
+        seed: Bootstrap seed.
+
+    Raises:
+        UserError: A game has no runs, a score is not finite, a reference score equals the random
+            score, or no game has the reference scores for any metric.
+    """
+    games = tuple(scores)
+    runs = [_validate_runs(game, scores[game]) for game in games]
+    refs = _References(*(_lookup(games, table) for table in (random, human, record)))
+    has_human_G = _find_normalizable_games(games, refs.random, refs.human, "human average")
+    has_record_G = _find_normalizable_games(games, refs.random, refs.record, "world record")
+    resampling = _Resampling(num_resamples, seed)
+    if not (has_human_G | has_record_G).any():
+        raise UserError("no game has a random score and a human average or world record")
+    families = (
+        _aggregate(runs, has_human_G, refs.random, refs.human, _HNS_FAMILY, resampling),
+        _aggregate(
+            runs,
+            has_record_G,
+            refs.random,
+            refs.record,
+            _make_record_family(clip, ties),
+            resampling,
+        ),
+    )
+    return AgentMetrics(
+        games=_compute_game_metrics(games, runs, refs, clip, ties, resampling),
+        aggregates={name: value for family, _ in families for name, value in family.items()},
+        hns_games=tuple(itertools.compress(games, has_human_G)),
+        record_games=tuple(itertools.compress(games, has_record_G)),
+        without_human=tuple(itertools.compress(games, ~has_human_G)),
+        without_record=tuple(itertools.compress(games, ~has_record_G)),
+        num_resamples=max(num_used for _, num_used in families),
+    )
+
+
+class _References(NamedTuple):
+    """(G,) raw reference scores, with NaN where a score is missing."""
+
+    random: FloatArray
+    human: FloatArray
+    record: FloatArray
+
+
+class _Resampling(NamedTuple):
+    """Number of resamples and seed of the stratified bootstrap."""
+
+    num_resamples: int
+    seed: int
+
+    def intervals(
+        self, runs: Sequence[FloatArray], statistic: stats.Statistic
+    ) -> stats.Intervals | None:
+        """Bootstrap a statistic of per-game runs. Returns None if there are too few runs."""
+        return stats.bootstrap(runs, statistic, num_resamples=self.num_resamples, seed=self.seed)
+
+
+class _MetricFamily(NamedTuple):
+    """A normalized score, its clipped variant, and a function for additional aggregates.
+
+    `counts` takes raw mean scores (B, G), random scores (G,), target scores (G,) and normalized
+    means (B, G).
+    """
+
+    name: str
+    clipped_name: str
+    bounds: tuple[float, float]
+    counts: Callable[[FloatArray, FloatArray, FloatArray, FloatArray], dict[str, FloatArray]]
+
+
+_HNS_FAMILY = _MetricFamily("hns", "chns", (0.0, 1.0), lambda *_: {})
+
+
+def _make_record_family(clip: SaberClipMode, ties: RecordTieRule) -> _MetricFamily:
+    def counts(
+        mean_BG: FloatArray, random_G: FloatArray, record_G: FloatArray, hwrns_BG: FloatArray
+    ) -> dict[str, FloatArray]:
+        broken_BG = find_broken_records(mean_BG, random_G, record_G, ties)
+        return {
+            "hwrns_clipped_mean": np.minimum(hwrns_BG, 1).mean(axis=-1),
+            "records_broken": broken_BG.sum(axis=-1, dtype=np.float64),
+        }
+
+    return _MetricFamily("hwrns", "saber", _get_saber_bounds(clip), counts)
+
+
+def _aggregate(
+    runs: Sequence[FloatArray],
+    included_G: BoolArray,
+    random_G: FloatArray,
+    target_G: FloatArray,
+    family: _MetricFamily,
+    resampling: _Resampling,
+) -> tuple[dict[str, AggregateScore], int]:
+    """Return the aggregates over the selected games and the number of resamples used.
+
+    Excluded games do not affect whether confidence intervals are available.
+    """
+    if not included_G.any():
+        return {}, 0
+    included = list(itertools.compress(runs, included_G))
+    num_runs_G = np.array([runs_R.size for runs_R in included])
+    low_G, high_G = random_G[included_G], target_G[included_G]
+
+    def values(x_BN: FloatArray) -> dict[str, FloatArray]:
+        return _aggregate_rows(x_BN, num_runs_G, low_G, high_G, family)
+
+    points = values(np.concatenate(included)[None])
+    intervals = resampling.intervals(
+        included, lambda x_BN: np.stack(list(values(x_BN).values()), axis=-1)
+    )
+    aggregates = {
+        name: AggregateScore(float(value_B[0]), intervals.at(k) if intervals else None)
+        for k, (name, value_B) in enumerate(points.items())
+    }
+    return aggregates, intervals.num_resamples if intervals else 0
+
+
+def _aggregate_rows(
+    x_BN: FloatArray,
+    num_runs_G: stats.IntArray,
+    low_G: FloatArray,
+    high_G: FloatArray,
+    family: _MetricFamily,
+) -> dict[str, FloatArray]:
+    """Compute every (B,) aggregate, keyed by name, from resampled raw run scores."""
+    mean_BG = stats.game_means_rows(x_BN, num_runs_G)
+    game_BG = normalize_scores(mean_BG, low_G, high_G)
+    run_BN = normalize_scores(x_BN, np.repeat(low_G, num_runs_G), np.repeat(high_G, num_runs_G))
+    # Clipping preserves order, so the clipped and unclipped scores share one sort.
+    middle_BM = _trim_sorted(run_BN, int(0.25 * run_BN.shape[-1]))
+    medians_BM = _trim_sorted(game_BG, (game_BG.shape[-1] - 1) // 2)
+    aggregates: dict[str, FloatArray] = {}
+    unclipped = -np.inf, np.inf
+    for name, (low, high) in (family.name, unclipped), (family.clipped_name, family.bounds):
+        aggregates[f"{name}_mean"] = game_BG.clip(low, high).mean(axis=-1)
+        aggregates[f"{name}_median"] = medians_BM.clip(low, high).mean(axis=-1)
+        aggregates[f"{name}_iqm"] = middle_BM.clip(low, high).mean(axis=-1)
+        aggregates[f"{name}_gap"] = 1 - run_BN.clip(low, min(high, 1.0)).mean(axis=-1)
+    return aggregates | family.counts(mean_BG, low_G, high_G, game_BG)
+
+
+def _trim_sorted(x_BN: FloatArray, num_trimmed: int) -> FloatArray:
+    """Sort each row and drop `num_trimmed` values from both ends."""
+    return np.sort(x_BN, axis=-1)[:, num_trimmed : x_BN.shape[-1] - num_trimmed]
+
+
+def _compute_normalized_scores(
+    scores: FloatArray, refs: _References, clip: SaberClipMode
+) -> dict[str, FloatArray]:
+    """Compute (..., G) HNS, CHNS, HWRNS and SABER, with NaN where a reference score is missing."""
+    hns = normalize_scores(scores, refs.random, refs.human)
+    hwrns = normalize_scores(scores, refs.random, refs.record)
+    return {
+        "hns": hns,
+        "chns": np.clip(hns, 0, 1),
+        "hwrns": hwrns,
+        "saber": compute_saber_score(hwrns, clip),
+    }
+
+
+def _compute_game_metrics(
+    games: Sequence[str],
+    runs: Sequence[FloatArray],
+    refs: _References,
+    clip: SaberClipMode,
+    ties: RecordTieRule,
+    resampling: _Resampling,
+) -> tuple[GameMetrics, ...]:
+    """Compute each game's mean raw and normalized scores with their confidence intervals."""
+    score_G = np.array([runs_R.mean() for runs_R in runs])
+    bounds_2G = _bootstrap_game_means(runs, resampling)
+    broken_G = find_broken_records(score_G, refs.random, refs.record, ties)
+    values, bounds = (
+        _compute_normalized_scores(score_G, refs, clip),
+        _compute_normalized_scores(bounds_2G, refs, clip),
+    )
+    optional = {name: _nan_to_none(value_G) for name, value_G in values.items()}
+    return tuple(
+        GameMetrics(
+            game=game,
+            num_runs=runs[g].size,
+            score=float(score_G[g]),
+            hns=optional["hns"][g],
+            chns=optional["chns"][g],
+            hwrns=optional["hwrns"][g],
+            saber=optional["saber"][g],
+            record_broken=None if optional["hwrns"][g] is None else bool(broken_G[g]),
+            score_ci95=_to_interval(bounds_2G[:, g]),
+            hns_ci95=_to_interval(bounds["hns"][:, g]),
+            hwrns_ci95=_to_interval(bounds["hwrns"][:, g]),
+        )
+        for g, game in enumerate(games)
+    )
+
+
+def _bootstrap_game_means(runs: Sequence[FloatArray], resampling: _Resampling) -> FloatArray:
+    """Return the (2, G) confidence bounds of each game's mean score. NaN with too few runs."""
+    enough = [g for g, runs_R in enumerate(runs) if runs_R.size >= stats.MIN_RUNS_FOR_INTERVAL]
+    bounds_2G = np.full((2, len(runs)), np.nan)
+    if enough:
+        num_runs_G = np.array([runs[g].size for g in enough])
+        intervals = resampling.intervals(
+            [runs[g] for g in enough], lambda x_BN: stats.game_means_rows(x_BN, num_runs_G)
+        )
+        if intervals is not None:
+            bounds_2G[:, enough] = intervals.low, intervals.high
+    return bounds_2G
+
+
+def _to_interval(bounds_2: FloatArray) -> tuple[float, float] | None:
+    if np.isnan(bounds_2).any():
+        return None
+    return float(bounds_2.min()), float(bounds_2.max())
+
+
+def _nan_to_none(value_G: FloatArray) -> list[float | None]:
+    return [None if np.isnan(value) else float(value) for value in value_G]
+
+
+def _validate_runs(game: str, scores: ArrayLike) -> FloatArray:
+    """Convert one game's run scores to an (R,) array, rejecting empty or non-finite input."""
+    runs_R = np.asarray(scores, dtype=np.float64)
+    if runs_R.ndim != 1 or runs_R.size == 0 or not np.isfinite(runs_R).all():
+        raise UserError(f"{game}: expected a list of one or more finite scores")
+    return runs_R
+
+
+def _lookup(games: Sequence[str], table: Mapping[str, float]) -> FloatArray:
+    """Look up the (G,) reference scores of `games`, with NaN for missing ones."""
+    return np.array([table.get(game, np.nan) for game in games], dtype=np.float64)
+
+
+def _find_normalizable_games(
+    games: Sequence[str], random_G: FloatArray, high_G: FloatArray, name: str
+) -> BoolArray:
+    """Return a (G,) mask of games that have both reference scores. Equal scores are an error."""
+    for game in itertools.compress(games, high_G == random_G):
+        raise UserError(
+            f"{game}: the {name} equals the random score, so scores cannot be normalized"
+        )
+    return np.isfinite(high_G - random_G)

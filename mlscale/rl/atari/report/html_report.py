@@ -1,0 +1,345 @@
+"""Write the Atari scoring report: `report.html`, figures and exported tables."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from mlscale.core.figures import draw
+from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section, SortableTable
+from mlscale.core.report.build import report_on, write_page
+from mlscale.core.report.exports import to_csv, to_latex, to_markdown
+from mlscale.core.report.numbers import counted, fixed, interval, percent
+from mlscale.rl.atari.measures.scales import SABER_SCALE, SCORE_SCALES, scales_of
+from mlscale.rl.atari.report import figure_games, figures_overall
+from mlscale.rl.atari.report.curves import build_learning_curve_figures
+from mlscale.rl.atari.report.labels import counted_games, get_extra_legend_height, with_labels
+from mlscale.rl.atari.report.tables import (
+    agents_table,
+    aggregates_table,
+    build_aggregates_csv_table,
+    build_games_csv_table,
+    build_publication_table,
+    compared_table,
+    count_aggregate_games,
+    format_aggregate_title,
+    games_table,
+    improvement_table,
+    is_count_aggregate,
+)
+
+if TYPE_CHECKING:
+    from mlscale.core.results import Result
+    from mlscale.core.runs import Run
+    from mlscale.rl.atari.measures.scales import Scale
+
+Agent: TypeAlias = Mapping[str, Any]
+
+SUMMARY_CARD_AGGREGATES = {
+    "hwr": ("hwrns_mean", "hwrns_median", "hwrns_iqm", "records_broken", "hwrns_gap"),
+    "hns": ("hns_mean", "hns_median", "hns_iqm", "hns_gap"),
+    "saber": ("saber_mean", "saber_median", "saber_iqm", "records_broken"),
+    "all": ("hwrns_mean", "hwrns_median", "saber_mean", "records_broken", "hns_mean", "hns_median"),
+}
+"""Aggregates shown as summary cards for each `--metric`. With several agents, only the first."""
+CARD_UNIT_LABELS = {
+    "hns": "100% is the average human",
+    "chns": "100% is the average human",
+    "hwrns": "100% is the world record",
+    "saber": "100% is the world record, capped at 200%",
+}
+PROTOCOL_VALUE_LABELS = {
+    "upper": "capped at 200%",
+    "both": "clipped to [0%, 200%]",
+    "count": "tying a record counts as breaking it",
+    "strict": "only a higher score breaks a record",
+    "the best": "greedy",
+    "drawn from the policy's probabilities": "sampled from the policy",
+}
+MAX_SUMMARY_CARDS = 8
+PROTOCOL_KEY_LABELS = {
+    "name": "protocol",
+    "sticky_prob": "sticky action probability",
+    "full_actions": "full action set",
+    "max_frames": "maximum frames per episode",
+    "stuck_frames": "maximum frames without a reward",
+    "noop_max": "maximum no-op starts",
+    "reported_episodes": "episodes specified by the protocol",
+    "fire": "automatic FIRE",
+    "choice": "action selection",
+    "described": "published protocol",
+    "records": "world record list",
+    "references": "reference scores",
+    "saber_clip": "SABER",
+    "ties": "ties",
+}
+
+
+def write_report(run: Run, result: Result, *, title: str) -> None:
+    """Write the figures, `report.html` and exported tables for a result of `score_agents`.
+
+    Does nothing if the run has no directory.
+    """
+    if run.path is None or not result.tables.get("agents"):
+        return
+    metric = str(getattr(run.config, "metric", "hwr"))
+    scales = scales_of(metric)
+    tables = with_labels(result.tables)
+    agents = tables["agents"]
+
+    # Building the sections also saves their figures.
+    by_choice = sorted(SCORE_SCALES.values(), key=lambda scale: scale not in scales)
+    compared = [compared_table(agents, scale) for scale in by_choice] if len(agents) > 1 else []
+    sections = (
+        Section(
+            "Agents and aggregates",
+            (
+                agents_table(agents, scales[0]),
+                *compared,
+                *_build_aggregate_blocks(run, agents, scales),
+            ),
+        ),
+        Section(
+            "Games", (*_build_game_figures(run, agents, scales), games_table(agents, scales[0]))
+        ),
+        Section("Across games", _build_cross_game_blocks(run, tables, scales)),
+        Section("Learning curves", _build_curve_blocks(run, tables)),
+        Section("Conventions", (_build_protocol_facts(result, agents, scales),)),
+    )
+    report = report_on(
+        run,
+        result,
+        title=title,
+        cards=_build_cards(agents, SUMMARY_CARD_AGGREGATES[metric]),
+        sections=tuple(section for section in sections if section.blocks),
+    )
+    write_page(run, report)
+
+    # CSV exports keep the agents' full names.
+    named = result.tables["agents"]
+    run.write("games.csv", to_csv(build_games_csv_table(named)))
+    run.write("aggregates.csv", to_csv(build_aggregates_csv_table(named)))
+    printed = build_publication_table(agents, scales[0])
+    run.write("games.md", to_markdown(printed))
+    run.write("games.tex", to_latex(printed))
+
+
+def _build_cards(agents: Sequence[Agent], wanted: Sequence[str]) -> tuple[Card, ...]:
+    """Build summary cards: all `wanted` aggregates for one agent, or the first one per agent."""
+    if len(agents) == 1:
+        named = [(format_aggregate_title(name), agents[0], name) for name in wanted]
+    else:
+        name = wanted[0]
+        named = [
+            (f"{agent['agent']}: {format_aggregate_title(name)}", agent, name) for agent in agents
+        ]
+    cards = [
+        _build_card(title, agent, name)
+        for title, agent, name in named
+        if name in agent["aggregates"]
+    ]
+    num_more = len(cards) - MAX_SUMMARY_CARDS
+    if num_more <= 0:
+        return tuple(cards)
+    more = Card(name="more agents", value=str(num_more), unit="in the table below")
+    return (*cards[:MAX_SUMMARY_CARDS], more)
+
+
+def _build_card(title: str, agent: Agent, name: str) -> Card:
+    def show(value: float | None) -> str:
+        return fixed(value, 0) if is_count_aggregate(name) else percent(value)
+
+    aggregate, num_games = agent["aggregates"][name], count_aggregate_games(agent, name)
+    return Card(
+        name=title,
+        value=show(aggregate["value"]),
+        interval=interval(aggregate["ci95"], show),
+        n=counted(num_games, "game"),
+        unit="" if is_count_aggregate(name) else CARD_UNIT_LABELS[name.split("_")[0]],
+    )
+
+
+def _get_figure_name(name: str, scale: Scale, scales: Sequence[Scale]) -> str:
+    """Return a figure's file stem, appending the scale's name unless it is the primary scale."""
+    return name if scale is scales[0] else f"{name}_{scale.name}"
+
+
+def _build_aggregate_blocks(
+    run: Run, agents: Sequence[Agent], scales: Sequence[Scale]
+) -> tuple[Any, ...]:
+    has_intervals = any(
+        aggregate["ci95"] for agent in agents for aggregate in agent["aggregates"].values()
+    )
+    blocks: list[Any] = []
+    for scale in scales if len(agents) > 1 or has_intervals else ():
+        if not any(f"{scale.name}_mean" in agent["aggregates"] for agent in agents):
+            continue
+        svg = draw(
+            run,
+            _get_figure_name("aggregates", scale, scales),
+            partial(figures_overall.plot_aggregate_intervals, agents=agents, scale=scale),
+            height_in=figures_overall.get_aggregates_figure_height(len(agents)),
+        )
+        caption = (
+            f"{scale.title} aggregated over games, with a separate axis per panel. 100% is the "
+            f"{scale.full}. CHNS and the capped mean limit each game to 100%. The optimality gap "
+            f"is the mean shortfall from the {scale.full}, so lower is better."
+        )
+        if has_intervals:
+            caption += " Lines are 95% bootstrap confidence intervals for agents with enough seeds."
+        else:
+            caption += " Confidence intervals require at least three seeds per game."
+        alt = f"Aggregates of {scale.title} over games, by agent"
+        blocks.append(FigureBlock(svg=svg, caption=caption, alt=alt))
+    return (*blocks, aggregates_table(agents))
+
+
+def _build_game_figures(
+    run: Run, agents: Sequence[Agent], scales: Sequence[Scale]
+) -> tuple[FigureBlock, ...]:
+    figures = (_build_game_figure(run, agents, scale) for scale in scales)
+    return tuple(block for block in figures if block)
+
+
+def _build_game_figure(run: Run, agents: Sequence[Agent], scale: Scale) -> FigureBlock | None:
+    num_games = len(figure_games.ranked_games(agents, scale))
+    if not num_games:
+        return None
+    svg = draw(
+        run,
+        f"{scale.name}_by_game",
+        lambda figure: figure_games.plot_game_scores(figure, agents, scale),
+        height_in=figure_games.get_games_figure_height(num_games) + get_extra_legend_height(agents),
+    )
+    caption = (
+        f"{scale.title} per game, sorted by the best agent's score. 0% is a random policy and "
+        f"100% is the {scale.full}. The axis is logarithmic"
+    )
+    if figure_games.compute_games_axis_range(agents, scale).has_strip:
+        caption += "; values below its range appear as triangles in the gray strip"
+    caption += "."
+    skipped = sorted(
+        {row["name"] for agent in agents for row in agent["games"] if row[scale.name] is None}
+    )
+    if skipped:
+        caption += f" Omitted because the {scale.full} is unknown: {', '.join(skipped)}."
+    alt = f"{scale.title} by game on a logarithmic scale"
+    return FigureBlock(svg=svg, caption=caption, alt=alt)
+
+
+def _build_cross_game_blocks(
+    run: Run, tables: Mapping[str, Any], scales: Sequence[Scale]
+) -> tuple[FigureBlock | SortableTable, ...]:
+    # `more_profiles` is present only with `--metric all`.
+    profiles = [tables["profiles"], *tables.get("more_profiles", ())]
+    improvement = _build_improvement_figure(run, tables, scales[0])
+    blocks = (
+        *(_build_profile_figure(run, profile, tables["agents"], scales) for profile in profiles),
+        *(_build_efficiency_figure(run, tables["agents"], scale, scales) for scale in scales),
+        improvement,
+        improvement and improvement_table(tables["improvement"]),
+    )
+    return tuple(block for block in blocks if block)
+
+
+def _build_profile_figure(
+    run: Run, profiles: Mapping[str, Any], agents: Sequence[Agent], scales: Sequence[Scale]
+) -> FigureBlock | None:
+    if not profiles["curves"]:
+        return None
+    scale = SCORE_SCALES[profiles["metric"]]
+    svg = draw(
+        run,
+        _get_figure_name("profiles", scale, scales),
+        lambda figure: figures_overall.plot_performance_profiles(figure, profiles, agents),
+        height_in=3.6 + get_extra_legend_height(agents),
+    )
+    caption = (
+        f"Performance profiles: the fraction of runs (games x seeds) above each {scale.title} "
+        f"threshold. 100% is the {scale.full}."
+    )
+    if any(curve["low"] for curve in profiles["curves"]):
+        caption += " Shaded bands are pointwise 95% bootstrap confidence intervals."
+    return FigureBlock(svg=svg, caption=caption, alt=f"Performance profiles over {scale.title}")
+
+
+def _build_efficiency_figure(
+    run: Run, agents: Sequence[Agent], scale: Scale, scales: Sequence[Scale]
+) -> FigureBlock | None:
+    omitted = [
+        agent["agent"] for agent in agents if not figures_overall.has_efficiency_data(agent, scale)
+    ]
+    if len(omitted) == len(agents):
+        return None
+    svg = draw(
+        run,
+        _get_figure_name("efficiency", scale, scales),
+        lambda figure: figures_overall.plot_learning_efficiency(figure, agents, scale),
+        height_in=3.4,
+    )
+    caption = (
+        f"Learning efficiency: {scale.title} against training frames per game. 100% is the "
+        f"{scale.full}."
+    )
+    if omitted:
+        caption += f" Omitted because the training budget is unknown: {', '.join(omitted)}."
+    return FigureBlock(svg=svg, caption=caption, alt=f"{scale.title} against training frames")
+
+
+def _build_improvement_figure(
+    run: Run, tables: Mapping[str, Any], scale: Scale
+) -> FigureBlock | None:
+    agents, pairs = tables["agents"], tables["improvement"]
+    if not any(pair["probability"] is not None for pair in pairs):
+        return None
+    against = tables.get("improvement_against")
+    svg = draw(
+        run,
+        "improvement",
+        lambda figure: figures_overall.plot_improvement_heatmap(figure, pairs, agents, against),
+        height_in=figures_overall.get_improvement_figure_height(len(agents)),
+    )
+    caption = (
+        "Probability of improvement, P(X > Y): the probability that a run of X outscores a run "
+        "of Y, averaged over their shared games. Ties count as one half. "
+    )
+    if scale is SABER_SCALE:
+        caption += "SABER scores are compared, so runs above the cap are ties."
+    else:
+        caption += "HNS and HWRNS preserve the order of raw scores, so both give the same result."
+    if len(agents) <= 6 and any(pair["ci95"] for pair in pairs):
+        caption += " Ranges are 95% bootstrap confidence intervals for pairs with enough seeds."
+    if against:
+        caption += (
+            f" Because there are many agents, each is compared only with {' and '.join(against)}."
+        )
+    return FigureBlock(svg=svg, caption=caption, alt="Probability of improvement by pair of agents")
+
+
+def _build_curve_blocks(run: Run, tables: Mapping[str, Any]) -> tuple[FigureBlock, ...]:
+    curves = tables.get("learning_curves")
+    return build_learning_curve_figures(run, curves, tables["agents"]) if curves else ()
+
+
+def _build_protocol_facts(
+    result: Result, agents: Sequence[Agent], scales: Sequence[Scale]
+) -> Facts:
+    """List the metric, evaluation protocol, scoring options and games behind the scores."""
+    shown = "; ".join(f"{scale.title}, 100% is the {scale.full}" for scale in scales)
+    entries = {"metric shown": shown} | {
+        PROTOCOL_KEY_LABELS.get(name, name.replace("_", " ")): _format_protocol_value(value)
+        for name, value in result.protocol.items()
+    }
+    return Facts(entries | counted_games(agents))
+
+
+def _format_protocol_value(value: Any) -> str:
+    if isinstance(value, str):
+        return PROTOCOL_VALUE_LABELS.get(value, value)
+    if isinstance(value, Mapping):  # weights, by game
+        return ", ".join(f"{game} {metadata['sha256'][:12]}" for game, metadata in value.items())
+    if value is None or isinstance(value, bool):
+        return {None: "none", True: "yes", False: "no"}[value]
+    return f"{value:,}" if isinstance(value, int) else json.dumps(value)

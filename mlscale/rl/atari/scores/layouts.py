@@ -1,0 +1,295 @@
+"""Layouts of score tables.
+
+A long table has one score per row. A wide table has one agent or one game per column. A chart
+exported from Weights & Biases has one run per column. Logs of a single run are read by `logs`.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from mlscale.core.data.header import fold
+from mlscale.rl.atari.games import all_games, find_game, is_game
+from mlscale.rl.atari.scores.cells import FRAMES_PER_UNIT, UNKNOWN_FRAMES, CellParser
+from mlscale.rl.atari.scores.columns import (
+    COLUMN_NAMES_BY_ROLE,
+    choose_metric,
+    find_column_roles,
+    find_numeric_columns,
+    is_auxiliary_column,
+    is_score_name,
+)
+from mlscale.rl.atari.scores.entries import ScoreEntry, TableLayout
+from mlscale.rl.atari.scores.logs import is_scalar_log, read_monitor_layout, read_scalar_log_layout
+from mlscale.rl.atari.scores.names import find_game_in_name, match_cleanrl_name
+from mlscale.rl.atari.scores.sources import is_event_file
+from mlscale.rl.atari.scores.vocabulary import NORMALIZED_SCORE_PATTERN, clean_name
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from mlscale.core.data.tables import Table
+    from mlscale.rl.atari.scores.sources import ScoreSource
+
+TABLE_LAYOUT_HINT = (
+    "expected long format (agent,game,seed,score[,frames][,episode]) or wide format (a game "
+    "column, then one column per agent)"
+)
+_RUN_COLUMN = re.compile(r"(?P<run>.+) - (?P<metric>.+)")
+_SETTING_COLUMNS = ("lr", "learningrate", "gamma", "epsilon", "batchsize", "checkpoint", "epoch")
+"""Numeric columns of a wide table that are not agents."""
+
+
+def detect_table_layout(
+    tables: Sequence[Table], cells: CellParser, source: ScoreSource, score_column: str
+) -> TableLayout:
+    """Detect the layout of a score table.
+
+    Args:
+        tables: The table, or all monitor files of one run.
+        cells: Parses the cells of the first table.
+        source: Supplies the game if no column does.
+        score_column: The user's choice of score column; empty to infer it.
+
+    Raises:
+        UserError: Columns are missing, duplicated, ambiguous or likely mistyped.
+    """
+    table = tables[0]
+    if table.names[:3] == ("r", "l", "t") and score_column in ("", "r"):
+        return read_monitor_layout(tables, cells, source)
+    if is_event_file(source.files[0]):  # `read_event_table` has already chosen the tag
+        unit = "iteration" if table.names[0] == "iteration" else "steps"
+        return read_scalar_log_layout(table, cells, source, 1, (unit, 0))
+    runs = _find_run_columns(table, score_column)
+    if runs:
+        return _runs_in_columns(table, cells, runs, source)
+    if tag := source.name.tag:  # a TensorBoard export calls every metric "Value"
+        if fold(score_column) != "value":
+            choose_metric(table.name, [tag], score_column)
+        score_column = ""
+    roles = find_column_roles(table, score_column)
+    if is_scalar_log(table, roles) and (steps := _find_step_column(roles)):
+        return read_scalar_log_layout(table, cells, source, roles["score"], steps)
+    return _detect_long_or_wide_layout(table, cells, roles, source)
+
+
+def _detect_long_or_wide_layout(
+    table: Table, cells: CellParser, roles: dict[str, int], source: ScoreSource
+) -> TableLayout:
+    if "score" in roles and ("game" in roles or source.game):
+        return _long_layout(table, cells, roles, source)
+    games = {index: name for index, name in enumerate(table.names) if is_game(clean_name(name))}
+    if games and "score" not in roles:
+        return _games_in_columns(table, cells, roles, games)
+    others = [index for index in range(len(table.names)) if index not in roles.values()]
+    missing = "score" if "score" not in roles else "game"
+    unknown = [name for index in others if not is_score_name(name := table.names[index])]
+    table.refuse_mistyped(unknown, (missing,))
+    if missing == "score" and "agent" not in roles and ("game" in roles or not table.names[0]):
+        return _agents_in_columns(table, cells, roles, others)
+    available = ", ".join(filter(None, table.names[:10]))
+    hint = f"{TABLE_LAYOUT_HINT}; or choose one of these with --score-column: {available}"
+    if missing == "game":
+        hint = "add a game column, or put the game in the file name, e.g. dqn_pong.csv"
+    raise table.error(f"missing column {missing!r}", hint)
+
+
+def _find_step_column(roles: dict[str, int]) -> tuple[str, int] | None:
+    """Return the unit and index of the column with the training progress, if there is one."""
+    return next(((unit, roles[unit]) for unit in FRAMES_PER_UNIT if unit in roles), None)
+
+
+def _long_layout(
+    table: Table, cells: CellParser, roles: dict[str, int], source: ScoreSource
+) -> TableLayout:
+    """Read a long-format table. Without a seed column, rows at one step are different seeds."""
+    others = [name for index, name in enumerate(table.names) if index not in roles.values()]
+    table.refuse_mistyped(others, {"agent", "seed", "episode", "frames"} - roles.keys())
+    steps = _find_step_column(roles)
+    agent_index, seed_index, episode_index = (
+        roles.get(role) for role in ("agent", "seed", "episode")
+    )
+
+    # Without a game column, the file name supplies the game.
+    file_game = None if "game" in roles else source.game
+    clean_agent = functools.cache(clean_name)
+
+    def entries() -> Iterator[ScoreEntry]:
+        seen: Counter[tuple[str, int, int]] = Counter()
+        for line, row in table.rows():
+            env_id = file_game or row[roles["game"]]
+            game = cells.parse_game(env_id, line)
+            if game is None:
+                continue
+            score = cells.parse_score(row[roles["score"]], line)
+            if score is None:
+                cells.num_missing += 1
+                continue
+            agent = "" if agent_index is None else clean_agent(str(row[agent_index]))
+            if agent_index is not None and (not agent or row[agent_index] is None):
+                raise table.error("blank agent", "fill in the agent name", line=line)
+            frames = cells.parse_frames(steps[0], row[steps[1]], line) if steps else UNKNOWN_FRAMES
+            seed = 0
+            if seed_index is not None:
+                seed = cells.parse_int("seed", row[seed_index], line)
+            elif frames != UNKNOWN_FRAMES and episode_index is None:
+                seed = seen[agent, game, frames]
+                seen[agent, game, frames] += 1
+            episode = (
+                0 if episode_index is None else cells.parse_int("episode", row[episode_index], line)
+            )
+            yield ScoreEntry(line, agent, game, seed, frames, episode, score, env_id, row)
+
+    # Columnar reading is possible only if no row depends on earlier rows.
+    used = {role: index for role, index in roles.items() if role not in FRAMES_PER_UNIT}
+    if steps:
+        used[steps[0]] = steps[1]
+    by_column = "game" in roles and (seed_index is not None or steps is None)
+    return TableLayout(
+        entries,
+        long=used if by_column and (steps is None or steps[0] == "frames") else None,
+        unused=tuple(index for index in range(len(table.names)) if index not in used.values()),
+        has_seeds=seed_index is not None,
+        has_episodes=episode_index is not None,
+        score_name=table.names[roles["score"]],
+    )
+
+
+def _games_in_columns(
+    table: Table, cells: CellParser, roles: dict[str, int], games: dict[int, str]
+) -> TableLayout:
+    """Read a wide table with one column per game and one row per agent or seed."""
+    agent_index = roles.get("agent", 0 if 0 not in (*games, *roles.values()) else None)
+    steps, seed_index = _find_step_column(roles), roles.get("seed")
+    used = {agent_index, seed_index, steps and steps[1], *games}
+    unused = tuple(index for index in range(len(table.names)) if index not in used)
+    others = [
+        name
+        for index in unused
+        if (name := table.names[index]) and not NORMALIZED_SCORE_PATTERN.fullmatch(name)
+    ]
+    table.refuse_mistyped(others, [game.rom_id for game in all_games()])
+    _reject_duplicate_columns(
+        table, [find_game(clean_name(name)).rom_id for name in games.values()], "game"
+    )
+
+    def entries() -> Iterator[ScoreEntry]:
+        for line, row in table.rows():
+            agent = "" if agent_index is None else clean_name(row[agent_index])
+            seed = 0 if seed_index is None else cells.parse_int("seed", row[seed_index], line)
+            frames = cells.parse_frames(steps[0], row[steps[1]], line) if steps else UNKNOWN_FRAMES
+            for index, name in games.items():
+                game, score = cells.parse_game(name, line), cells.parse_score(row[index], line)
+                if game is not None and score is not None:
+                    yield ScoreEntry(line, agent, game, seed, frames, 0, score, name, row)
+
+    return TableLayout(entries, unused=unused, has_seeds=seed_index is not None)
+
+
+def _agents_in_columns(
+    table: Table, cells: CellParser, roles: dict[str, int], others: list[int]
+) -> TableLayout:
+    """Read a wide table with one column per agent and one row per game or seed."""
+    game_index, seed_index = roles.get("game", 0), roles.get("seed")
+    others = [index for index in others if index != game_index]
+    names = {index: clean_name(table.names[index]) for index in find_numeric_columns(table, others)}
+    has_normalized = any(map(NORMALIZED_SCORE_PATTERN.fullmatch, names.values()))
+    agents = {
+        index: name
+        for index, name in names.items()
+        if not NORMALIZED_SCORE_PATTERN.fullmatch(name)
+        and fold(name) not in _SETTING_COLUMNS
+        and not (has_normalized and is_auxiliary_column(name) and not is_score_name(name))
+    }
+    if not agents:
+        raise table.error("missing column 'score'", TABLE_LAYOUT_HINT)
+    _reject_duplicate_columns(table, list(agents.values()), "agent")
+
+    def entries() -> Iterator[ScoreEntry]:
+        for line, row in table.rows():
+            game = cells.parse_game(row[game_index], line)
+            if game is None:
+                continue
+            seed = 0 if seed_index is None else cells.parse_int("seed", row[seed_index], line)
+            for index, agent in agents.items():
+                score = cells.parse_score(row[index], line)
+                if score is not None:
+                    yield ScoreEntry(
+                        line, agent, game, seed, UNKNOWN_FRAMES, 0, score, row[game_index], row
+                    )
+
+    unused = tuple(index for index in others if index not in agents)
+    return TableLayout(entries, unused=unused, has_seeds=seed_index is not None)
+
+
+def _reject_duplicate_columns(table: Table, names: list[str], kind: str) -> None:
+    duplicates = [name for name, count in Counter(names).items() if count > 1]
+    if duplicates:
+        raise table.error(
+            f"{kind} {duplicates[0]!r} has two columns", "remove the duplicate column"
+        )
+
+
+def _find_run_columns(table: Table, score_column: str) -> dict[int, re.Match[str]]:
+    """Return the `RUN - METRIC` columns of a Weights & Biases export that hold the scores."""
+    matches = {
+        index: match
+        for index, name in enumerate(table.names)
+        if (match := _RUN_COLUMN.fullmatch(clean_name(name)))
+        and not name.endswith(("__MIN", "__MAX"))
+    }
+    metrics = list(dict.fromkeys(match["metric"] for match in matches.values()))
+    if not any(fold(name) == fold(score_column) or is_score_name(name) for name in metrics):
+        return {}
+    if "game" in table.places(COLUMN_NAMES_BY_ROLE) or score_column in filter(None, table.names):
+        return {}
+    metric = choose_metric(table.name, metrics, score_column)
+    return {index: match for index, match in matches.items() if match["metric"] == metric}
+
+
+def _runs_in_columns(
+    table: Table, cells: CellParser, columns: dict[int, re.Match[str]], source: ScoreSource
+) -> TableLayout:
+    """Read a Weights & Biases chart export, with one row per step and one column per run."""
+    step_index = table.places(COLUMN_NAMES_BY_ROLE).get("steps")
+    runs: dict[int, tuple[str, str, int, int]] = {}
+    names: dict[tuple[str, int, int], str] = {}
+    for index, column in columns.items():
+        name = column["run"]
+        cleanrl = match_cleanrl_name(name)
+        env_id = cleanrl["game"] if cleanrl else find_game_in_name(name) or source.game
+        if env_id is None:
+            hint = "put the game in the file name, e.g. pong.csv"
+            raise table.error(f"cannot determine the game of run {name!r}", hint)
+        agent, seed = (cleanrl["agent"], int(cleanrl["seed"])) if cleanrl else (name, 0)
+        game = cells.parse_game(env_id, 1)
+        if game is None:
+            continue
+        if (agent, game, seed) in names:
+            raise table.error(
+                f"runs {names[agent, game, seed]!r} and {name!r} share agent, game and seed",
+                "remove one of them, or give them different agent names",
+            )
+        names[agent, game, seed] = name
+        runs[index] = agent, env_id, game, seed
+
+    def entries() -> Iterator[ScoreEntry]:
+        for line, row in table.rows():
+            frames = (
+                UNKNOWN_FRAMES
+                if step_index is None
+                else cells.parse_frames("steps", row[step_index], line)
+            )
+            for index, (agent, env_id, game, seed) in runs.items():
+                score = cells.parse_score(row[index], line)
+                if score is not None:
+                    yield ScoreEntry(line, agent, game, seed, frames, 0, score, env_id)
+
+    return TableLayout(
+        entries,
+        has_seeds=all(map(match_cleanrl_name, names.values())),
+        score_name=next(iter(columns.values()))["metric"],
+    )
