@@ -11,11 +11,11 @@ from torch import Tensor, nn
 from mlscale.core.errors import UserError
 from mlscale.core.user_code import load_function, user_errors
 from mlscale.quant.custom.batches import read_batches
-from mlscale.quant.loading.build import shapes_differ
+from mlscale.quant.loading.build import describe_shape_mismatch
 from mlscale.quant.loading.checkpoint import Checkpoint, Identification
-from mlscale.quant.loading.checks import BUFFER, check_finite
+from mlscale.quant.loading.checks import BUFFER_NAME_PATTERN, check_finite
 from mlscale.quant.loading.contents import drop_tied, locate_checkpoint, read_weights
-from mlscale.quant.loading.unwrap import without_wrappers
+from mlscale.quant.loading.unwrap import strip_wrapper_names
 from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
         for name, tensor in model.state_dict(keep_vars=True).items()
         if isinstance(tensor, Tensor)
     }
-    names = dict(zip(without_wrappers(model_state)[0], model_state, strict=True))
+    names = dict(zip(strip_wrapper_names(model_state)[0], model_state, strict=True))
     prefix = _find_prefix(state, names)
     renamed_state = {
         names.get(name.removeprefix(prefix), name.removeprefix(prefix)): tensor
@@ -129,7 +129,9 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
             continue
         if model_state[name].shape != tensor.shape:
             raise UserError(
-                f"{problem}: {shapes_differ(name, tensor.shape, model_state[name].shape)}", hint
+                f"{problem}: "
+                f"{describe_shape_mismatch(name, tensor.shape, model_state[name].shape)}",
+                hint,
             )
         if model_state[name].is_floating_point() and not tensor.is_floating_point():
             raise UserError(f"{path} stores {name} as {tensor.dtype}", "pass unquantized weights")
@@ -147,7 +149,9 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
     ]
     if missing:
         raise UserError(f"{problem}: missing keys: {listed(missing, 3)}", hint)
-    if unexpected := [name for name in report.unexpected_keys if not BUFFER.fullmatch(name)]:
+    if unexpected := [
+        name for name in report.unexpected_keys if not BUFFER_NAME_PATTERN.fullmatch(name)
+    ]:
         raise UserError(f"{problem}: unexpected keys: {listed(unexpected, 3)}", hint)
     if not prefix:
         return []
@@ -157,7 +161,7 @@ def load_weights(model: nn.Module, state: Mapping[str, Tensor], path: Path) -> l
 
 
 def _is_constant(name: str, tensor: Tensor) -> bool:
-    return not isinstance(tensor, nn.Parameter) and bool(BUFFER.fullmatch(name))
+    return not isinstance(tensor, nn.Parameter) and bool(BUFFER_NAME_PATTERN.fullmatch(name))
 
 
 def _find_prefix(state: Mapping[str, Tensor], expected: Mapping[str, str]) -> str:

@@ -1,7 +1,7 @@
-"""Reading whatever a person calls a checkpoint: offline, on the CPU, running nothing it names.
+"""Load checkpoints in many formats on the CPU, without executing code from the file.
 
-A path is recognized from its bytes (`kinds`, `folders`), read by the reader of its format
-(`pickled`, `shards`, `gguf`), taken out of what it was wrapped in (`unwrap`), checked (`checks`),
-given an architecture (`configs`, `families`) and made a transformers model (`build`). What cannot
-be read is refused in one line that says what it is and what would do instead.
+The format is detected from the file's contents (`kinds`, `folders`) and read by the matching reader
+(`pickled`, `shards`, `gguf`). The state dict is then extracted (`unwrap`), validated (`checks`),
+matched to an architecture (`configs`, `families`) and loaded into a Transformers model (`build`).
+An unsupported file raises a one-line error that names its format and suggests an alternative.
 """

@@ -1,4 +1,4 @@
-"""Loading the base model of a LoRA adapter, with the adapter's task head and tokenizer."""
+"""Load the base model of a LoRA adapter, with the adapter's task head and tokenizer."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ import transformers
 from mlscale.core.data.hub_models import hub_name
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.adapters import merge_adapter, overlay_weights
-from mlscale.quant.loading.build import NoClassError, UnfitError, make_config
+from mlscale.quant.loading.build import ConfigMismatchError, NoClassError, make_config
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.contents import locate_checkpoint, read_weights, validate_weights
 from mlscale.quant.loading.identify.catalog import find_by_name
 from mlscale.quant.loading.identify.hub_files import HubFiles
-from mlscale.quant.loading.identify.preprocessing import Preprocessing
-from mlscale.quant.loading.identify.resolve import identify
+from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
+from mlscale.quant.loading.identify.resolve import identify_model
 from mlscale.quant.loading.identify.task_heads import build_from_base_config
 from mlscale.quant.loading.tokenizers import has_tokenizer
 from mlscale.quant.loading.words import printable
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
-    from mlscale.quant.loading.adapters import Adapter
-    from mlscale.quant.loading.checkpoint import Checkpoint, Weights
+    from mlscale.quant.loading.adapters import LoraAdapter
+    from mlscale.quant.loading.checkpoint import Checkpoint, RawWeights
     from mlscale.quant.loading.contents import WeightsFile
-    from mlscale.quant.loading.identify.resolve import Overrides
+    from mlscale.quant.loading.identify.resolve import ModelOverrides
 
-TASK_MAPPINGS = {
+PEFT_TASK_MAPPINGS = {
     "CAUSAL_LM": "MODEL_FOR_CAUSAL_LM_MAPPING",
     "SEQ_2_SEQ_LM": "MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING",
     "SEQ_CLS": "MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING",
@@ -38,11 +38,15 @@ TASK_MAPPINGS = {
     "FEATURE_EXTRACTION": "MODEL_MAPPING",
 }
 """The Transformers mapping for each of PEFT's task types."""
-HINT = "pass the adapter's base model to --like"
+BASE_MODEL_HINT = "pass the adapter's base model to --base-model"
 
 
 def load_with_adapter(
-    source: WeightsFile, weights: Weights, adapter: Adapter, overrides: Overrides, run: Run
+    source: WeightsFile,
+    weights: RawWeights,
+    adapter: LoraAdapter,
+    overrides: ModelOverrides,
+    run: Run,
 ) -> Checkpoint:
     """Load an adapter's base model and merge the adapter into it.
 
@@ -51,54 +55,61 @@ def load_with_adapter(
     """
     if adapter.includes_base:
         contents = validate_weights(source, replace(weights, state=adapter.full))
-        return merge_adapter(identify(contents, overrides, run.note), adapter)
+        return merge_adapter(identify_model(contents, overrides, run.note), adapter)
 
-    # The base model's weights and config
+    # Load the base model's weights and config.
     name = _get_base_name(source, adapter, overrides.like)
     run.note(f"{source.path} is a LoRA adapter; loading its base model {printable(name)}")
     base = locate_checkpoint(Path(name), run)
     if base.format == "gguf":
-        raise UserError(f"cannot merge an adapter into the GGUF file {base.file}", HINT)
+        raise UserError(f"cannot merge an adapter into the GGUF file {base.file}", BASE_MODEL_HINT)
     base_weights = read_weights(base, trust=False)
     config = find_config(base.path, base_weights.settings, overrides.model_config, overrides.heads)
     if config.model_type is None:
-        raise UserError(f"the base model {printable(name)} has no config.json", HINT)
+        raise UserError(f"the base model {printable(name)} has no config.json", BASE_MODEL_HINT)
 
-    # The model class of the adapter's task, with the tensors that the adapter stores in full
+    # Build the model class for the adapter's task, including the adapter's full tensors.
     try:
         model_class = _get_task_class(adapter, config.settings)
         state = overlay_weights(base_weights.state, adapter, model_class.base_model_prefix)
         contents = validate_weights(base, replace(base_weights, state=state)).to_float32()
-        has_task = adapter.settings.get("task_type") in TASK_MAPPINGS
+        has_task = adapter.settings.get("task_type") in PEFT_TASK_MAPPINGS
         checkpoint = build_from_base_config(contents, config, model_class if has_task else None)
-    except (NoClassError, UnfitError) as error:
-        raise UserError(f"{source.path} does not fit {printable(name)}: {error}", HINT) from None
+    except (NoClassError, ConfigMismatchError) as error:
+        raise UserError(
+            f"{source.path} is incompatible with the base model {printable(name)}: {error}",
+            BASE_MODEL_HINT,
+        ) from None
 
     # Fine-tuning may have added tokens, so the adapter's own tokenizer takes precedence
     tokenizer = overrides.tokenizer
     if not tokenizer and has_tokenizer(source.folder):
         tokenizer = str(source.folder)
-    method = "given by --like" if overrides.like else "named by the adapter"
+    method = "given by --base-model" if overrides.like else "named by the adapter"
     checkpoint = checkpoint.identified(base_model=name, base_model_method=method)
     checkpoint = merge_adapter(checkpoint, adapter)
-    return Preprocessing(HubFiles(run.note), contents, tokenizer, "", None).attach(checkpoint)
+    return PreprocessorResolver(HubFiles(run.note), contents, tokenizer, "", None).attach(
+        checkpoint
+    )
 
 
-def _get_base_name(source: WeightsFile, adapter: Adapter, like: str) -> str:
+def _get_base_name(source: WeightsFile, adapter: LoraAdapter, like: str) -> str:
     """Return the path or Hub ID of the base model."""
     name = like or adapter.settings.get("base_model_name_or_path")
     if not isinstance(name, str) or not name:
-        raise UserError(f"the adapter {source.path} does not name its base model", HINT)
+        raise UserError(f"the adapter {source.path} does not name its base model", BASE_MODEL_HINT)
     if Path(name).exists() or hub_name(name):
         return name
     if known := find_by_name(name):
         return known.repo
-    raise UserError(f"the base model {printable(name)} of {source.path} was not found", HINT)
+    raise UserError(
+        f"the base model {printable(name)} of {source.path} was not found", BASE_MODEL_HINT
+    )
 
 
-def _get_task_class(adapter: Adapter, settings: Any) -> Any:
+def _get_task_class(adapter: LoraAdapter, settings: Any) -> Any:
     task = adapter.settings.get("task_type")
-    mapping: Any = getattr(transformers, TASK_MAPPINGS.get(str(task), "MODEL_MAPPING"))
+    mapping: Any = getattr(transformers, PEFT_TASK_MAPPINGS.get(str(task), "MODEL_MAPPING"))
     model_class = mapping.get(type(make_config(settings)), None)
     if model_class is None:
         raise NoClassError(f"Transformers has no {task} class for {settings['model_type']}")

@@ -1,4 +1,4 @@
-"""Merging a LoRA adapter into its base model, with PEFT.
+"""Merge a LoRA adapter into its base model with PEFT.
 
 An adapter is either the output of PEFT's `save_pretrained`, or the full state dict of a
 `PeftModel`. Both need `adapter_config.json`, which holds the scaling factor.
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.loading.contents import WeightsFile
 
-CONFIG_FILE = "adapter_config.json"
+ADAPTER_CONFIG_FILE = "adapter_config.json"
 PEFT_PREFIX = "base_model.model."
-LORA_TENSOR = re.compile(r"(.*\.lora_(?:embedding_)?[AB]|.*\.lora_magnitude_vector)(\..*)?")
-SAVED_MODULE = re.compile(r"\.modules_to_save\.[^.]+")
+LORA_TENSOR_PATTERN = re.compile(r"(.*\.lora_(?:embedding_)?[AB]|.*\.lora_magnitude_vector)(\..*)?")
+SAVED_MODULE_PATTERN = re.compile(r"\.modules_to_save\.[^.]+")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Adapter:
+class LoraAdapter:
     """A LoRA adapter.
 
     Args:
@@ -57,13 +57,13 @@ class Adapter:
         return list(dict.fromkeys(name.partition(".lora_")[0] for name in self.lora))
 
 
-def find_adapter(source: WeightsFile, state: Mapping[str, Tensor]) -> Adapter | None:
+def find_adapter(source: WeightsFile, state: Mapping[str, Tensor]) -> LoraAdapter | None:
     """Return the adapter in a state dict, or None if it is an ordinary model.
 
     Raises:
         UserError: The adapter is not LoRA, its config is missing, or PEFT is not installed.
     """
-    has_lora = any(LORA_TENSOR.fullmatch(name) for name in state)
+    has_lora = any(LORA_TENSOR_PATTERN.fullmatch(name) for name in state)
     if not has_lora and not source.file.name.startswith("adapter_model."):
         return None
     settings = _read_settings(source)
@@ -72,13 +72,13 @@ def find_adapter(source: WeightsFile, state: Mapping[str, Tensor]) -> Adapter | 
     lora, full, adapter_names = {}, {}, set[str]()
     for name, tensor in state.items():
         plain = name.partition(PEFT_PREFIX)[2] or name
-        if match := LORA_TENSOR.fullmatch(plain):
+        if match := LORA_TENSOR_PATTERN.fullmatch(plain):
             parts = (match[2] or "").split(".")[1:]
             adapter_names.update(part for part in parts if part not in ("weight", "bias"))
             kept = [part for part in parts if part in ("weight", "bias") and "vector" not in plain]
             lora[".".join([match[1], *kept])] = tensor
         elif ".original_module." not in plain:
-            full[SAVED_MODULE.sub("", plain).replace(".base_layer.", ".")] = tensor
+            full[SAVED_MODULE_PATTERN.sub("", plain).replace(".base_layer.", ".")] = tensor
     if len(adapter_names) > 1:
         raise UserError(
             f"{source.file} contains several adapters: {listed(sorted(adapter_names))}",
@@ -88,19 +88,20 @@ def find_adapter(source: WeightsFile, state: Mapping[str, Tensor]) -> Adapter | 
     # The state dict of a PeftModel has the adapter's name in its keys; save_pretrained removes it.
     targets = {name.partition(".lora_")[0] for name in lora}
     includes_base = bool(adapter_names) and all(f"{target}.weight" in full for target in targets)
-    return Adapter(
+    return LoraAdapter(
         path=source.path, settings=settings, lora=lora, full=full, includes_base=includes_base
     )
 
 
 def _read_settings(source: WeightsFile) -> Mapping[str, Any]:
-    path = source.folder / CONFIG_FILE
+    path = source.folder / ADAPTER_CONFIG_FILE
     if not path.is_file():
         raise UserError(
-            f"{source.file} holds an adapter, but {CONFIG_FILE} with its lora_alpha is missing",
+            f"{source.file} contains an adapter, but {ADAPTER_CONFIG_FILE} with its lora_alpha is "
+            "missing",
             "save the adapter with PEFT's save_pretrained, and pass that directory",
         )
-    settings = read_config(path, CONFIG_FILE).settings
+    settings = read_config(path, ADAPTER_CONFIG_FILE).settings
     if settings.get("peft_type") != "LORA" or settings.get("megatron_config"):
         kind = "Megatron" if settings.get("megatron_config") else settings.get("peft_type")
         raise UserError(
@@ -113,13 +114,13 @@ def _read_settings(source: WeightsFile) -> Mapping[str, Any]:
 
 
 def overlay_weights(
-    base: Mapping[str, Tensor], adapter: Adapter, prefix: str
+    base: Mapping[str, Tensor], adapter: LoraAdapter, prefix: str
 ) -> Mapping[str, Tensor]:
-    """Return a base model's weights with the adapter's complete tensors in place of its own.
+    """Return a base model's state dict, overridden by the adapter's full tensors.
 
     Args:
-        base: The base model's state dict.
-        adapter: The adapter.
+        base: State dict of the base model.
+        adapter: Adapter whose full tensors take precedence.
         prefix: The model's `base_model_prefix`, which either set of names may lack.
     """
     replaced = {name.removeprefix(f"{prefix}.") for name in adapter.full}
@@ -131,13 +132,13 @@ def overlay_weights(
     return {**kept, **adapter.full}
 
 
-def merge_adapter(checkpoint: Checkpoint, adapter: Adapter) -> Checkpoint:
+def merge_adapter(checkpoint: Checkpoint, adapter: LoraAdapter) -> Checkpoint:
     """Add an adapter's low-rank updates to the weights of a checkpoint's model.
 
     Raises:
         UserError: There is no model, or the adapter does not fit it.
     """
-    hint = "pass the adapter's base model to --like"
+    hint = "pass the adapter's base model to --base-model"
     model: Any = checkpoint.model
     if model is None:
         raise UserError(f"cannot merge {adapter.path}: {checkpoint.why_no_model}", hint)
@@ -159,7 +160,7 @@ def merge_adapter(checkpoint: Checkpoint, adapter: Adapter) -> Checkpoint:
     return replace(merged, preprocessing_folder=checkpoint.folder).with_notes(note)
 
 
-def _untie_targets(model: Any, root: Any, adapter: Adapter) -> None:
+def _untie_targets(model: Any, root: Any, adapter: LoraAdapter) -> None:
     """Give adapted layers their own weight, since an update must not reach a tied layer."""
     uses = Counter(param.data_ptr() for _, param in model.named_parameters(remove_duplicate=False))
     for name in adapter.targets:
@@ -170,7 +171,7 @@ def _untie_targets(model: Any, root: Any, adapter: Adapter) -> None:
             model.all_tied_weights_keys = {}
 
 
-def _merge(model: Any, adapter: Adapter) -> None:
+def _merge(model: Any, adapter: LoraAdapter) -> None:
     import peft
 
     # Complete tensors are already in the model, so PEFT only has to handle the low-rank ones.
@@ -183,6 +184,6 @@ def _merge(model: Any, adapter: Adapter) -> None:
     report: Any = peft.set_peft_model_state_dict(wrapped, state)
     if report.unexpected_keys:
         raise ValueError(f"the model has no layer for {listed(report.unexpected_keys, 2)}")
-    if missing := [name for name in report.missing_keys if LORA_TENSOR.fullmatch(name)]:
+    if missing := [name for name in report.missing_keys if LORA_TENSOR_PATTERN.fullmatch(name)]:
         raise ValueError(f"the adapter lacks {listed(missing, 2)}")
     wrapped.merge_and_unload(safe_merge=True)

@@ -1,4 +1,4 @@
-"""From settings, names and shapes to an architecture that transformers can build, or why not."""
+"""Determine a Transformers architecture from a config, or from tensor names and shapes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from torch import Tensor
 from transformers.activations import ACT2FN
 
 from mlscale.core.report.numbers import counted
-from mlscale.quant.loading.configs import Known, known_of
+from mlscale.quant.loading.configs import ArchitectureHints, parse_architecture_hints
 from mlscale.quant.loading.families.albert import ALBERT
-from mlscale.quant.loading.families.base import CannotDeduceError, Family, Parts
+from mlscale.quant.loading.families.base import ConfigInferenceError, ModelFamily, ModelTensors
 from mlscale.quant.loading.families.bert import BERT, ROBERTA
 from mlscale.quant.loading.families.bloom import BLOOM
 from mlscale.quant.loading.families.distilbert import DISTILBERT
@@ -27,36 +27,39 @@ from mlscale.quant.loading.families.opt import OPT
 from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
-    from mlscale.quant.loading.checks import Sorted
-    from mlscale.quant.loading.configs import Found
+    from mlscale.quant.loading.checks import PartitionedTensors
+    from mlscale.quant.loading.configs import ConfigInfo
 
 
-NO_FAMILY = (
-    "the tensor names match no known architecture; pass --like HUB_ID_OR_DIR for a Transformers "
+UNKNOWN_ARCHITECTURE_REASON = (
+    "the tensor names match no known architecture; pass --base-model HUB_ID_OR_DIR for a "
+    "Transformers "
     "model, or --model-factory FILE.py:FUNCTION to probe any other module"
 )
-TWO_SEQUENCES = (
-    "it is an encoder-decoder that matches no known base model; pass --like HUB_ID_OR_DIR"
+UNKNOWN_ENCODER_DECODER_REASON = (
+    "the checkpoint is an encoder-decoder that matches no known base model; pass --base-model "
+    "HUB_ID_OR_DIR"
 )
-WITH_OUTPUT = ("ForCausalLM", "LMHeadModel", "ForMaskedLM")
-SEQUENCE_PAIR = re.compile(
+LM_HEAD_CLASS_SUFFIXES = ("ForCausalLM", "LMHeadModel", "ForMaskedLM")
+CROSS_ATTENTION_PATTERN = re.compile(
     r"(?:.*\.)?decoder\..*(?:encoder_attn|crossattention|EncDecAttention)\..*"
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Architecture:
-    """What to build.
+    """A model architecture to build, or the reason why none could be determined.
 
     Args:
-        config: For transformers, with `model_type`; None when it is not known.
-        family: What transformers calls it, as far as that is known.
-        tensors: The weights by transformers' names, as far as those are known.
-        source: Where the config is from, in words.
-        is_deduced: Whether it is from names and shapes: then everything must fit.
-        spare: Pattern of names that may be left over.
-        why_not: Why there is no config, "" when there is one.
-        notes: What was assumed.
+        config: Transformers config values, including `model_type`; None if unknown.
+        family: Transformers model type, if known.
+        tensors: Weights, renamed to the Transformers convention where possible.
+        source: Description of where the config came from.
+        is_deduced: Whether the config was inferred from names and shapes. If so, every tensor must
+            match.
+        spare: Pattern of tensor names that the model may leave unused.
+        why_not: Why there is no config; "" if there is one.
+        notes: Assumptions to report to the user.
     """
 
     config: Mapping[str, Any] | None
@@ -69,45 +72,53 @@ class Architecture:
     notes: tuple[str, ...] = ()
 
 
-def find_architecture(found: Found, tensors: Sorted, heads: int | None) -> Architecture:
-    """Return the architecture of weights."""
-    known = _usable(known_of(found.settings, heads))
-    notes = [*found.notes]
-    if found.was_quantised:
-        notes.append(f"{found.source} says that the weights are quantised; they are floating point")
-    match, why_not = _match(tensors, known)
-    if found.model_type:
-        notes.append(f"architecture from {found.source}")
+def find_architecture(
+    config_info: ConfigInfo, tensors: PartitionedTensors, heads: int | None
+) -> Architecture:
+    """Determine the architecture of a checkpoint's tensors, preferring its config if it has one."""
+    hints = _drop_unknown_activation(parse_architecture_hints(config_info.settings, heads))
+    notes = [*config_info.notes]
+    if config_info.was_quantised:
+        notes.append(
+            f"{config_info.source} declares quantized weights, but they are floating point"
+        )
+    match, why_not = _try_match_family(tensors, hints)
+    if config_info.model_type:
+        notes.append(f"architecture from {config_info.source}")
         return Architecture(
-            config=found.settings,
-            family=found.model_type,
-            tensors=_by_family(match, found.model_type, tensors.weights),
-            source=found.source,
+            config=config_info.settings,
+            family=config_info.model_type,
+            tensors=_convert_layout(match, config_info.model_type, tensors.weights),
+            source=config_info.source,
             notes=tuple(notes),
         )
-    if any(SEQUENCE_PAIR.fullmatch(name) for name in tensors.weights):
-        match, why_not = None, TWO_SEQUENCES
+    if any(CROSS_ATTENTION_PATTERN.fullmatch(name) for name in tensors.weights):
+        match, why_not = None, UNKNOWN_ENCODER_DECODER_REASON
     if match is None:
-        return _unknown(None, tensors.weights, why_not or NO_FAMILY, notes)
-    return _deduced(found, match, tensors.weights, heads, notes)
+        return _make_unknown_architecture(
+            None, tensors.weights, why_not or UNKNOWN_ARCHITECTURE_REASON, notes
+        )
+    return _infer_architecture(config_info, match, tensors.weights, heads, notes)
 
 
-def _match(tensors: Sorted, known: Known) -> tuple[Match | None, str]:
+def _try_match_family(
+    tensors: PartitionedTensors, hints: ArchitectureHints
+) -> tuple[FamilyMatch | None, str]:
     try:
-        return match_family(tensors.weights, tensors.buffers, known), ""
-    except CannotDeduceError as error:
+        return match_family(tensors.weights, tensors.buffers, hints), ""
+    except ConfigInferenceError as error:
         return None, str(error)
 
 
-def _by_family(
-    match: Match | None, model_type: str, weights: Mapping[str, Tensor]
+def _convert_layout(
+    match: FamilyMatch | None, model_type: str, weights: Mapping[str, Tensor]
 ) -> Mapping[str, Tensor]:
-    """Return the weights as transformers has them, where the file lays them out otherwise."""
+    """Convert the weights to the Transformers layout if the file uses a different one."""
     if match is None or match.family.name != model_type:
         return weights
     try:
         deduced = match.family.deduce(match.parts)
-    except CannotDeduceError:
+    except ConfigInferenceError:
         return weights
     if not deduced.layout:
         return weights
@@ -115,9 +126,9 @@ def _by_family(
     return {**deduced.convert(match.named()), **unused}
 
 
-def _deduced(
-    found: Found,
-    match: Match,
+def _infer_architecture(
+    config_info: ConfigInfo,
+    match: FamilyMatch,
     weights: Mapping[str, Tensor],
     heads: int | None,
     notes: list[str],
@@ -125,23 +136,30 @@ def _deduced(
     try:
         deduced = match.family.deduce(match.parts)
         tensors = deduced.convert(match.named())
-    except CannotDeduceError as error:
-        return _unknown(match.family.name, weights, str(error), notes)
-    told = {
+    except ConfigInferenceError as error:
+        return _make_unknown_architecture(match.family.name, weights, str(error), notes)
+    explicit = {
         key: value
-        for key, value in found.settings.items()
-        if found.is_config and value is not None and key not in ("architectures", "model_type")
+        for key, value in config_info.settings.items()
+        if config_info.is_config
+        and value is not None
+        and key not in ("architectures", "model_type")
     }
-    config = {**deduced.config, **told}
-    source = "the names and shapes of its tensors"
+    config = {**deduced.config, **explicit}
+    source = "the tensor names and shapes"
     layout = f", in {deduced.layout}'s layout" if deduced.layout else ""
     notes.append(f"architecture from {source}: {config['architectures'][0]}{layout}")
-    if not heads and known_of(found.settings, None) != Known():
-        notes.append(f"what shapes do not tell is from {found.source}")
+    if not heads and parse_architecture_hints(config_info.settings, None) != ArchitectureHints():
+        notes.append(
+            f"hyperparameters that tensor shapes do not determine are from {config_info.source}"
+        )
     if deduced.assumed:
-        notes.append(f"not in the file, so the usual is assumed: {', '.join(deduced.assumed)}")
-    if not match.has_output and config["architectures"][0].endswith(WITH_OUTPUT):
-        notes.append("no output matrix in the file: the embeddings are used for it")
+        notes.append(
+            "assumed defaults for values that the checkpoint does not store: "
+            f"{', '.join(deduced.assumed)}"
+        )
+    if not match.has_output and config["architectures"][0].endswith(LM_HEAD_CLASS_SUFFIXES):
+        notes.append("the checkpoint has no LM head weight, so it is tied to the input embeddings")
     if match.unused:
         unused = printable(listed(match.unused), 400)
         notes.append(f"{counted(len(match.unused), 'tensor')} not part of the model: {unused}")
@@ -149,14 +167,14 @@ def _deduced(
         config=config,
         family=config["model_type"],
         tensors=tensors,
-        source=found.source if told else source,
-        is_deduced=not told,
+        source=config_info.source if explicit else source,
+        is_deduced=not explicit,
         spare=match.family.spare,
         notes=tuple(notes),
     )
 
 
-def _unknown(
+def _make_unknown_architecture(
     family: str | None, weights: Mapping[str, Tensor], why_not: str, notes: list[str]
 ) -> Architecture:
     return Architecture(
@@ -169,79 +187,79 @@ def _unknown(
     )
 
 
-def _usable(known: Known) -> Known:
-    """Return what is known without an activation that transformers has not."""
-    return known if known.activation in ACT2FN else replace(known, activation=None)
+def _drop_unknown_activation(hints: ArchitectureHints) -> ArchitectureHints:
+    """Clear the activation hint if Transformers does not support that activation."""
+    return hints if hints.activation in ACT2FN else replace(hints, activation=None)
 
 
-PREFIXED = ("roberta",)
-"""Architectures that only their prefix tells from another."""
-SCORES = "score.weight"
-"""The head of a decoder that classifies: then there is no output over the vocabulary."""
+PREFIX_IDENTIFIED_FAMILIES = ("roberta",)
+"""Model families that differ from another family only in their tensor name prefix."""
+SCORE_HEAD_WEIGHT = "score.weight"
+"""Weight of a decoder's classification head. A model that has it has no LM head."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Match:
-    """An architecture that fits, and the tensors by transformers' names.
+class FamilyMatch:
+    """A model family whose tensor names match a checkpoint.
 
     Args:
-        family: The architecture.
-        parts: Its tensors.
-        unused: The file's names for those that are no part of it.
+        family: The matching family.
+        parts: The tensors that belong to the model.
+        unused: Names of the checkpoint's tensors that do not belong to the model.
     """
 
-    family: Family
-    parts: Parts
+    family: ModelFamily
+    parts: ModelTensors
     unused: tuple[str, ...]
 
     @property
     def has_output(self) -> bool:
-        """Whether the file has a matrix from the last hidden state to the vocabulary."""
+        """Whether the checkpoint contains an LM head weight."""
         return any(name in {**self.parts.state, **self.parts.heads} for name in self.family.outputs)
 
     def named(self) -> dict[str, Tensor]:
-        """Return the tensors by transformers' names, of the base model and its heads."""
+        """Return the backbone and head tensors under their Transformers names."""
         base = "" if self.parts.is_bare else self.family.base
         return {
-            **{f"{base}{name}": each for name, each in self.parts.state.items()},
+            **{f"{base}{name}": tensor for name, tensor in self.parts.state.items()},
             **self.parts.heads,
         }
 
 
 def match_family(
-    weights: Mapping[str, Tensor], buffers: Mapping[str, Tensor], known: Known
-) -> Match | None:
-    """Return the architecture whose names the tensors have, None when there is none.
+    weights: Mapping[str, Tensor], buffers: Mapping[str, Tensor], hints: ArchitectureHints
+) -> FamilyMatch | None:
+    """Find the model family that matches the tensor names, or return None.
 
     Args:
-        weights: Tensors by the file's names.
-        buffers: Constants beside them, which may tell more.
-        known: Settings from the file or the user.
+        weights: Weights under their names in the checkpoint.
+        buffers: Constant tensors, which may reveal further hyperparameters.
+        hints: Hyperparameters from the checkpoint or the user.
 
     Raises:
-        CannotDeduceError: Several models are in the file.
+        CannotDeduceError: The checkpoint contains several models.
     """
-    for family in FAMILIES:
-        prefixes = _prefixes(family, weights)
-        if family.name in PREFIXED:
-            prefixes = [prefix for prefix in prefixes if _split(family, prefix)[1]]
+    for family in MODEL_FAMILIES:
+        prefixes = _find_model_prefixes(family, weights)
+        if family.name in PREFIX_IDENTIFIED_FAMILIES:
+            prefixes = [prefix for prefix in prefixes if _split_base_prefix(family, prefix)[1]]
         if not prefixes:
             continue
         if len(prefixes) > 1:
             shown = listed(prefix or "no prefix" for prefix in prefixes)
-            raise CannotDeduceError(f"several models are in the file: {shown}")
-        return _taken(family, prefixes[0], weights, buffers, known)
+            raise ConfigInferenceError(f"the checkpoint contains several models: {shown}")
+        return _build_match(family, prefixes[0], weights, buffers, hints)
     return None
 
 
-def _prefixes(family: Family, weights: Mapping[str, Tensor]) -> list[str]:
-    """Return what stands before every anchor of a family, shortest first."""
+def _find_model_prefixes(family: ModelFamily, weights: Mapping[str, Tensor]) -> list[str]:
+    """Return the prefixes under which all of a family's anchor tensors exist, shortest first."""
     first = family.anchors[0]
-    found = {name[: -len(first)] for name in weights if name.endswith(first)}
+    candidates = {name[: -len(first)] for name in weights if name.endswith(first)}
     return sorted(
         (
             prefix
-            for prefix in found
+            for prefix in candidates
             if (not prefix or prefix.endswith("."))
             and all(f"{prefix}{anchor}" in weights for anchor in family.anchors)
         ),
@@ -249,21 +267,21 @@ def _prefixes(family: Family, weights: Mapping[str, Tensor]) -> list[str]:
     )
 
 
-def _split(family: Family, prefix: str) -> tuple[str, bool]:
-    """Return what stands before the whole model, and whether the base model's prefix is there."""
+def _split_base_prefix(family: ModelFamily, prefix: str) -> tuple[str, bool]:
+    """Return the prefix of the whole model, and whether it was followed by the backbone prefix."""
     if family.base and (f".{prefix}").endswith(f".{family.base}"):
         return prefix[: -len(family.base)], True
     return prefix, False
 
 
-def _taken(
-    family: Family,
+def _build_match(
+    family: ModelFamily,
     prefix: str,
     weights: Mapping[str, Tensor],
     buffers: Mapping[str, Tensor],
-    known: Known,
-) -> Match:
-    outer, has_base = _split(family, prefix)
+    hints: ArchitectureHints,
+) -> FamilyMatch:
+    outer, has_base = _split_base_prefix(family, prefix)
     pattern = re.compile("|".join(family.heads) or "(?!)")
     state, heads, unused = {}, {}, []
     for name, tensor in weights.items():
@@ -275,41 +293,43 @@ def _taken(
         else:
             unused.append(name)
     tied = _is_tied(family, {**state, **heads})
-    _check_outputs(family, {**state, **heads}, {name: weights[name] for name in unused})
-    is_alone = not has_base and not heads and bool(family.base) and not family.always_output
-    parts = Parts(
+    _check_no_unknown_lm_head(family, {**state, **heads}, {name: weights[name] for name in unused})
+    is_backbone_only = not has_base and not heads and bool(family.base) and not family.always_output
+    parts = ModelTensors(
         state=state,
         heads=heads,
         constants={
-            name[len(prefix) :]: each for name, each in buffers.items() if name.startswith(prefix)
+            name[len(prefix) :]: tensor
+            for name, tensor in buffers.items()
+            if name.startswith(prefix)
         },
-        is_bare=is_alone or (not heads and f"{outer}{SCORES}" in unused),
+        is_bare=is_backbone_only or (not heads and f"{outer}{SCORE_HEAD_WEIGHT}" in unused),
         tied=tied,
-        known=known,
+        known=hints,
     )
-    return Match(family=family, parts=parts, unused=tuple(unused))
+    return FamilyMatch(family=family, parts=parts, unused=tuple(unused))
 
 
-def _check_outputs(
-    family: Family, tensors: Mapping[str, Tensor], unused: Mapping[str, Tensor]
+def _check_no_unknown_lm_head(
+    family: ModelFamily, tensors: Mapping[str, Tensor], unused: Mapping[str, Tensor]
 ) -> None:
-    """Refuse to take an output for tied when another tensor may well be it.
+    """Avoid assuming a tied LM head when an unused tensor could be that head.
 
     Raises:
-        CannotDeduceError: One outside the model has the shape of the embeddings.
+        CannotDeduceError: An unused tensor has the shape of the embedding table.
     """
     embedding = tensors.get(family.embedding)
     if embedding is None or any(name in tensors for name in family.outputs):
         return
     for name, tensor in unused.items():
         if tensor.shape == embedding.shape:
-            raise CannotDeduceError(
-                f"{name} may be the output of a {family.title} model, by a name that is not known"
+            raise ConfigInferenceError(
+                f"{name} may be the LM head of a {family.title} model under an unrecognized name"
             )
 
 
-def _is_tied(family: Family, tensors: Mapping[str, Tensor]) -> bool:
-    """Return whether the output is the embeddings: saved once, or twice with the same numbers."""
+def _is_tied(family: ModelFamily, tensors: Mapping[str, Tensor]) -> bool:
+    """Return whether the LM head is tied: absent from the file, or equal to the embeddings."""
     outputs = [tensors[name] for name in family.outputs if name in tensors]
     embedding = tensors.get(family.embedding)
     if not outputs or embedding is None:
@@ -317,7 +337,7 @@ def _is_tied(family: Family, tensors: Mapping[str, Tensor]) -> bool:
     return outputs[0].shape == embedding.shape and torch.equal(outputs[0], embedding)
 
 
-FAMILIES = (
+MODEL_FAMILIES = (
     LLAMA,
     LLAMA_META,
     OPT,
@@ -330,4 +350,4 @@ FAMILIES = (
     DISTILBERT,
     ALBERT,
 )
-"""BLOOM before Falcon, which has all its anchors but one; RoBERTa before BERT, for its prefix."""
+"""In match order: BLOOM also has Falcon's anchors, and RoBERTa has BERT's."""

@@ -1,8 +1,8 @@
-"""From an architecture and tensors to a transformers model, with every tensor accounted for.
+"""Build a Transformers model from an architecture and tensors, accounting for every tensor.
 
-transformers fills what a file lacks with random numbers. Here that never passes: a class that
-would need them is not used, and what is left over is named. Limits on what settings may ask for
-keep files of a few bytes from filling the memory.
+Transformers initializes missing weights randomly. This module never allows that: it rejects a class
+that needs a missing weight, and reports unused tensors. Size limits prevent a tiny malicious config
+from exhausting memory.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from transformers import PreTrainedConfig, PreTrainedModel
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.report.numbers import counted
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.configs import BESIDE, without_unfollowed
+from mlscale.quant.loading.configs import CONFIG_FILE_NAMES, drop_ignored_keys
 from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
@@ -31,19 +31,19 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.architecture import Architecture
 
 
-POOLER = re.compile(r"(?:.*\.)?pooler\..+")
-ONLY_TRAINED_WITH = re.compile(r"(?:.*\.)?(?:num_batches_tracked|masked_spec_embed)")
-"""Tensors that no output depends on; old files lack them."""
+POOLER_PATTERN = re.compile(r"(?:.*\.)?pooler\..+")
+TRAINING_ONLY_TENSOR_PATTERN = re.compile(r"(?:.*\.)?(?:num_batches_tracked|masked_spec_embed)")
+"""Tensors that do not affect inference and that older checkpoints lack."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Built:
-    """A model, or why there is none.
+class BuildResult:
+    """A built model, or the reason why none could be built.
 
     Args:
-        model: In float32 and evaluation mode, or None.
-        why_not: "" when there is a model.
-        notes: What was left over.
+        model: The model in float32 and evaluation mode, or None.
+        why_not: Why there is no model; "" if there is one.
+        notes: Notes on unused tensors and fallback classes.
         has_foreign_config: Whether the config next to the weights belongs to another model.
     """
 
@@ -53,84 +53,95 @@ class Built:
     has_foreign_config: bool = False
 
 
-def build_model(architecture: Architecture, path: Path) -> Built:
-    """Return the model of an architecture.
+def build_model(architecture: Architecture, path: Path) -> BuildResult:
+    """Build the Transformers model for an architecture and load its weights.
 
     Raises:
-        UserError: A config that was given contradicts the tensors.
+        UserError: An explicit config contradicts the tensors.
     """
     if architecture.config is None:
-        return Built(model=None, why_not=architecture.why_not)
+        return BuildResult(model=None, why_not=architecture.why_not)
     try:
         with quiet_transformers():
-            return _first_that_fits(architecture)
+            return _build_first_matching_class(architecture)
     except NoClassError as error:
-        return Built(model=None, why_not=str(error))
-    except UnfitError as error:
+        return BuildResult(model=None, why_not=str(error))
+    except ConfigMismatchError as error:
         if architecture.is_deduced:
-            return Built(
+            return BuildResult(
                 model=None,
-                why_not=f"its names are like those of {architecture.family}, but {error}; "
-                "pass its base model to --like",
+                why_not=(
+                    f"the tensor names resemble {architecture.family}, but {error}; pass the base "
+                    "model to --base-model"
+                ),
             )
-        if path.is_file() and architecture.source in BESIDE:  # it need not be of this file
-            return Built(
+        if (
+            path.is_file() and architecture.source in CONFIG_FILE_NAMES
+        ):  # it may belong to another file
+            return BuildResult(
                 model=None,
-                why_not=f"{architecture.source} beside it is of another model ({error})",
+                why_not=(
+                    f"the {architecture.source} next to the checkpoint belongs to another model "
+                    f"({error})"
+                ),
                 has_foreign_config=True,
             )
         raise UserError(
             f"{architecture.source} contradicts {path}: {error}",
-            "name the right one with --model-config FILE",
+            "pass the matching config with --model-config FILE",
         ) from None
 
 
-def _first_that_fits(architecture: Architecture) -> Built:
+def _build_first_matching_class(architecture: Architecture) -> BuildResult:
     config = make_config(architecture.config or {})
-    failed: UnfitError | None = None
-    classes = classes_for(config)
-    for number, cls in enumerate(classes[:1] if architecture.is_deduced else classes):
+    first_error: ConfigMismatchError | None = None
+    classes = list_candidate_classes(config)
+    for index, cls in enumerate(classes[:1] if architecture.is_deduced else classes):
         try:
-            model, left = load_as(cls, config, architecture)
-        except UnfitError as error:
-            failed = failed or error
+            model, unused = load_model_as_class(cls, config, architecture)
+        except ConfigMismatchError as error:
+            first_error = first_error or error
             continue
         notes = []
-        if number and failed:
-            notes.append(f"loaded as {cls.__name__}, since {failed}")
-        if left:
+        if index and first_error:
+            notes.append(f"loaded as {cls.__name__}, since {first_error}")
+        if unused:
             notes.append(
-                f"{counted(len(left), 'tensor')} of the file not used by {cls.__name__}: "
-                f"{listed(left)}"
+                f"{counted(len(unused), 'tensor')} in the checkpoint not used by {cls.__name__}: "
+                f"{listed(unused)}"
             )
-        return Built(model=model, notes=tuple(notes))
-    raise failed or NoClassError(f"transformers has no class for {config.model_type}")
+        return BuildResult(model=model, notes=tuple(notes))
+    raise first_error or NoClassError(f"Transformers has no model class for {config.model_type}")
 
 
-def load_as(
+def load_model_as_class(
     cls: type[PreTrainedModel], config: PreTrainedConfig, architecture: Architecture
 ) -> tuple[PreTrainedModel, list[str]]:
-    """Return the model of a class, and the tensors it has no use for.
+    """Load the tensors into a model of class `cls`; return it and the unused tensor names.
 
     Raises:
-        UnfitError: A tensor is missing, or has another shape.
+        UnfitError: A tensor is missing or has the wrong shape.
     """
-    expected = expected_tensors(cls, config)
-    tensors = aligned(architecture.tensors, expected, cls.base_model_prefix)
-    if clash := contradiction(tensors, expected, cls.base_model_prefix):
-        raise UnfitError(clash)
-    check_numbers(expected, sum(each.numel() for each in tensors.values()))
+    expected = build_meta_state_dict(cls, config)
+    tensors = strip_wrapper_prefix(architecture.tensors, expected, cls.base_model_prefix)
+    if mismatch := find_shape_mismatch(tensors, expected, cls.base_model_prefix):
+        raise ConfigMismatchError(mismatch)
+    check_parameter_count(expected, sum(tensor.numel() for tensor in tensors.values()))
     model, missing, unexpected = _from_pretrained(cls, config, tensors)
-    if missing and all(POOLER.fullmatch(name) for name in missing):
+    if missing and all(POOLER_PATTERN.fullmatch(name) for name in missing):
         model, missing, unexpected = _from_pretrained(cls, config, tensors, pooler=False)
     if missing:
-        raise UnfitError(f"{cls.__name__} needs {listed(missing, 3)}, not in the file")
+        raise ConfigMismatchError(
+            f"{cls.__name__} needs tensors that the checkpoint lacks: {listed(missing, 3)}"
+        )
     if architecture.is_deduced:
-        odd = [name for name in unexpected if not re.fullmatch(architecture.spare, name)]
+        disallowed = [name for name in unexpected if not re.fullmatch(architecture.spare, name)]
     else:
-        odd = _beyond(unexpected, expected)
-    if odd:
-        raise UnfitError(f"{cls.__name__} of these settings has no {listed(odd)}")
+        disallowed = _find_extra_layers(unexpected, expected)
+    if disallowed:
+        raise ConfigMismatchError(
+            f"{cls.__name__} with this config does not expect the tensors {listed(disallowed)}"
+        )
     return model, unexpected
 
 
@@ -141,9 +152,9 @@ def _from_pretrained(
     *,
     pooler: bool = True,
 ) -> tuple[PreTrainedModel, list[str], list[str]]:
-    """Return the model, and the names that are missing and left over, sorted."""
+    """Call `from_pretrained`; return the model and the sorted missing and unexpected names."""
     extra: dict[str, Any] = {} if pooler else {"add_pooling_layer": False}
-    loader: Any = cls  # the type of what comes back does not know of reports
+    loader: Any = cls  # the return type omits the loading info
     try:
         model, report = loader.from_pretrained(
             None,
@@ -156,17 +167,21 @@ def _from_pretrained(
             **extra,
         )
     except ImportError as error:
-        raise missing_library(error) from None
-    except Exception as error:  # noqa: BLE001 - settings may be anything
-        raise UnfitError(f"no model can be built: {printable(one_line(error), 200)}") from None
-    for name, found, wanted in sorted(report["mismatched_keys"]):
-        raise UnfitError(shapes_differ(name, found, wanted))
-    missing = [one for one in report["missing_keys"] if not ONLY_TRAINED_WITH.fullmatch(one)]
+        raise make_missing_library_error(error) from None
+    except Exception as error:  # noqa: BLE001 - an invalid config can raise any exception
+        raise ConfigMismatchError(
+            f"cannot build the model: {printable(one_line(error), 200)}"
+        ) from None
+    for name, actual, expected in sorted(report["mismatched_keys"]):
+        raise ConfigMismatchError(describe_shape_mismatch(name, actual, expected))
+    missing = [
+        key for key in report["missing_keys"] if not TRAINING_ONLY_TENSOR_PATTERN.fullmatch(key)
+    ]
     return model.eval(), sorted(missing), sorted(report["unexpected_keys"])
 
 
-def _beyond(unexpected: list[str], expected: Mapping[str, Tensor]) -> list[str]:
-    """Return left-over tensors that differ from expected ones in a number alone: more layers."""
+def _find_extra_layers(unexpected: list[str], expected: Mapping[str, Tensor]) -> list[str]:
+    """Return unexpected tensors that differ from expected ones only in a layer index."""
     patterns = {re.sub(r"\d+", "#", name) for name in expected}
     return [
         name
@@ -175,99 +190,98 @@ def _beyond(unexpected: list[str], expected: Mapping[str, Tensor]) -> list[str]:
     ]
 
 
-def aligned(
+def strip_wrapper_prefix(
     tensors: Mapping[str, Tensor], expected: Mapping[str, Tensor], base: str
 ) -> Mapping[str, Tensor]:
-    """Return tensors without the prefix under which most of the expected ones are found.
+    """Strip the wrapper prefix under which most of the expected tensor names are found.
 
     Args:
-        tensors: By the file's names.
-        expected: By the names of the class.
-        base: Prefix of the base model in the class, without its dot: names may lack or have it.
+        tensors: Tensors under their names in the checkpoint.
+        expected: Tensors that the model class expects.
+        base: The class's `base_model_prefix`, which the names may or may not have.
     """
-    wanted = {_without(name, base) for name in expected}
+    expected_names = {_strip_base_prefix(name, base) for name in expected}
     counts: Counter[str] = Counter()
     for name in tensors:
-        for prefix in _prefixes(name):
-            if name[len(prefix) :] in wanted:
+        for prefix in _list_prefixes(name):
+            if name[len(prefix) :] in expected_names:
                 counts[prefix] += 1
     if not counts:
         return tensors
-    most = max(counts.values())
-    prefix = min((each for each, count in counts.items() if count == most), key=len)
+    max_count = max(counts.values())
+    prefix = min((candidate for candidate, count in counts.items() if count == max_count), key=len)
     outer = prefix[: -len(base) - 1] if base and f".{prefix}".endswith(f".{base}.") else prefix
     if not outer:
         return tensors
-    return {name.removeprefix(outer): each for name, each in tensors.items()}
+    return {name.removeprefix(outer): tensor for name, tensor in tensors.items()}
 
 
-def contradiction(
+def find_shape_mismatch(
     tensors: Mapping[str, Tensor], expected: Mapping[str, Tensor], base: str
 ) -> str | None:
-    """Return what is wrong with the first tensor of another shape than expected, or None.
+    """Describe the first tensor whose shape differs from the expected one, or return None.
 
-    Args:
-        tensors: By the file's names.
-        expected: By the names of the class.
-        base: As for `aligned`.
+    Names are compared without the backbone prefix `base`.
     """
-    shapes = {_without(name, base): tuple(each.shape) for name, each in expected.items()}
+    shapes = {
+        _strip_base_prefix(name, base): tuple(param.shape) for name, param in expected.items()
+    }
     for name, tensor in tensors.items():
-        wanted = shapes.get(_without(name, base))
-        if wanted is not None and wanted != tuple(tensor.shape):
-            return shapes_differ(name, tensor.shape, wanted)
+        expected_shape = shapes.get(_strip_base_prefix(name, base))
+        if expected_shape is not None and expected_shape != tuple(tensor.shape):
+            return describe_shape_mismatch(name, tensor.shape, expected_shape)
     return None
 
 
-def shapes_differ(name: str, found: Iterable[int], wanted: Iterable[int]) -> str:
-    """Return the sentence that says that a tensor has another shape than settings ask for."""
+def describe_shape_mismatch(name: str, actual: Iterable[int], expected: Iterable[int]) -> str:
+    """Format an error message for a tensor whose shape differs from the model's."""
     return (
-        f"{printable(name)} has the shape {list(found)} in the file and {list(wanted)} by the "
-        "settings"
+        f"{printable(name)} has shape {list(actual)} in the checkpoint, but the model expects "
+        f"{list(expected)}"
     )
 
 
-def _without(name: str, base: str) -> str:
+def _strip_base_prefix(name: str, base: str) -> str:
     return name.removeprefix(f"{base}.") if base else name
 
 
-def _prefixes(name: str) -> list[str]:
-    """Return "" and every beginning of a name that ends in a dot."""
-    return ["", *(name[: place + 1] for place, char in enumerate(name) if char == ".")]
+def _list_prefixes(name: str) -> list[str]:
+    """Return "" and every prefix of a tensor name that ends in a dot."""
+    return ["", *(name[: index + 1] for index, char in enumerate(name) if char == ".")]
 
 
 class NoClassError(Exception):
-    """transformers has no class for it that takes tokens; the message is one plain line."""
+    """Transformers has no supported model class for the config."""
 
 
-NOT_TAKEN = "ElectraForPreTraining"
-"""Its output is a number for each token, which is no logit of anything."""
+EXCLUDED_MODEL_CLASS = "ElectraForPreTraining"
+"""A class that is never used, because it outputs one discriminator score per token."""
 
 
 def make_config(settings: Mapping[str, Any]) -> PreTrainedConfig:
-    """Return transformers' config of settings, of which none that names code is followed.
+    """Create a Transformers config from a dict, ignoring keys that refer to custom code.
 
     Raises:
-        NoClassError: It does not know the architecture, or cannot read the settings.
-        UnfitError: They ask for more layers than a model has.
+        NoClassError: The model type is unknown or the values are invalid.
+        UnfitError: The config asks for an implausible number of layers.
     """
     model_type = settings["model_type"]
     if model_type not in transformers.CONFIG_MAPPING:
         version = transformers.__version__
         raise NoClassError(
-            f"transformers {version} does not know the architecture {printable(model_type)!r}"
+            f"Transformers {version} does not support the model type {printable(model_type)!r}"
         )
     try:
-        safe = _decode_floats(without_unfollowed(dict(settings)))
+        safe = _decode_floats(drop_ignored_keys(dict(settings)))
         names = safe.get("architectures")
         if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
             safe.pop("architectures", None)  # some versions of transformers validate it
         config: PreTrainedConfig = transformers.CONFIG_MAPPING[model_type].from_dict(safe)
-    except Exception as error:  # noqa: BLE001 - settings may be of any type
+    except Exception as error:  # noqa: BLE001 - config values may have any type
         raise NoClassError(
-            f"its settings are not those of {model_type}: {printable(one_line(error), 200)}"
+            f"invalid config for model type {model_type}: {printable(one_line(error), 200)}"
         ) from None
-    check_layers(config)
+    check_layer_count(config)
     return config
 
 
@@ -282,67 +296,79 @@ def _decode_floats(value: Any) -> Any:
     return {key: _decode_floats(item) for key, item in value.items()}
 
 
-def classes_for(config: PreTrainedConfig) -> list[type[PreTrainedModel]]:
-    """Return the classes to try: the one that the config names, then with a head, then without.
+def list_candidate_classes(config: PreTrainedConfig) -> list[type[PreTrainedModel]]:
+    """List the model classes to try: the config's own, then those with a head, then the backbone.
 
     Raises:
-        NoClassError: None of them takes text, images or sounds alone.
+        NoClassError: No class takes only text, only images or only audio.
     """
-    kind = type(config)
+    config_class = type(config)
     names = config.architectures if isinstance(config.architectures, list) else []
     named = [getattr(transformers, str(name), None) for name in names]
-    tasks: tuple[str, ...] = DECODERS if getattr(config, "is_decoder", False) else ENCODERS
+    tasks: tuple[str, ...] = (
+        DECODER_TASKS if getattr(config, "is_decoder", False) else ENCODER_TASKS
+    )
     if getattr(config, "is_encoder_decoder", False):
-        tasks = ANSWERS
+        tasks = ENCODER_DECODER_TASKS
     mappings: list[Any] = [getattr(transformers, f"MODEL_{task}MAPPING") for task in tasks]
-    tried = [*named, *(mapping.get(kind, None) for mapping in mappings)]
-    fitting = [each for each in tried if _is_class_for(each, kind)]
-    if several := [each for each in named if isinstance(each, type) and _takes_several(each)]:
-        raise NoClassError(f"{several[0].__name__} takes several kinds of input at once")
-    if not fitting:
-        raise NoClassError(f"{config.model_type} takes neither text nor images nor sounds alone")
-    return list(dict.fromkeys(fitting))
+    candidates = [*named, *(mapping.get(config_class, None) for mapping in mappings)]
+    supported = [
+        candidate for candidate in candidates if _is_supported_class(candidate, config_class)
+    ]
+    if multimodal := [
+        candidate
+        for candidate in named
+        if isinstance(candidate, type) and _is_multimodal(candidate)
+    ]:
+        raise NoClassError(
+            f"{multimodal[0].__name__} is a multimodal model, which is not supported"
+        )
+    if not supported:
+        raise NoClassError(
+            f"{config.model_type} has no model class that takes only text, images or audio"
+        )
+    return list(dict.fromkeys(supported))
 
 
-ENCODERS = (
+ENCODER_TASKS = (
     "FOR_MASKED_LM_",
     "FOR_CAUSAL_LM_",
     "FOR_IMAGE_CLASSIFICATION_",
     "FOR_CTC_",
     "",
 )
-"""Heads to try, by their names in transformers' mappings; the last is none."""
-DECODERS = ("FOR_CAUSAL_LM_", "FOR_MASKED_LM_", "")
-ANSWERS = (
+"""Task heads to try, as parts of Transformers' auto-mapping names; "" is the bare backbone."""
+DECODER_TASKS = ("FOR_CAUSAL_LM_", "FOR_MASKED_LM_", "")
+ENCODER_DECODER_TASKS = (
     "FOR_SEQ_TO_SEQ_CAUSAL_LM_",
     "FOR_SPEECH_SEQ_2_SEQ_",
     "FOR_OBJECT_DETECTION_",
     "",
 )
-TAKEN = ("input_ids", "pixel_values", "input_features", "input_values")
-"""Main arguments of models that can be run."""
+SUPPORTED_INPUT_NAMES = ("input_ids", "pixel_values", "input_features", "input_values")
+"""Values of `main_input_name` for which calibration data can be built."""
 
 
-def _is_class_for(candidate: Any, config_class: type) -> bool:
+def _is_supported_class(candidate: Any, config_class: type) -> bool:
     return (
         isinstance(candidate, type)
         and issubclass(candidate, PreTrainedModel)
         and candidate.config_class is config_class
-        and candidate.__name__ != NOT_TAKEN
-        and candidate.main_input_name in TAKEN
+        and candidate.__name__ != EXCLUDED_MODEL_CLASS
+        and candidate.main_input_name in SUPPORTED_INPUT_NAMES
     )
 
 
-def _takes_several(candidate: type) -> bool:
-    """Whether a model wants text and images, or the like, at once."""
+def _is_multimodal(candidate: type) -> bool:
+    """Return whether a model class takes more than one input modality."""
     accepted = inspect.signature(getattr(candidate, "forward", dict)).parameters
-    return sum(name in accepted for name in TAKEN) > 1
+    return sum(name in accepted for name in SUPPORTED_INPUT_NAMES) > 1
 
 
-MOST_GROWTH = 4
-SLACK = 2**26
-"""A model may have this many numbers more than `MOST_GROWTH` times those of its file."""
-LAYERS = (
+MAX_PARAMETER_RATIO = 4
+PARAMETER_COUNT_SLACK = 2**26
+"""Parameters that a model may have beyond `MAX_PARAMETER_RATIO` times its checkpoint's count."""
+LAYER_COUNT_KEYS = (
     "num_hidden_layers",
     "n_layer",
     "n_layers",
@@ -351,55 +377,68 @@ LAYERS = (
     "num_local_experts",
     "n_routed_experts",
 )
-MOST_LAYERS = 2000
+MAX_CONFIG_LAYERS = 2000
 
 
-class UnfitError(Exception):
-    """The tensors do not fit the settings; the message says which."""
+class ConfigMismatchError(Exception):
+    """The checkpoint's tensors do not match the model config."""
 
 
-def missing_library(error: ImportError) -> UserError:
-    """Return the error for a model that transformers builds with a library that is not there."""
-    found = re.search(r"requires the (\S+) library", str(error))
-    name = found[1] if found else error.name
+def make_missing_library_error(error: ImportError) -> UserError:
+    """Convert an ImportError from Transformers into a user error with an install hint."""
+    match = re.search(r"requires the (\S+) library", str(error))
+    name = match[1] if match else error.name
     if not name:
-        return UserError(f"the model needs another library: {printable(one_line(error), 200)}")
-    return UserError(f"the model needs the library {name}", f"pip install {name}")
+        return UserError(
+            f"the model requires a library that is not installed: {printable(one_line(error), 200)}"
+        )
+    return UserError(
+        f"the model requires the library {name}, which is not installed", f"pip install {name}"
+    )
 
 
-def check_layers(config: PreTrainedConfig) -> None:
-    """Refuse settings of more layers or experts than a model has.
+def check_layer_count(config: PreTrainedConfig) -> None:
+    """Reject a config with an implausible number of layers or experts.
 
     Raises:
-        UnfitError: They ask for more.
+        UnfitError: A count exceeds `MAX_CONFIG_LAYERS`.
     """
-    for name in LAYERS:
+    for name in LAYER_COUNT_KEYS:
         value = getattr(config, name, None)
-        if isinstance(value, int) and value > MOST_LAYERS:
-            raise UnfitError(f"it says {name} {value:,}")
+        if isinstance(value, int) and value > MAX_CONFIG_LAYERS:
+            raise ConfigMismatchError(
+                f"the config's {name} of {value:,} exceeds the limit of {MAX_CONFIG_LAYERS:,}"
+            )
 
 
-def check_numbers(expected: Mapping[str, Tensor], held: int) -> None:
-    """Refuse a model far larger than its file.
+def check_parameter_count(expected: Mapping[str, Tensor], num_stored: int) -> None:
+    """Reject a config that describes a model far larger than its checkpoint.
 
     Raises:
-        UnfitError: It is.
+        UnfitError: The model has too many parameters.
     """
-    wanted = sum(each.numel() for each in expected.values())
-    if wanted > MOST_GROWTH * held + SLACK:
-        raise UnfitError(f"it asks for {wanted:,} numbers, and the file holds {held:,}")
+    num_required = sum(tensor.numel() for tensor in expected.values())
+    if num_required > MAX_PARAMETER_RATIO * num_stored + PARAMETER_COUNT_SLACK:
+        raise ConfigMismatchError(
+            f"the config requires {num_required:,} parameters, but the checkpoint has only "
+            f"{num_stored:,}"
+        )
 
 
-def expected_tensors(cls: type[PreTrainedModel], config: PreTrainedConfig) -> dict[str, Tensor]:
-    """Return the tensors that a class has, without numbers.
+def build_meta_state_dict(
+    cls: type[PreTrainedModel], config: PreTrainedConfig
+) -> dict[str, Tensor]:
+    """Return the state dict of a model class on the meta device, without allocating weights.
 
     Raises:
-        UnfitError: No model can be made of the settings.
+        UnfitError: The model cannot be built from the config.
     """
     try:
         with torch.device("meta"):
             return dict(cls(config).state_dict())
     except ImportError as error:
-        raise missing_library(error) from None
-    except Exception as error:  # noqa: BLE001 - settings may be anything
-        raise UnfitError(f"no model can be built: {printable(one_line(error), 200)}") from None
+        raise make_missing_library_error(error) from None
+    except Exception as error:  # noqa: BLE001 - an invalid config can raise any exception
+        raise ConfigMismatchError(
+            f"cannot build the model: {printable(one_line(error), 200)}"
+        ) from None

@@ -1,4 +1,4 @@
-"""What the rest of the study knows of a checkpoint."""
+"""Data classes for a loaded checkpoint and its provenance."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-VOCABULARY_KEYS = ("vocab_size", "n_vocab", "vocabulary_size")
-EMBEDDINGS = (
+VOCAB_SIZE_KEYS = ("vocab_size", "n_vocab", "vocabulary_size")
+EMBEDDING_WEIGHT_SUFFIXES = (
     "embed_tokens.weight",
     "wte.weight",
     "embed_in.weight",
@@ -47,24 +47,23 @@ class Identification:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """A checkpoint as it was read.
+    """A loaded checkpoint: its weights and, if available, its model and tokenizer.
 
     Args:
-        path: The file or folder, as it was given.
-        kind: "huggingface folder", "safetensors", "sharded safetensors", "state dict",
-            "lightning", "training dict" or "gguf".
-        family: What transformers calls the architecture, as in "llama"; None when not known.
-        model: The transformers model in float32, in evaluation mode, on the CPU; None when only
-            weights are known. Its parameters share memory with `state` where the file holds
-            float32: change one in place and the other changes too, but never the file.
-        state: Tensors by the file's names, prefixes taken off, of tied ones the first; mapped from
-            the file where its format allows that, so that they take memory when they are used.
-        config: Architecture settings; where they are from is said in `notes`.
-        tokenizer: The transformers tokenizer found beside it, or None.
-        why_no_model: "" when there is a model, otherwise one line that says why not.
-        weights_note: What was done to the weights before they got here, as when a GGUF file was
-            dequantized; "" otherwise.
-        notes: What was assumed, defaulted or left out, in plain words, each said once.
+        path: The file or directory that the user named.
+        kind: "huggingface folder", "safetensors", "sharded safetensors", "state dict", "lightning",
+            "training dict", "lora adapter" or "gguf".
+        family: Transformers model type, e.g. "llama"; None if unknown.
+        model: The model in float32 and evaluation mode on the CPU; None if only the weights are
+            available. If the file stores float32, the parameters share memory with `state`:
+            in-place changes affect both, but never the file.
+        state: State dict without wrapper prefixes, with tied tensors listed once. It is
+            memory-mapped if the format allows, so tensors are loaded on first use.
+        config: Model config values. `notes` states their origin.
+        tokenizer: Transformers tokenizer, or None.
+        why_no_model: One-line reason why there is no model; "" if there is one.
+        weights_note: How the weights were transformed on loading, e.g. dequantized; "" otherwise.
+        notes: Distinct messages about assumptions, defaults and skipped tensors.
         identification: Where the config and the tokenizer came from.
         preprocessing_folder: Directory with the tokenizer or preprocessor files, if they are not
             next to the weights.
@@ -106,7 +105,7 @@ def takes_text(model: Any) -> bool:
 
 def vocabulary_size(checkpoint: Checkpoint) -> int | None:
     """Return the number of rows of a checkpoint's embedding table, if known."""
-    for key in VOCABULARY_KEYS:
+    for key in VOCAB_SIZE_KEYS:
         value = (checkpoint.config or {}).get(key)
         if isinstance(value, int) and not isinstance(value, bool) and value > 0:
             return value
@@ -117,20 +116,22 @@ def vocabulary_size(checkpoint: Checkpoint) -> int | None:
 def find_embedding_table(state: Mapping[str, Tensor]) -> Tensor | None:
     """Return the token embedding table of a state dict, or None if it is absent or ambiguous."""
     tables = [
-        tensor for name, tensor in state.items() if name.endswith(EMBEDDINGS) and tensor.dim() == 2
+        tensor
+        for name, tensor in state.items()
+        if name.endswith(EMBEDDING_WEIGHT_SUFFIXES) and tensor.dim() == 2
     ]
     return tables[0] if len({len(table) for table in tables}) == 1 else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Weights:
-    """What a reader of one format found in a file.
+class RawWeights:
+    """The unvalidated contents of a weights file.
 
     Args:
-        kind: As in `Checkpoint`.
-        state: Tensors by name.
-        settings: Architecture or training settings that lie beside the tensors, {} without any.
-        notes: As in `Checkpoint`.
+        kind: Container format, as in `Checkpoint`.
+        state: State dict.
+        settings: Model or training hyperparameters stored with the tensors; empty if none.
+        notes: Messages about how the file was read.
     """
 
     kind: str

@@ -1,4 +1,4 @@
-"""Whether tensors are weights that can be measured, and which of them are not weights at all."""
+"""Validate a state dict and separate its weights from its buffers."""
 
 from __future__ import annotations
 
@@ -20,35 +20,37 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-BUFFER = re.compile(
+BUFFER_NAME_PATTERN = re.compile(
     r"(?:.*\.)?(?:inv_freq|position_ids|token_type_ids|masked_bias|num_batches_tracked"
     r"|freqs_(?:cis|cos|sin)|(?:cos|sin)_cached|(?:\w+_)?mask|tril)"
 )
-"""Names of constants that old files hold beside the weights."""
-MASK = re.compile(r"(?:.*\.)?(?:attn|attention)(?:\.attention)?\.bias")
-"""A causal mask by this name has three dimensions or more; a bias has one."""
-ADAPTED = re.compile(r".*\.lora_[AB](?:\..*)?")
-"""Matrices of an adapter, beside a model's or alone."""
-QUANTISED = {
+"""Names of constant buffers that older checkpoints store with the weights."""
+CAUSAL_MASK_PATTERN = re.compile(r"(?:.*\.)?(?:attn|attention)(?:\.attention)?\.bias")
+"""Matches both causal masks (three or more dimensions) and real biases (one dimension)."""
+LORA_WEIGHT_PATTERN = re.compile(r".*\.lora_[AB](?:\..*)?")
+"""Names of LoRA adapter weights."""
+QUANTIZED_TENSOR_PATTERNS = {
     "GPTQ or AWQ": re.compile(r"(?:.*\.)?(?:qweight|qzeros|g_idx)"),
     "bitsandbytes": re.compile(r"(?:.*\.)?(?:SCB|weight_format|weight\.(?:absmax|quant_.*))"),
     "compressed-tensors": re.compile(r"(?:.*\.)?(?:weight_packed|weight_shape)"),
     "fp8": re.compile(r"(?:.*\.)?(?:weight_scale_inv|weight_scale|input_scale)"),
 }
-"""Names that tell who quantized a file."""
-GIVE_FLOATS = "give the checkpoint from before it was quantised: damage is measured against that"
-MOST_REPEATED = 2**24
-"""Numbers a tensor may show that share fewer in the file, as masks do."""
+"""Tensor names that reveal a quantized checkpoint, by quantization format."""
+USE_UNQUANTIZED_HINT = (
+    "pass the original unquantized checkpoint, which is the reference for quantization error"
+)
+MAX_BROADCAST_ELEMENTS = 2**24
+"""Size limit for a tensor with more elements than its storage, such as an expanded mask."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sorted:
-    """Tensors of a file, sorted.
+class PartitionedTensors:
+    """A checkpoint's tensors, split into weights and buffers.
 
     Args:
-        weights: Floating-point tensors that a model learns.
-        buffers: Constants: masks, positions, frequencies.
-        notes: What was left out.
+        weights: Learned floating-point tensors.
+        buffers: Constants such as masks, position IDs and rotary frequencies.
+        notes: Messages about skipped tensors.
     """
 
     weights: Mapping[str, Tensor]
@@ -56,97 +58,98 @@ class Sorted:
     notes: tuple[str, ...]
 
 
-def sort_tensors(state: Mapping[str, Tensor], path: Path) -> Sorted:
-    """Return the weights and the constants among tensors.
+def partition_tensors(state: Mapping[str, Tensor], path: Path) -> PartitionedTensors:
+    """Validate a state dict and split it into weights and buffers.
 
     Raises:
-        UserError: They are an adapter's, quantized, of another type than floating point, not
-            dense, or of more numbers than the file holds.
+        UserError: The tensors belong to an adapter, are quantized, are not floating point, are not
+            dense, or declare more elements than the file stores.
     """
     tensors = dict(state)
     if not tensors:
-        raise UserError(f"{path} holds no tensors", "give the file with the weights")
-    if any(ADAPTED.fullmatch(name) for name in tensors):
-        raise refusals.ADAPTER.error(path)
-    _check_quantised(tensors, path)
-    buffers = {name: each for name, each in tensors.items() if _is_buffer(name, each)}
-    weights = {name: each for name, each in tensors.items() if name not in buffers}
+        raise UserError(f"{path} contains no tensors", "pass the file with the model weights")
+    if any(LORA_WEIGHT_PATTERN.fullmatch(name) for name in tensors):
+        raise refusals.ADAPTER_CHECKPOINT.error(path)
+    _reject_quantized(tensors, path)
+    buffers = {name: tensor for name, tensor in tensors.items() if _is_buffer(name, tensor)}
+    weights = {name: tensor for name, tensor in tensors.items() if name not in buffers}
     _check_dense({**weights, **buffers}, path)
     _check_types(weights, path)
-    empty = [name for name, each in weights.items() if not each.numel()]
-    counts = [name for name, each in weights.items() if _is_count(each)]
+    empty = [name for name, tensor in weights.items() if not tensor.numel()]
+    integers = [name for name, tensor in weights.items() if _is_counter_or_index(tensor)]
     notes = []
     if empty:
-        notes.append(f"{counted(len(empty), 'tensor')} of no numbers left out: {listed(empty)}")
-    if counts:
-        notes.append(f"left out, being counts or indices and no weights: {listed(counts)}")
-    kept = {name: each for name, each in weights.items() if name not in {*empty, *counts}}
+        notes.append(f"skipped {counted(len(empty), 'empty tensor')}: {listed(empty)}")
+    if integers:
+        notes.append(f"skipped integer counters and indices: {listed(integers)}")
+    kept = {name: tensor for name, tensor in weights.items() if name not in {*empty, *integers}}
     if not kept:
-        held = [
-            f"{name} ({_kind(each)}, {counted(each.numel(), 'number')})"
-            for name, each in tensors.items()
+        descriptions = [
+            f"{name} ({_get_dtype_name(tensor)}, {counted(tensor.numel(), 'element')})"
+            for name, tensor in tensors.items()
         ]
         raise UserError(
-            f"{path} holds no weights, only {listed(held, 3)}", "give the file with the weights"
+            f"{path} contains no weights, only {listed(descriptions, 3)}",
+            "pass the file with the model weights",
         )
-    return Sorted(weights=kept, buffers=buffers, notes=tuple(notes))
+    return PartitionedTensors(weights=kept, buffers=buffers, notes=tuple(notes))
 
 
 def check_finite(weights: Mapping[str, Tensor], path: Path) -> None:
-    """Refuse weights with NaN or infinity, by name.
-
-    Args:
-        weights: Floating-point tensors that are not empty.
-        path: Where they are from, for messages.
+    """Check that the weights, which must be non-empty float tensors, are all finite.
 
     Raises:
-        UserError: There are such.
+        UserError: A tensor contains NaN or infinity. The message names it.
     """
     bad = []
     for name, tensor in weights.items():
-        low, high = torch.aminmax(tensor)  # NaN comes through, and no copy is made
+        low, high = torch.aminmax(tensor)  # propagates NaN without copying the tensor
         if not (math.isfinite(low.item()) and math.isfinite(high.item())):
             bad.append(name)
     if bad:
         raise UserError(
             f"{path} has NaN or infinity in {counted(len(bad), 'tensor')}: {listed(bad)}",
-            "its training diverged, or the file is damaged; give an earlier checkpoint",
+            "training diverged or the file is corrupt; try an earlier checkpoint",
         )
 
 
 def without_tied(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Return the weights with those kept once that are one tensor under two names.
+    """Remove weights that are aliases of another tensor in the state dict.
 
     Returns:
-        The weights, and the name that was kept by the name that was not.
+        The unique weights, and a mapping from each removed name to the name that was kept.
     """
     seen: dict[tuple[object, ...], str] = {}
     kept, tied = {}, {}
     for name, tensor in weights.items():
-        place = (tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())
-        if place in seen:
-            tied[name] = seen[place]
+        identity = (tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())
+        if identity in seen:
+            tied[name] = seen[identity]
         else:
-            seen[place] = name
+            seen[identity] = name
             kept[name] = tensor
     return kept, tied
 
 
 def _is_buffer(name: str, tensor: Tensor) -> bool:
-    return bool(BUFFER.fullmatch(name) or (MASK.fullmatch(name) and tensor.ndim >= 3))
+    return bool(
+        BUFFER_NAME_PATTERN.fullmatch(name)
+        or (CAUSAL_MASK_PATTERN.fullmatch(name) and tensor.ndim >= 3)
+    )
 
 
-def _is_count(tensor: Tensor) -> bool:
-    """Return whether a tensor holds indices or counts; weights are never of 64-bit integers."""
-    is_whole = not tensor.is_floating_point() and not tensor.is_complex()
-    return is_whole and (tensor.ndim < 2 or tensor.dtype in (torch.int64, torch.bool))
+def _is_counter_or_index(tensor: Tensor) -> bool:
+    """Return whether a tensor holds counters or indices. Weights are never int64 or Boolean."""
+    is_integer = not tensor.is_floating_point() and not tensor.is_complex()
+    return is_integer and (tensor.ndim < 2 or tensor.dtype in (torch.int64, torch.bool))
 
 
-def _check_quantised(tensors: Mapping[str, Tensor], path: Path) -> None:
-    for who, pattern in QUANTISED.items():
-        if found := [name for name in tensors if pattern.fullmatch(name)]:
+def _reject_quantized(tensors: Mapping[str, Tensor], path: Path) -> None:
+    for format_name, pattern in QUANTIZED_TENSOR_PATTERNS.items():
+        if matches := [name for name in tensors if pattern.fullmatch(name)]:
             raise UserError(
-                f"{path} is quantised already ({who}: it holds {listed(found, 2)})", GIVE_FLOATS
+                f"{path} is already quantized ({format_name}: it contains {listed(matches, 2)})",
+                USE_UNQUANTIZED_HINT,
             )
 
 
@@ -154,36 +157,38 @@ def _check_dense(tensors: Mapping[str, Tensor], path: Path) -> None:
     for name, tensor in tensors.items():
         if tensor.layout is not torch.strided or tensor.is_quantized or tensor.is_nested:
             raise UserError(
-                f"{path} holds {printable(name)} as a tensor that is not dense: "
-                f"{tensor.layout}, {tensor.dtype}",
-                GIVE_FLOATS if tensor.is_quantized else "save it dense: tensor.to_dense()",
+                f"{path} stores {printable(name)} as a tensor that is not dense: {tensor.layout}, "
+                f"{tensor.dtype}",
+                USE_UNQUANTIZED_HINT
+                if tensor.is_quantized
+                else "convert it with tensor.to_dense() before saving",
             )
         if tensor.is_meta:
             raise UserError(
-                f"{path} holds the shape of {printable(name)} and no numbers (device meta)",
+                f"{path} stores {printable(name)} on the meta device, without values",
                 "save the model after its weights are loaded",
             )
-        held = tensor.untyped_storage().nbytes() // tensor.element_size()
-        if tensor.numel() > max(held, MOST_REPEATED):
+        num_stored = tensor.untyped_storage().nbytes() // tensor.element_size()
+        if tensor.numel() > max(num_stored, MAX_BROADCAST_ELEMENTS):
             raise UserError(
-                f"{path} declares {tensor.numel():,} numbers for {printable(name)} and holds "
-                f"{held:,}: not weights, or damaged",
+                f"{path} is corrupt: it declares {tensor.numel():,} elements for "
+                f"{printable(name)} but stores {num_stored:,}",
                 "download or save it again",
             )
 
 
-def _kind(tensor: Tensor) -> str:
-    """Return what the type of a tensor's numbers is called."""
+def _get_dtype_name(tensor: Tensor) -> str:
+    """Return a tensor's dtype without the "torch." prefix."""
     return str(tensor.dtype).removeprefix("torch.")
 
 
 def _check_types(weights: Mapping[str, Tensor], path: Path) -> None:
     floats = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
     for name, tensor in weights.items():
-        if tensor.dtype in floats or _is_count(tensor):
+        if tensor.dtype in floats or _is_counter_or_index(tensor):
             continue
         raise UserError(
-            f"{path} holds {printable(name)} in {_kind(tensor)}, not floating point of 16 bits or "
-            "more: quantised already, or no weights",
-            GIVE_FLOATS,
+            f"{path} stores {printable(name)} as {_get_dtype_name(tensor)}, expected floating "
+            "point with at least 16 bits; it may be already quantized",
+            USE_UNQUANTIZED_HINT,
         )

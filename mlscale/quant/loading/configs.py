@@ -1,6 +1,6 @@
-"""Settings of an architecture: where they lie, and what they say under their many names.
+"""Find a model's config and read hyperparameters under their various names.
 
-They are named by the user, lie beside the file, or inside it.
+The config comes from the user, from a file next to the checkpoint, or from the checkpoint itself.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, one_line
-from mlscale.quant.loading.kinds import cannot_read, regular_size
+from mlscale.quant.loading.kinds import get_regular_file_size, make_read_error
 from mlscale.quant.loading.words import amount
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 
-MOST_CONFIG_BYTES = 16 * 2**20
-BESIDE = ("config.json", "params.json")
-"""transformers' name and Meta's."""
-EMBEDDED = "settings inside the file"
-NEVER = frozenset(
+MAX_CONFIG_BYTES = 16 * 2**20
+CONFIG_FILE_NAMES = ("config.json", "params.json")
+"""Config file names used by Transformers and by Meta."""
+EMBEDDED_CONFIG_SOURCE = "the config stored in the checkpoint"
+IGNORED_CONFIG_KEYS = frozenset(
     {
         "auto_map",
         "custom_pipelines",
@@ -46,19 +46,19 @@ NEVER = frozenset(
         "_name_or_path",
     }
 )
-"""Settings that name code, kernels, other files or number formats. None is followed."""
+"""Config keys that refer to custom code, kernels, other files or dtypes. They are dropped."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Found:
-    """Settings, and where they are from.
+class ConfigInfo:
+    """Model config values and their origin.
 
     Args:
-        settings: {} when there are none.
-        source: In words, as in "config.json".
-        is_config: Whether they are an architecture's alone, not a training run's too.
-        was_quantised: Whether they say that the weights are quantized.
-        notes: What is to be said of them.
+        settings: Config values; empty if none were found.
+        source: Description of the origin, e.g. "config.json".
+        is_config: Whether the values are a pure model config, without training arguments.
+        was_quantised: Whether the config declares quantized weights.
+        notes: Messages for the user.
     """
 
     settings: Mapping[str, Any]
@@ -69,78 +69,82 @@ class Found:
 
     @property
     def model_type(self) -> str | None:
-        """What transformers calls the architecture, None where that is not said."""
+        """The config's Transformers `model_type`, or None if it has none."""
         value = self.settings.get("model_type")
         return value if isinstance(value, str) and value else None
 
 
 def find_config(
-    path: Path, inside: Mapping[str, Any], config: Path | None, heads: int | None
-) -> Found:
-    """Return the settings for a checkpoint: the user's, else those beside it, else those inside.
+    path: Path, embedded: Mapping[str, Any], config: Path | None, heads: int | None
+) -> ConfigInfo:
+    """Find a checkpoint's config: the user's file, a file next to it, or its embedded values.
 
     Raises:
-        UserError: The user's file cannot be read, or `heads` contradicts the settings.
+        UserError: The user's file is unreadable, or `heads` contradicts the config.
     """
-    found = _named(config) if config else _beside(path)
-    if found is None:
-        found = find_embedded_config(inside)
-    elif inside and not found.is_config:
-        merged = {**inside, **found.settings}
-        found = _cleaned(merged, found.source, is_config=False)
-    stated = known_of(found.settings, None).heads
-    if heads and found.is_config and stated and stated != heads:
+    config_info = _read_user_config(config) if config else _find_adjacent_config(path)
+    if config_info is None:
+        config_info = find_embedded_config(embedded)
+    elif embedded and not config_info.is_config:
+        merged = {**embedded, **config_info.settings}
+        config_info = _make_config_info(merged, config_info.source, is_config=False)
+    stated = parse_architecture_hints(config_info.settings, None).heads
+    if heads and config_info.is_config and stated and stated != heads:
         raise UserError(
-            f"--heads {heads} contradicts {found.source}, which says {stated}",
-            "leave --heads out, or name another --model-config FILE",
+            f"--num-heads {heads} contradicts {config_info.source}, which has {stated} attention "
+            "heads",
+            "omit --num-heads, or pass a different --model-config FILE",
         )
-    return found
+    return config_info
 
 
-def _named(config: Path) -> Found:
+def _read_user_config(config: Path) -> ConfigInfo:
     path = config / "config.json" if config.is_dir() else config
     return read_config(path, f"--model-config {path}")
 
 
-def read_config(path: Path, source: str) -> Found:
+def read_config(path: Path, source: str) -> ConfigInfo:
     """Read a model config file; `source` describes it in messages.
 
     Raises:
         UserError: The file cannot be read.
     """
-    return _cleaned(_read(path), source, is_config=True)
+    return _make_config_info(_read_json_object(path), source, is_config=True)
 
 
-def find_embedded_config(settings: Mapping[str, Any]) -> Found:
+def find_embedded_config(settings: Mapping[str, Any]) -> ConfigInfo:
     """Return the settings stored inside a training checkpoint as a config."""
-    return _cleaned(settings, EMBEDDED, is_config=_is_config(settings))
+    return _make_config_info(settings, EMBEDDED_CONFIG_SOURCE, is_config=_is_config(settings))
 
 
-def without_script_arguments(config: Found) -> Found:
+def without_script_arguments(config: ConfigInfo) -> ConfigInfo:
     """Demote stored settings to hints if they only name a `model_type`, as training scripts do."""
     settings = config.settings
     is_from_transformers = "transformers_version" in settings or "architectures" in settings
-    has_sizes = _whole(settings, HEADS) and settings.keys() & {"vocab_size", "hidden_size"}
-    if config.source != EMBEDDED or is_from_transformers or has_sizes:
+    has_sizes = _get_positive_int(settings, NUM_HEADS_KEYS) and settings.keys() & {
+        "vocab_size",
+        "hidden_size",
+    }
+    if config.source != EMBEDDED_CONFIG_SOURCE or is_from_transformers or has_sizes:
         return config
     hints = {key: value for key, value in settings.items() if key != "model_type"}
     return replace(config, settings=hints, is_config=False)
 
 
-def _beside(path: Path) -> Found | None:
-    """Return the settings beside a checkpoint; a file that is none of ours is left alone."""
+def _find_adjacent_config(path: Path) -> ConfigInfo | None:
+    """Return the config file next to a checkpoint, ignoring unrelated files of the same name."""
     folder = path if path.is_dir() else path.parent
-    for name in BESIDE:
+    for name in CONFIG_FILE_NAMES:
         if not (folder / name).exists():
             continue
         try:
-            settings = _read(folder / name)
+            settings = _read_json_object(folder / name)
         except UserError:
             if folder == path:
                 raise
             continue
-        if _is_config(settings) or known_of(settings, None).heads:
-            return _cleaned(settings, name, is_config=name == "config.json")
+        if _is_config(settings) or parse_architecture_hints(settings, None).heads:
+            return _make_config_info(settings, name, is_config=name == "config.json")
     return None
 
 
@@ -148,26 +152,28 @@ def _is_config(settings: Mapping[str, Any]) -> bool:
     return isinstance(settings.get("model_type"), str)
 
 
-def _read(path: Path) -> dict[str, Any]:
-    if regular_size(path) > MOST_CONFIG_BYTES:
-        raise UserError(f"{path} is larger than {amount(MOST_CONFIG_BYTES)}: no config of a model")
+def _read_json_object(path: Path) -> dict[str, Any]:
+    if get_regular_file_size(path) > MAX_CONFIG_BYTES:
+        raise UserError(
+            f"{path} is larger than {amount(MAX_CONFIG_BYTES)}, too large for a model config"
+        )
     try:
         content = json.loads(path.read_text(encoding="utf-8-sig"))
     except OSError as error:
-        raise cannot_read(path, error) from None
+        raise make_read_error(path, error) from None
     except (ValueError, RecursionError) as error:
-        raise UserError(f"{path} is not readable JSON: {one_line(error)}") from None
+        raise UserError(f"{path} is not valid JSON: {one_line(error)}") from None
     if not isinstance(content, dict):
-        raise UserError(f"{path} holds no settings: a JSON object is needed")
+        raise UserError(f"{path} is not a model config: expected a JSON object")
     return content
 
 
-def _cleaned(settings: Mapping[str, Any], source: str, *, is_config: bool) -> Found:
+def _make_config_info(settings: Mapping[str, Any], source: str, *, is_config: bool) -> ConfigInfo:
     notes = []
     if settings.get("auto_map"):
-        notes.append(f"{source} names code of its own (auto_map), which is not run")
-    return Found(
-        settings=without_unfollowed(settings),
+        notes.append(f"{source} refers to custom code (auto_map), which is not run")
+    return ConfigInfo(
+        settings=drop_ignored_keys(settings),
         source=source,
         is_config=is_config,
         was_quantised=bool(settings.get("quantization_config")),
@@ -175,18 +181,18 @@ def _cleaned(settings: Mapping[str, Any], source: str, *, is_config: bool) -> Fo
     )
 
 
-def without_unfollowed(value: Any, levels: int = 6) -> Any:
-    """Return settings without those that are never followed, at any depth."""
+def drop_ignored_keys(value: Any, levels: int = 6) -> Any:
+    """Recursively remove `IGNORED_CONFIG_KEYS` from config values."""
     if isinstance(value, dict) and levels:
         return {
-            key: without_unfollowed(each, levels - 1)
-            for key, each in value.items()
-            if key not in NEVER
+            key: drop_ignored_keys(item, levels - 1)
+            for key, item in value.items()
+            if key not in IGNORED_CONFIG_KEYS
         }
     return value
 
 
-KEYS = (
+HYPERPARAMETER_DICT_KEYS = (
     "model_args",
     "model_config",
     "config",
@@ -196,11 +202,11 @@ KEYS = (
     "args",
     "params",
 )
-"""Where training loops keep them, those of the model before those of the training."""
-MOST_DICTS = 200
-MOST_LEVELS = 4
+"""Keys under which training checkpoints store hyperparameters, model-specific keys first."""
+MAX_HYPERPARAMETER_DICTS = 200
+MAX_HYPERPARAMETER_DEPTH = 4
 
-HEADS = (
+NUM_HEADS_KEYS = (
     "num_attention_heads",
     "n_head",
     "n_heads",
@@ -209,10 +215,10 @@ HEADS = (
     "attention_heads",
     "heads",
 )
-NORM_EPS = ("rms_norm_eps", "layer_norm_eps", "layer_norm_epsilon", "norm_eps")
-ROTARY_BASE = ("rope_theta", "rotary_emb_base", "rope_base")
-ACTIVATION = ("hidden_act", "activation_function", "activation")
-POSITIONS = (
+NORM_EPS_KEYS = ("rms_norm_eps", "layer_norm_eps", "layer_norm_epsilon", "norm_eps")
+ROPE_BASE_KEYS = ("rope_theta", "rotary_emb_base", "rope_base")
+ACTIVATION_KEYS = ("hidden_act", "activation_function", "activation")
+MAX_POSITIONS_KEYS = (
     "max_position_embeddings",
     "block_size",
     "n_positions",
@@ -220,51 +226,51 @@ POSITIONS = (
     "context_length",
     "n_ctx",
 )
-LAYERS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
+NUM_LAYERS_KEYS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
 
 
-def find_settings(content: Mapping[Any, Any]) -> dict[str, Any]:
-    """Return the settings in a training dict, {} without any.
+def extract_hyperparameters(content: Mapping[Any, Any]) -> dict[str, Any]:
+    """Extract the hyperparameters from a training checkpoint; empty if it has none.
 
-    A dict that names its `model_type`, as transformers' configs do, is returned alone. Otherwise
-    all are merged, the first of a name being kept.
+    A dict with a `model_type`, such as a Transformers config, is returned by itself. Otherwise all
+    dicts are merged, and the first value of each key wins.
     """
-    found: list[Mapping[Any, Any]] = []
-    for key in KEYS:
+    mappings: list[Mapping[Any, Any]] = []
+    for key in HYPERPARAMETER_DICT_KEYS:
         if key in content:
-            _collect(content[key], found, MOST_LEVELS)
-    for each in found:
-        if isinstance(each.get("model_type"), str):
-            return {str(key): value for key, value in each.items()}
+            _collect_mappings(content[key], mappings, MAX_HYPERPARAMETER_DEPTH)
+    for mapping in mappings:
+        if isinstance(mapping.get("model_type"), str):
+            return {str(key): value for key, value in mapping.items()}
     merged: dict[str, Any] = {}
-    for each in found:
-        for key, value in each.items():
+    for mapping in mappings:
+        for key, value in mapping.items():
             if isinstance(key, str) and isinstance(value, str | int | float | bool | list):
                 merged.setdefault(key, value)
     return merged
 
 
-def _collect(value: Any, found: list[Mapping[Any, Any]], levels: int) -> None:
+def _collect_mappings(value: Any, mappings: list[Mapping[Any, Any]], levels: int) -> None:
     if isinstance(value, argparse.Namespace | SimpleNamespace):
         value = vars(value)
-    if not isinstance(value, Mapping) or not levels or len(found) >= MOST_DICTS:
+    if not isinstance(value, Mapping) or not levels or len(mappings) >= MAX_HYPERPARAMETER_DICTS:
         return
-    found.append(value)
-    for each in value.values():
-        _collect(each, found, levels - 1)
+    mappings.append(value)
+    for item in value.values():
+        _collect_mappings(item, mappings, levels - 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Known:
-    """What is known of an architecture beyond the shapes of its tensors.
+class ArchitectureHints:
+    """Hyperparameters that tensor shapes do not determine. Each is None if unknown.
 
     Args:
-        heads: Attention heads; None when not known.
-        norm_eps: Epsilon of the norms.
-        rotary_base: Base of rotary positions.
-        activation: Name of the activation.
-        positions: Longest sequence, in tokens.
-        layers: Layers, where they share their weights.
+        heads: Number of attention heads.
+        norm_eps: Epsilon of the normalization layers.
+        rotary_base: RoPE base frequency.
+        activation: Name of the activation function.
+        positions: Maximum sequence length in tokens.
+        layers: Number of layers, for models that share weights across layers.
     """
 
     heads: int | None = None
@@ -275,26 +281,25 @@ class Known:
     layers: int | None = None
 
 
-def known_of(settings: Mapping[str, Any], heads: int | None) -> Known:
-    """Return what settings say, by whatever name they say it.
+def parse_architecture_hints(settings: Mapping[str, Any], heads: int | None) -> ArchitectureHints:
+    """Read architecture hints from a config under any of their common names.
 
-    Args:
-        settings: Any dict.
-        heads: Attention heads that the user named, which come first.
+    If `heads` is given, it overrides the config's number of attention heads.
     """
-    return Known(
-        heads=heads or _whole(settings, HEADS),
-        norm_eps=_number(settings, NORM_EPS),
-        rotary_base=_number(settings, ROTARY_BASE),
+    return ArchitectureHints(
+        heads=heads or _get_positive_int(settings, NUM_HEADS_KEYS),
+        norm_eps=_get_positive_float(settings, NORM_EPS_KEYS),
+        rotary_base=_get_positive_float(settings, ROPE_BASE_KEYS),
         activation=next(
-            (settings[name] for name in ACTIVATION if isinstance(settings.get(name), str)), None
+            (settings[name] for name in ACTIVATION_KEYS if isinstance(settings.get(name), str)),
+            None,
         ),
-        positions=_whole(settings, POSITIONS),
-        layers=_whole(settings, LAYERS),
+        positions=_get_positive_int(settings, MAX_POSITIONS_KEYS),
+        layers=_get_positive_int(settings, NUM_LAYERS_KEYS),
     )
 
 
-def _whole(settings: Mapping[str, Any], names: tuple[str, ...]) -> int | None:
+def _get_positive_int(settings: Mapping[str, Any], names: tuple[str, ...]) -> int | None:
     for name in names:
         value = settings.get(name)
         if isinstance(value, int) and not isinstance(value, bool) and value > 0:
@@ -302,7 +307,7 @@ def _whole(settings: Mapping[str, Any], names: tuple[str, ...]) -> int | None:
     return None
 
 
-def _number(settings: Mapping[str, Any], names: tuple[str, ...]) -> float | None:
+def _get_positive_float(settings: Mapping[str, Any], names: tuple[str, ...]) -> float | None:
     for name in names:
         value = settings.get(name)
         if isinstance(value, int | float) and not isinstance(value, bool) and value > 0:

@@ -9,22 +9,27 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub_models import local_model
 from mlscale.quant.loading.architecture import find_architecture
-from mlscale.quant.loading.build import Built, build_model
-from mlscale.quant.loading.checkpoint import Checkpoint, Identification, Weights
-from mlscale.quant.loading.checks import Sorted, check_finite, sort_tensors, without_tied
-from mlscale.quant.loading.dequantize import dequantised, is_compressed
-from mlscale.quant.loading.folders import choose_weights, model_of_run
-from mlscale.quant.loading.kinds import Format, recognise_file
+from mlscale.quant.loading.build import BuildResult, build_model
+from mlscale.quant.loading.checkpoint import Checkpoint, Identification, RawWeights
+from mlscale.quant.loading.checks import (
+    PartitionedTensors,
+    check_finite,
+    partition_tensors,
+    without_tied,
+)
+from mlscale.quant.loading.dequantize import dequantised, is_compressed_tensors
+from mlscale.quant.loading.folders import resolve_run_model_dir, select_weights_file
+from mlscale.quant.loading.kinds import FileFormat, detect_file_format
 from mlscale.quant.loading.pickled import read_pickled
 from mlscale.quant.loading.shards import read_index, read_safetensors
-from mlscale.quant.loading.unwrap import unwrap, without_wrappers
+from mlscale.quant.loading.unwrap import extract_state_dict, strip_wrapper_names
 from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.quant.loading.configs import Found
+    from mlscale.quant.loading.configs import ConfigInfo
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +45,7 @@ class WeightsFile:
 
     path: Path
     file: Path
-    format: Format
+    format: FileFormat
     notes: tuple[str, ...]
 
     @property
@@ -50,7 +55,7 @@ class WeightsFile:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Contents:
+class CheckpointContents:
     """The validated tensors of a checkpoint.
 
     Args:
@@ -64,12 +69,12 @@ class Contents:
 
     path: Path
     kind: str
-    tensors: Sorted
+    tensors: PartitionedTensors
     settings: Mapping[str, Any]
     weights_note: str
     notes: tuple[str, ...]
 
-    def to_float32(self) -> Contents:
+    def to_float32(self) -> CheckpointContents:
         """Return the contents in float32, so that models built from them share their memory."""
         unique, tied = without_tied(self.tensors.weights)
         converted = {name: tensor.float() for name, tensor in unique.items()}
@@ -91,16 +96,16 @@ def locate_weights(path: Path) -> WeightsFile:
     Raises:
         UserError: There is no such file, or its format is not supported.
     """
-    path = model_of_run(path)
+    path = resolve_run_model_dir(path)
     if not path.is_dir():
-        return WeightsFile(path=path, file=path, format=recognise_file(path), notes=())
-    choice = choose_weights(path)
+        return WeightsFile(path=path, file=path, format=detect_file_format(path), notes=())
+    choice = select_weights_file(path)
     return WeightsFile(
-        path=path, file=choice.file, format=recognise_file(choice.file), notes=choice.notes
+        path=path, file=choice.file, format=detect_file_format(choice.file), notes=choice.notes
     )
 
 
-def read_weights(source: WeightsFile, *, trust: bool) -> Weights:
+def read_weights(source: WeightsFile, *, trust: bool) -> RawWeights:
     """Read the state dict of any format except GGUF, without wrapper prefixes.
 
     Raises:
@@ -108,29 +113,29 @@ def read_weights(source: WeightsFile, *, trust: bool) -> Weights:
     """
     notes = source.notes
     if source.format == "safetensors":
-        weights = Weights(kind="safetensors", state=read_safetensors(source.file), settings={})
+        weights = RawWeights(kind="safetensors", state=read_safetensors(source.file), settings={})
     elif source.format == "index":
         weights = read_index(source.file, trust=trust)
     else:
         content, pickle_notes = read_pickled(source.file, source.format, trust=trust)
-        weights, notes = unwrap(content, source.file), (*notes, *pickle_notes)
-    state, prefix_notes = without_wrappers(weights.state)
+        weights, notes = extract_state_dict(content, source.file), (*notes, *pickle_notes)
+    state, prefix_notes = strip_wrapper_names(weights.state)
     return replace(weights, state=state, notes=(*notes, *weights.notes, *prefix_notes))
 
 
-def validate_weights(source: WeightsFile, weights: Weights) -> Contents:
+def validate_weights(source: WeightsFile, weights: RawWeights) -> CheckpointContents:
     """Dequantize a state dict if necessary, and check that its weights can be measured.
 
     Raises:
         UserError: The weights are not dense, finite floating-point tensors.
     """
     state, weights_note = weights.state, ""
-    if is_compressed(state):
+    if is_compressed_tensors(state):
         state, weights_note = dequantised(state, source.file)
-    tensors = sort_tensors(state, source.file)
+    tensors = partition_tensors(state, source.file)
     check_finite(tensors.weights, source.file)
     is_hugging_face = source.path.is_dir() and (source.path / "config.json").is_file()
-    return Contents(
+    return CheckpointContents(
         path=source.path,
         kind="huggingface folder" if is_hugging_face else weights.kind,
         tensors=tensors,
@@ -141,7 +146,7 @@ def validate_weights(source: WeightsFile, weights: Weights) -> Contents:
 
 
 def build_checkpoint(
-    contents: Contents, config: Found, heads: int | None, *, skip_reason: str = ""
+    contents: CheckpointContents, config: ConfigInfo, heads: int | None, *, skip_reason: str = ""
 ) -> Checkpoint:
     """Build the model from a config, or from tensor names and shapes. No tokenizer is loaded.
 
@@ -157,7 +162,7 @@ def build_checkpoint(
     config = replace(config, was_quantised=config.was_quantised and not contents.weights_note)
     architecture = find_architecture(config, contents.tensors, heads)
     if skip_reason:
-        built, model_notes = Built(model=None, why_not=skip_reason), list[str]()
+        built, model_notes = BuildResult(model=None, why_not=skip_reason), list[str]()
     else:
         built = build_model(architecture, contents.path)
         model_notes = [*architecture.notes, *built.notes]
@@ -182,5 +187,5 @@ def build_checkpoint(
 def drop_tied(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:
     """Return the weights with each tied tensor listed once, and a note if any were tied."""
     unique, tied = without_tied(weights)
-    pairs = [f"{name} is {kept}" for name, kept in tied.items()]
-    return unique, [f"tied, and counted once: {listed(pairs)}"] if tied else []
+    pairs = [f"{name} = {kept}" for name, kept in tied.items()]
+    return unique, [f"tied weights, counted once: {listed(pairs)}"] if tied else []

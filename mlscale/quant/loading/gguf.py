@@ -1,4 +1,4 @@
-"""GGUF files, through transformers: quantized weights are turned back into float32."""
+"""Load GGUF files through Transformers, dequantizing their weights to float32."""
 
 from __future__ import annotations
 
@@ -14,32 +14,37 @@ from transformers import PreTrainedConfig, PreTrainedModel
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.loading.build import UnfitError, check_layers, check_numbers, expected_tensors
+from mlscale.quant.loading.build import (
+    ConfigMismatchError,
+    build_meta_state_dict,
+    check_layer_count,
+    check_parameter_count,
+)
 from mlscale.quant.loading.gguf_config import complete_config
-from mlscale.quant.loading.gguf_header import Header, read_header
+from mlscale.quant.loading.gguf_header import GgufHeader, read_header
 from mlscale.quant.loading.gguf_vocabulary import build_tokenizer, read_vocabulary
 from mlscale.quant.loading.words import listed, printable
 
 NEEDED = ("gguf", "accelerate")
-"""What transformers needs to read GGUF; the extra `gguf` installs both."""
+"""Packages that Transformers needs to read GGUF. The `gguf` extra installs both."""
 SUPPORTED_ARCHITECTURES = ("llama", "qwen2", "qwen3", "gpt2")
 """Architectures whose tokenizer is built here rather than by transformers."""
-PLAIN = ("F64", "F32", "F16", "BF16")
-"""Types of numbers that are not quantized."""
+UNQUANTIZED_GGML_TYPES = ("F64", "F32", "F16", "BF16")
+"""GGML tensor types that are not quantized."""
 APPROXIMATION_ATTRIBUTE = "approximated_gguf_tokenizer"
 """Set on a tokenizer that may differ from the file's; holds the name of the file's tokenizer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GgufModel:
-    """A model out of a GGUF file.
+    """A model and tokenizer loaded from a GGUF file.
 
     Args:
-        model: In float32 and evaluation mode.
-        tokenizer: The one in the file, None where transformers cannot read it.
-        weights_note: What was done to the weights, "" when nothing was.
-        notes: What is to be said besides.
-        restored_settings: Config settings in the file that transformers' loader ignores.
+        model: The model in float32 and evaluation mode.
+        tokenizer: The file's tokenizer; None if it is missing or unreadable.
+        weights_note: How the weights were dequantized; "" if they were not quantized.
+        notes: Other messages for the user.
+        restored_settings: Config values in the file that the Transformers loader ignores.
     """
 
     model: PreTrainedModel
@@ -50,89 +55,99 @@ class GgufModel:
 
 
 def read_gguf(path: Path) -> GgufModel:
-    """Return the model in a GGUF file.
+    """Load the model and tokenizer from a GGUF file.
 
     Raises:
-        UserError: The extra is missing, the file is damaged, or transformers cannot read it.
+        UserError: The `gguf` extra is missing, or the file is corrupt or unsupported.
     """
     header = read_header(path)
     absent = [name for name in NEEDED if find_spec(name) is None]
     if absent:
         raise UserError(
-            f"{path} is a GGUF file, and reading those needs {listed(absent)}",
+            f"reading the GGUF file {path} requires {listed(absent)}",
             "pip install 'mlscale[gguf]'",
         )
-    bars = contextlib.redirect_stderr(io.StringIO())  # one that no setting of transformers hides
-    with tempfile.TemporaryDirectory() as folder, quiet_transformers(), bars:
-        alone = Path(folder) / "model.gguf"
-        alone.symlink_to(path.resolve())  # so that nothing beside the file is read
-        model, restored_settings = _read_model(path, alone, header)
-        tokenizer, notes = _read_tokenizer(alone, header)
+    # Transformers prints a progress bar here that none of its settings disables.
+    no_progress_bar = contextlib.redirect_stderr(io.StringIO())
+    with tempfile.TemporaryDirectory() as folder, quiet_transformers(), no_progress_bar:
+        isolated_path = Path(folder) / "model.gguf"
+        isolated_path.symlink_to(path.resolve())  # keeps neighboring files from being read
+        model, restored_settings = _read_model(path, isolated_path, header)
+        tokenizer, notes = _read_tokenizer(isolated_path, header)
     return GgufModel(
         model=model,
         tokenizer=tokenizer,
-        weights_note=weights_note(header),
+        weights_note=describe_gguf_dequantization(header),
         notes=(f"architecture from the file: {header.architecture}", *notes),
         restored_settings=tuple(restored_settings),
     )
 
 
-def weights_note(header: Header) -> str:
-    """Return what dequantizing the weights means for what is measured, "" for plain numbers."""
+def describe_gguf_dequantization(header: GgufHeader) -> str:
+    """Describe the file's main quantization type for the user; "" if it is not quantized."""
     from gguf import GGMLQuantizationType
 
     names = {kind: GGMLQuantizationType(kind).name for kind in header.numbers}
-    quantised = {kind: count for kind, count in header.numbers.items() if names[kind] not in PLAIN}
-    if not quantised:
+    quantized = {
+        kind: count
+        for kind, count in header.numbers.items()
+        if names[kind] not in UNQUANTIZED_GGML_TYPES
+    }
+    if not quantized:
         return ""
-    most = max(quantised, key=lambda kind: quantised[kind])
-    bits = next((f"{char}-bit " for char in names[most] if char.isdigit()), "")
-    share = 100 * quantised[most] / sum(header.numbers.values())
+    main_type = max(quantized, key=lambda kind: quantized[kind])
+    bits = next((f"{char}-bit " for char in names[main_type] if char.isdigit()), "")
+    percentage = 100 * quantized[main_type] / sum(header.numbers.values())
     return (
-        f"dequantised from {bits}{names[most]} of a GGUF file ({share:.0f} % of its numbers): "
-        "rounding these weights again costs less than rounding the original ones"
+        f"dequantized from {bits}{names[main_type]} in a GGUF file ({percentage:.0f}% of all "
+        "parameters): requantizing these weights causes less error than quantizing the originals"
     )
 
 
-def _read_model(path: Path, alone: Path, header: Header) -> tuple[PreTrainedModel, list[str]]:
+def _read_model(
+    path: Path, isolated_path: Path, header: GgufHeader
+) -> tuple[PreTrainedModel, list[str]]:
     import torch
     import transformers
 
-    here: dict[str, Any] = {
-        "gguf_file": alone.name,
+    local_options: dict[str, Any] = {
+        "gguf_file": isolated_path.name,
         "local_files_only": True,
         "trust_remote_code": False,
     }
     extra: dict[str, Any] = {}
-    if hasattr(transformers, "GgufConfig"):  # newer ones keep the blocks and fetch kernels if let
+    if hasattr(transformers, "GgufConfig"):  # newer versions would download kernels
         extra["quantization_config"] = transformers.GgufConfig(dequantize=True)
     loader: Any = transformers.AutoModelForCausalLM
     try:
-        config = transformers.AutoConfig.from_pretrained(alone.parent, **here)
+        config = transformers.AutoConfig.from_pretrained(isolated_path.parent, **local_options)
         restored_settings = complete_config(config, header)
         _check_sizes(config, header)
         model, report = loader.from_pretrained(
-            alone.parent,
+            isolated_path.parent,
             config=config,
             dtype=torch.float32,
             output_loading_info=True,
-            **here,
+            **local_options,
             **extra,
         )
-    except Exception as error:  # noqa: BLE001 - a damaged file raises any kind
-        reason = str(error) if isinstance(error, UnfitError) else one_line(error)
+    except Exception as error:  # noqa: BLE001 - a corrupt file can raise any exception
+        reason = str(error) if isinstance(error, ConfigMismatchError) else one_line(error)
         raise UserError(
-            f"{path} ({header.architecture}) cannot be read: {printable(reason, 200)}",
-            "give the original weights, as safetensors",
+            f"cannot read {path} ({header.architecture}): {printable(reason, 200)}",
+            "pass the original weights in safetensors format",
         ) from None
     if missing := sorted(report["missing_keys"]) or sorted(report["mismatched_keys"]):
         names = listed(str(name) for name in missing)
-        raise UserError(f"{path} lacks tensors of its architecture: {names}", "download it again")
+        raise UserError(
+            f"{path} is missing tensors that its architecture requires: {names}",
+            "download it again",
+        )
     _add_stop_tokens(model, header)
     return model.eval(), restored_settings
 
 
-def _add_stop_tokens(model: Any, header: Header) -> None:
+def _add_stop_tokens(model: Any, header: GgufHeader) -> None:
     """Make generation stop at the file's end-of-turn and end-of-message tokens as well as EOS."""
     keys = [f"tokenizer.ggml.{role}_token_id" for role in ("eos", "eot", "eom")]
     stop_ids = list(dict.fromkeys(header.metadata[key] for key in keys if key in header.metadata))
@@ -140,23 +155,25 @@ def _add_stop_tokens(model: Any, header: Header) -> None:
         model.generation_config.eos_token_id = stop_ids
 
 
-def _check_sizes(config: PreTrainedConfig, header: Header) -> None:
-    """Refuse a model that the file cannot hold: transformers would fill it up.
+def _check_sizes(config: PreTrainedConfig, header: GgufHeader) -> None:
+    """Reject a config larger than the file, whose missing weights would be initialized randomly.
 
     Raises:
-        UnfitError: It cannot.
+        UnfitError: The config has more layers or parameters than the file.
     """
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
     declared = header.metadata.get(f"{header.architecture}.block_count")
     if not isinstance(declared, int) or declared > header.layers:
-        raise UnfitError(f"it says that it has {declared} layers, and holds {header.layers}")
-    check_layers(config)
+        raise ConfigMismatchError(
+            f"the GGUF file declares {declared} layers but contains {header.layers}"
+        )
+    check_layer_count(config)
     cls: Any = MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
-    check_numbers(expected_tensors(cls, config), sum(header.numbers.values()))
+    check_parameter_count(build_meta_state_dict(cls, config), sum(header.numbers.values()))
 
 
-def _read_tokenizer(alone: Path, header: Header) -> tuple[Any | None, tuple[str, ...]]:
+def _read_tokenizer(isolated_path: Path, header: GgufHeader) -> tuple[Any | None, tuple[str, ...]]:
     from transformers import AutoTokenizer
 
     if "tokenizer.ggml.tokens" not in header.arrays:
@@ -168,10 +185,13 @@ def _read_tokenizer(alone: Path, header: Header) -> tuple[Any | None, tuple[str,
         if vocabulary is not None and header.architecture in SUPPORTED_ARCHITECTURES:
             return build_tokenizer(vocabulary), ()
         tokenizer = AutoTokenizer.from_pretrained(
-            alone.parent, gguf_file=alone.name, local_files_only=True, trust_remote_code=False
+            isolated_path.parent,
+            gguf_file=isolated_path.name,
+            local_files_only=True,
+            trust_remote_code=False,
         )
-    except Exception as error:  # noqa: BLE001 - there may be none, or of any kind
-        return None, (f"the tokenizer in the file is not read: {printable(one_line(error), 200)}",)
+    except Exception as error:  # noqa: BLE001 - a malformed tokenizer can raise any exception
+        return None, (f"cannot read the GGUF file's tokenizer: {printable(one_line(error), 200)}",)
     if header.architecture not in SUPPORTED_ARCHITECTURES:
         return tokenizer, ()
     name = printable(str(header.metadata.get("tokenizer.ggml.pre", "default")))

@@ -11,7 +11,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from mlscale.quant.loading.gguf_header import Header
+    from mlscale.quant.loading.gguf_header import GgufHeader
 
 LLAMA3_ROPE = {
     "rope_type": "llama3",
@@ -22,7 +22,7 @@ LLAMA3_ROPE = {
 """The RoPE parameters that Llama 3.1, 3.2 and 3.3 share. They differ in `factor`."""
 
 
-def complete_config(config: Any, header: Header) -> list[str]:
+def complete_config(config: Any, header: GgufHeader) -> list[str]:
     """Update a config that transformers built from a GGUF file, in place.
 
     Returns:
@@ -52,11 +52,11 @@ def compute_yarn_attention_factor(factor: float) -> float:
     return 1 + 0.1 * math.log(factor)
 
 
-def _get(header: Header, key: str, default: Any = None) -> Any:
+def _get(header: GgufHeader, key: str, default: Any = None) -> Any:
     return header.metadata.get(f"{header.architecture}.{key}", default)
 
 
-def _read_decoder_settings(config: Any, header: Header) -> dict[str, Any]:
+def _read_decoder_settings(config: Any, header: GgufHeader) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     if header.architecture == "qwen3":
         default = config.hidden_size // config.num_attention_heads
@@ -70,7 +70,7 @@ def _read_decoder_settings(config: Any, header: Header) -> dict[str, Any]:
     return settings
 
 
-def _read_rope_scaling(config: Any, header: Header) -> dict[str, Any]:
+def _read_rope_scaling(config: Any, header: GgufHeader) -> dict[str, Any]:
     """Return the file's RoPE scaling as `rope_parameters` entries; empty if there is none."""
     rope_type = _get(header, "rope.scaling.type", "linear")
     factor = _get(header, "rope.scaling.factor") or _get(header, "rope.scale_linear") or 1.0

@@ -10,28 +10,28 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.kinds import cannot_read
+from mlscale.quant.loading.kinds import make_read_error
 from mlscale.quant.loading.words import printable
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-VERSIONS = (2, 3)
-FORMATS = {
+SUPPORTED_GGUF_VERSIONS = (2, 3)
+SCALAR_STRUCT_FORMATS = {
     0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d",
 }  # fmt: skip
 """`struct` format of each scalar value type."""
-STRING, ARRAY = 8, 9
-F32 = 0
-LAYER = re.compile(r"blk\.(\d{1,9})\.")
-MAX_DIMS = 8
+STRING_VALUE_TYPE, ARRAY_VALUE_TYPE = 8, 9
+F32_TENSOR_TYPE = 0
+BLOCK_NAME_PATTERN = re.compile(r"blk\.(\d{1,9})\.")
+MAX_TENSOR_DIMS = 8
 DEFAULT_ALIGNMENT = 32
 ROPE_FACTORS = "rope_freqs.weight"
 """The tensor by which llama.cpp divides the RoPE frequencies."""
 
 
 @dataclass(frozen=True, slots=True)
-class Header:
+class GgufHeader:
     """The header of a GGUF file.
 
     Args:
@@ -53,7 +53,7 @@ class Header:
     rope_factors: tuple[float, ...] = ()
 
 
-def read_header(path: Path) -> Header:
+def read_header(path: Path) -> GgufHeader:
     """Read the header of a GGUF file.
 
     Raises:
@@ -63,7 +63,7 @@ def read_header(path: Path) -> Header:
         with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as raw:
             return _Reader(raw, path).read_header()
     except OSError as error:
-        raise cannot_read(path, error) from None
+        raise make_read_error(path, error) from None
     except (struct.error, ValueError, OverflowError, IndexError, RecursionError):
         raise UserError(
             f"{path} is a truncated or corrupt GGUF file: its header cannot be read",
@@ -82,12 +82,12 @@ class _Reader:
     def __init__(self, raw: mmap.mmap, path: Path) -> None:
         self.raw, self.path, self.position = raw, path, 4
 
-    def read_header(self) -> Header:
+    def read_header(self) -> GgufHeader:
         version = self.read_scalar("I")
-        if version not in VERSIONS:
+        if version not in SUPPORTED_GGUF_VERSIONS:
             raise UserError(
-                f"{self.path} is GGUF of version {version}; versions 2 and 3 are supported",
-                "convert it with a newer llama.cpp, or give the original weights",
+                f"{self.path} has GGUF version {version}; versions 2 and 3 are supported",
+                "convert it with a newer llama.cpp, or pass the original weights",
             )
         num_tensors, num_values = self.read_scalar("Q"), self.read_scalar("Q")
         metadata: dict[str, Any] = {}
@@ -99,7 +99,9 @@ class _Reader:
         tensors = [self.read_tensor_info() for _ in range(num_tensors)]
         architecture = metadata.get("general.architecture")
         if not isinstance(architecture, str) or not tensors:
-            raise UserError(f"{self.path} is a GGUF file without a model: a vocabulary or metadata")
+            raise UserError(
+                f"{self.path} is a GGUF file without a model: it has only a vocabulary or metadata"
+            )
         numbers: dict[int, int] = {}
         rope_factors: tuple[float, ...] = ()
         for info in tensors:
@@ -107,15 +109,17 @@ class _Reader:
             if info.name == ROPE_FACTORS:
                 alignment = metadata.get("general.alignment", DEFAULT_ALIGNMENT)
                 rope_factors = self.read_float_tensor(info, alignment)
-        layers = {int(match[1]) for info in tensors if (match := LAYER.match(info.name))}
+        layers = {
+            int(match[1]) for info in tensors if (match := BLOCK_NAME_PATTERN.match(info.name))
+        }
         shapes = {info.name: info.shape for info in tensors}
-        return Header(
+        return GgufHeader(
             printable(architecture), numbers, metadata, len(layers), arrays, shapes, rope_factors
         )
 
     def read_bytes(self, num_bytes: int) -> bytes:
         if num_bytes > len(self.raw) - self.position:
-            raise ValueError("read past the end of the file")
+            raise ValueError("attempted to read past the end of the GGUF file")
         self.position += num_bytes
         return self.raw[self.position - num_bytes : self.position]
 
@@ -131,33 +135,35 @@ class _Reader:
         return self.read_bytes(length).decode("utf-8", "replace")
 
     def read_value(self, value_type: int) -> Any:
-        if value_type == STRING:
+        if value_type == STRING_VALUE_TYPE:
             return self.read_string()
-        if value_type in FORMATS:
-            return self.read_scalar(FORMATS[value_type])
-        if value_type != ARRAY:
-            raise ValueError("unknown value type")
+        if value_type in SCALAR_STRUCT_FORMATS:
+            return self.read_scalar(SCALAR_STRUCT_FORMATS[value_type])
+        if value_type != ARRAY_VALUE_TYPE:
+            raise ValueError(f"unknown GGUF value type {value_type}")
         item_type, count = self.read_scalar("I"), self.read_scalar("Q")
-        if item_type in FORMATS:
-            return list(self.read_scalars(FORMATS[item_type], count))
+        if item_type in SCALAR_STRUCT_FORMATS:
+            return list(self.read_scalars(SCALAR_STRUCT_FORMATS[item_type], count))
         # Each item consumes at least 8 bytes, so the file's size bounds a corrupt count.
         return [self.read_value(item_type) for _ in range(count)]
 
     def read_tensor_info(self) -> _TensorInfo:
         name = self.read_string()
         num_dims = self.read_scalar("I")
-        if num_dims > MAX_DIMS:
-            raise ValueError("too many dimensions")
+        if num_dims > MAX_TENSOR_DIMS:
+            raise ValueError(
+                f"a GGUF tensor has {num_dims} dimensions, more than {MAX_TENSOR_DIMS}"
+            )
         shape = self.read_scalars("Q", num_dims)[::-1]
         tensor_type, offset = self.read_scalar("I"), self.read_scalar("Q")
         # No tensor type takes less than one bit per element.
         if offset > len(self.raw) or math.prod(shape) > 32 * len(self.raw):
-            raise ValueError("tensor extends past the end of the file")
+            raise ValueError("a GGUF tensor extends past the end of the file")
         return _TensorInfo(name, shape, tensor_type, offset)
 
     def read_float_tensor(self, info: _TensorInfo, alignment: Any) -> tuple[float, ...]:
         """Read a float32 tensor. The position must be at the end of the header."""
-        if info.tensor_type != F32 or not isinstance(alignment, int) or alignment < 1:
-            raise ValueError("invalid tensor type or alignment")
+        if info.tensor_type != F32_TENSOR_TYPE or not isinstance(alignment, int) or alignment < 1:
+            raise ValueError("expected a float32 GGUF tensor and a positive alignment")
         start = self.position + -self.position % alignment + info.offset
         return struct.unpack_from(f"<{math.prod(info.shape)}f", self.raw, start)

@@ -25,7 +25,7 @@ from tokenizers import (
 )
 
 if TYPE_CHECKING:
-    from mlscale.quant.loading.gguf_header import Header
+    from mlscale.quant.loading.gguf_header import GgufHeader
 
 BYTE_LEVEL, SENTENCEPIECE = "gpt2", "llama"
 """Values of `tokenizer.ggml.model`."""
@@ -129,7 +129,7 @@ class Vocabulary:
     chat_templates: dict[str, str]
 
 
-def read_vocabulary(header: Header) -> Vocabulary | None:
+def read_vocabulary(header: GgufHeader) -> Vocabulary | None:
     """Read a file's vocabulary. Return None if it has none that `build_backend` supports."""
     values = {
         key.removeprefix("tokenizer.ggml."): value

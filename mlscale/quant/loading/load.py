@@ -1,4 +1,4 @@
-"""From a path to a checkpoint. Code that a file refers to is run only with `trust`."""
+"""Entry points for loading a checkpoint. Pickled code is executed only with `trust`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from mlscale.quant.loading.contents import (
     validate_weights,
 )
 from mlscale.quant.loading.gguf import read_gguf
-from mlscale.quant.loading.identify.resolve import Overrides, identify
+from mlscale.quant.loading.identify.resolve import ModelOverrides, identify_model
 from mlscale.quant.loading.tokenizers import read_tokenizer
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from mlscale.quant.probe.config import ProbeConfig
     from mlscale.quant.quantize.config import QuantizeConfig
 
-WEIGHTS_ONLY = "--weights-only was given"
+WEIGHTS_ONLY_REASON = "--weights-only was given"
 
 
 def read_checkpoint(
@@ -54,7 +54,7 @@ def read_checkpoint(
         UserError: The checkpoint cannot be read, or a flag contradicts it.
     """
     source = locate_checkpoint(config.ckpt, run)
-    overrides = Overrides(
+    overrides = ModelOverrides(
         model_config=config.model_config,
         heads=config.heads,
         like=config.like,
@@ -68,10 +68,14 @@ def read_checkpoint(
             checkpoint = load_with_adapter(source, weights, adapter, overrides, run)
         elif weights_only:
             contents = validate_weights(source, weights)
-            found = find_config(source.path, contents.settings, config.model_config, config.heads)
-            checkpoint = build_checkpoint(contents, found, config.heads, skip_reason=WEIGHTS_ONLY)
+            config_info = find_config(
+                source.path, contents.settings, config.model_config, config.heads
+            )
+            checkpoint = build_checkpoint(
+                contents, config_info, config.heads, skip_reason=WEIGHTS_ONLY_REASON
+            )
         else:
-            checkpoint = identify(validate_weights(source, weights), overrides, run.note)
+            checkpoint = identify_model(validate_weights(source, weights), overrides, run.note)
     for note in checkpoint.notes:
         run.note(note)
     if checkpoint.weights_note:
@@ -79,10 +83,10 @@ def read_checkpoint(
     if checkpoint.identification.heads_method == "assumed":
         run.note(
             f"WARNING: the weights do not reveal the number of attention heads, so "
-            f"{checkpoint.identification.num_heads} is assumed; pass --heads N or --like"
+            f"{checkpoint.identification.num_heads} is assumed; pass --num-heads N or --base-model"
         )
     if weights_only:
-        return replace(checkpoint, model=None, why_no_model=WEIGHTS_ONLY)
+        return replace(checkpoint, model=None, why_no_model=WEIGHTS_ONLY_REASON)
     return checkpoint
 
 
@@ -101,24 +105,26 @@ def load_checkpoint(
         UserError: The checkpoint cannot be read, or the arguments contradict it.
     """
     if heads is not None and heads < 1:
-        raise UserError(f"--heads is {heads}", "give the number of attention heads, 1 or more")
+        raise UserError(
+            f"--num-heads must be at least 1, got {heads}", "pass the number of attention heads"
+        )
     source = locate_weights(path)
     if source.format == "gguf":
-        return _load_gguf(source, Overrides(model_config=config, heads=heads))
+        return _load_gguf(source, ModelOverrides(model_config=config, heads=heads))
     contents = validate_weights(source, read_weights(source, trust=trust))
-    found = find_config(source.path, contents.settings, config, heads)
-    checkpoint = build_checkpoint(contents, found, heads)
+    config_info = find_config(source.path, contents.settings, config, heads)
+    checkpoint = build_checkpoint(contents, config_info, heads)
     tokenizer, notes = read_tokenizer(checkpoint.folder, vocabulary_size(checkpoint))
     checkpoint = replace(checkpoint, tokenizer=tokenizer)
     notes += get_tokenizer_notes(tokenizer)
     return checkpoint.with_notes(*notes) if takes_text(checkpoint.model) else checkpoint
 
 
-def _load_gguf(source: WeightsFile, overrides: Overrides) -> Checkpoint:
-    if overrides != Overrides():
+def _load_gguf(source: WeightsFile, overrides: ModelOverrides) -> Checkpoint:
+    if overrides != ModelOverrides():
         raise UserError(
             f"{source.file} is a GGUF file, which contains its own config and tokenizer",
-            "omit --model-config, --heads, --like and --tokenizer",
+            "omit --model-config, --num-heads, --base-model and --tokenizer",
         )
     gguf = read_gguf(source.file)
     state = {name: tensor.detach() for name, tensor in gguf.model.state_dict().items()}

@@ -1,8 +1,8 @@
-"""What torch.save wrote, read without running anything that it names.
+"""Read `torch.save` files without executing pickled code.
 
-A pickle is a program. torch's reader for weights knows tensors, numbers, text and containers and
-rejects every other name; those names are found by disassembling the pickle, not by running it.
-Objects that are plain data are replaced by inert placeholders. Only `trust` runs the pickle.
+PyTorch's weights-only unpickler accepts tensors, numbers, strings and containers, and rejects all
+other globals. This module lists those globals by disassembling the pickle, and replaces plain data
+objects with inert placeholders. Only `trust` executes the pickle without restrictions.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import torch
 from torch.serialization import get_unsafe_globals_in_checkpoint
 
 from mlscale.core.errors import UserError, one_line
-from mlscale.quant.loading.kinds import is_compressed, read_directory
+from mlscale.quant.loading.kinds import has_compressed_records, read_zip_directory
 from mlscale.quant.loading.placeholders import Placeholder, make_placeholders
 from mlscale.quant.loading.words import listed, printable
 
@@ -28,81 +28,91 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from mlscale.quant.loading.kinds import Format
+    from mlscale.quant.loading.kinds import FileFormat
 
 
-REFUSED = re.compile(r"WeightsUnpickler error: (.*)")
+UNPICKLER_ERROR_PATTERN = re.compile(r"WeightsUnpickler error: (.*)")
 MAX_PLACEHOLDERS = 200
+TRUST_HINT = "save a state dict with torch.save, or pass --trust to execute the file's code"
 
 
-def read_pickled(path: Path, form: Format, *, trust: bool) -> tuple[Any, tuple[str, ...]]:
-    """Return what a file holds, and notes on how it was read.
+def read_pickled(
+    path: Path, file_format: FileFormat, *, trust: bool
+) -> tuple[Any, tuple[str, ...]]:
+    """Read a pickled checkpoint and return its content with notes on how it was read.
 
-    Tensors of a zip file are mapped: they take memory when they are used.
+    Tensors in a zip file are memory-mapped and loaded on first use.
 
     Args:
-        path: A file written by torch.save, or a plain pickle.
-        form: "torch zip", "torch legacy" or "pickle".
-        trust: Whether to run the code that the file names.
+        path: A file written by `torch.save`, or a plain pickle.
+        file_format: "torch zip", "torch legacy" or "pickle".
+        trust: Whether to execute the code that the file refers to.
 
     Raises:
-        UserError: It is damaged, or names objects that are refused, which the error lists.
+        UserError: The file is corrupt or refers to unsafe globals, which the message lists.
     """
-    if form == "pickle":
-        return _plain_pickle(path, trust=trust)
-    names, is_whole = unsafe_names(path, form)
+    if file_format == "pickle":
+        return _read_plain_pickle(path, trust=trust)
+    names, is_complete = find_unsafe_globals(path, file_format)
     if trust:
-        return _load(path, form, trust=True), _trusted(path, names, is_whole)
-    if not names or not is_whole:
-        return _load(path, form, trust=False), ()
-    return _load_with_placeholders(path, form, names)
+        return _load(path, file_format, trust=True), _describe_trusted_load(
+            path, names, is_complete
+        )
+    if not names or not is_complete:
+        return _load(path, file_format, trust=False), ()
+    return _load_with_placeholders(path, file_format, names)
 
 
 def _load_with_placeholders(
-    path: Path, form: Format, names: list[str]
+    path: Path, file_format: FileFormat, names: list[str]
 ) -> tuple[Any, tuple[str, ...]]:
     """Load a file whose other objects are plain data, without importing their classes."""
     if len(names) > MAX_PLACEHOLDERS:
-        raise _refused(path, names)
+        raise _make_unsafe_pickle_error(path, names)
     try:
         with torch.serialization.safe_globals(make_placeholders(names)):
-            content = _load(path, form, trust=False)
+            content = _load(path, file_format, trust=False)
     except UserError:
-        raise _refused(path, names) from None
+        raise _make_unsafe_pickle_error(path, names) from None
     if isinstance(content, Placeholder):
-        raise _refused(path, names)
+        raise _make_unsafe_pickle_error(path, names)
     return content, (f"read as plain data, without running their code: {listed(names)}",)
 
 
-def _plain_pickle(path: Path, *, trust: bool) -> tuple[Any, tuple[str, ...]]:
-    names, is_whole = unsafe_names(path, "pickle")
+def _read_plain_pickle(path: Path, *, trust: bool) -> tuple[Any, tuple[str, ...]]:
+    names, is_complete = find_unsafe_globals(path, "pickle")
     if trust:
-        return _run_pickle(path), _trusted(path, names, is_whole)
+        return _run_pickle(path), _describe_trusted_load(path, names, is_complete)
     if names:
-        raise _refused(path, names)
+        raise _make_unsafe_pickle_error(path, names)
     raise UserError(
-        f"{path} is a plain pickle, not a file of torch.save",
-        "save it with torch.save, or give --trust to run the code that it names",
+        f"{path} is a plain pickle, not a torch.save file",
+        TRUST_HINT,
     )
 
 
-def _load(path: Path, form: Format, *, trust: bool) -> Any:
-    mapped = form == "torch zip" and not is_compressed(read_directory(path))
+def _load(path: Path, file_format: FileFormat, *, trust: bool) -> Any:
+    use_mmap = file_format == "torch zip" and not has_compressed_records(read_zip_directory(path))
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about old formats, to those who write them
-            return torch.load(path, map_location="cpu", weights_only=not trust, mmap=mapped)
+            warnings.simplefilter("ignore")  # deprecation warnings about old formats
+            return torch.load(path, map_location="cpu", weights_only=not trust, mmap=use_mmap)
     except pickle.UnpicklingError as error:
-        names, _ = unsafe_names(path, form)
-        raise (_refused(path, names) if names and not trust else _cannot(path, error)) from None
+        names, _ = find_unsafe_globals(path, file_format)
+        raise (
+            _make_unsafe_pickle_error(path, names)
+            if names and not trust
+            else _make_unpickling_error(path, error)
+        ) from None
     except (AttributeError, ModuleNotFoundError) as error:
         raise UserError(
-            f"{path} holds an object whose code is not here: {printable(one_line(error), 200)}",
-            "save model.state_dict() where the model is defined, and give that",
+            f"{path} contains an object whose class cannot be imported: "
+            f"{printable(one_line(error), 200)}",
+            "save model.state_dict() in the environment that defines the model, and pass that file",
         ) from None
-    except Exception as error:  # noqa: BLE001 - a damaged file raises any kind
+    except Exception as error:  # noqa: BLE001 - a corrupt file can raise any exception
         raise UserError(
-            f"{path} is cut short or damaged: {printable(one_line(error), 200)}",
+            f"{path} is truncated or corrupt: {printable(one_line(error), 200)}",
             "download or save it again",
         ) from None
 
@@ -110,117 +120,113 @@ def _load(path: Path, form: Format, *, trust: bool) -> Any:
 def _run_pickle(path: Path) -> Any:
     try:
         with path.open("rb") as file:
-            return pickle.load(file)  # noqa: S301 - the user gave --trust
+            return pickle.load(file)  # noqa: S301 - the user passed --trust
     except Exception as error:  # noqa: BLE001 - a pickle runs any code
         raise UserError(f"{path} cannot be unpickled: {printable(one_line(error), 200)}") from None
 
 
-def _refused(path: Path, names: list[str]) -> UserError:
-    hint = "save a state dict with torch.save, or give --trust to run the code that it names"
+def _make_unsafe_pickle_error(path: Path, names: list[str]) -> UserError:
+    hint = TRUST_HINT
     if "args" in path.name or any("TrainingArguments" in name for name in names):
-        hint = f"it holds settings of a training run; give the file with the weights. Or: {hint}"
+        hint = (
+            "this file looks like training arguments; pass the weights file instead. Otherwise, "
+            f"{hint}"
+        )
+    return UserError(f"loading {path} would run code: it refers to {listed(names)}", hint)
+
+
+def _make_unpickling_error(path: Path, error: pickle.UnpicklingError) -> UserError:
+    match = UNPICKLER_ERROR_PATTERN.search(str(error))
+    reason = match[1] if match else one_line(error)
     return UserError(
-        f"{path} is not read, as reading it would run code: it names {listed(names)}", hint
+        f"{path} is corrupt or is not a torch.save weights file: {printable(reason, 200)}",
+        TRUST_HINT,
     )
 
 
-def _cannot(path: Path, error: pickle.UnpicklingError) -> UserError:
-    found = REFUSED.search(str(error))
-    reason = found[1] if found else one_line(error)
-    return UserError(
-        f"{path} is not what torch.save writes of weights, or damaged: {printable(reason, 200)}",
-        "save a state dict with torch.save, or give --trust to run the code that it names",
-    )
-
-
-def _trusted(path: Path, names: list[str], is_whole: bool) -> tuple[str, ...]:
+def _describe_trusted_load(path: Path, names: list[str], is_complete: bool) -> tuple[str, ...]:
     if names:
-        return (f"--trust: reading {path.name} ran the code that it names: {listed(names)}",)
-    if not is_whole:
-        return (f"--trust: reading {path.name} ran what code it names, which could not be listed",)
+        return (f"--trust: loading {path.name} executed code from {listed(names)}",)
+    if not is_complete:
+        return (f"--trust: loading {path.name} may have executed code that could not be listed",)
     return ()
 
 
-LEGACY_PICKLES = 5
-"""Magic number, protocol, system, object, keys of storages: then come the storages' bytes."""
-STRINGS = {"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8", "UNICODE"}
-GETS = {"BINGET", "LONG_BINGET", "GET"}
-PUTS = {"BINPUT", "LONG_BINPUT", "PUT"}
+NUM_LEGACY_PICKLES = 5
+"""Pickles before the data in a legacy file: magic, protocol, system info, object, storage keys."""
+STRING_OPCODES = {"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8", "UNICODE"}
+MEMO_GET_OPCODES = {"BINGET", "LONG_BINGET", "GET"}
+MEMO_PUT_OPCODES = {"BINPUT", "LONG_BINPUT", "PUT"}
 
 
-def unsafe_names(path: Path, form: Format) -> tuple[list[str], bool]:
-    """Return the names that are refused, sorted, and whether the pickle could be taken apart.
-
-    Args:
-        path: The file.
-        form: "torch zip", "torch legacy" or "pickle".
-    """
+def find_unsafe_globals(path: Path, file_format: FileFormat) -> tuple[list[str], bool]:
+    """Return a file's sorted unsafe globals, and whether the whole pickle could be disassembled."""
     names: set[str] = set()
-    is_whole = True
+    is_complete = True
     try:
-        for pickles, file in _streams(path, form):
-            for _ in range(pickles):
-                names.update(pickle_names(file))
-    except Exception:  # noqa: BLE001 - a damaged pickle raises any kind; reading it says how
-        is_whole = False
-    return sorted(_refused_by_torch(names)), is_whole
+        for num_pickles, file in _iter_pickle_streams(path, file_format):
+            for _ in range(num_pickles):
+                names.update(iter_pickle_globals(file))
+    except Exception:  # noqa: BLE001 - corrupt; loading it reports the cause
+        is_complete = False
+    return sorted(_filter_unsafe(names)), is_complete
 
 
-def pickle_names(file: BinaryIO) -> Iterator[str]:
-    """Yield "module.name" of everything that the pickle at a file's position would import.
+def iter_pickle_globals(file: BinaryIO) -> Iterator[str]:
+    """Yield "module.name" for each global that the pickle at the file position would import.
 
     Raises:
-        ValueError: It is no pickle, or cut short, or makes a name up as it runs.
+        ValueError: The pickle is invalid or truncated, or computes a global's name at run time.
     """
-    texts: deque[Any] = deque(maxlen=2)  # what was pushed last
+    stack_top: deque[Any] = deque(maxlen=2)  # the two most recently pushed values
     memo: dict[int, Any] = {}
     argument: Any
     for opcode, argument, _ in pickletools.genops(file):
-        if opcode.name in STRINGS:
-            texts.append(argument)
-        elif opcode.name in GETS:
-            texts.append(memo.get(int(argument)))
-        elif opcode.name in PUTS or opcode.name == "MEMOIZE":
-            place = len(memo) if argument is None else int(argument)
-            memo[place] = texts[-1] if texts else None
+        if opcode.name in STRING_OPCODES:
+            stack_top.append(argument)
+        elif opcode.name in MEMO_GET_OPCODES:
+            stack_top.append(memo.get(int(argument)))
+        elif opcode.name in MEMO_PUT_OPCODES or opcode.name == "MEMOIZE":
+            memo_key = len(memo) if argument is None else int(argument)
+            memo[memo_key] = stack_top[-1] if stack_top else None
         elif opcode.name in ("GLOBAL", "INST"):
             yield ".".join(argument.split(" ", 1))
         elif opcode.name == "STACK_GLOBAL":
-            yield _joined(list(texts))
+            yield _join_global_name(list(stack_top))
         elif opcode.name.startswith("EXT"):
             yield f"copyreg.extension_{argument}"
         elif opcode.name not in ("PROTO", "FRAME"):
-            texts.append(None)
+            stack_top.append(None)
 
 
-def _joined(parts: list[Any]) -> str:
+def _join_global_name(parts: list[Any]) -> str:
     if len(parts) != 2 or not all(isinstance(part, str) for part in parts):
-        raise ValueError("a name is made up as the pickle runs")
+        raise ValueError("the pickle computes a global's name at run time")
     return ".".join(parts)
 
 
-def _streams(path: Path, form: Format) -> Iterator[tuple[int, BinaryIO]]:
-    """Yield the number of pickles to take apart and the file that they are in."""
-    if form == "torch zip":
+def _iter_pickle_streams(path: Path, file_format: FileFormat) -> Iterator[tuple[int, BinaryIO]]:
+    """Yield (number of pickles, stream) for each pickle stream in a file."""
+    if file_format == "torch zip":
         with zipfile.ZipFile(path) as archive:
             for name in archive.namelist():
                 if name.split("/", 1)[-1] == "data.pkl":
                     yield 1, io.BytesIO(archive.read(name))
         return
     with path.open("rb") as file:
-        yield (LEGACY_PICKLES if form == "torch legacy" else 1), file
+        yield (NUM_LEGACY_PICKLES if file_format == "torch legacy" else 1), file
 
 
-def _refused_by_torch(names: set[str]) -> list[str]:
-    """Return those of the names that torch does not take for harmless.
+def _filter_unsafe(names: set[str]) -> list[str]:
+    """Return the globals that PyTorch's weights-only unpickler does not allow.
 
-    torch answers for zip files and old opcodes only, so it is asked about a pickle of ours that
-    imports the same names.
+    PyTorch can check only zip files with old opcodes, so this builds such a file that imports the
+    same globals.
     """
     if not names:
         return []
-    odd = {name for name in names if "\n" in name or "." not in name or not name.isascii()}
-    lines = [f"c{name.replace('.', chr(10), 1)}\n" for name in names - odd]
+    malformed = {name for name in names if "\n" in name or "." not in name or not name.isascii()}
+    lines = [f"c{name.replace('.', chr(10), 1)}\n" for name in names - malformed]
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w") as archive:
         archive.writestr("archive/data.pkl", b"\x80\x02" + "".join(lines).encode() + b".")
@@ -228,4 +234,4 @@ def _refused_by_torch(names: set[str]) -> list[str]:
     file.seek(0)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        return [*odd, *get_unsafe_globals_in_checkpoint(file)]
+        return [*malformed, *get_unsafe_globals_in_checkpoint(file)]

@@ -17,7 +17,7 @@ import re
 from collections import OrderedDict
 from typing import Any, ClassVar
 
-DATA_CONSTRUCTORS = re.compile(
+DATA_CONSTRUCTOR_PATTERN = re.compile(
     r"(?:builtins|__builtin__)\.(?:dict|list|tuple|frozenset|bytes|slice|x?range)"
     r"|argparse\.Namespace|types\.SimpleNamespace|collections\.(?:defaultdict|deque)"
     r"|numpy\.(?:dtype|ndarray|_?core\.multiarray\.(?:scalar|_reconstruct))"
@@ -27,10 +27,10 @@ DATA_CONSTRUCTORS = re.compile(
     r"|accelerate\.utils\.dataclasses\.[A-Z]\w+"
 )
 """Names that pickles call to restore values, containers, paths, arrays and enum members."""
-DICT_TYPES = re.compile(
+DICT_TYPE_PATTERN = re.compile(
     r".*(?:Dict|\.CfgNode|\.Munch)|(?:builtins|__builtin__)\.dict|collections\.defaultdict"
 )
-LIST_TYPES = re.compile(r"collections\.deque|(?:builtins|__builtin__)\.list")
+LIST_TYPE_PATTERN = re.compile(r"collections\.deque|(?:builtins|__builtin__)\.list")
 
 
 class Placeholder(argparse.Namespace):
@@ -40,15 +40,17 @@ class Placeholder(argparse.Namespace):
 
     def __new__(cls, *args: object) -> Any:
         """Return a built-in container for container types, so that their items are restored."""
-        if DICT_TYPES.fullmatch(cls.original_name):
+        if DICT_TYPE_PATTERN.fullmatch(cls.original_name):
             return OrderedDict()
-        if LIST_TYPES.fullmatch(cls.original_name):
+        if LIST_TYPE_PATTERN.fullmatch(cls.original_name):
             return []
         return super().__new__(cls)
 
     def __init__(self, *args: object) -> None:
-        if not DATA_CONSTRUCTORS.fullmatch(self.original_name):
-            raise pickle.UnpicklingError(f"the file calls {self.original_name}")
+        if not DATA_CONSTRUCTOR_PATTERN.fullmatch(self.original_name):
+            raise pickle.UnpicklingError(
+                f"the pickle calls {self.original_name}, which is not a plain data constructor"
+            )
 
     def __setstate__(self, state: object) -> None:
         if not isinstance(state, dict):

@@ -1,4 +1,4 @@
-"""Formats that are known and not read: what each is, and the way on from it."""
+"""Error messages and hints for recognized but unsupported checkpoint formats."""
 
 from __future__ import annotations
 
@@ -10,97 +10,109 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from pathlib import Path
 
-SAVE_STATE_DICT = "save its weights with torch.save(model.state_dict(), 'model.pt')"
+SAVE_STATE_DICT_HINT = "save the weights with torch.save(model.state_dict(), 'model.pt')"
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
-    """Why a file or folder is not read.
+class UnsupportedFormat:
+    """Error text for a file or directory in an unsupported format.
 
     Args:
-        what: What it is, as in "is a TorchScript program".
-        hint: What would be read instead.
+        what: Predicate that follows the path, e.g. "is a TorchScript program".
+        hint: How to obtain a supported checkpoint.
     """
 
     what: str
     hint: str
 
     def error(self, path: Path) -> UserError:
-        """Return the error for `path`."""
+        """Build the user error for `path`."""
         return UserError(f"{path} {self.what}", self.hint)
 
 
-EMPTY = Refusal("is empty", "download or save it again")
-CUT_SAFETENSORS = Refusal(
-    "is a safetensors file cut short: its header alone would be longer",
+EMPTY_CHECKPOINT = UnsupportedFormat("is empty", "download or save it again")
+TRUNCATED_SAFETENSORS = UnsupportedFormat(
+    "is a truncated safetensors file: it is shorter than its declared header",
     "download or save it again",
 )
-USE_FACTORY = (
-    f"{SAVE_STATE_DICT}, then run: mlscale quant probe --ckpt model.pt --model-factory "
+USE_MODEL_FACTORY_HINT = (
+    f"{SAVE_STATE_DICT_HINT}, then run: mlscale quant probe --ckpt model.pt --model-factory "
     "FILE.py:FUNCTION, where the function returns (module, batches)"
 )
-TORCHSCRIPT = Refusal(
-    "is a TorchScript program (torch.jit.save), whose layers cannot be instrumented", USE_FACTORY
+TORCHSCRIPT_PROGRAM = UnsupportedFormat(
+    "is a TorchScript program (torch.jit.save), whose layers cannot be instrumented",
+    USE_MODEL_FACTORY_HINT,
 )
-EXPORTED = Refusal(
-    "is an exported program (torch.export.save), whose layers cannot be instrumented", USE_FACTORY
+EXPORTED_PROGRAM = UnsupportedFormat(
+    "is an exported program (torch.export.save), whose layers cannot be instrumented",
+    USE_MODEL_FACTORY_HINT,
 )
-ONNX = Refusal("is an ONNX graph, not a checkpoint of PyTorch", SAVE_STATE_DICT)
-LFS = Refusal(
-    "is a git-lfs pointer: a few lines of text that stand for the real file",
+ONNX_MODEL = UnsupportedFormat("is an ONNX graph, not a PyTorch checkpoint", SAVE_STATE_DICT_HINT)
+GIT_LFS_POINTER = UnsupportedFormat(
+    "is a git-lfs pointer, not the file itself",
     "run git lfs pull in its repository, or download the file itself",
 )
-WEB_PAGE = Refusal(
-    "is a web page, not a checkpoint: the download brought an error or a log-in page",
-    "download the file itself, with the link that ends in its name",
+HTML_FILE = UnsupportedFormat(
+    "is a web page, not a checkpoint: the download returned an error or login page",
+    "download the file from its direct link",
 )
-JSON_TEXT = Refusal(
-    "is JSON, not weights", "give the folder that holds it, or the file with the weights"
+JSON_FILE = UnsupportedFormat(
+    "is JSON, not weights", "pass the model directory or the weights file"
 )
-TEXT = Refusal("is text, not a checkpoint", "give the file with the weights")
-COMPRESSED = Refusal("is compressed or an archive", "unpack it, then give what was in it")
-OLD_TORCH = Refusal(
-    "is a tar archive; torch wrote checkpoints like that before version 0.4",
-    "unpack it, or save it again with a newer torch",
+TEXT_FILE = UnsupportedFormat("is text, not a checkpoint", "pass the file with the model weights")
+COMPRESSED_ARCHIVE = UnsupportedFormat(
+    "is a compressed file or an archive", "extract it and pass the checkpoint inside"
 )
-HDF5 = Refusal(
-    "is an HDF5 file, Keras or TensorFlow weights", "convert it to PyTorch and save a state dict"
+LEGACY_TORCH_TAR = UnsupportedFormat(
+    "is a tar archive, the checkpoint format of PyTorch before version 0.4",
+    "extract it, or save it again with a newer PyTorch",
 )
-FLAX = Refusal("holds msgpack, as Flax weights do", "convert it to PyTorch and save a state dict")
-TFLITE = Refusal("is a TensorFlow Lite model", "give the PyTorch checkpoint it was made of")
-NUMPY = Refusal("holds NumPy arrays, not a checkpoint", "save a dict of tensors with torch.save")
-KERAS = Refusal("is a Keras model", "convert it to PyTorch and save a state dict")
-OLD_GGML = Refusal(
-    "is a GGML file, the format before GGUF", "convert it to GGUF, or give the original weights"
+HDF5_FILE = UnsupportedFormat(
+    "is an HDF5 file (Keras or TensorFlow weights)", "convert it to PyTorch and save a state dict"
 )
-ZIP = Refusal(
-    "is a zip archive that torch.save did not write", "unpack it, then give what was in it"
+FLAX_MSGPACK_FILE = UnsupportedFormat(
+    "is a msgpack file (Flax weights)", "convert it to PyTorch and save a state dict"
 )
-UNKNOWN = Refusal(
-    "is in no format of checkpoints that is known here",
-    "read are safetensors, GGUF and what torch.save writes: state dicts, Lightning and the like",
+TFLITE_MODEL = UnsupportedFormat(
+    "is a TensorFlow Lite model", "pass the original PyTorch checkpoint"
 )
-DCP = Refusal(
-    "is a distributed checkpoint (torch DCP, as FSDP saves them), in pieces by rank",
-    "python -m torch.distributed.checkpoint.format_utils dcp_to_torch DIR model.pt makes it one "
-    "file; give that",
+NUMPY_FILE = UnsupportedFormat(
+    "contains NumPy arrays, not a checkpoint", "save a dict of tensors with torch.save"
 )
-DEEPSPEED = Refusal(
-    "is a DeepSpeed checkpoint, in pieces by rank",
-    "its own zero_to_fp32.py makes it one file; give that",
+KERAS_MODEL = UnsupportedFormat("is a Keras model", "convert it to PyTorch and save a state dict")
+LEGACY_GGML_FILE = UnsupportedFormat(
+    "is a GGML file, the format before GGUF", "convert it to GGUF, or pass the original weights"
 )
-ADAPTER = Refusal(
-    "holds an adapter, not a complete model",
+NON_TORCH_ZIP = UnsupportedFormat(
+    "is a zip archive that torch.save did not write", "extract it and pass the checkpoint inside"
+)
+UNKNOWN_FORMAT = UnsupportedFormat(
+    "is not in a recognized checkpoint format",
+    "supported formats: safetensors, GGUF, and torch.save files such as state dicts and "
+    "Lightning checkpoints",
+)
+DCP_CHECKPOINT = UnsupportedFormat(
+    "is a distributed checkpoint (torch DCP, as saved by FSDP), sharded by rank",
+    "consolidate it with: python -m torch.distributed.checkpoint.format_utils dcp_to_torch DIR "
+    "model.pt",
+)
+DEEPSPEED_CHECKPOINT = UnsupportedFormat(
+    "is a DeepSpeed checkpoint, sharded by rank",
+    "consolidate it with its zero_to_fp32.py script and pass the result",
+)
+ADAPTER_CHECKPOINT = UnsupportedFormat(
+    "contains an adapter, not a complete model",
     "quant probe and quant quantize merge a LoRA adapter that PEFT's save_pretrained wrote; "
     "otherwise merge it yourself (merge_and_unload) and save the result",
 )
-TENSORFLOW = Refusal(
-    "holds a TensorFlow model and no PyTorch weights", "convert it to PyTorch and save that"
+TENSORFLOW_MODEL = UnsupportedFormat(
+    "contains a TensorFlow model and no PyTorch weights",
+    "convert it to PyTorch and save a state dict",
 )
-FLAX_FOLDER = Refusal(
-    "holds Flax weights and no PyTorch weights", "convert it to PyTorch and save that"
+FLAX_DIRECTORY = UnsupportedFormat(
+    "contains Flax weights and no PyTorch weights", "convert them to PyTorch and save a state dict"
 )
-PARALLEL = Refusal(
-    "holds weights cut by columns and rows for several GPUs (consolidated.*.pth)",
-    "convert it to a Hugging Face folder; give that",
+TENSOR_PARALLEL_SHARDS = UnsupportedFormat(
+    "contains tensor-parallel shards for several GPUs (consolidated.*.pth)",
+    "convert them to a Hugging Face model directory and pass that directory",
 )

@@ -1,6 +1,6 @@
-"""safetensors files and the indices of sharded checkpoints.
+"""Read safetensors files and sharded checkpoints.
 
-Tensors are mapped from their files: they take memory when they are used.
+Tensors are memory-mapped and loaded on first use.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from safetensors import safe_open
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.report.numbers import counted
-from mlscale.quant.loading.checkpoint import Weights
-from mlscale.quant.loading.kinds import recognise_file
+from mlscale.quant.loading.checkpoint import RawWeights
+from mlscale.quant.loading.kinds import detect_file_format
 from mlscale.quant.loading.pickled import read_pickled
-from mlscale.quant.loading.unwrap import unwrap
+from mlscale.quant.loading.unwrap import extract_state_dict
 from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
@@ -26,103 +26,107 @@ if TYPE_CHECKING:
 
 
 def read_safetensors(path: Path) -> dict[str, Tensor]:
-    """Return the tensors of one file, mapped.
+    """Read the memory-mapped tensors of a safetensors file.
 
     Raises:
-        UserError: It is cut short or damaged.
+        UserError: The file is truncated or corrupt.
     """
     try:
         file: Any = safe_open(path, framework="pt")
-        return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - no mapping
+        return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a mapping
     except Exception as error:  # noqa: BLE001 - SafetensorError, OSError and others
         raise UserError(
-            f"{path} is a safetensors file cut short or damaged: {printable(one_line(error), 200)}",
+            f"{path} is a truncated or corrupt safetensors file: {printable(one_line(error), 200)}",
             "download or save it again",
         ) from None
 
 
-def read_index(path: Path, *, trust: bool) -> Weights:
-    """Return the tensors of the shards that an index names.
+def read_index(path: Path, *, trust: bool) -> RawWeights:
+    """Read the tensors of every shard in a checkpoint index.
 
     Args:
-        path: The index: JSON that says under "weight_map" which tensor is in which file.
-        trust: As for `read_pickled`, for shards that are pickles.
+        path: Index file whose "weight_map" maps tensor names to shard files.
+        trust: Whether to execute code in pickled shards.
 
     Raises:
-        UserError: A shard is missing, damaged, outside the folder, or lacks a tensor.
+        UserError: A shard is missing, corrupt, outside the directory, or lacks a tensor.
     """
-    places = _weight_map(path)
-    shards = {name: _inside(path, name) for name in sorted(set(places.values()))}
+    weight_map = _read_weight_map(path)
+    shards = {name: _resolve_shard_path(path, name) for name in sorted(set(weight_map.values()))}
     if absent := [name for name, shard in shards.items() if not shard.exists()]:
         raise UserError(
             f"{counted(len(absent), 'shard')} of {path.name} missing in {path.parent}: "
             f"{listed(absent)}",
-            "download the rest of the files",
+            "download the missing shards",
         )
-    read = {name: _read_shard(shard, trust=trust) for name, shard in shards.items()}
-    if lost := [name for name, shard in places.items() if name not in read[shard].state]:
+    loaded = {name: _read_shard(shard, trust=trust) for name, shard in shards.items()}
+    if missing := [name for name, shard in weight_map.items() if name not in loaded[shard].state]:
         raise UserError(
-            f"{listed(lost)} not in {printable(places[lost[0]])}, where {path.name} puts it",
-            "download the files again, all of one version",
+            f"{listed(missing)} not found in {printable(weight_map[missing[0]])}, the shard that "
+            f"{path.name} lists",
+            "download all files again from the same revision",
         )
-    kinds = {weights.kind for weights in read.values()}
-    extra = sum(len(weights.state) for weights in read.values()) - len(places)
-    notes = [note for weights in read.values() for note in weights.notes]
+    kinds = {weights.kind for weights in loaded.values()}
+    extra = sum(len(weights.state) for weights in loaded.values()) - len(weight_map)
+    notes = [note for weights in loaded.values() for note in weights.notes]
     if extra > 0:
-        notes.append(f"{counted(extra, 'tensor')} of the shards not in {path.name} left out")
-    return Weights(
+        notes.append(
+            f"skipped {counted(extra, 'tensor')} in the shards that {path.name} does not list"
+        )
+    return RawWeights(
         kind="sharded safetensors" if kinds == {"safetensors"} else "state dict",
-        state={name: read[shard].state[name] for name, shard in places.items()},
+        state={name: loaded[shard].state[name] for name, shard in weight_map.items()},
         settings={},
         notes=tuple(dict.fromkeys(notes)),
     )
 
 
-def _weight_map(path: Path) -> dict[str, str]:
+def _read_weight_map(path: Path) -> dict[str, str]:
     try:
-        found = json.loads(path.read_text(encoding="utf-8-sig"))["weight_map"]
+        weight_map = json.loads(path.read_text(encoding="utf-8-sig"))["weight_map"]
     except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
-        raise UserError(f"{path} is not a readable index: {one_line(error)}") from None
-    if not isinstance(found, dict) or not found:
-        raise UserError(f"{path} names no tensors under 'weight_map'")
-    if odd := [name for name, shard in found.items() if not isinstance(shard, str)]:
-        raise UserError(f"{path} names no file for {listed(odd)}")
-    return found
+        raise UserError(f"{path} is not a valid shard index: {one_line(error)}") from None
+    if not isinstance(weight_map, dict) or not weight_map:
+        raise UserError(f"{path} lists no tensors under 'weight_map'")
+    if invalid := [name for name, shard in weight_map.items() if not isinstance(shard, str)]:
+        raise UserError(f"{path} has no valid shard file name for {listed(invalid)}")
+    return weight_map
 
 
-def _inside(index: Path, name: str) -> Path:
-    """Return the shard that an index names, which must lie in the index's own folder.
+def _resolve_shard_path(index: Path, name: str) -> Path:
+    """Return the path of a shard, which must be in the same directory as its index.
 
-    A link may lead on only inside the folder, or where the hub's cache keeps its files.
+    A symlink may point only within that directory or into the Hugging Face cache's blobs.
 
     Raises:
-        UserError: It does not.
+        UserError: The shard is outside the directory.
     """
     parts = {*PurePosixPath(name).parts, *PureWindowsPath(name).parts}
     outside = UserError(
-        f"{index} names a shard outside its folder: {printable(name)}",
-        "shards lie beside their index; do not use this file unless you know who made it",
+        f"{index} refers to a shard outside its directory: {printable(name)}",
+        "shards must be next to their index; do not use this checkpoint unless you trust its "
+        "source",
     )
     if len(parts) != 1 or parts & {"..", "/", "\\", "."} or "\x00" in name or ":" in name:
         raise outside
     folder = index.parent.resolve()
     shard = (index.parent / name).resolve()
-    homes = [folder]
+    allowed_roots = [folder]
     if folder.parent.name == "snapshots":
-        homes.append(folder.parent.parent / "blobs")
-    if not any(shard.is_relative_to(home) for home in homes):
+        allowed_roots.append(folder.parent.parent / "blobs")
+    if not any(shard.is_relative_to(root) for root in allowed_roots):
         raise outside
     return index.parent / name
 
 
-def _read_shard(path: Path, *, trust: bool) -> Weights:
-    form = recognise_file(path)
-    if form == "safetensors":
-        return Weights(kind="safetensors", state=read_safetensors(path), settings={})
-    if form in ("torch zip", "torch legacy"):
-        content, notes = read_pickled(path, form, trust=trust)
-        weights = unwrap(content, path)
-        return Weights(
+def _read_shard(path: Path, *, trust: bool) -> RawWeights:
+    file_format = detect_file_format(path)
+    if file_format == "safetensors":
+        return RawWeights(kind="safetensors", state=read_safetensors(path), settings={})
+    if file_format in ("torch zip", "torch legacy"):
+        content, notes = read_pickled(path, file_format, trust=trust)
+        weights = extract_state_dict(content, path)
+        return RawWeights(
             kind=weights.kind, state=weights.state, settings={}, notes=(*notes, *weights.notes)
         )
-    raise UserError(f"{path} is no shard of a checkpoint", "download it again")
+    raise UserError(f"{path} is not a valid checkpoint shard", "download it again")

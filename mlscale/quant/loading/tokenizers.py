@@ -1,4 +1,4 @@
-"""Loading a checkpoint's tokenizer from a local directory, without running custom code."""
+"""Load a checkpoint's tokenizer from a local directory, without running custom code."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ TOKENIZER_FILES = (
     "vocab.txt",
     "tekken.json",
 )
-MASK = "[MASK]"
-SPECIAL = re.compile(r"\[(?:MASK|CLS|SEP|PAD|UNK|BOS|EOS|unused\d+)\]")
-"""How BERT's kind of vocabulary writes them; molecules have atoms in brackets too."""
+BERT_MASK_SYMBOL = "[MASK]"
+BERT_SPECIAL_TOKEN_PATTERN = re.compile(r"\[(?:MASK|CLS|SEP|PAD|UNK|BOS|EOS|unused\d+)\]")
+"""BERT-style special tokens. They are listed explicitly because SMILES atoms also use brackets."""
 
 
 class UnusableTokenizerError(Exception):
-    """The message completes a sentence whose subject is the tokenizer."""
+    """A tokenizer cannot be used. The message is a predicate that follows "the tokenizer"."""
 
 
 def has_tokenizer(folder: Path) -> bool:
@@ -50,7 +50,7 @@ def load_tokenizer(folder: Path, vocab_size: int | None) -> Any:
     """
     if not has_tokenizer(folder):
         raise UnusableTokenizerError("was not found")
-    if reason := _not_words(folder):
+    if reason := _check_wordpiece_vocab(folder):
         raise UnusableTokenizerError(f"is not supported: {reason}")
     try:
         with quiet_transformers():
@@ -91,25 +91,28 @@ class SpecialIds:
 
 
 def read_special_ids(folder: Path) -> SpecialIds | None:
-    """Return the special ids of a vocabulary that is a list of lines, None without a mask in it.
+    """Read the special token IDs from `vocab.txt`, or return None if it has no mask token.
 
-    Token ids from elsewhere can be masked with them where the tokenizer is not known.
+    They allow masking user-supplied token IDs when the tokenizer itself is unavailable.
     """
     try:
         lines = (folder / "vocab.txt").read_text(encoding="utf-8").splitlines()
     except (OSError, ValueError):
         return None
-    if MASK not in lines:
+    if BERT_MASK_SYMBOL not in lines:
         return None
-    special = tuple(number for number, line in enumerate(lines) if SPECIAL.fullmatch(line))
-    return SpecialIds(lines.index(MASK), special)
+    special = tuple(
+        token_id
+        for token_id, line in enumerate(lines)
+        if BERT_SPECIAL_TOKEN_PATTERN.fullmatch(line)
+    )
+    return SpecialIds(lines.index(BERT_MASK_SYMBOL), special)
 
 
-def _not_words(folder: Path) -> str:
-    """Return why a vocabulary is not WordPiece's, which alone comes as a list of lines.
+def _check_wordpiece_vocab(folder: Path) -> str:
+    """Return why a bare `vocab.txt` cannot be used as a WordPiece vocabulary, or "" if it can.
 
-    Models of molecules and the like keep their vocabulary under the same name, and cut texts
-    their own way.
+    Molecule models and others use the same file name with their own tokenization rules.
     """
     path = folder / "vocab.txt"
     if not path.is_file() or (folder / "tokenizer.json").is_file():
@@ -119,5 +122,5 @@ def _not_words(folder: Path) -> str:
     except (OSError, ValueError):
         return "vocab.txt is not readable text"
     if not any(line.startswith("##") for line in lines):
-        return "vocab.txt holds no pieces of words (##...), so it is cut by rules of its own"
+        return "vocab.txt has no WordPiece subwords (##...), so it needs custom tokenization rules"
     return ""

@@ -1,4 +1,4 @@
-"""Taking a state dict out of what people save it in: training dicts, Lightning, wrappers."""
+"""Extract a state dict from training checkpoints, Lightning checkpoints and module wrappers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from torch import Tensor, nn
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import counted
-from mlscale.quant.loading.checkpoint import Weights
-from mlscale.quant.loading.configs import find_settings
+from mlscale.quant.loading.checkpoint import RawWeights
+from mlscale.quant.loading.configs import extract_hyperparameters
 from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-KNOWN = (
+STATE_DICT_KEYS = (
     "model",
     "model_state_dict",
     "state_dict",
@@ -37,69 +37,82 @@ KNOWN = (
     "student",
     "teacher",
 )
-"""Keys under which training loops keep a model, the likeliest first."""
-LIGHTNING = ("pytorch-lightning_version", "hyper_parameters", "hparams_name", "callbacks", "loops")
-MOST_LEVELS = 4
+"""Keys under which training checkpoints store the model, most likely first."""
+LIGHTNING_CHECKPOINT_KEYS = (
+    "pytorch-lightning_version",
+    "hyper_parameters",
+    "hparams_name",
+    "callbacks",
+    "loops",
+)
+MAX_NESTING_DEPTH = 4
 
 
-def unwrap(content: Any, path: Path) -> Weights:
-    """Return the tensors by name in what a file held, and the settings beside them.
+def extract_state_dict(content: Any, path: Path) -> RawWeights:
+    """Extract the state dict and any stored hyperparameters from an unpickled checkpoint.
 
     Raises:
-        UserError: There are no named weights in it; the error says what there is.
+        UserError: The checkpoint has no named weights. The message describes what it has.
     """
-    settings = find_settings(content) if isinstance(content, Mapping) else {}
+    settings = extract_hyperparameters(content) if isinstance(content, Mapping) else {}
     if isinstance(content, nn.Module):
-        return _of_module(content)
+        return _extract_from_module(content)
     if not isinstance(content, Mapping):
-        raise _no_dict(content, path)
+        raise _make_not_a_dict_error(content, path)
     kind, notes = "state dict", list[str]()
-    for _ in range(MOST_LEVELS):
-        key = _wrapper(content, notes)
+    for _ in range(MAX_NESTING_DEPTH):
+        key = _find_state_dict_key(content, notes)
         if key is None:
             break
         if kind == "state dict":
-            is_lightning = key == "state_dict" and any(name in content for name in LIGHTNING)
+            is_lightning = key == "state_dict" and any(
+                name in content for name in LIGHTNING_CHECKPOINT_KEYS
+            )
             kind = "lightning" if is_lightning else "training dict"
         content = content[key]
         if isinstance(content, nn.Module):
-            found = _of_module(content)
-            return Weights(
+            module_weights = _extract_from_module(content)
+            return RawWeights(
                 kind=kind,
-                state=found.state,
-                settings={**settings, **found.settings},
-                notes=(*notes, *found.notes),
+                state=module_weights.state,
+                settings={**settings, **module_weights.settings},
+                notes=(*notes, *module_weights.notes),
             )
-    return Weights(
-        kind=kind, state=_tensors(content, path, notes), settings=settings, notes=tuple(notes)
+    return RawWeights(
+        kind=kind,
+        state=_collect_tensors(content, path, notes),
+        settings=settings,
+        notes=tuple(notes),
     )
 
 
-def _of_module(module: Any) -> Weights:
+def _extract_from_module(module: Any) -> RawWeights:
     config = getattr(module, "config", None)
     to_dict = getattr(config, "to_dict", None)
-    return Weights(
+    return RawWeights(
         kind="state dict",
         state={name: tensor.detach() for name, tensor in module.state_dict().items()},
         settings=to_dict() if callable(to_dict) else {},
-        notes=(f"the file holds a whole {type(module).__name__}: only its weights are used",),
+        notes=(f"the file contains a pickled {type(module).__name__}; only its weights are used",),
     )
 
 
-def _no_dict(content: Any, path: Path) -> UserError:
-    what = "a single tensor" if isinstance(content, Tensor) else f"a {type(content).__name__}"
+def _make_not_a_dict_error(content: Any, path: Path) -> UserError:
+    description = (
+        "a single tensor" if isinstance(content, Tensor) else f"a {type(content).__name__}"
+    )
     return UserError(
-        f"{path} holds {what}, not weights by name",
-        "save one with torch.save(model.state_dict(), 'model.pt')",
+        f"{path} contains {description}, not a state dict",
+        "save the weights with torch.save(model.state_dict(), 'model.pt')",
     )
 
 
-def _wrapper(content: Mapping[Any, Any], notes: list[str]) -> Any | None:
-    """Return the key under which the weights are, or None when they are `content` itself."""
-    known = [key for key in KNOWN if key in content and _has_tensors(content[key])]
+def _find_state_dict_key(content: Mapping[Any, Any], notes: list[str]) -> Any | None:
+    """Return the key under which the weights are nested, or None if `content` is the state dict."""
+    known = [key for key in STATE_DICT_KEYS if key in content and _has_tensors(content[key])]
     if known:
         if known[1:]:
-            notes.append(f"the file holds {listed(known)}: {known[0]} is used")
+            notes.append(f"the checkpoint contains {listed(known)}; using {known[0]}")
         return known[0]
     if any(_is_tensor(value) for value in content.values()):
         return None
@@ -109,37 +122,39 @@ def _wrapper(content: Mapping[Any, Any], notes: list[str]) -> Any | None:
         if _has_tensors(value) and not _is_optimizer(value) and "optim" not in str(key).lower()
     ]
     if len(nested) == 1 and not _is_optimizer(content):
-        notes.append(f"the weights are taken from {nested[0]!r} in the file")
+        notes.append(f"using the weights under the key {nested[0]!r}")
         return nested[0]
     return None
 
 
-def _tensors(content: Mapping[Any, Any], path: Path, notes: list[str]) -> dict[str, Tensor]:
+def _collect_tensors(content: Mapping[Any, Any], path: Path, notes: list[str]) -> dict[str, Tensor]:
     if not content:
-        raise UserError(f"{path} holds an empty dict", "save model.state_dict()")
+        raise UserError(f"{path} contains an empty dict", "save model.state_dict()")
     if _is_optimizer(content) or any(
         _is_optimizer(value) and not _has_own_tensors(content) for value in content.values()
     ):
         raise UserError(
-            f"{path} holds the state of an optimizer and no weights",
-            "give the file with the model's weights, saved beside it",
+            f"{path} contains optimizer state and no model weights",
+            "pass the file with the model weights, which is usually in the same directory",
         )
     if any(_is_tensor(value) and not isinstance(key, str) for key, value in content.items()):
-        raise UserError(f"{path} holds tensors without names", "save model.state_dict()")
+        raise UserError(f"{path} contains tensors without names", "save model.state_dict()")
     tensors = {key: value.detach() for key, value in content.items() if _is_tensor(value)}
     if not tensors:
-        tensors = _joined(content, notes)
+        tensors = _merge_state_dicts(content, notes)
     if not tensors:
         keys = listed(str(key) for key in content)
-        raise UserError(f"{path} holds no tensors, only {keys}", "give the file with the weights")
-    others = [str(key) for key, value in content.items() if not _holds(value)]
+        raise UserError(
+            f"{path} contains no tensors, only {keys}", "pass the file with the model weights"
+        )
+    others = [str(key) for key, value in content.items() if not _is_tensor_or_state_dict(value)]
     if others and _has_own_tensors(content):
-        notes.append(f"left out, being no tensors: {listed(others)}")
+        notes.append(f"skipped non-tensor entries: {listed(others)}")
     return tensors
 
 
-def _joined(content: Mapping[Any, Any], notes: list[str]) -> dict[str, Tensor]:
-    """Return the tensors of several state dicts in one, as of an encoder and a decoder."""
+def _merge_state_dicts(content: Mapping[Any, Any], notes: list[str]) -> dict[str, Tensor]:
+    """Merge several state dicts, e.g. of an encoder and a decoder, prefixing each with its key."""
     parts = {
         str(key): value
         for key, value in content.items()
@@ -148,7 +163,9 @@ def _joined(content: Mapping[Any, Any], notes: list[str]) -> dict[str, Tensor]:
         and "optim" not in str(key).lower()
     }
     if parts:
-        notes.append(f"{counted(len(parts), 'part')} of the file put together: {listed(parts)}")
+        notes.append(
+            f"merged {counted(len(parts), 'state dict')} from the checkpoint: {listed(parts)}"
+        )
     return {
         f"{part}.{name}": tensor.detach()
         for part, tensors in parts.items()
@@ -161,61 +178,68 @@ def _is_tensor(value: Any) -> bool:
     return isinstance(value, Tensor)
 
 
-def _holds(value: Any) -> bool:
+def _is_tensor_or_state_dict(value: Any) -> bool:
     return _is_tensor(value) or (isinstance(value, Mapping) and _has_own_tensors(value))
 
 
 def _has_own_tensors(value: Mapping[Any, Any]) -> bool:
-    return any(_is_tensor(each) for each in value.values())
+    return any(_is_tensor(item) for item in value.values())
 
 
-def _has_tensors(value: Any, levels: int = MOST_LEVELS) -> bool:
-    """Return whether a value is a module or a mapping with tensors somewhere below."""
+def _has_tensors(value: Any, levels: int = MAX_NESTING_DEPTH) -> bool:
+    """Return whether a value is a module, or a mapping that contains tensors at any depth."""
     if isinstance(value, nn.Module):
         return True
     if not isinstance(value, Mapping) or not levels:
         return False
-    return _has_own_tensors(value) or any(_has_tensors(each, levels - 1) for each in value.values())
+    return _has_own_tensors(value) or any(_has_tensors(item, levels - 1) for item in value.values())
 
 
 def _is_optimizer(value: Any) -> bool:
     return isinstance(value, Mapping) and "param_groups" in value
 
 
-WRAPPERS = {
+WRAPPER_NAME_PARTS = {
     "_orig_mod": "torch.compile",
     "_fsdp_wrapped_module": "FSDP",
     "_checkpoint_wrapped_module": "activation checkpointing",
     "_forward_module": "a wrapper",
 }
-"""Parts of names that no model uses itself, and who puts them there, wherever they stand."""
-PARALLEL = "module."
-"""What DataParallel puts before all names."""
+"""Name components that wrappers insert anywhere in a tensor name, and the wrapper for each."""
+DATA_PARALLEL_PREFIX = "module."
+"""Prefix that `DataParallel` and `DistributedDataParallel` add to every tensor name."""
 
 
-def without_wrappers(state: Mapping[str, Tensor]) -> tuple[Mapping[str, Tensor], tuple[str, ...]]:
-    """Return tensors by names without wrappers, and a note on what was taken off.
+def strip_wrapper_names(
+    state: Mapping[str, Tensor],
+) -> tuple[Mapping[str, Tensor], tuple[str, ...]]:
+    """Remove wrapper components from tensor names; return the state dict and a note.
 
-    Args:
-        state: Tensors by the file's names; returned as it is when there is nothing to take off,
-            or when two names would become one.
+    The state dict is returned unchanged if it has no such components or if two names would collide.
     """
-    renamed = {name: _plain(name) for name in state}
-    while renamed and all(name.startswith(PARALLEL) for name in renamed.values()):
-        renamed = {name: plain.removeprefix(PARALLEL) for name, plain in renamed.items()}
+    renamed = {name: _strip_wrapper_parts(name) for name in state}
+    while renamed and all(name.startswith(DATA_PARALLEL_PREFIX) for name in renamed.values()):
+        renamed = {
+            name: plain.removeprefix(DATA_PARALLEL_PREFIX) for name, plain in renamed.items()
+        }
     if len(set(renamed.values())) < len(renamed) or all(old == new for old, new in renamed.items()):
         return state, ()
     return (
         {new: state[old] for old, new in renamed.items()},
-        (f"taken off the names of tensors: {listed(_taken(renamed.items()))}",),
+        (
+            "removed wrapper prefixes from tensor names: "
+            f"{listed(_list_removed_prefixes(renamed.items()))}",
+        ),
     )
 
 
-def _plain(name: str) -> str:
-    return ".".join(part for part in name.split(".") if part not in WRAPPERS)
+def _strip_wrapper_parts(name: str) -> str:
+    return ".".join(part for part in name.split(".") if part not in WRAPPER_NAME_PARTS)
 
 
-def _taken(pairs: Iterable[tuple[str, str]]) -> list[str]:
-    taken = {part: None for old, _ in pairs for part in old.split(".") if part in WRAPPERS}
-    parallel = any(_plain(old) != new for old, new in pairs)
-    return [f"{part}." for part in taken] + ([PARALLEL] if parallel else [])
+def _list_removed_prefixes(pairs: Iterable[tuple[str, str]]) -> list[str]:
+    removed = {
+        part: None for old, _ in pairs for part in old.split(".") if part in WRAPPER_NAME_PARTS
+    }
+    parallel = any(_strip_wrapper_parts(old) != new for old, new in pairs)
+    return [f"{part}." for part in removed] + ([DATA_PARALLEL_PREFIX] if parallel else [])

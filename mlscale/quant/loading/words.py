@@ -1,4 +1,4 @@
-"""Names and amounts in sentences."""
+"""Format names and byte counts for messages."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-MOST_NAMES = 5
-"""Names that a sentence lists before it only counts."""
+MAX_LISTED_NAMES = 5
+"""Number of names that a message lists before it abbreviates the rest as a count."""
 
 
-def listed(names: Iterable[str], most: int = MOST_NAMES) -> str:
-    """Return names as text: the first `most`, then how many more there are."""
+def listed(names: Iterable[str], max_names: int = MAX_LISTED_NAMES) -> str:
+    """Join the first `max_names` names with commas and append the count of the rest."""
     ordered = list(names)
-    more = len(ordered) - most
-    text = ", ".join(printable(name) for name in ordered[:most])
-    return f"{text} and {more:,} more" if more > 0 else text
+    num_omitted = len(ordered) - max_names
+    text = ", ".join(printable(name) for name in ordered[:max_names])
+    return f"{text} and {num_omitted:,} more" if num_omitted > 0 else text
 
 
-def printable(name: str, most: int = 120) -> str:
-    """Return a name out of a file without what would move a terminal, cut when it is long."""
+def printable(name: str, max_length: int = 120) -> str:
+    """Escape control characters in untrusted text and truncate it to `max_length` characters."""
     clean = "".join(
         char if char.isprintable() else char.encode("unicode_escape", "surrogatepass").decode()
         for char in name
     )
-    return clean if len(clean) <= most else f"{clean[: most - 3]}..."
+    return clean if len(clean) <= max_length else f"{clean[: max_length - 3]}..."
 
 
 def amount(num_bytes: int) -> str:
-    """Return a number of bytes as text, as in "1.5 GB"."""
+    """Format a byte count with a decimal unit, e.g. "1.5 GB"."""
     value = float(num_bytes)
     for unit in ("bytes", "kB", "MB", "GB"):
         if value < 1000:

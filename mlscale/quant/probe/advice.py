@@ -260,12 +260,12 @@ class KeptLayerSelection:
 
     Args:
         kept: Layers to keep unquantized, in rank order.
-        damage: End-to-end quantization error with these layers kept.
+        error: End-to-end quantization error with these layers kept.
         num_measured: Number of candidate sets evaluated.
     """
 
     kept: tuple[str, ...]
-    damage: float
+    error: float
     num_measured: int
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Literal
 
-from mlscale.core.config import Seeded, check_fields, flag_name, opt
+from mlscale.core.config import Seeded, check_fields, get_display_name, opt
 from mlscale.core.errors import UserError
 
 ModelOutput = Literal["auto", "logits", "scores", "features"]
@@ -161,7 +161,8 @@ class ProbeConfig(Seeded):
     def _reject(self, option: str, others: tuple[str, ...]) -> None:
         for other in others:
             if getattr(self, other):
-                raise UserError(f"{flag_name(other)} cannot be combined with {flag_name(option)}")
+                flags = {field.name: get_display_name(field) for field in fields(self)}
+                raise UserError(f"{flags[other]} cannot be combined with {flags[option]}")
 
 
 def tiny() -> ProbeConfig:

@@ -1,1 +1,1 @@
-"""Architectures known by the names and shapes of their tensors, one file each."""
+"""Model families whose config can be inferred from tensor names and shapes, one per module."""

@@ -1,6 +1,6 @@
-"""What an architecture is known by, and what shapes and a few settings say of it.
+"""Shared types for inferring a model config from tensor names, shapes and a few hints.
 
-Letters in shapes: V vocabulary, D width, F width of the feed-forward part, P positions.
+Shape letters: V vocabulary; D hidden size; F feed-forward size; P positions.
 """
 
 from __future__ import annotations
@@ -12,33 +12,33 @@ from typing import Any
 
 from torch import Tensor
 
-from mlscale.quant.loading.configs import Known
+from mlscale.quant.loading.configs import ArchitectureHints
 
 Shape = tuple[int, ...]
-MASKED_HEADS = (
+MASKED_LM_HEAD_TENSORS = (
     "cls.predictions.bias",
     "lm_head.dense.weight",
     "predictions.bias",
     "vocab_transform.weight",
 )
-"""Tensors of the heads that fill in masks: of BERT, RoBERTa, ALBERT and DistilBERT."""
+"""Tensors that identify the masked LM heads of BERT, RoBERTa, ALBERT and DistilBERT."""
 
 
-class CannotDeduceError(Exception):
-    """Names and shapes do not say enough; the message is one plain line for the report."""
+class ConfigInferenceError(Exception):
+    """The config cannot be inferred from tensor names and shapes. The message is one line."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Parts:
-    """The tensors of a model by transformers' names for them, and what is known beside them.
+class ModelTensors:
+    """A model's tensors under their Transformers names, with known hyperparameters.
 
     Args:
-        state: Tensors by name, without the prefix of the base model.
-        heads: Those outside the base model, as `lm_head.weight`, by name.
-        constants: Masks and frequencies of old files, by name as in `state`.
-        is_bare: Whether it is the base model alone.
-        tied: Whether the output matrix is the embeddings' own tensor.
-        known: Settings from the file or from the user.
+        state: Backbone tensors, without the backbone prefix.
+        heads: Tensors outside the backbone, such as `lm_head.weight`.
+        constants: Masks and rotary frequencies from older checkpoints, named as in `state`.
+        is_bare: Whether the checkpoint contains only the backbone.
+        tied: Whether the LM head is tied to the embeddings.
+        known: Hyperparameters from the checkpoint or the user.
     """
 
     state: Mapping[str, Tensor]
@@ -46,73 +46,74 @@ class Parts:
     constants: Mapping[str, Tensor]
     is_bare: bool
     tied: bool
-    known: Known
+    known: ArchitectureHints
 
     def has(self, name: str) -> bool:
-        """Return whether the base model has a tensor."""
+        """Return whether the backbone has a tensor with this name."""
         return name in self.state
 
     def shape(self, name: str) -> Shape:
-        """Return the shape of a tensor of the base model.
+        """Return the shape of a backbone tensor.
 
         Raises:
-            CannotDeduceError: There is no such tensor.
+            CannotDeduceError: The tensor is missing.
         """
         if name not in self.state:
-            raise CannotDeduceError(
-                f"its names are like those of a known model, but {name} is missing"
+            raise ConfigInferenceError(
+                f"the tensor names resemble a known architecture, but {name} is missing"
             )
         return tuple(self.state[name].shape)
 
     def size(self, name: str, axis: int) -> int:
-        """Return one size of a tensor of the base model.
+        """Return the size of a backbone tensor along one axis.
 
         Raises:
-            CannotDeduceError: There is no such tensor, or no such axis.
+            CannotDeduceError: The tensor is missing or has too few dimensions.
         """
         shape = self.shape(name)
         if axis >= len(shape):
-            raise CannotDeduceError(f"{name} has the shape {list(shape)}, which no known model has")
+            raise ConfigInferenceError(f"{name} has the unexpected shape {list(shape)}")
         return shape[axis]
 
-    def num_layers(self, before: str) -> int:
-        """Return the number of layers, whose names are `before`, a number and a dot.
+    def num_layers(self, prefix: str) -> int:
+        """Count the layers whose tensor names start with `prefix`, an index and a dot.
 
         Raises:
-            CannotDeduceError: Numbers are left out.
+            CannotDeduceError: The layer indices are not consecutive.
         """
-        pattern = re.compile(re.escape(before) + r"(\d+)\.")
-        numbers = {int(found[1]) for name in self.state if (found := pattern.match(name))}
-        if numbers != set(range(len(numbers))):
-            raise CannotDeduceError(
-                f"layers are missing: of {max(numbers) + 1} there are {len(numbers)}"
+        pattern = re.compile(re.escape(prefix) + r"(\d+)\.")
+        indices = {int(match[1]) for name in self.state if (match := pattern.match(name))}
+        if indices != set(range(len(indices))):
+            raise ConfigInferenceError(
+                f"layers are missing from the checkpoint: found {len(indices)} of "
+                f"{max(indices) + 1}"
             )
-        return len(numbers)
+        return len(indices)
 
     def num_heads(self, width: int) -> int:
-        """Return the attention heads, which shapes do not tell.
-
-        Args:
-            width: Of the queries of all heads.
+        """Return the known number of attention heads, which must divide the query size `width`.
 
         Raises:
-            CannotDeduceError: They are not known, or do not divide the width.
+            CannotDeduceError: The head count is unknown or does not divide `width`.
         """
         heads = self.known.heads
         if heads is None:
-            raise CannotDeduceError(
-                "the number of attention heads is not in the file: give --heads N or "
+            raise ConfigInferenceError(
+                "the checkpoint does not store the number of attention heads: pass --num-heads N "
+                "or "
                 "--model-config FILE"
             )
         if width % heads:
-            raise CannotDeduceError(f"{heads} heads do not divide a width of {width}")
+            raise ConfigInferenceError(
+                f"{heads} attention heads do not divide the hidden size {width}"
+            )
         return heads
 
     @property
     def encoder_head(self) -> str:
-        """What stands on a BERT-like encoder, as the end of the name of its class."""
+        """Class name suffix for the task head of a BERT-style encoder, e.g. "ForMaskedLM"."""
         heads = self.heads
-        if not heads.keys().isdisjoint(MASKED_HEADS):
+        if not heads.keys().isdisjoint(MASKED_LM_HEAD_TENSORS):
             return "ForMaskedLM"
         if "qa_outputs.weight" in heads:
             return "ForQuestionAnswering"
@@ -125,7 +126,7 @@ class Parts:
 
     @property
     def labels(self) -> dict[str, int]:
-        """The setting of how many labels a classifier has; {} without one."""
+        """The `num_labels` config entry for a classification head; empty if there is none."""
         for name in ("classifier.weight", "classifier.out_proj.weight"):
             if name in self.heads:
                 return {"num_labels": self.heads[name].shape[0]}
@@ -133,15 +134,15 @@ class Parts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Deduced:
-    """An architecture as deduced.
+class InferredConfig:
+    """A model config inferred from tensor names and shapes.
 
     Args:
-        config: For transformers, with `model_type` and `architectures`.
-        assumed: What shapes do not tell and was taken as usual, in plain words.
-        layout: Whose names and shapes the file has where they are not transformers' own.
-        convert: From the tensors by transformers' names, prefixes and heads included, to what
-            transformers' model of them takes.
+        config: Transformers config values, including `model_type` and `architectures`.
+        assumed: Descriptions of the defaults used for values that shapes do not determine.
+        layout: Name of the checkpoint's tensor layout; "" for the Transformers layout.
+        convert: Converts the full state dict, including prefixes and heads, to the Transformers
+            layout.
     """
 
     config: dict[str, Any]
@@ -151,29 +152,28 @@ class Deduced:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Family:
-    """An architecture.
+class ModelFamily:
+    """Rules for recognizing an architecture by its tensor names.
 
     Args:
-        name: What transformers calls it.
-        title: What people call it.
-        base: Prefix of the base model within a model with a head.
-        anchors: Tensors that every model of it has and that tell it from others.
-        heads: Patterns of names of tensors outside the base model.
-        outputs: Names of the matrix from the last hidden state to the vocabulary, of which a
-            file has one.
-        embedding: The embeddings it may be tied to, within the base model.
-        deduce: From the parts of a model to its architecture; raises CannotDeduceError where the
-            head count is not known, or the tensors are not of this family.
-        spare: Pattern of names that are there and that the class with the head does not use.
-        always_output: Whether the base model saved alone has an output all the same, tied.
+        name: Transformers model type.
+        title: Display name.
+        base: Prefix of the backbone in a model with a head.
+        anchors: Tensors that every model of the family has and that distinguish it from others.
+        heads: Name patterns of tensors outside the backbone.
+        outputs: Possible names of the LM head weight.
+        embedding: Backbone name of the embedding table that the LM head may be tied to.
+        deduce: Infers the config. Raises `ConfigInferenceError` if the head count is unknown or the
+            tensors do not match.
+        spare: Name pattern of tensors that the model class may leave unused.
+        always_output: Whether a bare backbone is also loaded with a tied LM head.
     """
 
     name: str
     title: str
     base: str
     anchors: tuple[str, ...]
-    deduce: Callable[[Parts], Deduced]
+    deduce: Callable[[ModelTensors], InferredConfig]
     heads: tuple[str, ...] = (r"lm_head\.weight",)
     outputs: tuple[str, ...] = ("lm_head.weight",)
     embedding: str = ""
@@ -181,16 +181,18 @@ class Family:
     always_output: bool = False
 
 
-def usual(known: float | str | None, otherwise: Any, what: str, assumed: list[str]) -> Any:
-    """Return a setting that is known, or what is usual, which is noted.
+def use_hint_or_default(
+    hint: float | str | None, default: Any, label: str, assumed: list[str]
+) -> Any:
+    """Return `hint` if it is known; otherwise record the assumption and return `default`.
 
     Args:
-        known: The setting, or None.
-        otherwise: What is usual.
-        what: Its name in words.
-        assumed: Where to note it.
+        hint: The known value, or None.
+        default: The default value.
+        label: Name of the hyperparameter, for the note.
+        assumed: List to which the note is appended.
     """
-    if known is not None:
-        return known
-    assumed.append(f"{what} {otherwise}")
-    return otherwise
+    if hint is not None:
+        return hint
+    assumed.append(f"{label} {default}")
+    return default

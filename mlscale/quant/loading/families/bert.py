@@ -1,89 +1,102 @@
-"""BERT and RoBERTa: encoders with norms after the sub-layers.
+"""Infer BERT and RoBERTa configs.
 
-Their layers have the same names. RoBERTa has no kinds of tokens, and its positions begin after
-that of the padding token.
+Both are post-norm encoders with the same layer names. RoBERTa has a single token type, and its
+position IDs start after the padding ID.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.quant.loading.families.base import Deduced, Family, Parts, usual
+from mlscale.quant.loading.families.base import (
+    InferredConfig,
+    ModelFamily,
+    ModelTensors,
+    use_hint_or_default,
+)
 
 if TYPE_CHECKING:
     from typing import Any
 
-LAYER = "encoder.layer.0."
-POSITIONS = "embeddings.position_embeddings.weight"
-KINDS = "embeddings.token_type_embeddings.weight"
+FIRST_LAYER_PREFIX = "encoder.layer.0."
+POSITION_EMBEDDING_WEIGHT = "embeddings.position_embeddings.weight"
+SEGMENT_EMBEDDING_WEIGHT = "embeddings.token_type_embeddings.weight"
 
 
-def deduce_bert(parts: Parts) -> Deduced:
-    """Return the architecture of a BERT-like encoder."""
+def deduce_bert(parts: ModelTensors) -> InferredConfig:
+    """Infer the config of a BERT-style encoder from tensor names and shapes."""
     assumed: list[str] = []
     if _is_roberta(parts):
         if parts.is_bare:
-            assumed.append("RoBERTa's positions, which begin at 2, as there is one kind of token")
-        return _encoder(parts, "roberta", "Roberta", 1e-5, assumed)
-    return _encoder(parts, "bert", "Bert", 1e-12, assumed)
+            assumed.append(
+                "RoBERTa position IDs (starting at 2), because there is only one token type"
+            )
+        return _infer_encoder_config(parts, "roberta", "Roberta", 1e-5, assumed)
+    return _infer_encoder_config(parts, "bert", "Bert", 1e-12, assumed)
 
 
-def deduce_roberta(parts: Parts) -> Deduced:
-    """Return the architecture of a RoBERTa model, known by its prefix."""
-    return _encoder(parts, "roberta", "Roberta", 1e-5, [])
+def deduce_roberta(parts: ModelTensors) -> InferredConfig:
+    """Infer the config of an encoder whose tensor prefix identifies it as RoBERTa."""
+    return _infer_encoder_config(parts, "roberta", "Roberta", 1e-5, [])
 
 
-def _encoder(
-    parts: Parts, model_type: str, title: str, epsilon: float, assumed: list[str]
-) -> Deduced:
+def _infer_encoder_config(
+    parts: ModelTensors, model_type: str, title: str, epsilon: float, assumed: list[str]
+) -> InferredConfig:
     width = parts.size("embeddings.word_embeddings.weight", 1)
     config: dict[str, Any] = {
         "model_type": model_type,
         "architectures": [f"{title}{parts.encoder_head}"],
         "vocab_size": parts.size("embeddings.word_embeddings.weight", 0),
         "hidden_size": width,
-        "intermediate_size": parts.size(f"{LAYER}intermediate.dense.weight", 0),
+        "intermediate_size": parts.size(f"{FIRST_LAYER_PREFIX}intermediate.dense.weight", 0),
         "num_hidden_layers": parts.num_layers("encoder.layer."),
         "num_attention_heads": parts.num_heads(width),
-        "max_position_embeddings": parts.size(POSITIONS, 0),
-        "type_vocab_size": parts.size(KINDS, 0),
-        "hidden_act": usual(parts.known.activation, "gelu", "activation", assumed),
-        "layer_norm_eps": usual(parts.known.norm_eps, epsilon, "norm epsilon", assumed),
+        "max_position_embeddings": parts.size(POSITION_EMBEDDING_WEIGHT, 0),
+        "type_vocab_size": parts.size(SEGMENT_EMBEDDING_WEIGHT, 0),
+        "hidden_act": use_hint_or_default(parts.known.activation, "gelu", "activation", assumed),
+        "layer_norm_eps": use_hint_or_default(
+            parts.known.norm_eps, epsilon, "norm epsilon", assumed
+        ),
         "tie_word_embeddings": parts.tied,
         "pad_token_id": 1 if model_type == "roberta" else 0,
         **parts.labels,
     }
-    return Deduced(config=config, assumed=tuple(assumed))
+    return InferredConfig(config=config, assumed=tuple(assumed))
 
 
-def _is_roberta(parts: Parts) -> bool:
+def _is_roberta(parts: ModelTensors) -> bool:
     if "lm_head.dense.weight" in parts.heads or "classifier.dense.weight" in parts.heads:
         return True
     is_bert = "cls.predictions.bias" in parts.heads or "classifier.weight" in parts.heads
-    return not is_bert and parts.is_bare and parts.size(KINDS, 0) == 1
+    return not is_bert and parts.is_bare and parts.size(SEGMENT_EMBEDDING_WEIGHT, 0) == 1
 
 
-ANCHORS = (f"{LAYER}attention.self.query.weight", "embeddings.word_embeddings.weight", KINDS)
-HEADS = (r"cls\..+", r"classifier\..+", r"qa_outputs\..+", r"lm_head\..+")
+BERT_ANCHOR_TENSORS = (
+    f"{FIRST_LAYER_PREFIX}attention.self.query.weight",
+    "embeddings.word_embeddings.weight",
+    SEGMENT_EMBEDDING_WEIGHT,
+)
+BERT_HEAD_PATTERNS = (r"cls\..+", r"classifier\..+", r"qa_outputs\..+", r"lm_head\..+")
 
-ROBERTA = Family(
+ROBERTA = ModelFamily(
     name="roberta",
     title="RoBERTa",
     base="roberta.",
-    anchors=ANCHORS,
+    anchors=BERT_ANCHOR_TENSORS,
     deduce=deduce_roberta,
-    heads=HEADS,
+    heads=BERT_HEAD_PATTERNS,
     outputs=("lm_head.decoder.weight",),
     embedding="embeddings.word_embeddings.weight",
     spare=r"roberta\.pooler\..+",
 )
-BERT = Family(
+BERT = ModelFamily(
     name="bert",
     title="BERT",
     base="bert.",
-    anchors=ANCHORS,
+    anchors=BERT_ANCHOR_TENSORS,
     deduce=deduce_bert,
-    heads=HEADS,
+    heads=BERT_HEAD_PATTERNS,
     outputs=("cls.predictions.decoder.weight",),
     embedding="embeddings.word_embeddings.weight",
     spare=r"cls\.seq_relationship\..+|bert\.pooler\..+",

@@ -1,12 +1,17 @@
-"""BLOOM: no positions but a slope by head, and a norm right after the embeddings."""
+"""Infer a BLOOM config. BLOOM uses ALiBi and a layer norm after the embeddings."""
 
 from __future__ import annotations
 
-from mlscale.quant.loading.families.base import Deduced, Family, Parts, usual
+from mlscale.quant.loading.families.base import (
+    InferredConfig,
+    ModelFamily,
+    ModelTensors,
+    use_hint_or_default,
+)
 
 
-def deduce_bloom(parts: Parts) -> Deduced:
-    """Return the architecture of a BLOOM model."""
+def deduce_bloom(parts: ModelTensors) -> InferredConfig:
+    """Infer a BLOOM config from tensor names and shapes."""
     assumed: list[str] = []
     width = parts.size("word_embeddings.weight", 1)
     config = {
@@ -16,17 +21,19 @@ def deduce_bloom(parts: Parts) -> Deduced:
         "hidden_size": width,
         "n_layer": parts.num_layers("h."),
         "n_head": parts.num_heads(width),
-        "layer_norm_epsilon": usual(parts.known.norm_eps, 1e-5, "norm epsilon", assumed),
+        "layer_norm_epsilon": use_hint_or_default(
+            parts.known.norm_eps, 1e-5, "norm epsilon", assumed
+        ),
         "tie_word_embeddings": parts.tied,
         "bos_token_id": None,
         "eos_token_id": None,
         "pad_token_id": None,
     }
-    assumed.append("residual connections from before the norms")
-    return Deduced(config=config, assumed=tuple(assumed))
+    assumed.append("residual connections taken before the layer norms")
+    return InferredConfig(config=config, assumed=tuple(assumed))
 
 
-BLOOM = Family(
+BLOOM = ModelFamily(
     name="bloom",
     title="BLOOM",
     base="transformer.",

@@ -1,14 +1,19 @@
-"""DistilBERT: BERT with half the layers, other names, and no kinds of tokens."""
+"""Infer a DistilBERT config. It has its own tensor names and no token type embeddings."""
 
 from __future__ import annotations
 
-from mlscale.quant.loading.families.base import Deduced, Family, Parts, usual
+from mlscale.quant.loading.families.base import (
+    InferredConfig,
+    ModelFamily,
+    ModelTensors,
+    use_hint_or_default,
+)
 
-LAYER = "transformer.layer.0."
+FIRST_LAYER_PREFIX = "transformer.layer.0."
 
 
-def deduce_distilbert(parts: Parts) -> Deduced:
-    """Return the architecture of a DistilBERT model."""
+def deduce_distilbert(parts: ModelTensors) -> InferredConfig:
+    """Infer a DistilBERT config from tensor names and shapes."""
     assumed: list[str] = []
     width = parts.size("embeddings.word_embeddings.weight", 1)
     config = {
@@ -16,22 +21,22 @@ def deduce_distilbert(parts: Parts) -> Deduced:
         "architectures": [f"DistilBert{parts.encoder_head}"],
         "vocab_size": parts.size("embeddings.word_embeddings.weight", 0),
         "dim": width,
-        "hidden_dim": parts.size(f"{LAYER}ffn.lin1.weight", 0),
+        "hidden_dim": parts.size(f"{FIRST_LAYER_PREFIX}ffn.lin1.weight", 0),
         "n_layers": parts.num_layers("transformer.layer."),
         "n_heads": parts.num_heads(width),
         "max_position_embeddings": parts.size("embeddings.position_embeddings.weight", 0),
-        "activation": usual(parts.known.activation, "gelu", "activation", assumed),
+        "activation": use_hint_or_default(parts.known.activation, "gelu", "activation", assumed),
         "tie_word_embeddings": parts.tied,
         **parts.labels,
     }
-    return Deduced(config=config, assumed=tuple(assumed))
+    return InferredConfig(config=config, assumed=tuple(assumed))
 
 
-DISTILBERT = Family(
+DISTILBERT = ModelFamily(
     name="distilbert",
     title="DistilBERT",
     base="distilbert.",
-    anchors=(f"{LAYER}attention.q_lin.weight", "embeddings.word_embeddings.weight"),
+    anchors=(f"{FIRST_LAYER_PREFIX}attention.q_lin.weight", "embeddings.word_embeddings.weight"),
     deduce=deduce_distilbert,
     heads=(r"vocab_.+", r"pre_classifier\..+", r"classifier\..+", r"qa_outputs\..+"),
     outputs=("vocab_projector.weight",),

@@ -1,6 +1,6 @@
-"""GPT-2, whose linears keep their weights transposed, and nanoGPT, whose do not.
+"""Infer a GPT-2 config. GPT-2 stores transposed linear weights, and nanoGPT does not.
 
-Letters in shapes: D width; I input features; O output features.
+Shape letters: D hidden size; I input features; O output features.
 """
 
 from __future__ import annotations
@@ -10,29 +10,37 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from mlscale.quant.loading.families.base import CannotDeduceError, Deduced, Family, Parts, usual
+from mlscale.quant.loading.families.base import (
+    ConfigInferenceError,
+    InferredConfig,
+    ModelFamily,
+    ModelTensors,
+    use_hint_or_default,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
-LINEARS = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
-NORMS = ("ln_1", "ln_2", "ln_f")
+GPT2_LINEAR_MODULES = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
+GPT2_NORM_MODULES = ("ln_1", "ln_2", "ln_f")
 
 
-def deduce_gpt2(parts: Parts) -> Deduced:
-    """Return the architecture of a GPT-2 or a nanoGPT model, told apart by one matrix's shape."""
+def deduce_gpt2(parts: ModelTensors) -> InferredConfig:
+    """Infer a GPT-2 or nanoGPT config. The shape of the QKV weight distinguishes the two."""
     width = parts.size("wte.weight", 1)
     is_nano = parts.shape("h.0.attn.c_attn.weight") == (3 * width, width)
     if not is_nano and parts.shape("h.0.attn.c_attn.weight") != (width, 3 * width):
-        raise CannotDeduceError(
-            "its names are like GPT-2's, but h.0.attn.c_attn.weight has the shape "
-            f"{list(parts.shape('h.0.attn.c_attn.weight'))} at a width of {width}"
+        raise ConfigInferenceError(
+            "the tensor names resemble GPT-2, but h.0.attn.c_attn.weight has shape "
+            f"{list(parts.shape('h.0.attn.c_attn.weight'))} with hidden size {width}"
         )
     assumed: list[str] = []
-    usual_activation = "gelu" if is_nano else "gelu_new"
-    activation = usual(parts.known.activation, usual_activation, "activation", assumed)
-    epsilon = usual(parts.known.norm_eps, 1e-5, "norm epsilon", assumed)
+    default_activation = "gelu" if is_nano else "gelu_new"
+    activation = use_hint_or_default(
+        parts.known.activation, default_activation, "activation", assumed
+    )
+    epsilon = use_hint_or_default(parts.known.norm_eps, 1e-5, "norm epsilon", assumed)
     config: dict[str, Any] = {
         "model_type": "gpt2",
         "architectures": ["GPT2LMHeadModel"],
@@ -49,27 +57,25 @@ def deduce_gpt2(parts: Parts) -> Deduced:
         "eos_token_id": None,
     }
     if not is_nano:
-        return Deduced(config=config, assumed=tuple(assumed))
-    return Deduced(config=config, assumed=tuple(assumed), layout="nanoGPT", convert=gpt2_from_nano)
+        return InferredConfig(config=config, assumed=tuple(assumed))
+    return InferredConfig(
+        config=config, assumed=tuple(assumed), layout="nanoGPT", convert=convert_nanogpt_to_gpt2
+    )
 
 
-def gpt2_from_nano(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return nanoGPT's tensors as GPT-2's: (O, I) matrices as (I, O), absent biases as zeros.
-
-    Args:
-        state: Tensors by name, "transformer." included.
-    """
+def convert_nanogpt_to_gpt2(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Convert a nanoGPT state dict to GPT-2: transpose linear weights and add zero biases."""
     converted = {}
     for name, tensor in state.items():
         module = name.removesuffix(".weight")
-        is_linear = module.endswith(LINEARS) and name.endswith(".weight")
+        is_linear = module.endswith(GPT2_LINEAR_MODULES) and name.endswith(".weight")
         converted[name] = tensor.t().contiguous() if is_linear else tensor
-        if (is_linear or module.endswith(NORMS)) and f"{module}.bias" not in state:
+        if (is_linear or module.endswith(GPT2_NORM_MODULES)) and f"{module}.bias" not in state:
             converted[f"{module}.bias"] = torch.zeros(tensor.shape[0], dtype=tensor.dtype)
     return converted
 
 
-GPT2 = Family(
+GPT2 = ModelFamily(
     name="gpt2",
     title="GPT-2",
     base="transformer.",

@@ -35,14 +35,14 @@ if TYPE_CHECKING:
 MIN_HEAD_DIM, MAX_HEAD_DIM = 4, 256
 MAX_LAYERS, MAX_FEATURES = 12, 768
 """Limits on the layers and features that are examined, which bound the cost for large models."""
-RIDGE = 0.05
+CORRELATION_RIDGE = 0.05
 """Added to the diagonal of the correlation matrix, which may be singular."""
 MIN_Z_SCORE = 8.0
 """Standard errors by which the best correlation must exceed zero; untrained weights stay below."""
 CONTRADICTION_RATIO = 0.85
 """A head count is contradicted if its correlation is below this fraction of the best one."""
 
-PROJECTIONS = (
+VALUE_OUTPUT_PROJECTION_NAMES = (
     ("self.value", "output.dense"),
     ("attention.value", "output.dense"),
     ("value", "dense"),
@@ -164,14 +164,16 @@ def _compute_partial_correlations(weight_SD: Tensor) -> Tensor:
     """Return the partial correlations (S, S) between rows, up to their sign."""
     weight_SD = weight_SD.float()
     weight_SD = F.normalize(F.normalize(weight_SD - weight_SD.mean(dim=0), dim=0), dim=1)
-    precision_SS = torch.linalg.inv(weight_SD @ weight_SD.T + RIDGE * torch.eye(len(weight_SD)))
+    precision_SS = torch.linalg.inv(
+        weight_SD @ weight_SD.T + CORRELATION_RIDGE * torch.eye(len(weight_SD))
+    )
     scale_S = precision_SS.diagonal().rsqrt()
     correlations_SS: Tensor = precision_SS * scale_S * scale_S[:, None]
     return correlations_SS.nan_to_num()
 
 
 def _find_attention(weights: Mapping[str, Tensor]) -> Iterator[_Attention]:
-    for value_name, output_name in PROJECTIONS:
+    for value_name, output_name in VALUE_OUTPUT_PROJECTION_NAMES:
         pattern = re.compile(rf"(.*\.){re.escape(value_name)}\.weight")
         for name, value in weights.items():
             match = pattern.fullmatch(name)

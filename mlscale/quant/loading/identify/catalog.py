@@ -15,23 +15,23 @@ import transformers
 
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.build import (
-    POOLER,
+    POOLER_PATTERN,
+    ConfigMismatchError,
     NoClassError,
-    UnfitError,
-    expected_tensors,
+    build_meta_state_dict,
     make_config,
 )
-from mlscale.quant.loading.checkpoint import EMBEDDINGS, find_embedding_table
+from mlscale.quant.loading.checkpoint import EMBEDDING_WEIGHT_SUFFIXES, find_embedding_table
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 MAX_ADDED_TOKENS = 1024
 """Rows that fine-tuning or padding may have appended to a base model's embedding table."""
-MAX_TOKENIZERS = 3
-WIDTH_KEYS = ("hidden_size", "n_embd", "d_model", "dim")
-DEPTH_KEYS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers", "encoder_layers")
-LAYER_INDEX = re.compile(r"(?:^|\.)(?:layers?|h|blocks?)\.(\d+)\.")
+MAX_CANDIDATE_TOKENIZERS = 3
+HIDDEN_SIZE_KEYS = ("hidden_size", "n_embd", "d_model", "dim")
+NUM_LAYERS_KEYS = ("num_hidden_layers", "n_layer", "n_layers", "num_layers", "encoder_layers")
+LAYER_INDEX_PATTERN = re.compile(r"(?:^|\.)(?:layers?|h|blocks?)\.(\d+)\.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ def find_by_shapes(weights: Mapping[str, Tensor]) -> list[BaseModel]:
     state dict checks them. Task heads are ignored.
     """
     table = find_embedding_table(weights)
-    indices = [int(match[1]) for name in weights if (match := LAYER_INDEX.search(name))]
+    indices = [int(match[1]) for name in weights if (match := LAYER_INDEX_PATTERN.search(name))]
     depth = max(indices, default=-1) + 1
     shapes = Counter(tuple(tensor.shape) for tensor in weights.values())
     sizes = {size for shape in shapes for size in shape}
@@ -89,8 +89,8 @@ def find_by_shapes(weights: Mapping[str, Tensor]) -> list[BaseModel]:
         base
         for base in load_catalog()
         if _count_added_tokens(base, None if table is None else len(table)) is not None
-        and base.get_first(DEPTH_KEYS) in (depth, None)
-        and base.get_first(WIDTH_KEYS) in (*sizes, None)
+        and base.get_first(NUM_LAYERS_KEYS) in (depth, None)
+        and base.get_first(HIDDEN_SIZE_KEYS) in (*sizes, None)
         and (table is not None or any(len(shape) > 2 for shape in shapes))
         and _list_required_shapes(base) <= shapes
     ]
@@ -109,11 +109,11 @@ def find_by_vocabulary(vocab_size: int, model_type: str | None) -> list[BaseMode
     for *_, index in ranked:
         base = load_catalog()[index]
         distinct.setdefault((base.config["model_type"], base.vocab_size), base)
-    return list(distinct.values())[:MAX_TOKENIZERS]
+    return list(distinct.values())[:MAX_CANDIDATE_TOKENIZERS]
 
 
 def _count_added_tokens(base: BaseModel, vocab_size: int | None) -> int | None:
-    """Return how many rows were added to a base model's vocabulary; None if it cannot be its."""
+    """Return the number of tokens added to a base model's vocabulary; None if incompatible."""
     if vocab_size is None:
         return 0 if base.vocab_size is None else None
     if base.vocab_size is None:
@@ -128,11 +128,13 @@ def _list_required_shapes(base: BaseModel) -> Counter[tuple[int, ...]]:
         with quiet_transformers():
             config = make_config(base.config)
             backbone: Any = transformers.MODEL_MAPPING[type(config)]
-            expected = expected_tensors(backbone, config)
-    except (NoClassError, UnfitError):  # the installed Transformers does not support it
+            expected = build_meta_state_dict(backbone, config)
+    except (NoClassError, ConfigMismatchError):  # the installed Transformers does not support it
         return Counter([(-1,)])
     return Counter(
         tuple(tensor.shape)
         for name, tensor in expected.items()
-        if name.endswith("weight") and not name.endswith(EMBEDDINGS) and not POOLER.fullmatch(name)
+        if name.endswith("weight")
+        and not name.endswith(EMBEDDING_WEIGHT_SUFFIXES)
+        and not POOLER_PATTERN.fullmatch(name)
     )

@@ -18,14 +18,14 @@ from mlscale.quant.loading.checkpoint import takes_text
 if TYPE_CHECKING:
     from torch import Tensor
 
-TEXT = (
+SAMPLE_TEXT = (
     "The library opens at nine in the morning and closes at five in the afternoon. Most people who "
     "come here are students from the university on the other side of the river. They read books, "
     "write letters to their friends and family, and ask the staff for help when they cannot find "
     "what they are looking for. In the summer, when the weather is warm and the days are long, "
     "many of them prefer to sit outside in the garden, where it is quiet and there is more light."
 )
-MAX_TOKENS = 96
+MAX_SAMPLE_TOKENS = 96
 MASK_STRIDE = 4
 MAX_LOSS_FRACTION = 0.65
 """Fraction of ln(vocabulary size), the loss of guessing, below which a loss confirms a match."""
@@ -35,11 +35,11 @@ MAX_CHANCE_ACCURACY = 0.65
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
+class TokenizerEvidence:
     """The result of checking a tokenizer against a model.
 
     Args:
-        loss: Language modeling loss on `TEXT` in nats per token; None without an LM head.
+        loss: Language modeling loss on `SAMPLE_TEXT` in nats per token; None without an LM head.
         confirmed_by: "loss", "embeddings", or None if neither check passed.
         pair_accuracy: Result of `compute_pair_accuracy`, if it was needed and possible.
     """
@@ -63,20 +63,20 @@ class Evidence:
         return ", ".join(reasons) or "it cannot be checked"
 
 
-def check_tokenizer(model: Any, tokenizer: Any) -> Evidence:
+def check_tokenizer(model: Any, tokenizer: Any) -> TokenizerEvidence:
     """Check a tokenizer by the model's loss, or by its embeddings if the loss is inconclusive."""
     loss = compute_loss(model, tokenizer)
     is_low = loss is not None and loss < MAX_LOSS_FRACTION * math.log(len(tokenizer))
     # An encoder-decoder can copy any tokens, so its loss alone does not confirm the tokenizer.
     if is_low and not model.config.is_encoder_decoder:
-        return Evidence(loss, "loss")
+        return TokenizerEvidence(loss, "loss")
     accuracy = compute_pair_accuracy(model.get_input_embeddings().weight, tokenizer)
     if accuracy is None or accuracy < MIN_PAIR_ACCURACY:
-        return Evidence(loss, None, accuracy)
-    return Evidence(loss, "loss" if is_low else "embeddings", accuracy)
+        return TokenizerEvidence(loss, None, accuracy)
+    return TokenizerEvidence(loss, "loss" if is_low else "embeddings", accuracy)
 
 
-def is_unrelated(model: Any, tokenizer: Any | None) -> bool:
+def is_tokenizer_unrelated(model: Any, tokenizer: Any | None) -> bool:
     """Return whether a model's embeddings relate a tokenizer's words no better than chance."""
     if tokenizer is None:
         return False
@@ -86,11 +86,11 @@ def is_unrelated(model: Any, tokenizer: Any | None) -> bool:
 
 @torch.no_grad()
 def compute_loss(model: Any, tokenizer: Any) -> float | None:
-    """Compute the causal, masked or copying loss on `TEXT`; None if the model has no LM head."""
+    """Compute the causal, masked or copying loss on `SAMPLE_TEXT`; None without an LM head."""
     if not takes_text(model) or model.get_output_embeddings() is None:
         return None
-    max_length = min(MAX_TOKENS, most_positions(model, model.config.to_dict()))
-    ids_N = torch.tensor(tokenizer(TEXT)["input_ids"][:max_length])
+    max_length = min(MAX_SAMPLE_TOKENS, most_positions(model, model.config.to_dict()))
+    ids_N = torch.tensor(tokenizer(SAMPLE_TEXT)["input_ids"][:max_length])
     try:
         with quiet_transformers():
             logits_NV, targets_N = _predict(model, ids_N, tokenizer.mask_token_id)

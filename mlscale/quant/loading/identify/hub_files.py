@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 PREPROCESSOR_FILE = "preprocessor_config.json"
-FILES = (
+HUB_METADATA_FILES = (
     "config.json",
     "generation_config.json",
     PREPROCESSOR_FILE,
@@ -63,7 +63,7 @@ class HubFiles:
             f"downloading the config and the tokenizer or preprocessor of {repo} from the "
             "Hugging Face Hub (no weights; HF_HUB_OFFLINE=1 prevents this)"
         )
-        return download_files(repo, FILES)
+        return download_files(repo, HUB_METADATA_FILES)
 
     def try_fetch(self, repo: str) -> Path | None:
         """Like `fetch`, but report a failure as a note and return None."""
@@ -85,7 +85,7 @@ class HubFiles:
         if path.is_dir():
             return path
         if path.is_file():
-            return path.parent if path.name in FILES else _isolate_tokenizer_file(path)
+            return path.parent if path.name in HUB_METADATA_FILES else _isolate_tokenizer_file(path)
         base = find_by_name(name)
         repo = base.repo if base else hub_name(name)
         if repo is None:

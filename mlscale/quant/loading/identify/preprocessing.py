@@ -9,7 +9,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.quant.loading.checkpoint import takes_text, vocabulary_size
 from mlscale.quant.loading.identify.catalog import find_by_shapes, find_by_vocabulary
-from mlscale.quant.loading.identify.evidence import Evidence, check_tokenizer
+from mlscale.quant.loading.identify.evidence import TokenizerEvidence, check_tokenizer
 from mlscale.quant.loading.identify.hub_files import PREPROCESSOR_FILE
 from mlscale.quant.loading.tokenizers import (
     UnusableTokenizerError,
@@ -22,22 +22,22 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.loading.contents import Contents
+    from mlscale.quant.loading.contents import CheckpointContents
     from mlscale.quant.loading.identify.catalog import BaseModel
     from mlscale.quant.loading.identify.hub_files import HubFiles
 
-LOCAL_FILES = "the files next to the checkpoint"
+LOCAL_FILES_SOURCE = "the files next to the checkpoint"
 
 
-class Preprocessing:
+class PreprocessorResolver:
     """Attaches a tokenizer or preprocessor to candidate models of one checkpoint.
 
     Args:
         files: Finds files of Hub repositories.
         contents: The checkpoint's tensors.
         tokenizer: The value of `--tokenizer`, or an empty string.
-        like: The value of `--like`, or an empty string.
-        like_folder: The directory of `--like`.
+        like: The value of `--base-model`, or an empty string.
+        like_folder: The directory of `--base-model`.
 
     Raises:
         UserError: `tokenizer` is neither a path nor an available Hub ID.
@@ -46,13 +46,13 @@ class Preprocessing:
     def __init__(
         self,
         files: HubFiles,
-        contents: Contents,
+        contents: CheckpointContents,
         tokenizer: str,
         like: str,
         like_folder: Path | None,
     ) -> None:
         self._files, self._contents = files, contents
-        self._like = None if like_folder is None else (f"--like {like}", like_folder)
+        self._like = None if like_folder is None else (f"--base-model {like}", like_folder)
         self._tokenizer = None
         if tokenizer:
             self._tokenizer = (f"--tokenizer {tokenizer}", files.resolve(tokenizer, "--tokenizer"))
@@ -80,8 +80,12 @@ class Preprocessing:
         if tokenizer is None:
             return self._attach_from_catalog(checkpoint.with_notes(*notes), base)
         is_complete = checkpoint.identification.config_source == "config.json"
-        evidence = Evidence() if is_complete else check_tokenizer(checkpoint.model, tokenizer)
-        return _with_tokenizer(checkpoint, tokenizer, checkpoint.folder, LOCAL_FILES, evidence)
+        evidence = (
+            TokenizerEvidence() if is_complete else check_tokenizer(checkpoint.model, tokenizer)
+        )
+        return _with_tokenizer(
+            checkpoint, tokenizer, checkpoint.folder, LOCAL_FILES_SOURCE, evidence
+        )
 
     def _load(self, folder: Path, checkpoint: Checkpoint) -> Any:
         if folder not in self._loaded:
@@ -124,7 +128,7 @@ class Preprocessing:
         if self._tokenizer:
             name = type(checkpoint.model).__name__
             raise UserError(f"--tokenizer was given, but the input of {name} is not text")
-        sources = [*([self._like] if self._like else []), (LOCAL_FILES, checkpoint.folder)]
+        sources = [*([self._like] if self._like else []), (LOCAL_FILES_SOURCE, checkpoint.folder)]
         for source, folder in sources:
             if (folder / PREPROCESSOR_FILE).is_file():
                 return _with_folder(checkpoint, folder, source)
@@ -138,7 +142,7 @@ class Preprocessing:
             return checkpoint
         reason = (
             f"the tensors match {base.repo}, but its {PREPROCESSOR_FILE} is not available; "
-            "pass a directory that contains it to --like"
+            "pass a directory that contains it to --base-model"
         )
         return replace(checkpoint, model=None, why_no_model=reason)
 
@@ -148,7 +152,7 @@ def _with_folder(checkpoint: Checkpoint, folder: Path, source: str) -> Checkpoin
 
 
 def _with_tokenizer(
-    checkpoint: Checkpoint, tokenizer: Any, folder: Path, source: str, evidence: Evidence
+    checkpoint: Checkpoint, tokenizer: Any, folder: Path, source: str, evidence: TokenizerEvidence
 ) -> Checkpoint:
     if evidence.is_contradicted:
         checkpoint = checkpoint.with_notes(

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.architecture import find_architecture
-from mlscale.quant.loading.build import UnfitError
+from mlscale.quant.loading.build import ConfigMismatchError
 from mlscale.quant.loading.configs import (
-    Found,
+    ConfigInfo,
     find_config,
     find_embedded_config,
-    known_of,
+    parse_architecture_hints,
     read_config,
     without_script_arguments,
 )
@@ -30,9 +30,9 @@ from mlscale.quant.loading.identify.attention_heads import (
     score_head_counts,
 )
 from mlscale.quant.loading.identify.catalog import find_by_shapes
-from mlscale.quant.loading.identify.evidence import compute_loss, is_unrelated
+from mlscale.quant.loading.identify.evidence import compute_loss, is_tokenizer_unrelated
 from mlscale.quant.loading.identify.hub_files import HubFiles
-from mlscale.quant.loading.identify.preprocessing import Preprocessing
+from mlscale.quant.loading.identify.preprocessing import PreprocessorResolver
 from mlscale.quant.loading.identify.task_heads import build_from_base_config
 from mlscale.quant.loading.words import listed
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.loading.contents import Contents
+    from mlscale.quant.loading.contents import CheckpointContents
     from mlscale.quant.loading.identify.attention_heads import HeadScores
     from mlscale.quant.loading.identify.catalog import BaseModel
 
@@ -56,8 +56,8 @@ TOKEN_ID_KEYS = ("bos_token_id", "eos_token_id", "pad_token_id", "max_position_e
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Overrides:
-    """What the user stated about the model; each field is the flag of the same name."""
+class ModelOverrides:
+    """Model properties that the user specified on the command line."""
 
     model_config: Path | None = None
     heads: int | None = None
@@ -65,7 +65,9 @@ class Overrides:
     tokenizer: str = ""
 
 
-def identify(contents: Contents, overrides: Overrides, note: Callable[[str], None]) -> Checkpoint:
+def identify_model(
+    contents: CheckpointContents, overrides: ModelOverrides, note: Callable[[str], None]
+) -> Checkpoint:
     """Build a checkpoint's model and find its tokenizer or preprocessor.
 
     Args:
@@ -77,8 +79,10 @@ def identify(contents: Contents, overrides: Overrides, note: Callable[[str], Non
         UserError: An override cannot be read or does not fit the weights.
     """
     files = HubFiles(note)
-    like_folder = files.resolve(overrides.like, "--like") if overrides.like else None
-    preprocessing = Preprocessing(files, contents, overrides.tokenizer, overrides.like, like_folder)
+    like_folder = files.resolve(overrides.like, "--base-model") if overrides.like else None
+    preprocessing = PreprocessorResolver(
+        files, contents, overrides.tokenizer, overrides.like, like_folder
+    )
     resolver = _Resolver(contents, overrides.heads, files, preprocessing)
     if like_folder is not None and overrides.model_config is None:
         return resolver.build_like(overrides.like, like_folder)
@@ -96,7 +100,11 @@ def identify(contents: Contents, overrides: Overrides, note: Callable[[str], Non
 
 class _Resolver:
     def __init__(
-        self, contents: Contents, heads: int | None, files: HubFiles, preprocessing: Preprocessing
+        self,
+        contents: CheckpointContents,
+        heads: int | None,
+        files: HubFiles,
+        preprocessing: PreprocessorResolver,
     ) -> None:
         self._contents, self._heads = contents, heads
         self._files, self._preprocessing = files, preprocessing
@@ -109,36 +117,40 @@ class _Resolver:
         return self._scores
 
     def build_like(self, name: str, folder: Path) -> Checkpoint:
-        """Build the model with the config of `--like`."""
-        hint = "pass the model that the checkpoint was trained from, or omit --like"
+        """Build the model with the config of `--base-model`."""
+        hint = "pass the model that the checkpoint was trained from, or omit --base-model"
         if not (folder / "config.json").is_file():
-            raise UserError(f"--like {name} has no config.json", hint)
-        config = read_config(folder / "config.json", f"--like {name}")
+            raise UserError(f"--base-model {name} has no config.json", hint)
+        config = read_config(folder / "config.json", f"--base-model {name}")
         if config.model_type is None:
-            raise UserError(f"the config.json of --like {name} has no model_type", hint)
+            raise UserError(f"the config.json of --base-model {name} has no model_type", hint)
         stated = _get_num_heads(config.settings)
         if self._heads and stated and self._heads != stated:
-            raise UserError(f"--heads {self._heads} contradicts --like {name}, which has {stated}")
+            raise UserError(
+                f"--num-heads {self._heads} contradicts --base-model {name}, which has {stated}"
+            )
         self._contents = self._contents.to_float32()
         try:
             checkpoint = build_from_base_config(self._contents, config)
-        except UnfitError as error:
+        except ConfigMismatchError as error:
             raise UserError(
-                f"--like {name} does not fit {self._contents.path}: {error}", hint
+                f"--base-model {name} does not fit {self._contents.path}: {error}", hint
             ) from None
-        checkpoint = checkpoint.identified(base_model=name, base_model_method="given by --like")
+        checkpoint = checkpoint.identified(
+            base_model=name, base_model_method="given by --base-model"
+        )
         checkpoint = self._preprocessing.attach(checkpoint)
-        if self._has_foreign_tokenizer(checkpoint, f"--like {name}"):
+        if self._has_foreign_tokenizer(checkpoint, f"--base-model {name}"):
             raise UserError(
-                f"the tokenizer of --like {name} does not match the embeddings of "
+                f"the tokenizer of --base-model {name} does not match the embeddings of "
                 f"{self._contents.path}",
                 f"{hint}; --tokenizer overrides the tokenizer",
             )
         if self._heads is None and (other := self._find_better_head_count(checkpoint)):
             raise UserError(
-                f"--like {name} has {stated} attention heads, but the weights of "
+                f"--base-model {name} has {stated} attention heads, but the weights of "
                 f"{self._contents.path} indicate {other}",
-                f"{hint}; --heads {stated} skips this check",
+                f"{hint}; --num-heads {stated} skips this check",
             )
         return checkpoint
 
@@ -148,9 +160,9 @@ class _Resolver:
         if identification.tokenizer_source != source or identification.confirmed_by:
             return False
         is_trained = self.scores.best is not None
-        return is_trained and is_unrelated(checkpoint.model, checkpoint.tokenizer)
+        return is_trained and is_tokenizer_unrelated(checkpoint.model, checkpoint.tokenizer)
 
-    def match_base_model(self, stated: Found) -> Checkpoint | None:
+    def match_base_model(self, stated: ConfigInfo) -> Checkpoint | None:
         """Build the model as the best matching entry of the table; None if there is none."""
         candidates = [
             base
@@ -160,7 +172,7 @@ class _Resolver:
         if candidates:
             self._contents = self._contents.to_float32()
         best = self._select_base_model(candidates)
-        is_stated = known_of(stated.settings, self._heads).heads is not None
+        is_stated = parse_architecture_hints(stated.settings, self._heads).heads is not None
         if best is None or (not is_stated and self._find_better_head_count(best)):
             return None
         return best
@@ -173,7 +185,9 @@ class _Resolver:
         best, best_base = selected
         alternatives: list[str] = []
         for base in candidates[candidates.index(best_base) + 1 :]:
-            checkpoint = self._build_from_table(base) if _differ(base, best_base) else None
+            checkpoint = (
+                self._build_from_table(base) if _have_different_configs(base, best_base) else None
+            )
             if checkpoint is None:
                 continue
             gain = _compute_loss_gain(checkpoint, best)
@@ -184,7 +198,8 @@ class _Resolver:
         if not alternatives:
             return best
         return best.with_notes(
-            f"the weights also fit {listed(alternatives)}, with a different config; pass --like "
+            f"the weights also fit {listed(alternatives)}, with a different config; pass "
+            "--base-model "
             "if the checkpoint was trained from that model"
         )
 
@@ -206,10 +221,10 @@ class _Resolver:
     def _build_from_table(self, base: BaseModel) -> Checkpoint | None:
         """Build the model with a base model's built-in config; None if the names do not fit."""
         source = f"the built-in config of {base.repo}"
-        config = Found(settings=base.config, source=source, is_config=True)
+        config = ConfigInfo(settings=base.config, source=source, is_config=True)
         try:
             return build_from_base_config(self._contents, config)
-        except UnfitError:
+        except ConfigMismatchError:
             return None
 
     def _complete(self, checkpoint: Checkpoint, base: BaseModel) -> Checkpoint:
@@ -217,7 +232,7 @@ class _Resolver:
         folder = self._files.try_fetch(base.repo)
         if folder is not None and (folder / "config.json").is_file():
             config = read_config(folder / "config.json", f"the config of {base.repo}")
-            with contextlib.suppress(UnfitError):
+            with contextlib.suppress(ConfigMismatchError):
                 checkpoint = build_from_base_config(self._contents, config)
         checkpoint = checkpoint.identified(
             base_model=base.repo, base_model_method="matched by tensor names and shapes"
@@ -239,7 +254,7 @@ class _Resolver:
         other_loss = compute_loss(other.model, checkpoint.tokenizer)
         return self.scores.best if other_loss is not None and other_loss < loss else None
 
-    def infer_from_tensors(self, config: Found) -> Checkpoint:
+    def infer_from_tensors(self, config: ConfigInfo) -> Checkpoint:
         """Build the model from tensor names and shapes, inferring the head count if necessary."""
         head_counts = self._list_possible_head_counts(config)
         if not head_counts:
@@ -261,10 +276,10 @@ class _Resolver:
                 checkpoint = self._preprocessing.attach(checkpoint)
         return checkpoint.identified(num_heads=num_heads, heads_method=method)
 
-    def _list_possible_head_counts(self, config: Found) -> list[int]:
+    def _list_possible_head_counts(self, config: ConfigInfo) -> list[int]:
         """Return the head counts that fit the shapes, most typical first; none if not needed."""
         tensors = self._contents.tensors
-        if known_of(config.settings, self._heads).heads is not None:
+        if parse_architecture_hints(config.settings, self._heads).heads is not None:
             return []
         if find_architecture(config, tensors, None).config is not None:
             return []
@@ -277,20 +292,25 @@ class _Resolver:
         ]
         return sorted(counts, key=lambda count: abs(math.log(width / count / TYPICAL_HEAD_DIM)))
 
-    def _compute_loss(self, config: Found, num_heads: int, reference: Checkpoint) -> float:
+    def _compute_loss(self, config: ConfigInfo, num_heads: int, reference: Checkpoint) -> float:
         model = build_checkpoint(self._contents, config, num_heads).model
         loss = compute_loss(model, reference.tokenizer)
         return math.inf if loss is None else loss
 
 
 def _get_num_heads(settings: Any) -> int | None:
-    heads = known_of(settings, None).heads or settings.get("encoder_attention_heads")
+    heads = parse_architecture_hints(settings, None).heads or settings.get(
+        "encoder_attention_heads"
+    )
     return heads if isinstance(heads, int) else None
 
 
-def _conflicts(base: BaseModel, stated: Found, heads: int | None) -> bool:
-    """Return whether `--heads` or hyperparameters stored with the weights rule out a base model."""
-    known, expected = known_of(stated.settings, heads), known_of(base.config, None)
+def _conflicts(base: BaseModel, stated: ConfigInfo, heads: int | None) -> bool:
+    """Return whether `--num-heads` or the stored hyperparameters rule out a base model."""
+    known, expected = (
+        parse_architecture_hints(stated.settings, heads),
+        parse_architecture_hints(base.config, None),
+    )
     pairs = (
         (known.heads, _get_num_heads(base.config)),
         (known.rotary_base, expected.rotary_base),
@@ -299,7 +319,7 @@ def _conflicts(base: BaseModel, stated: Found, heads: int | None) -> bool:
     return any(None not in pair and pair[0] != pair[1] for pair in pairs)
 
 
-def _differ(first: BaseModel, second: BaseModel) -> bool:
+def _have_different_configs(first: BaseModel, second: BaseModel) -> bool:
     """Return whether two base models with the same shapes compute different functions."""
     keys = {*first.config, *second.config} - set(TOKEN_ID_KEYS)
     return any(first.config.get(key) != second.config.get(key) for key in keys)

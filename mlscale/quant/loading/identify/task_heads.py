@@ -11,11 +11,11 @@ import transformers
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import (
-    POOLER,
+    POOLER_PATTERN,
+    ConfigMismatchError,
     NoClassError,
-    UnfitError,
-    classes_for,
-    load_as,
+    list_candidate_classes,
+    load_model_as_class,
     make_config,
 )
 from mlscale.quant.loading.checkpoint import find_embedding_table
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
     from mlscale.quant.loading.checkpoint import Checkpoint
-    from mlscale.quant.loading.configs import Found
-    from mlscale.quant.loading.contents import Contents
+    from mlscale.quant.loading.configs import ConfigInfo
+    from mlscale.quant.loading.contents import CheckpointContents
 
-TASKS = (
+FINE_TUNING_TASKS = (
     "SEQUENCE_CLASSIFICATION",
     "TOKEN_CLASSIFICATION",
     "QUESTION_ANSWERING",
@@ -40,7 +40,7 @@ TASKS = (
     "TEXT_ENCODING",
 )
 """Task heads to try after the pretraining heads, by the names of their Transformers mappings."""
-CLASSIFIERS = (
+CLASSIFIER_WEIGHT_NAMES = (
     "classifier.weight",
     "classifier.1.weight",
     "classifier.out_proj.weight",
@@ -48,11 +48,13 @@ CLASSIFIERS = (
     "score.weight",
 )
 """Names of output layers that have one row per label."""
-LABEL_KEYS = ("id2label", "label2id", "num_labels", "_num_labels", "problem_type")
+LABEL_CONFIG_KEYS = ("id2label", "label2id", "num_labels", "_num_labels", "problem_type")
 
 
 def build_from_base_config(
-    contents: Contents, config: Found, model_class: type[PreTrainedModel] | None = None
+    contents: CheckpointContents,
+    config: ConfigInfo,
+    model_class: type[PreTrainedModel] | None = None,
 ) -> Checkpoint:
     """Build a checkpoint with a base model's config and the task head that the weights contain.
 
@@ -69,7 +71,7 @@ def build_from_base_config(
         with quiet_transformers():
             model_class = _select_class(contents, replace(config, settings=settings), model_class)
     except NoClassError as error:
-        raise UnfitError(str(error)) from None
+        raise ConfigMismatchError(str(error)) from None
     settings["architectures"] = [model_class.__name__]
     return build_checkpoint(contents, replace(config, settings=settings), None)
 
@@ -84,15 +86,17 @@ def _resize_outputs(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) 
     elif settings.get("model_type") == "wav2vec2" and "lm_head.weight" in weights:
         resized["vocab_size"] = len(weights["lm_head.weight"])
     for name, tensor in weights.items():
-        is_classifier = f".{name}".endswith(tuple(f".{suffix}" for suffix in CLASSIFIERS))
+        is_classifier = f".{name}".endswith(
+            tuple(f".{suffix}" for suffix in CLASSIFIER_WEIGHT_NAMES)
+        )
         if is_classifier and tensor.dim() == 2 and len(tensor) != len(settings.get("id2label", ())):
-            resized = {key: value for key, value in resized.items() if key not in LABEL_KEYS}
+            resized = {key: value for key, value in resized.items() if key not in LABEL_CONFIG_KEYS}
             resized["num_labels"] = len(tensor)
     return resized
 
 
 def _select_class(
-    contents: Contents, config: Found, required: type[PreTrainedModel] | None
+    contents: CheckpointContents, config: ConfigInfo, required: type[PreTrainedModel] | None
 ) -> type[PreTrainedModel]:
     """Return the first class that has all its weights and leaves the fewest tensors unused."""
     architecture = find_architecture(config, contents.tensors, None)
@@ -101,11 +105,11 @@ def _select_class(
     errors = []
     for model_class in [required] if required else _list_classes(model_config):
         try:
-            _, unused = load_as(model_class, copy.deepcopy(model_config), architecture)
-        except UnfitError as error:
+            _, unused = load_model_as_class(model_class, copy.deepcopy(model_config), architecture)
+        except ConfigMismatchError as error:
             errors.append(error)
             continue
-        num_unused[model_class] = sum(not POOLER.fullmatch(name) for name in unused)
+        num_unused[model_class] = sum(not POOLER_PATTERN.fullmatch(name) for name in unused)
         if not num_unused[model_class]:
             break
     if not num_unused:
@@ -114,6 +118,8 @@ def _select_class(
 
 
 def _list_classes(config: PreTrainedConfig) -> list[type[PreTrainedModel]]:
-    mappings: list[Any] = [getattr(transformers, f"MODEL_FOR_{task}_MAPPING") for task in TASKS]
+    mappings: list[Any] = [
+        getattr(transformers, f"MODEL_FOR_{task}_MAPPING") for task in FINE_TUNING_TASKS
+    ]
     task_classes = [mapping.get(type(config), None) for mapping in mappings]
-    return list(dict.fromkeys([*classes_for(config), *filter(None, task_classes)]))
+    return list(dict.fromkeys([*list_candidate_classes(config), *filter(None, task_classes)]))

@@ -32,19 +32,19 @@ class MetricPanel:
 
     Args:
         title: Axis label.
-        value: Reads the metric from a scheme's row; returns None if it is missing.
-        ends: Reads the confidence interval from a row.
-        show: Formats a value for its point label.
-        tick: Matplotlib tick formatter.
-        may_be_log: Whether to use a log axis when the values span a wide range.
+        get_value: Reads the metric from a scheme's row; returns None if it is missing.
+        get_interval: Reads the confidence interval from a row.
+        format_value: Formats a value for its point label.
+        format_tick: Matplotlib tick formatter.
+        allow_log_scale: Whether to use a log axis when the values span a wide range.
     """
 
     title: str
-    value: Callable[[Row], float | None]
-    ends: Callable[[Row], Sequence[float] | None]
-    show: Callable[[float], str]
-    tick: Callable[[float, int], str]
-    may_be_log: bool = False
+    get_value: Callable[[Row], float | None]
+    get_interval: Callable[[Row], Sequence[float] | None]
+    format_value: Callable[[float], str]
+    format_tick: Callable[[float, int], str]
+    allow_log_scale: bool = False
 
 
 def _get_perplexity_change(row: Row, key: str) -> Any:
@@ -78,7 +78,7 @@ METRIC_PANELS = (
         lambda row: row["kl_ci95"],
         magnitude,
         _format_magnitude_tick,
-        may_be_log=True,
+        allow_log_scale=True,
     ),
     MetricPanel(
         "perplexity change",
@@ -96,7 +96,7 @@ METRIC_PANELS = (
         _no_interval,
         magnitude,
         _format_magnitude_tick,
-        may_be_log=True,
+        allow_log_scale=True,
     ),
     MetricPanel(
         "hidden-state SQNR, dB",
@@ -111,7 +111,7 @@ METRIC_PANELS = (
         _no_interval,
         magnitude,
         _format_magnitude_tick,
-        may_be_log=True,
+        allow_log_scale=True,
     ),
 )
 MAX_METRIC_PANELS = 2

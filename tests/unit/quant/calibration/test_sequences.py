@@ -148,7 +148,7 @@ def test_texts_that_cannot_be_used(tmp_path: Path) -> None:
 
 
 def test_special_tokens_need_room(text: str) -> None:
-    with pytest.raises(UserError, match="--length 2 leaves no room beside 2 special tokens"):
+    with pytest.raises(UserError, match="--seq-len 2 leaves no room beside 2 special tokens"):
         load(text, tokenizer=make_tokenizer(dresses=True), length=2)
 
 

@@ -12,7 +12,12 @@ import transformers
 from transformers import LlamaConfig
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.build import UnfitError, aligned, contradiction, make_config
+from mlscale.quant.loading.build import (
+    ConfigMismatchError,
+    find_shape_mismatch,
+    make_config,
+    strip_wrapper_prefix,
+)
 from mlscale.quant.loading.checkpoint import vocabulary_size
 from mlscale.quant.loading.load import load_checkpoint
 
@@ -353,15 +358,15 @@ EXPECTED = tensors("model.embed.weight", "model.layers.0.w", "lm_head.weight")
     ],
 )
 def test_a_common_prefix_is_taken_off(names: list[str], plain: list[str]) -> None:
-    assert list(aligned(tensors(*names), EXPECTED, "model")) == plain
+    assert list(strip_wrapper_prefix(tensors(*names), EXPECTED, "model")) == plain
 
 
 def test_the_first_tensor_of_another_shape_is_named_with_both() -> None:
     found = {"embed.weight": torch.ones(2), "layers.0.w": torch.ones(3, 4)}
-    assert contradiction(found, EXPECTED, "model") == (
+    assert find_shape_mismatch(found, EXPECTED, "model") == (
         "layers.0.w has the shape [3, 4] in the file and [2] by the settings"
     )
-    assert contradiction({"embed.weight": torch.ones(2)}, EXPECTED, "model") is None
+    assert find_shape_mismatch({"embed.weight": torch.ones(2)}, EXPECTED, "model") is None
 
 
 SETTINGS = LlamaConfig(num_hidden_layers=2).to_dict()
@@ -375,5 +380,5 @@ def test_kernels_that_settings_name_are_not_fetched(name: str) -> None:
 
 
 def test_more_layers_than_a_model_has() -> None:
-    with pytest.raises(UnfitError, match="num_hidden_layers 1,000,000"):
+    with pytest.raises(ConfigMismatchError, match="num_hidden_layers 1,000,000"):
         make_config({**SETTINGS, "num_hidden_layers": 10**6})

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.checks import check_finite, sort_tensors, without_tied
+from mlscale.quant.loading.checks import check_finite, partition_tensors, without_tied
 
 PATH = Path("model.pt")
 WEIGHT = torch.ones(2, 3)
@@ -22,7 +22,7 @@ def test_constants_are_no_weights() -> None:
         "freqs_cis": torch.ones(2, 2, dtype=torch.complex64),
     }
     weights = {"h.0.attn.c_attn.bias": torch.ones(3), "h.1.attn.bias": torch.ones(3)}
-    found = sort_tensors({**constants, **weights}, PATH)
+    found = partition_tensors({**constants, **weights}, PATH)
     assert set(found.buffers) == set(constants)
     assert set(found.weights) == set(weights)
     assert found.notes == ()
@@ -31,7 +31,7 @@ def test_constants_are_no_weights() -> None:
 @pytest.mark.parametrize("name", ["q_proj.lora_A.weight", "a.q_proj.lora_B.default.weight"])
 def test_adapters_are_refused(name: str) -> None:
     with pytest.raises(UserError, match="holds an adapter"):
-        sort_tensors({"q_proj.weight": WEIGHT, name: WEIGHT}, PATH)
+        partition_tensors({"q_proj.weight": WEIGHT, name: WEIGHT}, PATH)
 
 
 def test_empty_tensors_and_counts_are_left_out_and_named() -> None:
@@ -41,7 +41,7 @@ def test_empty_tensors_and_counts_are_left_out_and_named() -> None:
         "steps": torch.tensor(3),
         "index": torch.ones(2, 2, dtype=torch.int64),
     }
-    found = sort_tensors(state, PATH)
+    found = partition_tensors(state, PATH)
     assert set(found.weights) == {"w"}
     assert found.notes == (
         "1 tensor of no numbers left out: empty",
@@ -74,18 +74,18 @@ def test_empty_tensors_and_counts_are_left_out_and_named() -> None:
 )
 def test_what_cannot_be_measured_is_named(state: dict, message: str) -> None:
     with pytest.raises(UserError, match=message):
-        sort_tensors(state, PATH)
+        partition_tensors(state, PATH)
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning")
 def test_torchs_own_quantized_tensors_are_refused() -> None:
     quantised = torch.quantize_per_tensor(WEIGHT, 0.1, 0, torch.qint8)
     with pytest.raises(UserError, match=r"not dense: .*qint8"):
-        sort_tensors({"w": quantised}, PATH)
+        partition_tensors({"w": quantised}, PATH)
 
 
 def test_a_mask_may_show_a_number_many_times() -> None:
-    assert set(sort_tensors({"w": torch.ones(1).expand(100, 100)}, PATH).weights) == {"w"}
+    assert set(partition_tensors({"w": torch.ones(1).expand(100, 100)}, PATH).weights) == {"w"}
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])

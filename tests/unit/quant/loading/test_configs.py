@@ -8,12 +8,12 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.configs import (
-    MOST_DICTS,
-    NEVER,
-    Known,
+    IGNORED_CONFIG_KEYS,
+    MAX_HYPERPARAMETER_DICTS,
+    ArchitectureHints,
+    extract_hyperparameters,
     find_config,
-    find_settings,
-    known_of,
+    parse_architecture_hints,
 )
 
 BERT = {"model_type": "bert", "num_attention_heads": 4}
@@ -82,12 +82,12 @@ def test_a_config_that_is_not_there_or_no_file(tmp_path: Path) -> None:
 def test_heads_may_not_contradict_the_config(tmp_path: Path) -> None:
     write(tmp_path / "config.json", BERT)
     assert find_config(tmp_path, {}, None, 4).settings == BERT
-    with pytest.raises(UserError, match=r"--heads 8 contradicts config\.json, which says 4"):
+    with pytest.raises(UserError, match=r"--num-heads 8 contradicts config\.json, which says 4"):
         find_config(tmp_path, {}, None, 8)
 
 
 def test_settings_that_name_code_or_files_are_dropped_at_any_depth(tmp_path: Path) -> None:
-    bad = dict.fromkeys(NEVER, "../evil.py")
+    bad = dict.fromkeys(IGNORED_CONFIG_KEYS, "../evil.py")
     write(tmp_path / "config.json", {**BERT, **bad, "text_config": {"hidden_size": 8, **bad}})
     found = find_config(tmp_path, {}, None, None)
     assert found.settings == {**BERT, "text_config": {"hidden_size": 8}}
@@ -101,36 +101,44 @@ def test_settings_of_the_model_come_before_those_of_the_training() -> None:
         "model_args": {"heads": 4},
         "other": {"heads": 2},
     }
-    assert find_settings(content) == {"heads": 4, "lr": 0.1}
+    assert extract_hyperparameters(content) == {"heads": 4, "lr": 0.1}
 
 
 def test_nested_settings_are_found() -> None:
     content = {"hyper_parameters": {"model": {"decoder": {"n_head": 6}}, "seed": 1}}
-    assert find_settings(content)["n_head"] == 6
+    assert extract_hyperparameters(content)["n_head"] == 6
 
 
 def test_a_config_of_transformers_is_returned_alone_and_whole() -> None:
     config = {"model_type": "gpt2", "n_head": 2, "rope": {"type": "x"}}
-    assert find_settings({"hyper_parameters": {"lr": 1, "config": config}}) == config
+    assert extract_hyperparameters({"hyper_parameters": {"lr": 1, "config": config}}) == config
 
 
 def test_many_dicts_come_to_an_end() -> None:
-    content = {"config": {f"part{number}": {"n_head": number} for number in range(9 * MOST_DICTS)}}
-    assert find_settings(content)["n_head"] == 0
+    content = {
+        "config": {
+            f"part{number}": {"n_head": number} for number in range(9 * MAX_HYPERPARAMETER_DICTS)
+        }
+    }
+    assert extract_hyperparameters(content)["n_head"] == 0
 
 
 def test_what_is_known_by_any_name() -> None:
     llama2c = {"dim": 8, "n_heads": 2, "norm_eps": 1e-5, "max_seq_len": 256}
-    assert known_of(llama2c, None) == Known(heads=2, norm_eps=1e-5, positions=256)
+    assert parse_architecture_hints(llama2c, None) == ArchitectureHints(
+        heads=2, norm_eps=1e-5, positions=256
+    )
     neox = {"num_attention_heads": 4, "rotary_emb_base": 100, "hidden_act": "gelu"}
-    assert known_of(neox, None) == Known(heads=4, rotary_base=100.0, activation="gelu")
-    assert known_of({"num_hidden_layers": 3}, None) == Known(layers=3)
+    assert parse_architecture_hints(neox, None) == ArchitectureHints(
+        heads=4, rotary_base=100.0, activation="gelu"
+    )
+    assert parse_architecture_hints({"num_hidden_layers": 3}, None) == ArchitectureHints(layers=3)
 
 
 def test_the_users_heads_come_first() -> None:
-    assert known_of({"n_head": 4}, 2).heads == 2
+    assert parse_architecture_hints({"n_head": 4}, 2).heads == 2
 
 
 def test_values_that_cannot_be_are_passed_over() -> None:
     odd = {"n_head": True, "num_heads": -1, "heads": "8", "norm_eps": "small", "activation": 3}
-    assert known_of(odd, None) == Known()
+    assert parse_architecture_hints(odd, None) == ArchitectureHints()

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.dequantize import dequantised, is_compressed, unpacked_words
+from mlscale.quant.loading.dequantize import dequantised, is_compressed_tensors, unpack_int32_words
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -89,14 +89,16 @@ def test_fp8_by_blocks() -> None:
 
 
 def test_what_is_not_of_the_format_or_not_read() -> None:
-    assert not is_compressed({"a.weight": torch.ones(2, 2), "a.weight_scale": torch.ones(1)})
-    assert not is_compressed({"a.codes": draw(-7, 7, 2, 2)})
+    assert not is_compressed_tensors(
+        {"a.weight": torch.ones(2, 2), "a.weight_scale": torch.ones(1)}
+    )
+    assert not is_compressed_tensors({"a.codes": draw(-7, 7, 2, 2)})
     three = {
         "a.weight_packed": torch.zeros(4, 3, dtype=torch.int32),
         "a.weight_scale": torch.ones(4, 1),
         "a.weight_shape": torch.tensor([4, 32]),
     }
-    assert is_compressed(three)
+    assert is_compressed_tensors(three)
     with pytest.raises(UserError, match="3 words for 32 features"):
         dequantised(three, PATH)
     with pytest.raises(UserError, match="4-bit floating point"):
@@ -107,4 +109,4 @@ def test_what_is_not_of_the_format_or_not_read() -> None:
 def test_words_of_the_package_itself(bits: int) -> None:
     packer = pytest.importorskip("compressed_tensors.compressors.pack_quantized.helpers")
     codes = draw(-7, 7, 5, 21)
-    assert torch.equal(unpacked_words(packer.pack_to_int32(codes, bits), bits)[:, :21], codes)
+    assert torch.equal(unpack_int32_words(packer.pack_to_int32(codes, bits), bits)[:, :21], codes)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.folders import choose_weights
+from mlscale.quant.loading.folders import select_weights_file
 
 
 def fill(folder: Path, *names: str) -> Path:
@@ -33,11 +33,11 @@ def fill(folder: Path, *names: str) -> Path:
     ],
 )
 def test_the_weights_of_a_folder(names: list[str], chosen: str, tmp_path: Path) -> None:
-    assert choose_weights(fill(tmp_path, *names)).file == tmp_path / chosen
+    assert select_weights_file(fill(tmp_path, *names)).file == tmp_path / chosen
 
 
 def test_safetensors_come_first_and_the_other_is_named(tmp_path: Path) -> None:
-    choice = choose_weights(fill(tmp_path, "pytorch_model.bin", "model.safetensors"))
+    choice = select_weights_file(fill(tmp_path, "pytorch_model.bin", "model.safetensors"))
     assert choice.file.name == "model.safetensors"
     assert choice.notes == (f"{tmp_path} also holds pytorch_model.bin: model.safetensors is read",)
 
@@ -62,24 +62,24 @@ def test_safetensors_come_first_and_the_other_is_named(tmp_path: Path) -> None:
 )
 def test_a_folder_that_is_not_read_is_named(names: list[str], message: str, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=message) as caught:
-        choose_weights(fill(tmp_path, *names))
+        select_weights_file(fill(tmp_path, *names))
     assert caught.value.hint
 
 
 def test_an_empty_folder(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="is empty"):
-        choose_weights(tmp_path)
+        select_weights_file(tmp_path)
 
 
 def test_a_folder_of_steps_names_the_newest(tmp_path: Path) -> None:
     fill(tmp_path, *(f"checkpoint-{step}/model.safetensors" for step in (50, 1000, 200)))
     with pytest.raises(UserError, match="no weights itself") as caught:
-        choose_weights(tmp_path)
+        select_weights_file(tmp_path)
     assert caught.value.hint == f"give {tmp_path / 'checkpoint-1000'}"
 
 
 def test_the_hubs_cache_names_its_snapshot(tmp_path: Path) -> None:
     fill(tmp_path, "snapshots/0a1b/model.safetensors", "blobs/ff", "refs/main")
     with pytest.raises(UserError, match="no weights itself") as caught:
-        choose_weights(tmp_path)
+        select_weights_file(tmp_path)
     assert caught.value.hint == f"give {tmp_path / 'snapshots' / '0a1b'}"

@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading import gguf
-from mlscale.quant.loading.gguf import Header, read_header
+from mlscale.quant.loading.gguf import GgufHeader, read_header
 from mlscale.quant.loading.load import load_checkpoint
 
 
 def test_without_the_extra_one_line_names_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from_header = Header("llama", {0: 4}, {}, 0)
+    from_header = GgufHeader("llama", {0: 4}, {}, 0)
     monkeypatch.setattr(gguf, "read_header", lambda _: from_header)
     monkeypatch.setattr(gguf, "find_spec", lambda _: None)
     path = tmp_path / "model.gguf"
@@ -82,7 +82,7 @@ GOOD = whole(
 )
 
 
-def read(content: bytes, folder: Path) -> Header:
+def read(content: bytes, folder: Path) -> GgufHeader:
     path = folder / "model.gguf"
     path.write_bytes(content)
     return read_header(path)
@@ -142,7 +142,7 @@ def test_wrong_bytes_are_a_header_or_one_line(data: st.DataObject) -> None:
         try:
             header = read(bytes(changed), Path(folder))
         except UserError as error:
-            found: Header | UserError = error
+            found: GgufHeader | UserError = error
         else:
             found = header
-    assert isinstance(found, Header | UserError)
+    assert isinstance(found, GgufHeader | UserError)

@@ -17,11 +17,11 @@ from safetensors.torch import save_file
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.kinds import (
-    is_compressed,
+    detect_file_format,
+    detect_zip_format,
+    has_compressed_records,
     is_onnx,
-    read_directory,
-    recognise_file,
-    zip_format,
+    read_zip_directory,
 )
 from mlscale.quant.loading.load import load_checkpoint
 
@@ -29,17 +29,17 @@ from mlscale.quant.loading.load import load_checkpoint
 def test_formats_are_known_by_their_bytes_whatever_the_name(
     tmp_path: Path, saved: Callable[..., Path], state: dict
 ) -> None:
-    assert recognise_file(saved(state, "a.safetensors")) == "torch zip"
+    assert detect_file_format(saved(state, "a.safetensors")) == "torch zip"
     legacy = saved(state, "b.gguf", _use_new_zipfile_serialization=False)
-    assert recognise_file(legacy) == "torch legacy"
+    assert detect_file_format(legacy) == "torch legacy"
     save_file(state, tmp_path / "c.pt")
-    assert recognise_file(tmp_path / "c.pt") == "safetensors"
+    assert detect_file_format(tmp_path / "c.pt") == "safetensors"
     (tmp_path / "d.bin").write_bytes(pickle.dumps({"a": 1}))
-    assert recognise_file(tmp_path / "d.bin") == "pickle"
+    assert detect_file_format(tmp_path / "d.bin") == "pickle"
     (tmp_path / "e.pt").write_bytes(b"GGUF\x03\x00\x00\x00")
-    assert recognise_file(tmp_path / "e.pt") == "gguf"
+    assert detect_file_format(tmp_path / "e.pt") == "gguf"
     (tmp_path / "f").write_text(json.dumps({"metadata": {}, "weight_map": {"a": "b"}}))
-    assert recognise_file(tmp_path / "f") == "index"
+    assert detect_file_format(tmp_path / "f") == "index"
 
 
 def npz() -> bytes:
@@ -80,7 +80,7 @@ def test_the_length_a_safetensors_file_begins_with_may_be_anothers_magic(
     with path.open("wb") as file:
         file.write(length.to_bytes(8, "little") + b'{"')
         file.truncate(8 + length)  # sparse
-    assert recognise_file(path) == "safetensors"
+    assert detect_file_format(path) == "safetensors"
 
 
 ONNX = b"\x08\x08\x12\x07pytorch\x1a\x032.1\x3a\x04\x0a\x02ab"
@@ -118,7 +118,7 @@ def test_what_is_not_read_is_named(content: bytes, message: str, tmp_path: Path)
     path = tmp_path / "model.pt"
     path.write_bytes(content)
     with pytest.raises(UserError, match=message) as caught:
-        recognise_file(path)
+        detect_file_format(path)
     assert str(path) in caught.value.message
     assert caught.value.hint
 
@@ -127,7 +127,7 @@ def test_what_is_not_read_is_named(content: bytes, message: str, tmp_path: Path)
 def test_a_torchscript_program_is_refused(tmp_path: Path) -> None:
     torch.jit.save(torch.jit.script(torch.nn.Linear(3, 2)), tmp_path / "model.pt")
     with pytest.raises(UserError, match="TorchScript"):
-        recognise_file(tmp_path / "model.pt")
+        detect_file_format(tmp_path / "model.pt")
 
 
 @pytest.mark.parametrize("kept", [0.2, 0.5, 0.99])
@@ -138,7 +138,7 @@ def test_a_zip_cut_short_is_named_as_such(
     content = path.read_bytes()
     path.write_bytes(content[: int(len(content) * kept)])
     with pytest.raises(UserError, match="cut short or damaged"):
-        recognise_file(path)
+        detect_file_format(path)
 
 
 def test_a_safetensors_file_cut_within_its_header_is_named_as_such(
@@ -148,21 +148,21 @@ def test_a_safetensors_file_cut_within_its_header_is_named_as_such(
     save_file(state, path)
     path.write_bytes(path.read_bytes()[:40])
     with pytest.raises(UserError, match="safetensors file cut short"):
-        recognise_file(path)
+        detect_file_format(path)
 
 
 def test_pipes_and_devices_are_never_opened(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path / "pipe", Path("/dev/zero")):
         with pytest.raises(UserError, match="no ordinary file"):
-            recognise_file(path)
+            detect_file_format(path)
 
 
 def test_a_path_that_is_not_there_or_not_readable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(UserError, match="does not exist"):
-        recognise_file(tmp_path / "none.pt")
+        detect_file_format(tmp_path / "none.pt")
     path = tmp_path / "model.pt"
     path.write_bytes(b"x")
 
@@ -171,7 +171,7 @@ def test_a_path_that_is_not_there_or_not_readable(
 
     monkeypatch.setattr(Path, "open", refuse)
     with pytest.raises(UserError, match="Permission denied"):
-        recognise_file(path)
+        detect_file_format(path)
 
 
 def rezip(path: Path, compression: int) -> None:
@@ -186,15 +186,15 @@ def test_what_torch_saves_declares_no_more_than_its_size(
     saved: Callable[..., Path], state: dict
 ) -> None:
     path = saved(state)
-    assert zip_format(path) == "torch zip"
-    assert not is_compressed(read_directory(path))
+    assert detect_zip_format(path) == "torch zip"
+    assert not has_compressed_records(read_zip_directory(path))
 
 
 def test_a_compressed_archive_is_read_all_the_same(saved: Callable[..., Path]) -> None:
     weight = torch.randn(32, 32, generator=torch.Generator().manual_seed(0))
     path = saved({"a.weight": weight})
     rezip(path, zipfile.ZIP_DEFLATED)
-    assert is_compressed(read_directory(path))
+    assert has_compressed_records(read_zip_directory(path))
     assert torch.equal(load_checkpoint(path).state["a.weight"], weight)
 
 
@@ -205,7 +205,7 @@ def test_a_zip_bomb_is_refused_before_it_is_unpacked(saved: Callable[..., Path])
     with pytest.raises(
         UserError, match=r"declares 4\.0 MB of records in a file of .* kB: a zip bomb"
     ):
-        zip_format(path)
+        detect_zip_format(path)
 
 
 def test_records_that_overlap_are_refused(tmp_path: Path) -> None:
@@ -220,7 +220,7 @@ def test_records_that_overlap_are_refused(tmp_path: Path) -> None:
             twin.compress_size, twin.CRC = len(content), zlib.crc32(content)
             archive.filelist.append(twin)
     with pytest.raises(UserError, match="a zip bomb"):
-        zip_format(path)
+        detect_zip_format(path)
 
 
 def test_a_header_that_lies_about_sizes_is_refused(saved: Callable[..., Path]) -> None:
@@ -230,7 +230,7 @@ def test_a_header_that_lies_about_sizes_is_refused(saved: Callable[..., Path]) -
     content[entry + 24 : entry + 28] = (2**31).to_bytes(4, "little")  # its uncompressed size
     path.write_bytes(content)
     with pytest.raises(UserError, match=r"declares 2\.1 GB"):
-        zip_format(path)
+        detect_zip_format(path)
 
 
 def test_a_damaged_directory_is_one_line(tmp_path: Path) -> None:
@@ -242,7 +242,7 @@ def test_a_damaged_directory_is_one_line(tmp_path: Path) -> None:
     content[entry : entry + 4] = b"XXXX"
     (tmp_path / "model.pt").write_bytes(content)
     with pytest.raises(UserError, match="cut short or damaged"):
-        read_directory(tmp_path / "model.pt")
+        read_zip_directory(tmp_path / "model.pt")
 
 
 GRAPH = b"\x3a\x03abc"

@@ -44,7 +44,7 @@ def test_a_folder_without_a_config_is_of_the_kind_of_its_file(
 
 @pytest.mark.parametrize("heads", [0, -3])
 def test_heads_below_one(heads: int, saved: Callable[..., Path], state: dict) -> None:
-    with pytest.raises(UserError, match=f"--heads is {heads}"):
+    with pytest.raises(UserError, match=f"--num-heads is {heads}"):
         load_checkpoint(saved(state), heads=heads)
 
 

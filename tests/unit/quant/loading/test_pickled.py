@@ -20,14 +20,14 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.kinds import recognise_file
-from mlscale.quant.loading.pickled import pickle_names, read_pickled, unsafe_names
+from mlscale.quant.loading.kinds import detect_file_format
+from mlscale.quant.loading.pickled import find_unsafe_globals, iter_pickle_globals, read_pickled
 
 LEGACY = {"_use_new_zipfile_serialization": False}
 
 
 def read(path: Path, *, trust: bool = False) -> tuple[Any, tuple[str, ...]]:
-    return read_pickled(path, recognise_file(path), trust=trust)
+    return read_pickled(path, detect_file_format(path), trust=trust)
 
 
 @pytest.mark.parametrize("options", [{}, LEGACY])
@@ -232,24 +232,24 @@ def test_the_names_are_those_that_a_run_imports(protocol: int, value: object) ->
     wanted = imported(content)
     if protocol < 3:  # those write the names of Python 2, which a run translates
         wanted = {name.replace("builtins", "__builtin__") for name in wanted}
-    assert set(pickle_names(io.BytesIO(content))) == wanted
+    assert set(iter_pickle_globals(io.BytesIO(content))) == wanted
 
 
 def test_names_by_old_and_rare_operations() -> None:
-    assert list(pickle_names(io.BytesIO(b"(iposix\nsystem\n."))) == ["posix.system"]
-    assert list(pickle_names(io.BytesIO(b"\x80\x02\x82\x07."))) == ["copyreg.extension_7"]
+    assert list(iter_pickle_globals(io.BytesIO(b"(iposix\nsystem\n."))) == ["posix.system"]
+    assert list(iter_pickle_globals(io.BytesIO(b"\x80\x02\x82\x07."))) == ["copyreg.extension_7"]
 
 
 def test_a_name_by_way_of_the_memo() -> None:
     content = b"\x80\x04\x8c\x05posix\x94\x8c\x06system\x9400h\x00h\x01\x93."
     pickletools.dis(content, io.StringIO())  # it is a pickle
-    assert list(pickle_names(io.BytesIO(content))) == ["posix.system"]
+    assert list(iter_pickle_globals(io.BytesIO(content))) == ["posix.system"]
 
 
 def test_a_name_with_a_line_break_is_reported_as_it_is(tmp_path: Path) -> None:
     path = tmp_path / "model.pkl"
     path.write_bytes(b"\x80\x04\x8c\x07tor\nch.\x8c\x05save2\x93.")
-    names, is_whole = unsafe_names(path, "pickle")
+    names, is_whole = find_unsafe_globals(path, "pickle")
     assert names == ["tor\nch..save2"]
     assert is_whole
 
@@ -257,4 +257,4 @@ def test_a_name_with_a_line_break_is_reported_as_it_is(tmp_path: Path) -> None:
 def test_a_pickle_cut_short_tells_what_it_named_so_far(tmp_path: Path) -> None:
     path = tmp_path / "model.pkl"
     path.write_bytes(b"\x80\x02cposix\nsystem\nq\x00ccollections\nOrderedDict\nX\xff")
-    assert unsafe_names(path, "pickle") == (["posix.system"], False)
+    assert find_unsafe_globals(path, "pickle") == (["posix.system"], False)

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.unwrap import unwrap, without_wrappers
+from mlscale.quant.loading.unwrap import extract_state_dict, strip_wrapper_names
 
 PATH = Path("model.pt")
 TENSOR = torch.ones(2)
@@ -31,26 +31,28 @@ OPTIMIZER = {"state": {0: {"exp_avg": TENSOR}}, "param_groups": [{"lr": 0.1}]}
     ],
 )
 def test_the_state_dict_is_found(content: Any, kind: str) -> None:
-    weights = unwrap(content, PATH)
+    weights = extract_state_dict(content, PATH)
     assert list(weights.state) == ["a.weight"]
     assert torch.equal(weights.state["a.weight"], TENSOR)
     assert weights.kind == kind
 
 
 def test_the_choice_among_several_is_said() -> None:
-    weights = unwrap({"ema": {"b": TENSOR}, "model": STATE}, PATH)
+    weights = extract_state_dict({"ema": {"b": TENSOR}, "model": STATE}, PATH)
     assert list(weights.state) == ["a.weight"]
     assert weights.notes == ("the file holds model, ema: model is used",)
 
 
 def test_several_parts_are_put_together() -> None:
-    weights = unwrap({"encoder": {"w": TENSOR}, "decoder": {"w": TENSOR}, "optim": STATE}, PATH)
+    weights = extract_state_dict(
+        {"encoder": {"w": TENSOR}, "decoder": {"w": TENSOR}, "optim": STATE}, PATH
+    )
     assert set(weights.state) == {"encoder.w", "decoder.w"}
     assert weights.notes == ("2 parts of the file put together: encoder, decoder",)
 
 
 def test_what_is_no_tensor_is_left_out_and_named() -> None:
-    weights = unwrap({**STATE, "version": 3, "_extra_state": b""}, PATH)
+    weights = extract_state_dict({**STATE, "version": 3, "_extra_state": b""}, PATH)
     assert weights.notes == ("left out, being no tensors: version, _extra_state",)
 
 
@@ -69,22 +71,22 @@ def test_what_is_no_tensor_is_left_out_and_named() -> None:
 )
 def test_what_holds_no_weights_is_named(content: Any, message: str) -> None:
     with pytest.raises(UserError, match=message):
-        unwrap(content, PATH)
+        extract_state_dict(content, PATH)
 
 
 def test_settings_beside_the_weights_are_kept() -> None:
     nano = {"model": STATE, "model_args": {"n_head": 4, "bias": False}, "config": {"lr": 0.1}}
-    assert unwrap(nano, PATH).settings == {"n_head": 4, "bias": False, "lr": 0.1}
-    assert unwrap({"model": STATE}, PATH).settings == {}
+    assert extract_state_dict(nano, PATH).settings == {"n_head": 4, "bias": False, "lr": 0.1}
+    assert extract_state_dict({"model": STATE}, PATH).settings == {}
     trusted = {"model": STATE, "args": argparse.Namespace(n_head=2)}
-    assert unwrap(trusted, PATH).settings == {"n_head": 2}
+    assert extract_state_dict(trusted, PATH).settings == {"n_head": 2}
 
 
 def test_a_whole_module_gives_its_weights() -> None:
-    weights = unwrap(torch.nn.Linear(2, 2), PATH)
+    weights = extract_state_dict(torch.nn.Linear(2, 2), PATH)
     assert list(weights.state) == ["weight", "bias"]
     assert weights.notes == ("the file holds a whole Linear: only its weights are used",)
-    wrapped = unwrap({"model": torch.nn.Linear(2, 2), "epoch": 1}, PATH)
+    wrapped = extract_state_dict({"model": torch.nn.Linear(2, 2), "epoch": 1}, PATH)
     assert list(wrapped.state) == ["weight", "bias"]
     assert wrapped.kind == "training dict"
 
@@ -94,7 +96,7 @@ def test_a_dict_that_holds_itself_ends() -> None:
     content["model"] = content
     content["config"]["config"] = content
     with pytest.raises(UserError, match="no tensors"):
-        unwrap(content, PATH)
+        extract_state_dict(content, PATH)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +116,7 @@ def test_a_dict_that_holds_itself_ends() -> None:
 )
 def test_wrappers_are_taken_off(names: list[str], plain: list[str], taken: str) -> None:
     state = {name: torch.full((1,), number) for number, name in enumerate(names)}
-    found, notes = without_wrappers(state)
+    found, notes = strip_wrapper_names(state)
     assert [(name, int(each)) for name, each in found.items()] == [
         (name, number) for number, name in enumerate(plain)
     ]
@@ -132,4 +134,4 @@ def test_wrappers_are_taken_off(names: list[str], plain: list[str], taken: str) 
 )
 def test_other_names_stay(names: list[str]) -> None:
     state = {name: torch.ones(1) for name in names}
-    assert without_wrappers(state) == (state, ())
+    assert strip_wrapper_names(state) == (state, ())

@@ -180,7 +180,8 @@ def test_without_heads_the_weights_alone_are_known(
     assert found.model is None
     assert found.family == "llama"
     assert found.why_no_model == (
-        "the number of attention heads is not in the file: give --heads N or --model-config FILE"
+        "the number of attention heads is not in the file: give --num-heads N or --model-config "
+        "FILE"
     )
     assert vocabulary_size(found) == 67
     assert set(found.state) == set(model.state_dict())

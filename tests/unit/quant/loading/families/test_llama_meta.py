@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from mlscale.quant.loading.families.llama_meta import halves_from_pairs
+from mlscale.quant.loading.families.llama_meta import permute_rope_pairs_to_halves
 from mlscale.quant.loading.load import load_checkpoint
 
 WIDTH, FEED, HEADS, LAYERS, VOCABULARY = 32, 40, 4, 2, 50
@@ -116,10 +116,23 @@ def test_params_json_beside_the_file_tells_the_rest(
 
 def test_rows_of_one_head_are_reordered_as_counted_by_hand() -> None:
     rows = torch.arange(12.0)[:, None]  # two heads of six rows, one input feature
-    assert halves_from_pairs(rows, 6)[:, 0].tolist() == [0, 2, 4, 1, 3, 5, 6, 8, 10, 7, 9, 11]
+    assert permute_rope_pairs_to_halves(rows, 6)[:, 0].tolist() == [
+        0,
+        2,
+        4,
+        1,
+        3,
+        5,
+        6,
+        8,
+        10,
+        7,
+        9,
+        11,
+    ]
 
 
 def test_without_heads_the_weights_alone_are_known(saved: Callable[..., Path]) -> None:
     found = load_checkpoint(saved(random_state(4, tied=True)))
     assert found.model is None
-    assert "give --heads N" in found.why_no_model
+    assert "give --num-heads N" in found.why_no_model

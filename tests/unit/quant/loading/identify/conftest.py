@@ -14,11 +14,11 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.quant.loading.identify import catalog, hub_files
-from mlscale.quant.loading.identify.evidence import TEXT
+from mlscale.quant.loading.identify.evidence import SAMPLE_TEXT
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.probe.config import ProbeConfig
 
-WORDS = sorted(set(re.findall(r"\w+|[^\w\s]+", TEXT)))
+WORDS = sorted(set(re.findall(r"\w+|[^\w\s]+", SAMPLE_TEXT)))
 CONFIG = {
     "model_type": "gpt2",
     "vocab_size": len(WORDS) + 1,
@@ -42,7 +42,7 @@ def memorizer():
     torch.manual_seed(0)
     config = transformers.AutoConfig.for_model(**CONFIG, bos_token_id=0, eos_token_id=0)
     model = transformers.GPT2LMHeadModel(config).eval()
-    ids = torch.tensor([make_tokenizer(WORDS)(TEXT).input_ids])
+    ids = torch.tensor([make_tokenizer(WORDS)(SAMPLE_TEXT).input_ids])
     optimizer = torch.optim.Adam(model.parameters(), lr=5e-3)
     for _ in range(60):
         optimizer.zero_grad()

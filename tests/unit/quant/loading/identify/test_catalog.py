@@ -4,7 +4,7 @@ import pytest
 import torch
 import transformers
 
-from mlscale.quant.loading.build import classes_for, expected_tensors, make_config
+from mlscale.quant.loading.build import build_meta_state_dict, list_candidate_classes, make_config
 from mlscale.quant.loading.identify.catalog import find_by_shapes, find_by_vocabulary, load_catalog
 
 
@@ -12,7 +12,7 @@ from mlscale.quant.loading.identify.catalog import find_by_shapes, find_by_vocab
 @pytest.mark.parametrize("base", load_catalog(), ids=lambda base: base.repo)
 def test_find_by_shapes_matches_every_entry(base):
     config = make_config(base.config)
-    state = expected_tensors(classes_for(config)[0], config)
+    state = build_meta_state_dict(list_candidate_classes(config)[0], config)
     matches = find_by_shapes(state)
     assert base in matches
     assert {match.vocab_size for match in matches} == {base.vocab_size}

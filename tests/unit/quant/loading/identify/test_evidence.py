@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from mlscale.quant.loading.identify.attention_heads import score_head_counts
-from mlscale.quant.loading.identify.evidence import TEXT, compute_loss, compute_pair_accuracy
+from mlscale.quant.loading.identify.evidence import SAMPLE_TEXT, compute_loss, compute_pair_accuracy
 
 
 def make_heads(num_heads, head_dim, width):
@@ -57,7 +57,7 @@ def test_score_head_counts_finds_nothing_in_random_weights(width, seed):
 
 def test_compute_loss_matches_transformers(hub, pretrained):
     tokenizer = hub.make_tokenizer(hub.words)
-    ids = torch.tensor([tokenizer(TEXT).input_ids[:96]])
+    ids = torch.tensor([tokenizer(SAMPLE_TEXT).input_ids[:96]])
     expected = pretrained(ids, labels=ids).loss.item()
     assert compute_loss(pretrained, tokenizer) == pytest.approx(expected, rel=1e-5)
     assert compute_loss(pretrained.transformer, tokenizer) is None

@@ -104,7 +104,7 @@ def test_identify_trusts_loss_over_weight_structure(hub, pretrained, monkeypatch
 def test_identify_without_evidence_warns_about_assumed_heads(hub, build, monkeypatch):
     state = build(transformers.BertModel, transformers.AutoConfig.for_model(**BERT)).state_dict()
     assert hub.read(state).identification.heads_method == "assumed"
-    assert any(note.startswith("WARNING") and "--heads" in note for note in hub.run.notes)
+    assert any(note.startswith("WARNING") and "--num-heads" in note for note in hub.run.notes)
     suggest_heads(monkeypatch, 8)
     checkpoint = hub.read(state)
     assert checkpoint.identification.heads_method == "weights"
@@ -183,7 +183,7 @@ def test_like_and_tokenizer_override_inference(hub, pretrained):
 )
 def test_like_rejects_other_architecture(change, hub, pretrained):
     hub.publish("acme/other", change if change is BERT else hub.config | change)
-    with pytest.raises(UserError, match="--like acme/other does not fit"):
+    with pytest.raises(UserError, match="--base-model acme/other does not fit"):
         hub.read(pretrained.state_dict(), like="acme/other")
 
 
