@@ -62,7 +62,7 @@ def nature_cnn() -> Any:
 
 def mlscale_eval(game: str, policy: str, episodes: int, number_format: str = "float32") -> float:
     """Return the frames/s of mlscale's evaluation."""
-    from mlscale.rl.atari.agents.actions import ALL_ACTIONS
+    from mlscale.rl.atari.agents.actions import FULL_ACTION_SET
     from mlscale.rl.atari.agents.base import Task
     from mlscale.rl.atari.agents.baselines import RandomAgent
     from mlscale.rl.atari.agents.network_agent import NetworkAgent
@@ -72,7 +72,7 @@ def mlscale_eval(game: str, policy: str, episodes: int, number_format: str = "fl
     from mlscale.rl.atari.play.lanes import Episode, EpisodeSeeds, split_into_chunks
     from mlscale.rl.atari.play.protocols import PROTOCOLS
 
-    task = Task(game=game, action_ids=ALL_ACTIONS)
+    task = Task(game=game, action_ids=FULL_ACTION_SET)
     if policy == "cnn":
         import torch
 
@@ -82,7 +82,7 @@ def mlscale_eval(game: str, policy: str, episodes: int, number_format: str = "fl
     def make(group: int) -> Any:
         if policy == "random":
             return RandomAgent(task)
-        return NetworkAgent(network, ALL_ACTIONS, task)
+        return NetworkAgent(network, FULL_ACTION_SET, task)
 
     starts = [EpisodeSeeds(episode=n, emulator_seed=n, agent_seed=n) for n in range(episodes)]
     began_s = time.perf_counter()

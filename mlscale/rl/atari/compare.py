@@ -72,12 +72,12 @@ def load_agent_scores(name: str, run: Run, options: ScoreFileOptions) -> list[Ag
         return [dataclasses.replace(agents[0], agent=label)]
     path = Path(name)
     if path.is_file():
-        return read_agents(path, run, options)
+        return read_score_file_agents(path, run, options)
     if is_published_agent(name) and not (path / "result.json").exists():  # a run takes precedence
         return [load_published_runs(find_published_agent(name))]
     if path.is_dir():
         if not (path / "result.json").exists() and any(map(is_score_file, path.rglob("*"))):
-            return read_agents(path, run, options)
+            return read_score_file_agents(path, run, options)
         return [load_evaluation_runs(path)]
     if name in list_runnable_agents():
         raise UserError(
@@ -146,13 +146,13 @@ def run_score(config: ScoreConfig, run: Run) -> Result:
         UserError: The table or the record list is malformed.
     """
     reference = resolve_reference_scores(config.records)
-    agents = filter_games(read_agents(config.file, run, config), config.games)
+    agents = filter_games(read_score_file_agents(config.file, run, config), config.games)
     return build_scoring_result(
         run, agents, config, reference, title=f"Scores of {config.file.name}"
     )
 
 
-def read_agents(file: Path, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
+def read_score_file_agents(file: Path, run: Run, options: ScoreFileOptions) -> list[AgentRuns]:
     """Read the agents in a score file or directory, and add the reader's notes to `run`."""
     ignore_columns = [name.strip() for name in options.ignore_columns.split(",") if name.strip()]
     table = read_scores(file, score_column=options.score_column, ignore_columns=ignore_columns)

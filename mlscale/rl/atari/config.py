@@ -11,8 +11,8 @@ from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 
 MetricChoice = Literal["hwr", "hns", "saber", "all"]
-SaberClip = Literal["upper", "both"]
-Ties = Literal["count", "strict"]
+SaberClipChoice = Literal["upper", "both"]
+RecordTieChoice = Literal["count", "strict"]
 ProtocolName = Literal["saber", "machado", "nature", "atari100k", "v5"]
 EngineName = Literal["local", "ray"]
 
@@ -56,12 +56,12 @@ class ScoringOptions(Seeded):
         metavar="NAME|FILE",
         may_change=True,
     )
-    saber_clip: SaberClip = opt(
+    saber_clip: SaberClipChoice = opt(
         "upper",
         help="SABER score clipping: upper caps it at 200%; both also clips negative scores to 0.",
         may_change=True,
     )
-    ties: Ties = opt(
+    ties: RecordTieChoice = opt(
         "count",
         help="Whether tying a world record counts as breaking it (count) or not (strict).",
         may_change=True,

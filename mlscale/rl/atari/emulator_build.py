@@ -23,7 +23,7 @@ from mlscale.core.files import to_json
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
-BUILDS_FILE = "emulator.json"
+EMULATOR_BUILDS_FILE = "emulator.json"
 BuildKind = Literal["official", "modified", "unknown"]
 
 
@@ -104,7 +104,7 @@ def record_build(run: Run, *, is_remote: bool = False) -> None:
     current = UNKNOWN_BUILD if is_remote else get_current_build()
     if current not in builds:
         builds.append(current)
-    run.write(BUILDS_FILE, to_json(builds) + "\n")
+    run.write(EMULATOR_BUILDS_FILE, to_json(builds) + "\n")
 
 
 def read_build(run_dir: Path) -> EmulatorBuild:
@@ -131,7 +131,7 @@ def read_build(run_dir: Path) -> EmulatorBuild:
 def _read_builds(run_dir: Path) -> list[EmulatorBuild]:
     """Return the recorded builds. A missing or corrupt record counts as one unknown build."""
     try:
-        entries = json.loads((run_dir / BUILDS_FILE).read_text(encoding="utf-8"))
+        entries = json.loads((run_dir / EMULATOR_BUILDS_FILE).read_text(encoding="utf-8"))
         builds: list[EmulatorBuild] = [
             {"ale_py": entry["ale_py"], "build": entry["build"], "sha256": entry["sha256"]}
             for entry in entries

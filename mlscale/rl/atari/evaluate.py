@@ -31,7 +31,8 @@ from mlscale.rl.atari.agents.registry import (
 )
 from mlscale.rl.atari.compare import load_published_runs
 from mlscale.rl.atari.emulator_build import record_build
-from mlscale.rl.atari.games import all_games, find_game, is_game, parse_games
+from mlscale.rl.atari.games import find_game, get_benchmark_games, is_game, parse_games
+from mlscale.rl.atari.measures.published_baselines import score_published_baselines
 from mlscale.rl.atari.measures.scoring import (
     FIXED_WEIGHTS_ORIGIN_SUFFIX,
     AgentRuns,
@@ -58,6 +59,9 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.atari.agents.base import AgentEntry
     from mlscale.rl.atari.config import EvalConfig
+    from mlscale.rl.atari.measures.rows import (
+        EpisodeStats,
+    )
     from mlscale.rl.atari.records import ReferenceScores
 
     Weights = Mapping[str, Mapping[str, Any]]
@@ -170,7 +174,7 @@ def _infer_games_from_filename(agent: str, run: Run) -> list[str]:
             game = find_game(game_name)
             run.note(f"inferred {game.display_name} from the file name; use --games to override")
             return [game.rom_id]
-    return [game.rom_id for game in all_games()]
+    return [game.rom_id for game in get_benchmark_games()]
 
 
 def _get_job_key(record: Mapping[str, Any]) -> str:
@@ -255,6 +259,7 @@ def _score_evaluation(
             game: _summarize_episodes(seeds) | {"scores": scores[game]}
             for game, seeds in complete.items()
         },
+        baselines=score_published_baselines(list(complete), config, reference),
         status=status,
     )
 
@@ -273,7 +278,7 @@ def _format_episodes_csv(agent: str, complete: Mapping[str, Sequence[Sequence[Re
     )
 
 
-def _summarize_episodes(seeds: Sequence[Sequence[Record]]) -> dict[str, Any]:
+def _summarize_episodes(seeds: Sequence[Sequence[Record]]) -> EpisodeStats:
     """Count a game's episodes, emulator frames and episode end reasons."""
     records = [record for episodes in seeds for record in episodes]
     ends = [str(record["end"]) for record in records]
@@ -299,6 +304,7 @@ def _score_published(config: EvalConfig, run: Run, reference: ReferenceScores) -
         reference,
         title=published.display_name,
         protocol={"name": "published", "described": published.protocol},
+        baselines=score_published_baselines(chosen, config, reference, skip=published),
     )
 
 

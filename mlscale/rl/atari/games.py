@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from mlscale.core.errors import UserError, unknown_name
 
-BASELINE_SOURCES = {
+REFERENCE_SCORE_SOURCES = {
     "random": "no-op-start random play, 30 minutes; google-deepmind/dqn_zoo atari_data.py "
     "(Video Pinball: 0, as in the Agent57 paper)",
     "human": "professional tester, 30-minute cap; google-deepmind/dqn_zoo atari_data.py",
@@ -22,10 +22,10 @@ BASELINE_SOURCES = {
 
 GAME_LISTING_HINT = "run `mlscale atari games` to list the games"
 
-ATARI_5 = ("battle_zone", "double_dunk", "name_this_game", "phoenix", "qbert")
+ATARI_5_GAMES = ("battle_zone", "double_dunk", "name_this_game", "phoenix", "qbert")
 """Source: Aitchison et al. 2022, "Atari-5: Distilling the Arcade Learning Environment"."""
 
-ATARI_100K = (
+ATARI_100K_GAMES = (
     "alien", "amidar", "assault", "asterix", "bank_heist", "battle_zone", "boxing", "breakout",
     "chopper_command", "crazy_climber", "demon_attack", "freeway", "frostbite", "gopher", "hero",
     "jamesbond", "kangaroo", "krull", "kung_fu_master", "ms_pacman", "pong", "private_eye",
@@ -144,7 +144,7 @@ class Game:
 
 
 @functools.cache
-def all_games() -> tuple[Game, ...]:
+def get_benchmark_games() -> tuple[Game, ...]:
     """Return the 57 benchmark games, sorted by ROM ID."""
     return tuple(
         Game(
@@ -181,7 +181,7 @@ def canonicalize_name(name: str) -> str:
 
 @functools.cache
 def _index_games_by_name() -> dict[str, Game]:
-    games = {game.rom_id: game for game in all_games()}
+    games = {game.rom_id: game for game in get_benchmark_games()}
     by_name = {
         canonicalize_name(name): game
         for game in games.values()
@@ -214,7 +214,7 @@ def find_game(name: str) -> Game:
             f"game {name!r} is not one of the 57 benchmark games",
             "remove it; there are no built-in random, human or world record scores for it",
         )
-    choices = [game.rom_id for game in all_games()]
+    choices = [game.rom_id for game in get_benchmark_games()]
     raise unknown_name("game", name, choices, listing=GAME_LISTING_HINT)
 
 
@@ -240,11 +240,11 @@ def parse_games(text: str) -> tuple[Game, ...]:
 def _expand_game_set(name: str) -> tuple[Game, ...]:
     match canonicalize_name(name):
         case "atari57":
-            return all_games()
+            return get_benchmark_games()
         case "atari100k":
-            return tuple(find_game(rom_id) for rom_id in ATARI_100K)
+            return tuple(find_game(rom_id) for rom_id in ATARI_100K_GAMES)
         case "atari5":
-            return tuple(find_game(rom_id) for rom_id in ATARI_5)
+            return tuple(find_game(rom_id) for rom_id in ATARI_5_GAMES)
         case folded if folded.startswith("atari"):
             listing = f"available game sets: {', '.join(GAME_SETS)}"
             raise unknown_name("game set", name, GAME_SETS, listing=listing)

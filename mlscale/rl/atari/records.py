@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import unknown_name
-from mlscale.rl.atari.games import BASELINE_SOURCES, all_games, find_game, is_game
+from mlscale.rl.atari.games import REFERENCE_SCORE_SOURCES, find_game, get_benchmark_games, is_game
 
 if TYPE_CHECKING:
     from mlscale.core.data.tables import Table
@@ -62,10 +62,12 @@ def load_builtin_reference(name: str = "saber-2019") -> ReferenceScores:
         raise unknown_name("record list", name, RECORD_LISTS, listing=listing)
     return ReferenceScores(
         name=name,
-        random={game.rom_id: game.random for game in all_games()},
-        human={game.rom_id: game.human for game in all_games()},
-        record={game.rom_id: game.record for game in all_games() if game.record is not None},
-        source="; ".join(f"{kind}: {source}" for kind, source in BASELINE_SOURCES.items()),
+        random={game.rom_id: game.random for game in get_benchmark_games()},
+        human={game.rom_id: game.human for game in get_benchmark_games()},
+        record={
+            game.rom_id: game.record for game in get_benchmark_games() if game.record is not None
+        },
+        source="; ".join(f"{kind}: {source}" for kind, source in REFERENCE_SCORE_SOURCES.items()),
     )
 
 
@@ -153,7 +155,7 @@ def _describe_sources(table: Table, given: Mapping[str, Mapping[str, float]]) ->
     for kind in ("random", "human"):
         num_given = len(given[kind])
         custom = f"{table.name} ({num_given} games), else " if num_given else ""
-        parts.append(f"{kind}: {custom}{BASELINE_SOURCES[kind]}")
+        parts.append(f"{kind}: {custom}{REFERENCE_SCORE_SOURCES[kind]}")
     return "; ".join(parts)
 
 

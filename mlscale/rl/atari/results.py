@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core import stats
 from mlscale.core.results import Result
@@ -24,6 +24,12 @@ if TYPE_CHECKING:
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
     from mlscale.rl.atari.config import ScoringOptions
+    from mlscale.rl.atari.measures.published_baselines import PublishedBaselines
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+        EpisodeStats,
+        GameRow,
+    )
     from mlscale.rl.atari.records import ReferenceScores
 
 PROTOCOL_MISMATCH_NOTE = (
@@ -46,7 +52,8 @@ def build_scoring_result(
     *,
     title: str,
     protocol: Mapping[str, Any] | None = None,
-    episode_stats: Mapping[str, Mapping[str, Any]] | None = None,
+    episode_stats: Mapping[str, EpisodeStats] | None = None,
+    baselines: PublishedBaselines | None = None,
     status: Status = "complete",
 ) -> Result:
     """Score the agents, write the HTML report and return the result.
@@ -59,6 +66,7 @@ def build_scoring_result(
         title: Report title.
         protocol: Evaluation protocol, if the episodes were run by this command.
         episode_stats: Episode statistics to add to each game's row, by ROM ID.
+        baselines: Published agents to compare the single agent with in the report.
         status: "failed" if some jobs did not complete.
 
     Raises:
@@ -84,13 +92,10 @@ def build_scoring_result(
         status=status,
     )
     if config.report and run.path is not None:
-        from mlscale.rl.atari.report.html_report import write_report
+        from mlscale.rl.atari.report.html_report import write_scoring_report
 
-        write_report(run, result, title=title)
+        write_scoring_report(run, result, title=title, baselines=baselines)
     return result
-
-
-Agent: TypeAlias = "Mapping[str, Any]"
 
 
 def build_score_notes(tables: Mapping[str, Any], reference: ReferenceScores) -> list[str]:
@@ -107,7 +112,7 @@ def build_score_notes(tables: Mapping[str, Any], reference: ReferenceScores) -> 
     ]
 
 
-def _note_normalized_input(agents: Sequence[Agent]) -> Iterator[str]:
+def _note_normalized_input(agents: Sequence[AgentRow]) -> Iterator[str]:
     suspects = [
         (agent["agent"], row)
         for agent in agents
@@ -124,7 +129,7 @@ def _note_normalized_input(agents: Sequence[Agent]) -> Iterator[str]:
         )
 
 
-def detect_normalized_scores(rows: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
+def detect_normalized_scores(rows: Sequence[GameRow]) -> GameRow | None:
     """Return an example game row if an agent's raw scores look already normalized, else None.
 
     Only games whose random score is in the hundreds, and Skiing (-17,098), are informative. Among
@@ -146,14 +151,14 @@ def _is_informative_baseline(random: float | None) -> bool:
     return random is not None and (random >= 100 or random <= -1000)
 
 
-def _note_missing_records(agents: Sequence[Agent], reference: ReferenceScores) -> Iterator[str]:
+def _note_missing_records(agents: Sequence[AgentRow], reference: ReferenceScores) -> Iterator[str]:
     skipped = sorted({game for agent in agents for game in agent["without_record"]})
     if skipped:
         names = ", ".join(find_game(game).display_name for game in skipped)
         yield f"no record in {reference.name} for {names}: excluded from world record metrics"
 
 
-def _note_confidence_intervals(agents: Sequence[Agent]) -> Iterator[str]:
+def _note_confidence_intervals(agents: Sequence[AgentRow]) -> Iterator[str]:
     without_intervals = [agent["agent"] for agent in agents if not agent["num_resamples"]]
     if without_intervals:
         yield (
@@ -197,7 +202,7 @@ def _note_confidence_intervals(agents: Sequence[Agent]) -> Iterator[str]:
         )
 
 
-def _note_different_games(agents: Sequence[Agent]) -> Iterator[str]:
+def _note_different_games(agents: Sequence[AgentRow]) -> Iterator[str]:
     if len({len(agent["record_games"]) for agent in agents}) > 1:
         yield (
             "the agents cover different games, so their aggregates are not directly comparable; "
@@ -205,7 +210,9 @@ def _note_different_games(agents: Sequence[Agent]) -> Iterator[str]:
         )
 
 
-def _note_reference_caveats(agents: Sequence[Agent], reference: ReferenceScores) -> Iterator[str]:
+def _note_reference_caveats(
+    agents: Sequence[AgentRow], reference: ReferenceScores
+) -> Iterator[str]:
     if any(_has_video_pinball_zero(agent, reference) for agent in agents):
         yield VIDEO_PINBALL_NOTE
     if any(atari5.PREDICTED in agent["aggregates"] for agent in agents):
@@ -227,13 +234,13 @@ def _note_table_scope(tables: Mapping[str, Any]) -> Iterator[str]:
         )
 
 
-def _note_agent_caveats(agents: Sequence[Agent]) -> Iterator[str]:
+def _note_agent_caveats(agents: Sequence[AgentRow]) -> Iterator[str]:
     caveats = [agent["agent"] for agent in agents if agent["caveats"]]
     if caveats:
         yield f"caveats apply to {format_name_list(caveats)}; see the report or --json"
 
 
-def _has_video_pinball_zero(agent: Agent, reference: ReferenceScores) -> bool:
+def _has_video_pinball_zero(agent: AgentRow, reference: ReferenceScores) -> bool:
     played = str(agent["origin"]).startswith("played")
     return (
         played and "video_pinball" in agent["hns_games"] and not reference.random["video_pinball"]

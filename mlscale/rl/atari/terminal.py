@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import textwrap
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.blocks import Column
@@ -29,39 +30,44 @@ from mlscale.rl.atari.report.tables import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+        ImprovementRow,
+    )
     from mlscale.rl.atari.measures.scales import Scale
 
 
-BAR_WIDTH = 12
-MAX_SIDE_BY_SIDE = 5
+SUMMARY_WIDTH = 80
+SCORE_BAR_WIDTH = 12
+MAX_AGENT_COLUMNS = 5
 
 
 def summarize_games(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the games with their reference scores."""
+    """List the games with their random, human and world record scores."""
     scores = ("random", "human", "record")
-    table = plain_table("game", "ALE id", *scores, right=scores)
+    table = plain_table("game", "ALE ID", *scores, right=scores)
     for row in document["tables"]["games"]:
         shown = (
             "-" if row[name] is None else f"{row[name]:,}".removesuffix(".0") for name in scores
         )
         table.add_row(row["name"], row["ale_id"], *shown)
     yield table
-    yield f"records: {document['protocol']['records']}"
+    yield f"world record list: {document['protocol']['records']}"
     yield str(document["protocol"]["references"])
 
 
 def summarize_agents(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the agents that can be played and the published ones."""
-    table = plain_table("to play", "")
+    """List the runnable agents and the published score tables."""
+    table = plain_table("runnable agent", "description")
     for row in document["tables"]["runnable"]:
         table.add_row(row["agent"], row["description"])
-    table.add_row("module:factory", "code of your own")
+    table.add_row("module:factory", "a custom agent")
     table.add_row("FILE.pt2", "a torch.export program (--trust)")
     table.add_row("FILE.zip", "a Stable-Baselines3 policy")
-    table.add_row("FILE.cleanrl_model", "a model of CleanRL")
+    table.add_row("FILE.cleanrl_model", "a CleanRL policy")
     yield table
     yield ""
-    table = plain_table("published", "games", "frames", "protocol", right=("games", "frames"))
+    table = plain_table("published agent", "games", "frames", "protocol", right=("games", "frames"))
     for row in document["tables"]["published"]:
         table.add_row(
             row["agent"],
@@ -70,11 +76,11 @@ def summarize_agents(document: Document) -> Iterator[SummaryBlock]:
             row["protocol"],
         )
     yield table
-    yield "--json shows papers, sources and caveats"
+    yield "use --json for papers, sources and caveats"
 
 
 def summarize_score(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the scores of one agent or of several."""
+    """Summarize the per-game and aggregate scores of one or more agents."""
     from mlscale.rl.atari.measures.atari5 import PREDICTED
     from mlscale.rl.atari.measures.scales import scales_of
 
@@ -82,71 +88,71 @@ def summarize_score(document: Document) -> Iterator[SummaryBlock]:
     agents, scales = tables["agents"], scales_of(document["config"]["metric"])
     names = {name for scale in scales for name in COMPARED[scale.name]}
     if len(agents) == 1:
-        yield from _summarize_games(agents[0], scales[0])
-    elif len(agents) > MAX_SIDE_BY_SIDE or not any(agent["num_resamples"] for agent in agents):
+        yield from _summarize_game_scores(agents[0], scales[0])
+    elif len(agents) > MAX_AGENT_COLUMNS or not any(agent["num_resamples"] for agent in agents):
         names = set()
         for scale in scales:
             yield short_table(compared_table(agents, scale))
             yield ""
 
-    # A row an aggregate has room for its interval
+    # One row per aggregate leaves room for its confidence interval.
     aggregates = aggregates_table(agents, {*names, PREDICTED})
     if aggregates.rows:
         yield short_table(aggregates)
         yield ""
     yield short_table(agents_table(agents, scales[0]))
-    if len(agents) > MAX_SIDE_BY_SIDE:
-        yield "games side by side, P(X > Y) and any intervals: in the report and --json"
+    if len(agents) > MAX_AGENT_COLUMNS:
+        yield "see the report or --json for per-game scores, P(X > Y) and confidence intervals"
     elif len(agents) > 1:
         yield from _summarize_pairs(agents, scales[0], tables["improvement"])
-    yield from _summarize_conventions(document["protocol"], agents, scales)
+    yield from _summarize_protocol(document["protocol"], agents, scales)
 
 
 def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize agents side by side."""
+    """Summarize the agents of `atari compare`."""
     yield from summarize_score(document)
 
 
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize an evaluation; when nothing could be played there is nothing to draw."""
+    """Summarize an evaluation's scores. Yields nothing if no game was completed."""
     if "agents" in document["tables"]:
         yield from summarize_score(document)
 
 
-def _summarize_games(agent: dict[str, Any], scale: Scale) -> Iterator[SummaryBlock]:
-    """Summarize an agent's games, the best first, with a bar each."""
+def _summarize_game_scores(agent: AgentRow, scale: Scale) -> Iterator[SummaryBlock]:
+    """Tabulate an agent's games in descending order of normalized score, with a bar each."""
     rows = sorted(
         agent["games"], key=lambda row: (row[scale.name] is None, -(row[scale.name] or 0))
     )
     table = games_table([{**agent, "games": rows}], scale)
-    width = BAR_WIDTH // 2 if agent["num_resamples"] else BAR_WIDTH
+    width = SCORE_BAR_WIDTH // 2 if agent["num_resamples"] else SCORE_BAR_WIDTH
     table = dataclasses.replace(
         table,
         columns=(*table.columns, Column("bar", short=f"0{'':{width - 2}}1")),
         rows=tuple(
-            (*cells, _bar(row[scale.name], width))
+            (*cells, _format_bar(row[scale.name], width))
             for cells, row in zip(table.rows, rows, strict=True)
         ),
     )
-    drawn = short_table(table)
-    drawn.columns[-1].style = "cyan"
-    yield drawn
+    text_table = short_table(table)
+    text_table.columns[-1].style = "cyan"
+    yield text_table
     yield ""
 
 
-def _bar(value: float | None, width: int) -> str:
-    """Return a bar from 0 to 100 %, a star where that is reached."""
+def _format_bar(value: float | None, width: int) -> str:
+    """Format a normalized score as a text bar from 0 to 100%, with a star at 100% or more."""
     eighths = round(min(max(value or 0.0, 0.0), 1.0) * width * 8)
     full, part = divmod(eighths, 8)
     return "█" * full + (" ▏▎▍▌▋▊▉"[part] if part else "") + (" *" if value and value >= 1 else "")
 
 
 def _summarize_pairs(
-    agents: list[dict[str, Any]], scale: Scale, improvement: list[dict[str, Any]]
+    agents: list[AgentRow], scale: Scale, improvement: list[ImprovementRow]
 ) -> Iterator[SummaryBlock]:
-    """Summarize the games of a few agents side by side, the best in bold, and who beats whom."""
+    """Tabulate per-game scores with one column per agent (best in bold), then P(X > Y)."""
     names = [agent["agent"] for agent in agents]
-    table, percent = plain_table(f"{scale.title}, %", *names, right=names), Column("", "percent")
+    table, percent = plain_table(f"{scale.title} (%)", *names, right=names), Column("", "percent")
     for game, values in sorted(ranked_games(agents, scale)):
         best = max(value for value in values if value is not None)
         styles = ("bold" if value == best else "" for value in values)
@@ -157,21 +163,21 @@ def _summarize_pairs(
         yield part
 
 
-def _summarize_conventions(
-    protocol: dict[str, Any], agents: list[dict[str, Any]], scales: Sequence[Scale]
+def _summarize_protocol(
+    protocol: dict[str, Any], agents: list[AgentRow], scales: Sequence[Scale]
 ) -> Iterator[SummaryBlock]:
-    """Say which list, clip and ties rule the numbers hold under, and which games count."""
+    """Describe the evaluation protocol, the scoring options and the games that were scored."""
     if "sticky_prob" in protocol:
-        actions = "all 18 actions" if protocol["full_actions"] else "the game's own actions"
-        yield (
-            f"protocol {protocol['name']}: sticky {protocol['sticky_prob']}, {actions}, "
-            f"cap {protocol['max_frames']:,} frames"
-            + (f", stuck after {protocol['stuck_frames']:,}" if protocol["stuck_frames"] else "")
-        )
-    clip = "at 200 %" if protocol["saber_clip"] == "upper" else "to 0..200 %"
+        actions = "all 18 actions" if protocol["full_actions"] else "minimal action set"
+        yield (f"protocol {protocol['name']}: sticky actions {protocol['sticky_prob']}, {actions}")
+        limit = f"episode limit: {protocol['max_frames']:,} frames"
+        if protocol["stuck_frames"]:
+            limit += f", or {protocol['stuck_frames']:,} frames without a reward"
+        yield limit
+    clip = "capped at 200%" if protocol["saber_clip"] == "upper" else "clipped to 0-200%"
     ties = "count as broken" if protocol["ties"] == "count" else "do not count"
-    yield f"records {protocol['records']}; SABER clipped {clip}; ties {ties}"
+    yield f"world records: {protocol['records']} (ties {ties}); SABER {clip}"
     for scale in scales:
-        yield f"{scale.title}: 100 % is the {scale.full}"
+        yield f"{scale.title}: 100% is the {scale.full}"
     for name, games in counted_games(agents).items():
-        yield f"{name}: {games}"
+        yield textwrap.fill(f"{name}: {games}", SUMMARY_WIDTH, subsequent_indent="  ")

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.base import Task
     from mlscale.rl.atari.play.protocols import Protocol
 
-ALL_ACTIONS = tuple(range(18))
+FULL_ACTION_SET = tuple(range(18))
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ def infer_policy_actions(game: str, num_outputs: int) -> tuple[int, ...]:
         UserError: The number matches neither the game's minimal action set nor the full set.
     """
     sets = get_action_sets(game)
-    for actions in (sets.minimal, sets.legal, ALL_ACTIONS):
+    for actions in (sets.minimal, sets.legal, FULL_ACTION_SET):
         if num_outputs == len(actions):
             return actions
     raise UserError(

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-NATURE_STRIDES = (4, 2, 1)
+NATURE_CNN_STRIDES = (4, 2, 1)
 MAX_POOL_KERNEL_SIZE, MAX_POOL_STRIDE = 3, 2
 
 
@@ -50,7 +50,7 @@ def build_nature_cnn(
         ValueError: `convolutions` does not have exactly three layers.
     """
     modules: list[nn.Module] = []
-    for layer, stride in zip(convolutions, NATURE_STRIDES, strict=True):
+    for layer, stride in zip(convolutions, NATURE_CNN_STRIDES, strict=True):
         modules += [_build_conv(layer, stride), nn.ReLU()]
     return nn.Sequential(*modules, nn.Flatten(), *_build_mlp_layers(linear))
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.stats import FloatArray, IntArray
+    from mlscale.rl.atari.measures.rows import (
+        ImprovementRow,
+    )
 
 RunScoresByGame: TypeAlias = "Mapping[str, FloatArray]"
 """An agent's (R,) run scores by game. Any scale works, since only the ranking matters."""
@@ -63,7 +66,7 @@ def compute_improvement_probabilities(
     *,
     num_resamples: int,
     seed: int,
-) -> list[dict[str, Any]]:
+) -> list[ImprovementRow]:
     """Compute P(X > Y) and P(Y > X) over the shared games of each pair (i, j) of named agents.
 
     Returns:
@@ -87,14 +90,20 @@ def compute_improvement_probabilities(
             results |= {
                 pair: (len(shape), *value) for pair, value in zip(block, values, strict=True)
             }
-    rows = {}
+    rows: dict[tuple[int, int], ImprovementRow] = {}
     for (i, j), (num_games, probability, interval) in results.items():
-        names = {"x": agents[i][0], "y": agents[j][0], "num_games": num_games}
-        rows[i, j] = names | {"probability": probability, "ci95": interval}
+        rows[i, j] = {
+            "x": agents[i][0],
+            "y": agents[j][0],
+            "num_games": num_games,
+            "probability": probability,
+            "ci95": interval,
+        }
         # Ties count half, so P(Y > X) is 1 - P(X > Y).
-        rows[j, i] = names | {
+        rows[j, i] = {
             "x": agents[j][0],
             "y": agents[i][0],
+            "num_games": num_games,
             "probability": None if probability is None else 1 - probability,
             "ci95": (1 - interval[1], 1 - interval[0]) if interval else None,
         }

@@ -11,6 +11,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.rl.atari.measures import aggregates
+from mlscale.rl.atari.measures.rows import (
+    ScaleName,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,7 +32,7 @@ class Scale:
         full: Description of the reference that corresponds to 1 (100%).
     """
 
-    name: str
+    name: ScaleName
     title: str
     full: str
 
@@ -52,7 +55,9 @@ class Scale:
 HWRNS_SCALE = Scale("hwrns", "HWRNS", "human world record")
 HNS_SCALE = Scale("hns", "HNS", "average human")
 SABER_SCALE = Scale("saber", "SABER", "human world record")
-SCORE_SCALES = {scale.name: scale for scale in (HWRNS_SCALE, SABER_SCALE, HNS_SCALE)}
+SCORE_SCALES: dict[str, Scale] = {
+    scale.name: scale for scale in (HWRNS_SCALE, SABER_SCALE, HNS_SCALE)
+}
 
 _BY_METRIC = {
     "hwr": (HWRNS_SCALE,),

@@ -27,8 +27,13 @@ from mlscale.core import stats
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric
 from mlscale.rl.atari.games import find_game, parse_games
-from mlscale.rl.atari.measures import aggregates as metrics
 from mlscale.rl.atari.measures import atari5
+from mlscale.rl.atari.measures.aggregates import (
+    GameMetrics,
+    compute_learning_efficiency,
+    frames_to_game_days,
+    score_agent,
+)
 from mlscale.rl.atari.measures.curves import Curve, compute_learning_curves
 from mlscale.rl.atari.measures.improvement import (
     compute_improvement_probabilities,
@@ -38,6 +43,11 @@ from mlscale.rl.atari.measures.scales import SABER_SCALE, scales_of
 
 if TYPE_CHECKING:
     from mlscale.rl.atari.config import ScoringOptions
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+        AggregateRow,
+        GameRow,
+    )
     from mlscale.rl.atari.measures.scales import Scale
     from mlscale.rl.atari.records import ReferenceScores
 
@@ -146,7 +156,7 @@ def score_agents(
     profiles, *more_profiles = (
         _compute_profiles(agents, scale, config, reference) for scale in scales
     )
-    tables = {
+    tables: dict[str, Any] = {
         "agents": agent_rows,
         "profiles": profiles,
         **({"more_profiles": more_profiles} if more_profiles else {}),
@@ -189,11 +199,16 @@ def collect_aggregate_metrics(tables: Mapping[str, Any]) -> dict[str, Metric]:
 
 def build_agent_row(
     runs: AgentRuns, config: ScoringOptions, reference: ReferenceScores
-) -> dict[str, Any]:
+) -> AgentRow:
+    """Compute an agent's row of the `agents` table: per-game scores, aggregates and budget.
+
+    Raises:
+        UserError: The agent has no scores, or none of its games has reference scores.
+    """
     if not runs.scores:
         raise UserError(f"agent {runs.agent!r} has no scores")
 
-    scored = metrics.score_agent(
+    scored = score_agent(
         runs.scores,
         random=reference.random,
         human=reference.human,
@@ -208,7 +223,7 @@ def build_agent_row(
     )
     all_aggregates = {**scored.aggregates, **({atari5.PREDICTED: predicted} if predicted else {})}
 
-    aggregates = {
+    aggregates: dict[str, AggregateRow] = {
         name: {"value": aggregate.value, "ci95": aggregate.ci95}
         for name, aggregate in all_aggregates.items()
     }
@@ -225,11 +240,11 @@ def build_agent_row(
         "num_resamples": scored.num_resamples,
         "resamples_wanted": config.resamples,
         "learning_efficiency": _compute_efficiencies(aggregates, runs.frames),
-        "game_days": metrics.frames_to_game_days(runs.frames) if runs.frames else None,
+        "game_days": frames_to_game_days(runs.frames) if runs.frames else None,
     }
 
 
-def _build_game_row(game: metrics.GameMetrics, reference: ReferenceScores) -> dict[str, Any]:
+def _build_game_row(game: GameMetrics, reference: ReferenceScores) -> GameRow:
     return {
         "game": game.game,
         "name": find_game(game.game).display_name,
@@ -250,13 +265,13 @@ def _build_game_row(game: metrics.GameMetrics, reference: ReferenceScores) -> di
 
 
 def _compute_efficiencies(
-    aggregates: Mapping[str, Any], frames: int | None
+    aggregates: Mapping[str, AggregateRow], frames: int | None
 ) -> dict[str, float] | None:
     """Return each aggregate per training frame, or None if the training budget is unknown."""
     if not frames:
         return None
     return {
-        name: metrics.compute_learning_efficiency(aggregates[name]["value"], frames)
+        name: compute_learning_efficiency(aggregates[name]["value"], frames)
         for name in LEARNING_EFFICIENCY_AGGREGATES
         if name in aggregates
     }
@@ -288,7 +303,7 @@ def _compute_profiles(
 
 def _build_improvement_tables(
     agents: Sequence[AgentRuns],
-    agent_rows: Sequence[Mapping[str, Any]],
+    agent_rows: Sequence[AgentRow],
     scale: Scale,
     config: ScoringOptions,
     reference: ReferenceScores,
@@ -301,8 +316,11 @@ def _build_improvement_tables(
         _normalize_runs(runs, scale, config, reference) if scale is SABER_SCALE else runs.scores
         for runs in agents
     ]
-    iqms = [agent["aggregates"].get(f"{scale.name}_iqm") for agent in agent_rows]
-    best = max(range(len(agents)), key=lambda k: iqms[k]["value"] if iqms[k] else -math.inf)
+    iqms = [
+        iqm["value"] if (iqm := agent["aggregates"].get(f"{scale.name}_iqm")) else -math.inf
+        for agent in agent_rows
+    ]
+    best = max(range(len(agents)), key=iqms.__getitem__)
     selection = select_comparison_pairs(len(agents), best)
     rows = compute_improvement_probabilities(
         [(runs.agent, scores) for runs, scores in zip(agents, comparable, strict=True)],

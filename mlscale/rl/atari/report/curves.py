@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from mlscale.core.runs import Run
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+    )
     from mlscale.rl.atari.measures.scales import Scale
 
 PANELS_PER_ROW = 4
@@ -30,7 +33,7 @@ INTERPOLATION_CAPTION = (
 
 
 def build_learning_curve_figures(
-    run: Run, curves: Mapping[str, Any], agents: Sequence[Mapping[str, Any]]
+    run: Run, curves: Mapping[str, Any], agents: Sequence[AgentRow]
 ) -> tuple[FigureBlock, ...]:
     """Plot the `learning_curves` table and save the figures in the run directory.
 

@@ -6,8 +6,7 @@ Each agent has the same color and marker in every figure of a report.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import FAINT, INK, MUTED, add_legend, bare, look, short
 from mlscale.core.report.numbers import percent, tick
@@ -19,17 +18,21 @@ from mlscale.rl.atari.report.ratio_axis import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+    )
     from mlscale.rl.atari.measures.scales import Scale
 
-Agent: TypeAlias = Mapping[str, Any]
 
 GAME_ROW_HEIGHT_IN = 0.185
 
 
-def ranked_games(agents: Sequence[Agent], scale: Scale) -> list[tuple[str, list[float | None]]]:
+def ranked_games(agents: Sequence[AgentRow], scale: Scale) -> list[tuple[str, list[float | None]]]:
     """Return (game name, normalized score per agent) pairs, sorted by ascending best score."""
     names: dict[str, str] = {}
     values: dict[str, list[float | None]] = {}
@@ -42,7 +45,7 @@ def ranked_games(agents: Sequence[Agent], scale: Scale) -> list[tuple[str, list[
     return [(names[game], values[game]) for game in ranked]
 
 
-def compute_games_axis_range(agents: Sequence[Agent], scale: Scale) -> LogAxisRange:
+def compute_games_axis_range(agents: Sequence[AgentRow], scale: Scale) -> LogAxisRange:
     """Return the log axis range that covers the normalized game scores of all agents."""
     ranked = ranked_games(agents, scale)
     return LogAxisRange.from_values(
@@ -55,7 +58,7 @@ def get_games_figure_height(num_games: int) -> float:
     return GAME_ROW_HEIGHT_IN * max(num_games, 4) + 1.2
 
 
-def plot_game_scores(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
+def plot_game_scores(figure: Figure, agents: Sequence[AgentRow], scale: Scale) -> None:
     """Plot per-game normalized scores on a log axis: bars for one agent, dots for several."""
     games = ranked_games(agents, scale)
     span = compute_games_axis_range(agents, scale)
@@ -117,7 +120,7 @@ def _plot_bars(axes: Axes, values: Sequence[float], span: LogAxisRange, scale: S
 
 def _plot_dots(
     axes: Axes,
-    agents: Sequence[Agent],
+    agents: Sequence[AgentRow],
     games: Sequence[tuple[str, list[float | None]]],
     span: LogAxisRange,
 ) -> list[Any]:

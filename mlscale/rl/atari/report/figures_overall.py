@@ -6,8 +6,7 @@ The input is the tables of `scoring.score_agents`. Values are ratios, and axes s
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import MUTED, add_legend, bare, look, short
 from mlscale.core.report.numbers import compact, tick
@@ -21,18 +20,24 @@ from mlscale.rl.atari.report.ratio_axis import (
 from mlscale.rl.atari.report.tables import COMPARED
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+        AggregateRow,
+        ImprovementRow,
+    )
     from mlscale.rl.atari.measures.scales import Scale
 
-Agent: TypeAlias = Mapping[str, Any]
 
 MAX_ANNOTATED_COLUMNS = 12
 
 
 def plot_performance_profiles(
-    figure: Figure, profiles: Mapping[str, Any], agents: Sequence[Agent]
+    figure: Figure, profiles: Mapping[str, Any], agents: Sequence[AgentRow]
 ) -> None:
     """Plot the fraction of runs above each normalized score, with 95% confidence bands if any."""
     order = [agent["agent"] for agent in agents]
@@ -63,12 +68,12 @@ def plot_performance_profiles(
     add_legend(figure, handles)
 
 
-def has_efficiency_data(agent: Agent, scale: Scale) -> bool:
+def has_efficiency_data(agent: AgentRow, scale: Scale) -> bool:
     """Return whether an agent has both a training budget and aggregates on the given scale."""
     return bool(agent["frames"]) and f"{scale.name}_mean" in agent["aggregates"]
 
 
-def plot_learning_efficiency(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
+def plot_learning_efficiency(figure: Figure, agents: Sequence[AgentRow], scale: Scale) -> None:
     """Plot the mean and median normalized score against training frames."""
     panels = figure.subplots(1, 2)
     for axes, name in zip(panels, ("mean", "median"), strict=True):
@@ -108,7 +113,7 @@ def _set_frame_ticks(axes: Axes) -> None:
 
 
 def _annotate_points(
-    axes: Axes, points: Sequence[tuple[float, float, int]], agents: Sequence[Agent]
+    axes: Axes, points: Sequence[tuple[float, float, int]], agents: Sequence[AgentRow]
 ) -> None:
     """Label each point with its agent's name, moving labels vertically to avoid overlap."""
     bottom, top = axes.get_ylim()
@@ -155,7 +160,7 @@ def get_aggregates_figure_height(num_agents: int) -> float:
     return 2 * (0.24 * num_agents + 0.75)
 
 
-def plot_aggregate_intervals(figure: Figure, agents: Sequence[Agent], scale: Scale) -> None:
+def plot_aggregate_intervals(figure: Figure, agents: Sequence[AgentRow], scale: Scale) -> None:
     """Plot one panel per aggregate, showing each agent's value and 95% confidence interval."""
     shown = COMPARED[scale.name]
     panels = figure.subplots(2, len(shown) // 2, sharey=True)
@@ -173,7 +178,7 @@ def plot_aggregate_intervals(figure: Figure, agents: Sequence[Agent], scale: Sca
         axes.xaxis.set_major_formatter(lambda value, _: tick(value))
 
 
-def _plot_intervals(axes: Axes, rows: Sequence[tuple[int, Mapping[str, Any]]]) -> None:
+def _plot_intervals(axes: Axes, rows: Sequence[tuple[int, AggregateRow]]) -> None:
     """Plot values and confidence intervals, batching artists so that many agents stay fast."""
     intervals = [(y, *aggregate["ci95"]) for y, aggregate in rows if aggregate["ci95"]]
     if intervals:
@@ -201,8 +206,8 @@ def get_improvement_figure_height(num_agents: int) -> float:
 
 def plot_improvement_heatmap(
     figure: Figure,
-    improvement: Sequence[Mapping[str, Any]],
-    agents: Sequence[Agent],
+    improvement: Sequence[ImprovementRow],
+    agents: Sequence[AgentRow],
     against: Sequence[str] | None = None,
 ) -> None:
     """Plot P(X > Y) as a heatmap with X in rows and Y (all agents, or `against`) in columns.
@@ -245,7 +250,7 @@ def plot_improvement_heatmap(
     axes.set_xlabel("Agent Y")
 
 
-def _format_probability(row: Mapping[str, Any], *, with_interval: bool) -> str:
+def _format_probability(row: ImprovementRow, *, with_interval: bool) -> str:
     text = f"{100 * row['probability']:.0f}%"
     if with_interval and row["ci95"]:
         low, high = row["ci95"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import draw
 from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section, SortableTable
@@ -16,6 +16,7 @@ from mlscale.rl.atari.measures.scales import SABER_SCALE, SCORE_SCALES, scales_o
 from mlscale.rl.atari.report import figure_games, figures_overall
 from mlscale.rl.atari.report.curves import build_learning_curve_figures
 from mlscale.rl.atari.report.labels import counted_games, get_extra_legend_height, with_labels
+from mlscale.rl.atari.report.published_comparison import build_published_section
 from mlscale.rl.atari.report.tables import (
     agents_table,
     aggregates_table,
@@ -33,9 +34,12 @@ from mlscale.rl.atari.report.tables import (
 if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.rl.atari.measures.published_baselines import PublishedBaselines
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+    )
     from mlscale.rl.atari.measures.scales import Scale
 
-Agent: TypeAlias = Mapping[str, Any]
 
 SUMMARY_CARD_AGGREGATES = {
     "hwr": ("hwrns_mean", "hwrns_median", "hwrns_iqm", "records_broken", "hwrns_gap"),
@@ -77,9 +81,12 @@ PROTOCOL_KEY_LABELS = {
 }
 
 
-def write_report(run: Run, result: Result, *, title: str) -> None:
+def write_scoring_report(
+    run: Run, result: Result, *, title: str, baselines: PublishedBaselines | None = None
+) -> None:
     """Write the figures, `report.html` and exported tables for a result of `score_agents`.
 
+    With `baselines`, the report starts by comparing its single agent with those published agents.
     Does nothing if the run has no directory.
     """
     if run.path is None or not result.tables.get("agents"):
@@ -92,22 +99,37 @@ def write_report(run: Run, result: Result, *, title: str) -> None:
     # Building the sections also saves their figures.
     by_choice = sorted(SCORE_SCALES.values(), key=lambda scale: scale not in scales)
     compared = [compared_table(agents, scale) for scale in by_choice] if len(agents) > 1 else []
-    sections = (
+    aggregate_figures = _build_aggregate_figures(run, agents, scales)
+    sections = [
         Section(
             "Agents and aggregates",
             (
+                *aggregate_figures,
                 agents_table(agents, scales[0]),
                 *compared,
-                *_build_aggregate_blocks(run, agents, scales),
+                aggregates_table(agents),
             ),
         ),
         Section(
-            "Games", (*_build_game_figures(run, agents, scales), games_table(agents, scales[0]))
+            "Per-game scores",
+            (*_build_game_figures(run, agents, scales), games_table(agents, scales[0])),
+            export_name="games",
         ),
-        Section("Across games", _build_cross_game_blocks(run, tables, scales)),
+    ]
+    if not aggregate_figures:
+        sections.reverse()  # lead with a figure
+    if baselines is not None:
+        protocol = result.protocol.get("described", result.protocol["name"])
+        sections.insert(0, build_published_section(run, agents[0], protocol, baselines, scales[0]))
+    sections += [
+        Section(
+            "Performance across games",
+            _build_cross_game_blocks(run, tables, scales),
+            export_name="across_games",
+        ),
         Section("Learning curves", _build_curve_blocks(run, tables)),
-        Section("Conventions", (_build_protocol_facts(result, agents, scales),)),
-    )
+        Section("Protocol and scoring", (_build_protocol_facts(result, agents, scales),)),
+    ]
     report = report_on(
         run,
         result,
@@ -126,7 +148,7 @@ def write_report(run: Run, result: Result, *, title: str) -> None:
     run.write("games.tex", to_latex(printed))
 
 
-def _build_cards(agents: Sequence[Agent], wanted: Sequence[str]) -> tuple[Card, ...]:
+def _build_cards(agents: Sequence[AgentRow], wanted: Sequence[str]) -> tuple[Card, ...]:
     """Build summary cards: all `wanted` aggregates for one agent, or the first one per agent."""
     if len(agents) == 1:
         named = [(format_aggregate_title(name), agents[0], name) for name in wanted]
@@ -147,7 +169,7 @@ def _build_cards(agents: Sequence[Agent], wanted: Sequence[str]) -> tuple[Card, 
     return (*cards[:MAX_SUMMARY_CARDS], more)
 
 
-def _build_card(title: str, agent: Agent, name: str) -> Card:
+def _build_card(title: str, agent: AgentRow, name: str) -> Card:
     def show(value: float | None) -> str:
         return fixed(value, 0) if is_count_aggregate(name) else percent(value)
 
@@ -166,13 +188,13 @@ def _get_figure_name(name: str, scale: Scale, scales: Sequence[Scale]) -> str:
     return name if scale is scales[0] else f"{name}_{scale.name}"
 
 
-def _build_aggregate_blocks(
-    run: Run, agents: Sequence[Agent], scales: Sequence[Scale]
-) -> tuple[Any, ...]:
+def _build_aggregate_figures(
+    run: Run, agents: Sequence[AgentRow], scales: Sequence[Scale]
+) -> tuple[FigureBlock, ...]:
     has_intervals = any(
         aggregate["ci95"] for agent in agents for aggregate in agent["aggregates"].values()
     )
-    blocks: list[Any] = []
+    blocks = []
     for scale in scales if len(agents) > 1 or has_intervals else ():
         if not any(f"{scale.name}_mean" in agent["aggregates"] for agent in agents):
             continue
@@ -193,17 +215,17 @@ def _build_aggregate_blocks(
             caption += " Confidence intervals require at least three seeds per game."
         alt = f"Aggregates of {scale.title} over games, by agent"
         blocks.append(FigureBlock(svg=svg, caption=caption, alt=alt))
-    return (*blocks, aggregates_table(agents))
+    return tuple(blocks)
 
 
 def _build_game_figures(
-    run: Run, agents: Sequence[Agent], scales: Sequence[Scale]
+    run: Run, agents: Sequence[AgentRow], scales: Sequence[Scale]
 ) -> tuple[FigureBlock, ...]:
     figures = (_build_game_figure(run, agents, scale) for scale in scales)
     return tuple(block for block in figures if block)
 
 
-def _build_game_figure(run: Run, agents: Sequence[Agent], scale: Scale) -> FigureBlock | None:
+def _build_game_figure(run: Run, agents: Sequence[AgentRow], scale: Scale) -> FigureBlock | None:
     num_games = len(figure_games.ranked_games(agents, scale))
     if not num_games:
         return None
@@ -245,7 +267,7 @@ def _build_cross_game_blocks(
 
 
 def _build_profile_figure(
-    run: Run, profiles: Mapping[str, Any], agents: Sequence[Agent], scales: Sequence[Scale]
+    run: Run, profiles: Mapping[str, Any], agents: Sequence[AgentRow], scales: Sequence[Scale]
 ) -> FigureBlock | None:
     if not profiles["curves"]:
         return None
@@ -266,7 +288,7 @@ def _build_profile_figure(
 
 
 def _build_efficiency_figure(
-    run: Run, agents: Sequence[Agent], scale: Scale, scales: Sequence[Scale]
+    run: Run, agents: Sequence[AgentRow], scale: Scale, scales: Sequence[Scale]
 ) -> FigureBlock | None:
     omitted = [
         agent["agent"] for agent in agents if not figures_overall.has_efficiency_data(agent, scale)
@@ -324,7 +346,7 @@ def _build_curve_blocks(run: Run, tables: Mapping[str, Any]) -> tuple[FigureBloc
 
 
 def _build_protocol_facts(
-    result: Result, agents: Sequence[Agent], scales: Sequence[Scale]
+    result: Result, agents: Sequence[AgentRow], scales: Sequence[Scale]
 ) -> Facts:
     """List the metric, evaluation protocol, scoring options and games behind the scores."""
     shown = "; ".join(f"{scale.title}, 100% is the {scale.full}" for scale in scales)
@@ -337,7 +359,7 @@ def _build_protocol_facts(
 
 def _format_protocol_value(value: Any) -> str:
     if isinstance(value, str):
-        return PROTOCOL_VALUE_LABELS.get(value, value)
+        return PROTOCOL_VALUE_LABELS.get(value, value.replace("the best, ", "epsilon-greedy, "))
     if isinstance(value, Mapping):  # weights, by game
         return ", ".join(f"{game} {metadata['sha256'][:12]}" for game, metadata in value.items())
     if value is None or isinstance(value, bool):

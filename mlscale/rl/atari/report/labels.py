@@ -12,16 +12,20 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import WIDTH_IN
 from mlscale.core.safe_text import visible
-from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.games import get_benchmark_games
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+    )
 
 MAX_LABEL_LENGTH = 22
 """Keeps a comparison table with two agent names within an 80-column terminal."""
 MAX_LISTED_NAMES = 6
 _NAME_KEYS = ("agent", "x", "y")
-# Display wording for phrases in the stored `origin` and `protocol.choice` values.
+# Display wording for the phrases in a stored `origin` value.
 _STORED_PHRASE_LABELS = {
     "played, protocol": "evaluated with protocol",
     "episodes a seed": "episodes per seed",
@@ -85,7 +89,7 @@ def with_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
     return relabeled
 
 
-def get_extra_legend_height(agents: Sequence[Mapping[str, Any]]) -> float:
+def get_extra_legend_height(agents: Sequence[AgentRow]) -> float:
     """Return the extra figure height, in inches, for a legend with more than two rows."""
     longest = max(len(agent["agent"]) for agent in agents)
     columns = max(1, int(WIDTH_IN / (0.56 + 0.077 * longest)))
@@ -110,7 +114,7 @@ def format_origin(origin: str) -> str:
     return origin
 
 
-def counted_games(agents: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+def counted_games(agents: Sequence[AgentRow]) -> dict[str, str]:
     """Describe which games each agent's aggregates include, as {label: description}.
 
     Agents with the same games share an entry. If there are several entries, labels name the agents.
@@ -125,9 +129,9 @@ def counted_games(agents: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     }
 
 
-def _describe_agent_games(agent: Mapping[str, Any]) -> str:
+def _describe_agent_games(agent: AgentRow) -> str:
     names = [row["game"] for row in agent["games"]]
-    missing = [game.rom_id for game in all_games() if game.rom_id not in names]
+    missing = [game.rom_id for game in get_benchmark_games() if game.rom_id not in names]
     if not missing:
         game_list = f"all {len(names)}"
     else:

@@ -74,10 +74,10 @@ def draw_reference_line(axes: Axes, scale: Scale) -> Any:
     return Line2D([], [], color=INK, linewidth=1.2, label=scale.full)
 
 
-def set_log_percent_ticks(axes: Axes, span: LogAxisRange) -> None:
-    """Label a log axis at powers of ten in percent, skipping ticks that do not fit."""
+def set_log_percent_ticks(axes: Axes, span: LogAxisRange, max_ticks: int = 7) -> None:
+    """Label a log axis in percent at up to `max_ticks` powers of ten."""
     first, last = round(math.log10(span.floor)), math.floor(math.log10(span.right))
-    step = math.ceil((last - first + 1) / 7)
+    step = math.ceil((last - first + 1) / max_ticks)
     # Anchor the ticks at 100%, so that it is always labeled.
     exponents = [e for e in range(first, last + 1) if e % step == 0]
     axes.set_xticks([10.0**e for e in exponents], [tick(10.0**e) for e in exponents])

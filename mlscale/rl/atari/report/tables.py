@@ -5,8 +5,7 @@ CSV files store normalized scores as ratios. All other tables show percent.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.exports import Table
@@ -15,13 +14,16 @@ from mlscale.core.safe_text import visible
 from mlscale.rl.atari.report.labels import format_origin, truncate_name
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Sequence
 
     from mlscale.core.report.blocks import Cell
+    from mlscale.rl.atari.measures.rows import (
+        AgentRow,
+        GameRow,
+        ImprovementRow,
+    )
     from mlscale.rl.atari.measures.scales import Scale
 
-Agent: TypeAlias = Mapping[str, Any]
-Row: TypeAlias = Mapping[str, Any]
 
 STATISTIC_TITLES = {"mean": "mean", "median": "median", "iqm": "IQM", "gap": "optimality gap"}
 SPECIAL_AGGREGATE_TITLES = {
@@ -71,13 +73,13 @@ def is_count_aggregate(name: str) -> bool:
     return name == "records_broken"
 
 
-def count_aggregate_games(agent: Agent, name: str) -> int:
+def count_aggregate_games(agent: AgentRow, name: str) -> int:
     """Return the number of games included in one of an agent's aggregates."""
     by_human = name.startswith(("hns", "chns", "atari57"))
     return len(agent["hns_games"] if by_human else agent["record_games"])
 
 
-def games_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
+def games_table(agents: Sequence[AgentRow], scale: Scale) -> SortableTable:
     """Build a table with one row per game and agent. The terminal shows only `scale`'s columns."""
 
     def short(title: str, *scales: str) -> str:
@@ -158,16 +160,16 @@ def _format_interval(ends: Sequence[float] | None, digits: int, factor: int = 1)
     return interval(ends, lambda end: fixed(factor * end, digits)) or None
 
 
-def _format_end_reasons(row: Row) -> str | None:
+def _format_end_reasons(row: GameRow) -> str | None:
     ends = row.get("ends")
     return ", ".join(f"{end} {count}" for end, count in ends.items()) if ends else None
 
 
-def agents_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
+def agents_table(agents: Sequence[AgentRow], scale: Scale) -> SortableTable:
     """Build a table of each agent's records broken, training budget and learning efficiency."""
     has_full_names = any("full_name" in agent for agent in agents)
 
-    def cells(agent: Agent) -> tuple[Cell, ...]:
+    def cells(agent: AgentRow) -> tuple[Cell, ...]:
         broken = agent["aggregates"].get("records_broken", {"value": None, "ci95": None})
         frames, efficiency = agent["frames"], agent["learning_efficiency"] or {}
         return (
@@ -208,7 +210,7 @@ def _per_million_frames(per_frame: float | None) -> float | None:
     return None if per_frame is None else per_frame * FRAMES_PER_MILLION
 
 
-def compared_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
+def compared_table(agents: Sequence[AgentRow], scale: Scale) -> SortableTable:
     """Build a table with one row per agent and one column per aggregate of a scale."""
     titles = COMPARED[scale.name]
 
@@ -229,7 +231,7 @@ def compared_table(agents: Sequence[Agent], scale: Scale) -> SortableTable:
 
 
 def aggregates_table(
-    agents: Sequence[Agent], names: Collection[str] | None = None
+    agents: Sequence[AgentRow], names: Collection[str] | None = None
 ) -> SortableTable:
     """Build a table with one row per normalized aggregate and agent, including its 95% CI.
 
@@ -262,7 +264,7 @@ def aggregates_table(
     )
 
 
-def improvement_table(pairs: Sequence[Row]) -> SortableTable:
+def improvement_table(pairs: Sequence[ImprovementRow]) -> SortableTable:
     """Build a table of P(X > Y) for each agent pair in the `improvement` result table."""
     title = "P(X > Y)"
     return _build_table(
@@ -287,7 +289,7 @@ def improvement_table(pairs: Sequence[Row]) -> SortableTable:
     )
 
 
-def build_aggregates_csv_table(agents: Sequence[Agent]) -> Table:
+def build_aggregates_csv_table(agents: Sequence[AgentRow]) -> Table:
     """Build the `aggregates.csv` table of every agent's aggregates, as ratios."""
     return Table.from_records(
         [
@@ -305,7 +307,7 @@ def build_aggregates_csv_table(agents: Sequence[Agent]) -> Table:
     )
 
 
-def build_games_csv_table(agents: Sequence[Agent]) -> Table:
+def build_games_csv_table(agents: Sequence[AgentRow]) -> Table:
     """Build the `games.csv` table (one row per agent and game), which `atari score` can read."""
     metric_keys = ("score", "random", "human", "record", "hns", "chns", "hwrns", "saber")
     return Table.from_records(
@@ -319,7 +321,7 @@ def build_games_csv_table(agents: Sequence[Agent]) -> Table:
     )
 
 
-def build_publication_table(agents: Sequence[Agent], scale: Scale) -> Table:
+def build_publication_table(agents: Sequence[AgentRow], scale: Scale) -> Table:
     """Build the Markdown and LaTeX table: one row per game in percent, aggregates in the footer.
 
     A single agent is shown with both HNS and HWRNS. Several agents are shown on `scale` only.
@@ -327,7 +329,7 @@ def build_publication_table(agents: Sequence[Agent], scale: Scale) -> Table:
     chosen = {"hns", "hwrns", scale.name} if len(agents) == 1 else {scale.name}
     metric_keys = [name for name in _TITLES if name == "score" or name in chosen]
 
-    def header(agent: Agent, metric: str) -> str:
+    def header(agent: AgentRow, metric: str) -> str:
         name = _TITLES[metric]
         return f"{agent['agent']} {name}" if len(agents) > 1 else name
 

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from mlscale.core.data.columns import NotPlain, column_blocks
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores.cells import MAX_ABS_SCORE, UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.vocabulary import clean_name
 
@@ -43,7 +43,7 @@ class RowBatch(NamedTuple):
 
     Attributes:
         agents: Agent codes below `MAX_TABLE_AGENTS`.
-        games: Indices into `all_games()`.
+        games: Indices into `get_benchmark_games()`.
         seeds: Integer seeds.
         frames: Training frames, or a negative value if unknown.
         episodes: Episode indices, or None if the table has no episode column.
@@ -109,7 +109,7 @@ class ScoreAccumulator:
                 raise TooManyValuesError(
                     f"the table has more than {MAX_DISTINCT_CODES:,} distinct {quantity}"
                 )
-        pair_R = rows.agents * len(all_games()) + rows.games
+        pair_R = rows.agents * len(get_benchmark_games()) + rows.games
         return (pair_R << 44 | seed_R << 22 | frames_R).astype(np.uint64)
 
     def row_keys(self, rows: RowBatch) -> NDArray[np.uint64]:
@@ -157,7 +157,7 @@ class ScoreAccumulator:
         self._merge()
         if not self._parts:
             return
-        (keys, sums, counts), num_games = self._parts[0], len(all_games())
+        (keys, sums, counts), num_games = self._parts[0], len(get_benchmark_games())
         seeds = np.array(list(self._seeds.code_by_value), np.int64)
         frames = np.array(list(self._frames.code_by_value), np.int64)
         bits = MAX_DISTINCT_CODES - 1
@@ -219,7 +219,7 @@ class AgentEncoder:
 
 
 def accumulate_table_scores(
-    table: Table, form: TableLayout, cells: CellParser
+    table: Table, layout: TableLayout, cells: CellParser
 ) -> tuple[list[str], ScoreAccumulator]:
     """Read a table and return its agent names and accumulated scores.
 
@@ -228,10 +228,10 @@ def accumulate_table_scores(
         TooMany: The table has too many distinct seeds or training steps.
     """
     num_bytes = table.text.path.stat().st_size if table.text else 0
-    if form.long is not None and num_bytes >= MIN_COLUMNAR_BYTES:
+    if layout.long is not None and num_bytes >= MIN_COLUMNAR_BYTES:
         agents, totals = AgentEncoder(table), ScoreAccumulator()
         try:
-            for rows in _read_columnar_batches(table, form.long, agents, cells):
+            for rows in _read_columnar_batches(table, layout.long, agents, cells):
                 cells.rollovers.add(rows.games, rows.scores)
                 totals.add(rows)
         except NotPlain:
@@ -239,17 +239,17 @@ def accumulate_table_scores(
         else:
             return agents.names(), totals
     agents, totals = AgentEncoder(table), ScoreAccumulator()
-    for _, rows in iter_row_batches(form, agents):
+    for _, rows in iter_row_batches(layout, agents):
         cells.rollovers.add(rows.games, rows.scores)
         totals.add(rows)
     return agents.names(), totals
 
 
 def iter_row_batches(
-    form: TableLayout, agents: AgentEncoder
+    layout: TableLayout, agents: AgentEncoder
 ) -> Iterator[tuple[list[ScoreEntry], RowBatch]]:
     """Yield a table's entries in chunks, each with the equivalent batch of arrays."""
-    entries = form.entries()
+    entries = layout.entries()
     while chunk := list(itertools.islice(entries, ROWS_PER_CHUNK)):
         _, agent, game, seed, frames, episode, score, *_ = zip(*chunk, strict=True)
         yield (
@@ -259,7 +259,7 @@ def iter_row_batches(
                 games=np.array(game, np.int64),
                 seeds=np.array(seed, np.int64),
                 frames=np.array(frames, np.int64),
-                episodes=np.array(episode, np.int64) if form.has_episodes else None,
+                episodes=np.array(episode, np.int64) if layout.has_episodes else None,
                 scores=np.array(score, np.float64),
             ),
         )

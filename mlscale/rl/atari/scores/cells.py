@@ -9,7 +9,7 @@ from typing import Any
 
 from mlscale.core.data.numbers import is_missing, is_number
 from mlscale.core.data.tables import Table
-from mlscale.rl.atari.games import all_games, find_game, is_game, is_non_benchmark_game
+from mlscale.rl.atari.games import find_game, get_benchmark_games, is_game, is_non_benchmark_game
 from mlscale.rl.atari.scores.rollover import RolloverCheck
 from mlscale.rl.atari.scores.vocabulary import clean_name
 
@@ -45,7 +45,7 @@ class CellParser:
     _games: dict[str, int | None] = field(default_factory=dict)
 
     def parse_game(self, cell: Any, line: int) -> int | None:
-        """Parse a game cell to an index into `all_games()`. None for summary rows and other games.
+        """Parse a game cell to its benchmark index. Returns None for summary rows and other games.
 
         Raises:
             UserError: The cell is blank or looks like a misspelled game.
@@ -72,7 +72,9 @@ class CellParser:
             return None
         with self.table.errors_at(line):
             rom_id = find_game(name).rom_id
-        return next(index for index, game in enumerate(all_games()) if game.rom_id == rom_id)
+        return next(
+            index for index, game in enumerate(get_benchmark_games()) if game.rom_id == rom_id
+        )
 
     def parse_score(self, cell: Any, line: int) -> float | None:
         """Parse a raw score, ignoring any "± error" suffix. Returns None for an empty cell."""

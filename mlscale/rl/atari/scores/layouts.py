@@ -12,7 +12,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.header import fold
-from mlscale.rl.atari.games import all_games, find_game, is_game
+from mlscale.rl.atari.games import find_game, get_benchmark_games, is_game
 from mlscale.rl.atari.scores.cells import FRAMES_PER_UNIT, UNKNOWN_FRAMES, CellParser
 from mlscale.rl.atari.scores.columns import (
     COLUMN_NAMES_BY_ROLE,
@@ -65,7 +65,7 @@ def detect_table_layout(
         return read_scalar_log_layout(table, cells, source, 1, (unit, 0))
     runs = _find_run_columns(table, score_column)
     if runs:
-        return _runs_in_columns(table, cells, runs, source)
+        return _run_columns_layout(table, cells, runs, source)
     if tag := source.name.tag:  # a TensorBoard export calls every metric "Value"
         if fold(score_column) != "value":
             choose_metric(table.name, [tag], score_column)
@@ -83,13 +83,13 @@ def _detect_long_or_wide_layout(
         return _long_layout(table, cells, roles, source)
     games = {index: name for index, name in enumerate(table.names) if is_game(clean_name(name))}
     if games and "score" not in roles:
-        return _games_in_columns(table, cells, roles, games)
+        return _game_columns_layout(table, cells, roles, games)
     others = [index for index in range(len(table.names)) if index not in roles.values()]
     missing = "score" if "score" not in roles else "game"
     unknown = [name for index in others if not is_score_name(name := table.names[index])]
     table.refuse_mistyped(unknown, (missing,))
     if missing == "score" and "agent" not in roles and ("game" in roles or not table.names[0]):
-        return _agents_in_columns(table, cells, roles, others)
+        return _agent_columns_layout(table, cells, roles, others)
     available = ", ".join(filter(None, table.names[:10]))
     hint = f"{TABLE_LAYOUT_HINT}; or choose one of these with --score-column: {available}"
     if missing == "game":
@@ -158,7 +158,7 @@ def _long_layout(
     )
 
 
-def _games_in_columns(
+def _game_columns_layout(
     table: Table, cells: CellParser, roles: dict[str, int], games: dict[int, str]
 ) -> TableLayout:
     """Read a wide table with one column per game and one row per agent or seed."""
@@ -171,7 +171,7 @@ def _games_in_columns(
         for index in unused
         if (name := table.names[index]) and not NORMALIZED_SCORE_PATTERN.fullmatch(name)
     ]
-    table.refuse_mistyped(others, [game.rom_id for game in all_games()])
+    table.refuse_mistyped(others, [game.rom_id for game in get_benchmark_games()])
     _reject_duplicate_columns(
         table, [find_game(clean_name(name)).rom_id for name in games.values()], "game"
     )
@@ -189,7 +189,7 @@ def _games_in_columns(
     return TableLayout(entries, unused=unused, has_seeds=seed_index is not None)
 
 
-def _agents_in_columns(
+def _agent_columns_layout(
     table: Table, cells: CellParser, roles: dict[str, int], others: list[int]
 ) -> TableLayout:
     """Read a wide table with one column per agent and one row per game or seed."""
@@ -250,7 +250,7 @@ def _find_run_columns(table: Table, score_column: str) -> dict[int, re.Match[str
     return {index: match for index, match in matches.items() if match["metric"] == metric}
 
 
-def _runs_in_columns(
+def _run_columns_layout(
     table: Table, cells: CellParser, columns: dict[int, re.Match[str]], source: ScoreSource
 ) -> TableLayout:
     """Read a Weights & Biases chart export, with one row per step and one column per run."""

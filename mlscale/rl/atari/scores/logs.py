@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
     from mlscale.rl.atari.scores.sources import ScoreSource
 
-MONITOR_WINDOW = 100
+MONITOR_WINDOW_EPISODES = 100
 """Training episodes that are averaged into one score."""
-MAX_WORKER_DELAY_S = 600.0
+MAX_MONITOR_GAP_S = 600.0
 """A monitor that starts this long after another one has ended belongs to a different run."""
 GAME_IN_PATH_HINT = "put the game in the file or directory name, e.g. dqn_pong.csv or pong/PPO_1/"
 SEPARATE_RUNS_HINT = "give each training run its own directory"
@@ -151,7 +151,8 @@ def read_monitor_layout(
     """Read the monitor files of one run, one per parallel environment.
 
     A row is a training episode: its return, length in frames, and end time. A score is the mean
-    of `MONITOR_WINDOW` consecutive episodes, aligned so that the last window ends with the run.
+    of `MONITOR_WINDOW_EPISODES` consecutive episodes, aligned so that the last window ends with the
+    run.
 
     Raises:
         UserError: The game is unknown, or the files are from different runs.
@@ -179,10 +180,10 @@ def read_monitor_layout(
         cells.rollovers.add(game, np.array(scores))
 
     def entries() -> Iterator[ScoreEntry]:
-        first_end = len(scores) % MONITOR_WINDOW or MONITOR_WINDOW
-        for end in range(first_end, len(scores) + 1, MONITOR_WINDOW):
+        first_end = len(scores) % MONITOR_WINDOW_EPISODES or MONITOR_WINDOW_EPISODES
+        for end in range(first_end, len(scores) + 1, MONITOR_WINDOW_EPISODES):
             if game is not None:
-                score = fmean(scores[max(0, end - MONITOR_WINDOW) : end])
+                score = fmean(scores[max(0, end - MONITOR_WINDOW_EPISODES) : end])
                 yield ScoreEntry(end, "", game, 0, frames[end - 1], 0, score, env_id)
 
     return TableLayout(entries, score_name="training episodes")
@@ -206,7 +207,7 @@ def _read_episodes(
                 cells.num_missing += 1
             else:
                 episodes.append((end_time, length, score))
-        if end_time is not None and last_start > end_time + MAX_WORKER_DELAY_S:
+        if end_time is not None and last_start > end_time + MAX_MONITOR_GAP_S:
             raise table.error(
                 "this monitor file ended before another one in its directory started",
                 SEPARATE_RUNS_HINT,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores.accumulate import RunStepMean
 from mlscale.rl.atari.scores.cells import UNKNOWN_FRAMES
 from mlscale.rl.atari.scores.names import (
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 SAME_BUDGET_TOLERANCE = 0.05
 """Training runs whose lengths differ by less than this fraction count as equally long."""
-MIN_COPY_SCORES = 3
+MIN_SCORES_TO_DETECT_COPY = 3
 """Distinct scores that two identical learning curves need to be reported as a likely copy."""
 SEED_NAMING_HINT = (
     "if they are seeds, add seed1, seed2, ... to otherwise equal names; if not, score them "
@@ -53,7 +53,7 @@ class ScoredRun:
         source: The files that the scores were read from.
         file: Name of the source in messages.
         agent: Agent name in the file; empty if the path has to supply it.
-        game: Index into `all_games()`.
+        game: Index into `get_benchmark_games()`.
         seed: Seed in the file; None if the file has no seeds.
         totals: Mean score at each training step, in ascending order.
         env_ids: Spellings of the game.
@@ -99,7 +99,7 @@ def group_runs(
     examples: dict[str, str] = {}
     for agent, games in groups.items():
         for game, seeds in games.items():
-            subject = f"agent {agent!r} on {all_games()[game].display_name}"
+            subject = f"agent {agent!r} on {get_benchmark_games()[game].display_name}"
             _check_environments(subject, seeds)
             _check_columns(subject, seeds)
             _check_files(subject, seeds, ignore_columns)
@@ -291,5 +291,8 @@ def _get_notes(subject: str, runs: Sequence[ScoredRun]) -> Iterator[tuple[str, s
     for run in runs if other is not None else ():
         curve = tuple((total.frames, total.mean) for total in run.totals)
         first = curves.setdefault(curve, run)
-        if first.source is not run.source and len({mean for _, mean in curve}) >= MIN_COPY_SCORES:
+        if (
+            first.source is not run.source
+            and len({mean for _, mean in curve}) >= MIN_SCORES_TO_DETECT_COPY
+        ):
             yield "copy", f"{first.file} and {run.file} have identical scores; one may be a copy"

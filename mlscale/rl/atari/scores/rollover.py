@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.play.score import OVERFLOW_SYMBOL_SCORES
 
 if TYPE_CHECKING:
@@ -34,19 +34,19 @@ GAMES_WITH_NEGATIVE_SCORES = frozenset(
     )
 )
 """Games that score a difference between two players, a time, or a balance with penalties."""
-MIN_SCORE = -100.0
+MIN_PLAUSIBLE_SCORE = -100.0
 """Threshold in other games. Below zero, so that normalized scores are not taken for rollovers."""
-MIN_NEGATIVE_GAME_SCORE = -100_000.0
+MIN_PLAUSIBLE_NEGATIVE_SCORE = -100_000.0
 """Threshold in games with negative scores. The lowest are Skiing's, around -30,000."""
 
 
 @functools.cache
 def _get_limits() -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return each game's lowest plausible score, and the value of its overflowed counter."""
-    rom_ids = [game.rom_id for game in all_games()]
+    rom_ids = [game.rom_id for game in get_benchmark_games()]
     has_negative = [rom_id in GAMES_WITH_NEGATIVE_SCORES for rom_id in rom_ids]
     return (
-        np.where(has_negative, MIN_NEGATIVE_GAME_SCORE, MIN_SCORE),
+        np.where(has_negative, MIN_PLAUSIBLE_NEGATIVE_SCORE, MIN_PLAUSIBLE_SCORE),
         np.array([OVERFLOW_SYMBOL_SCORES.get(rom_id, np.nan) for rom_id in rom_ids]),
     )
 
@@ -58,7 +58,7 @@ class RolloverCheck:
         self._examples: dict[int, float] = {}
 
     def add(self, game_R: NDArray[np.int64] | int, score_R: NDArray[np.float64]) -> None:
-        """Check (R,) scores, given their games as indices into `all_games()`."""
+        """Check (R,) scores, given their games as indices into `get_benchmark_games()`."""
         game_R = np.broadcast_to(game_R, score_R.shape)
         min_scores, overflowed = _get_limits()
         suspect_R = (score_R < min_scores[game_R]) | (score_R == overflowed[game_R])
@@ -69,7 +69,8 @@ class RolloverCheck:
     def get_notes(self) -> list[str]:
         """Return one warning per affected game."""
         return [
-            f"score {score:,.0f} is not possible in {all_games()[game].display_name} and looks "
+            f"score {score:,.0f} is not possible in {get_benchmark_games()[game].display_name} "
+            "and looks "
             "like a score counter rollover; it was used as given"
             for game, score in sorted(self._examples.items())
         ]

@@ -140,7 +140,7 @@ class ColumnValues:
 
 
 def collect_columns(
-    cells: CellParser, form: TableLayout, ignore_columns: Collection[str]
+    cells: CellParser, layout: TableLayout, ignore_columns: Collection[str]
 ) -> dict[RunKey, dict[str, ColumnValues]]:
     """Collect the values of the unused columns that may be settings.
 
@@ -152,12 +152,12 @@ def collect_columns(
     ignored = set(map(fold, ignore_columns))
     names = {
         index: name
-        for index in form.unused
+        for index in layout.unused
         if fold(name := table.names[index]) not in ignored
         and classify_column(name) != "measurement"
     }
     by_run: dict[RunKey, dict[str, ColumnValues]] = {}
-    for index, triples in _scan_large_table(cells, form, names).items():
+    for index, triples in _scan_large_table(cells, layout, names).items():
         name = names[index]
         if len(triples) == len({triple[:2] for triple in triples}):
             for agent, game, cell in triples:
@@ -167,7 +167,7 @@ def collect_columns(
         elif len(triples) > accumulate.ROWS_PER_CHUNK and classify_column(name) == "unknown":
             del names[index]
     keys = {index: fold(name) for index, name in names.items()}
-    for entry in form.entries() if names else ():
+    for entry in layout.entries() if names else ():
         columns = by_run.setdefault((entry.agent, entry.game, entry.seed), {})
         for index, name in names.items():
             column = columns.get(keys[index])
@@ -185,10 +185,10 @@ def collect_columns(
 
 
 def _scan_large_table(
-    cells: CellParser, form: TableLayout, names: Mapping[int, str]
+    cells: CellParser, layout: TableLayout, names: Mapping[int, str]
 ) -> dict[int, set[tuple[str, int, str]]]:
     """Return each column's distinct (agent, game, cell), without reading the table row by row."""
-    table, roles = cells.table, form.long
+    table, roles = cells.table, layout.long
     is_large = (
         table.text is not None and table.text.path.stat().st_size >= accumulate.MIN_COLUMNAR_BYTES
     )

@@ -15,7 +15,7 @@ import numpy as np
 
 from mlscale.core.data.tables import open_table
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.games import all_games, is_game
+from mlscale.rl.atari.games import get_benchmark_games, is_game
 from mlscale.rl.atari.measures.curves import Curve, get_final_scores
 from mlscale.rl.atari.measures.scoring import AgentRuns
 from mlscale.rl.atari.scores.accumulate import (
@@ -94,8 +94,8 @@ def read_scores(
                     source.name = RunName(agent=name)
                 notes += [note for table in tables for note in table.notes]
                 cells = CellParser(tables[0], skipped)
-                form = detect_table_layout(tables, cells, source, score_column)
-                source_runs, source_notes = _read_runs(source, form, cells, ignore_columns)
+                layout = detect_table_layout(tables, cells, source, score_column)
+                source_runs, source_notes = _read_runs(source, layout, cells, ignore_columns)
         except NoScoresError as error:
             if not is_event_file(source.files[0]):
                 raise
@@ -169,24 +169,24 @@ def _format_first_names(names: list[str]) -> str:
 
 
 def _read_runs(
-    source: ScoreSource, form: TableLayout, cells: CellParser, ignore_columns: Collection[str]
+    source: ScoreSource, layout: TableLayout, cells: CellParser, ignore_columns: Collection[str]
 ) -> tuple[list[ScoredRun], list[str]]:
     """Return the runs in one source, and notes on what was assumed or skipped."""
     table = cells.table
     try:
-        agents, totals = accumulate_table_scores(table, form, cells)
+        agents, totals = accumulate_table_scores(table, layout, cells)
     except TooManyValuesError as error:
         raise table.error(str(error), "check that the seed and step columns are correct") from None
-    notes = list(_get_reader_notes(form, cells, agents))
-    _reject_duplicate_rows(table, form, totals, source)
+    notes = list(_get_reader_notes(layout, cells, agents))
+    _reject_duplicate_rows(table, layout, totals, source)
     all_totals = list(totals.iter_means())  # sorted by code, so agents keep the order of the file
-    if form.has_episodes and _frames_are_episode_lengths(all_totals):
+    if layout.has_episodes and _frames_are_episode_lengths(all_totals):
         all_totals = [total._replace(frames=UNKNOWN_FRAMES) for total in all_totals]
-    columns = collect_columns(cells, form, ignore_columns)
+    columns = collect_columns(cells, layout, ignore_columns)
     env_ids = cells.get_env_ids()
     env_ids_by_run: dict[RunKey, set[str]] = {}
     if any(len(set(map(get_env_variant, names))) > 1 for names in env_ids.values()):
-        for entry in form.entries():
+        for entry in layout.entries():
             key = entry.agent, entry.game, entry.seed
             env_ids_by_run.setdefault(key, set()).add(clean_name(entry.env_id))
     runs = []
@@ -198,14 +198,14 @@ def _read_runs(
                 file=table.name,
                 agent=agents[agent],
                 game=game,
-                seed=seed if form.has_seeds else None,
+                seed=seed if layout.has_seeds else None,
                 totals=list(run_totals),
                 env_ids=sorted(env_ids_by_run.get(key, env_ids[game])),
-                score_kind=get_score_kind(form.score_name),
+                score_kind=get_score_kind(layout.score_name),
                 columns=columns.get((agents[agent], game, None), {}) | columns.get(key, {}),
             )
         )
-    if not form.has_seeds:
+    if not layout.has_seeds:
         _check_implicit_seeds(table, runs)
     return runs, notes
 
@@ -216,7 +216,8 @@ def _check_implicit_seeds(table: Table, runs: Sequence[ScoredRun]) -> None:
         start = run.totals[0].frames
         if (run.agent, run.game) == (first.agent, first.game) and start != first.totals[0].frames:
             raise table.error(
-                f"{all_games()[run.game].display_name} has more scores at {start:,} frames than "
+                f"{get_benchmark_games()[run.game].display_name} has more scores at {start:,} "
+                "frames than "
                 "at the first training step, and they could be seeds or episodes",
                 "add a seed column or an episode column",
             )
@@ -228,13 +229,13 @@ def _frames_are_episode_lengths(totals: list[RunStepMean]) -> bool:
     return len(totals) > num_runs and sum(total.num_episodes for total in totals) < 2 * len(totals)
 
 
-def _get_reader_notes(form: TableLayout, cells: CellParser, agents: list[str]) -> Iterator[str]:
+def _get_reader_notes(layout: TableLayout, cells: CellParser, agents: list[str]) -> Iterator[str]:
     """Yield notes on skipped data and on agent names that differ only in case."""
     yield from cells.rollovers.get_notes()
-    yield from form.notes
-    if NORMALIZED_SCORE_PATTERN.fullmatch(form.score_name):
-        yield f"{form.score_name} looks already normalized, but is read as raw scores"
-    if unused := [name for index in form.unused if (name := cells.table.names[index])]:
+    yield from layout.notes
+    if NORMALIZED_SCORE_PATTERN.fullmatch(layout.score_name):
+        yield f"{layout.score_name} looks already normalized, but is read as raw scores"
+    if unused := [name for index in layout.unused if (name := cells.table.names[index])]:
         yield f"columns not used: {', '.join(unused)}"
     if cells.num_missing:
         unit = "row" if cells.num_missing == 1 else "rows"
@@ -248,34 +249,36 @@ def _get_reader_notes(form: TableLayout, cells: CellParser, agents: list[str]) -
 
 
 def _reject_duplicate_rows(
-    table: Table, form: TableLayout, totals: ScoreAccumulator, source: ScoreSource
+    table: Table, layout: TableLayout, totals: ScoreAccumulator, source: ScoreSource
 ) -> None:
     """Reread the table to confirm suspected duplicate rows, and report the first pair."""
     suspects = totals.find_duplicate_keys()
     for start in range(0, len(suspects), MAX_DUPLICATE_CANDIDATES):
         candidates, agents = suspects[start : start + MAX_DUPLICATE_CANDIDATES], AgentEncoder(table)
         seen: dict[tuple[Any, ...], ScoreEntry] = {}
-        for chunk, rows in iter_row_batches(form, agents):
+        for chunk, rows in iter_row_batches(layout, agents):
             for index in np.flatnonzero(np.isin(totals.row_keys(rows), candidates)):
                 entry = chunk[index]
                 first = seen.setdefault(entry[1:6], entry)
                 if first is not entry:
                     raise _make_duplicate_error(
-                        table, form, first, entry, entry.agent or source.name.agent
+                        table, layout, first, entry, entry.agent or source.name.agent
                     )
 
 
 def _make_duplicate_error(
-    table: Table, form: TableLayout, first: ScoreEntry, entry: ScoreEntry, agent: str
+    table: Table, layout: TableLayout, first: ScoreEntry, entry: ScoreEntry, agent: str
 ) -> UserError:
     units = {"line": "lines", "row": "rows", "entry": "entries"}[table.unit]
-    subject = f"agent {agent!r}, game {all_games()[entry.game].rom_id!r}, seed {entry.seed}"
+    subject = (
+        f"agent {agent!r}, game {get_benchmark_games()[entry.game].rom_id!r}, seed {entry.seed}"
+    )
     hint = "add a seed column for multiple seeds, or an episode column for multiple episodes"
-    if form.has_episodes:
+    if layout.has_episodes:
         subject, hint = f"{subject}, episode {entry.episode}", "remove one of them"
     different = [
         f"column {name!r}"
-        for index in form.unused
+        for index in layout.unused
         if (name := table.names[index])
         and classify_column(name) != "measurement"
         and first.row[index] != entry.row[index]
@@ -293,7 +296,7 @@ def _build_agent_runs(agent: str, games: dict[int, list[ScoredRun]], source: str
     curves: list[Curve] = []
     ends: list[int] = []
     for game, seeds in sorted(games.items()):
-        rom_id = all_games()[game].rom_id
+        rom_id = get_benchmark_games()[game].rom_id
         steps = sorted({total.frames for run in seeds for total in run.totals})
         if len(steps) > 1:
             curve = _build_curve(agent, rom_id, steps, seeds)

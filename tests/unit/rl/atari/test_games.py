@@ -33,7 +33,7 @@ def spellings(game: games.Game) -> list[str]:
 
 
 def test_there_are_57_games_and_all_but_surround_have_a_record() -> None:
-    all_games = games.all_games()
+    all_games = games.get_benchmark_games()
     assert len({game.rom_id for game in all_games}) == 57
     assert [game.rom_id for game in all_games if game.record is None] == ["surround"]
     assert all(game.human > game.random for game in all_games)
@@ -47,7 +47,7 @@ def test_a_game_is_read_as_the_table_has_it() -> None:
     assert games.find_game("video_pinball").random == 0.0
 
 
-@pytest.mark.parametrize("game", games.all_games(), ids=lambda game: game.rom_id)
+@pytest.mark.parametrize("game", games.get_benchmark_games(), ids=lambda game: game.rom_id)
 def test_every_spelling_finds_its_game_and_folding_is_idempotent(game: games.Game) -> None:
     for name in spellings(game):
         assert games.find_game(name) is game
@@ -94,7 +94,7 @@ def test_printed_names(name: str, rom_id: str) -> None:
 
 def test_ids_are_the_emulators() -> None:
     roms = pytest.importorskip("ale_py.roms")
-    ours = {game.rom_id for game in games.all_games()}
+    ours = {game.rom_id for game in games.get_benchmark_games()}
     assert ours <= set(roms.get_all_rom_ids())
     assert set(roms.get_all_rom_ids()) - ours == games._OTHER_ROMS
 
@@ -133,7 +133,7 @@ def test_lists_of_games_keep_their_order_and_lose_repeats(text: str, rom_ids: li
 
 
 def test_sets_of_games_by_name() -> None:
-    assert games.parse_games("atari57") == games.all_games()
+    assert games.parse_games("atari57") == games.get_benchmark_games()
     hundred = [game.rom_id for game in games.parse_games("Atari-100k")]
     assert len(hundred) == 26
     # The paper that set the benchmark scored 36 games, among them these.

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from mlscale.rl.atari.config import ScoreConfig
-from mlscale.rl.atari.games import ATARI_5, find_game
+from mlscale.rl.atari.games import ATARI_5_GAMES, find_game
 from mlscale.rl.atari.measures.atari5 import (
     ATARI5_PREDICTION_NOTE,
     ATARI5_REGRESSION_WEIGHTS,
@@ -25,11 +25,11 @@ RESAMPLES = {"num_resamples": 200, "seed": 0}
 
 def five(agent: str) -> dict[str, list[float]]:
     scores = get_published_scores(find_published_agent(agent))
-    return {game: [scores[game]] for game in ATARI_5}
+    return {game: [scores[game]] for game in ATARI_5_GAMES}
 
 
 def test_the_games_are_the_five() -> None:
-    assert tuple(ATARI5_REGRESSION_WEIGHTS) == ATARI_5
+    assert tuple(ATARI5_REGRESSION_WEIGHTS) == ATARI_5_GAMES
 
 
 def test_by_hand() -> None:
@@ -40,7 +40,7 @@ def test_by_hand() -> None:
 
 
 def test_the_human_is_predicted_at_85_percent() -> None:
-    human = {game: [find_game(game).human] for game in ATARI_5}
+    human = {game: [find_game(game).human] for game in ATARI_5_GAMES}
     prediction = predict_atari57_median(human, **RESAMPLES)
     assert prediction is not None
     assert prediction.value == pytest.approx(
@@ -90,7 +90,8 @@ def test_other_games_give_no_prediction(change: str) -> None:
 
 def test_three_runs_give_an_interval_of_the_prediction() -> None:
     scores = {
-        game: [0.5 * find_game(game).human * (1 + 0.1 * k) for k in range(3)] for game in ATARI_5
+        game: [0.5 * find_game(game).human * (1 + 0.1 * k) for k in range(3)]
+        for game in ATARI_5_GAMES
     }
     prediction = predict_atari57_median(scores, **RESAMPLES)
     assert prediction is not None

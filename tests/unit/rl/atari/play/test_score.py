@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.play.protocols import PROTOCOLS
 from mlscale.rl.atari.play.score import (
     MAX_STEP_REWARD_FRACTION,
@@ -122,7 +122,7 @@ def test_ordinary_rewards_pass_through(data, modulus):
 
 
 def test_the_table_names_games_of_the_57():
-    assert SCORE_COUNTER_MODULUS.keys() <= {game.rom_id for game in all_games()}
+    assert SCORE_COUNTER_MODULUS.keys() <= {game.rom_id for game in get_benchmark_games()}
     assert len(SCORE_COUNTER_MODULUS) == 34
 
 

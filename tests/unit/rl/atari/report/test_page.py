@@ -27,7 +27,7 @@ from mlscale.rl.atari.measures.scoring import (
 )
 from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report import figure_games, figures_overall
-from mlscale.rl.atari.report.html_report import write_report
+from mlscale.rl.atari.report.html_report import write_scoring_report
 from mlscale.rl.atari.report.tables import (
     aggregates_table,
     build_publication_table,
@@ -82,7 +82,7 @@ def result() -> Result:
 def run(result: Result, tmp_path_factory: pytest.TempPathFactory) -> Run:
     run = Run("atari.compare", CONFIG, tmp_path_factory.mktemp("run"))
     run.note(f"note on {HOSTILE}")
-    write_report(run, result, title=f"a against {HOSTILE}")
+    write_scoring_report(run, result, title=f"a against {HOSTILE}")
     return run
 
 
@@ -122,7 +122,7 @@ def test_a_run_without_a_directory_draws_and_writes_nothing(
 ) -> None:
     monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", None)
     run = Run("atari.compare", CONFIG)
-    write_report(run, result, title="t")
+    write_scoring_report(run, result, title="t")
     assert run.artifacts == []
 
 
@@ -187,7 +187,7 @@ def test_every_figure_shows_the_metric_chosen(
     result = Result(
         study="atari.compare", tables=tables, protocol=describe_scoring_options(config, REFERENCE)
     )
-    write_report(run, result, title="t")
+    write_scoring_report(run, result, title="t")
     of_points = {"improvement", "learning_by_game"}
     names = {"aggregates", f"{metric}_by_game", "profiles", "efficiency", f"learning_{metric}"}
     assert set(figures) == names | of_points
@@ -206,7 +206,7 @@ def test_the_caption_speaks_of_the_gray_strip_only_where_there_is_one(
     monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", lambda *_, **__: "<svg/>")
     above = Run("atari.score", CONFIG, tmp_path)
     scores = {game: SEEDS[game] for game in ("pong", "alien")}
-    write_report(
+    write_scoring_report(
         above,
         result_of(AgentRuns(agent="a", scores=scores, frames=None, origin="test")),
         title="t",
@@ -220,7 +220,7 @@ def test_the_conventions_are_in_words(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr("mlscale.rl.atari.report.html_report.draw", lambda *_, **__: "<svg/>")
     run = Run("atari.eval", CONFIG, tmp_path)
     protocol = {"full_actions": True, "reported": False, "stuck_frames": None, "max_frames": 5_000}
-    write_report(run, dataclasses.replace(result_of(one()), protocol=protocol), title="t")
+    write_scoring_report(run, dataclasses.replace(result_of(one()), protocol=protocol), title="t")
     facts = dict(re.findall(r"<dt>(.*?)</dt>\s*<dd>(.*?)</dd>", read(run, "report.html")))
     assert {name: facts[name.replace("_", " ")] for name in protocol} == {
         "full_actions": "yes",
@@ -301,7 +301,7 @@ def test_aggregates_csv_has_the_intervals(run: Run, result: Result) -> None:
 
 def test_cards_show_percent_with_interval_and_games(tmp_path: Path) -> None:
     run = Run("atari.score", CONFIG, tmp_path)
-    write_report(run, result_of(one()), title="t")
+    write_scoring_report(run, result_of(one()), title="t")
     page = read(run, "report.html")
     value = r"mean HWRNS</span>\s*<strong>[\d.]+\xa0%</strong>"
     assert re.search(value + r'\s*<span class="interval">95 % interval [\d.]+\xa0% to', page)
@@ -313,7 +313,7 @@ def test_cards_show_percent_with_interval_and_games(tmp_path: Path) -> None:
 def test_agents_without_frames_or_records_have_no_such_figures(tmp_path: Path) -> None:
     agent = AgentRuns(agent="a", scores={"surround": np.array([1.0])}, frames=5, origin="test")
     run = Run("atari.score", CONFIG, tmp_path)
-    write_report(run, result_of(agent), title="t")
+    write_scoring_report(run, result_of(agent), title="t")
     assert not any(name.startswith("figures/") for name in run.artifacts)
     assert "report.html" in run.artifacts
 

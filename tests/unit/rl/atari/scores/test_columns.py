@@ -10,7 +10,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.rl.atari import compare
 from mlscale.rl.atari.config import CompareConfig, ScoreConfig
-from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.published import get_published_scores, load_published_agents
 from mlscale.rl.atari.scores.table import read_scores
 
@@ -128,7 +128,7 @@ def test_read_scores_flags_rollover(
 
 
 def test_read_scores_flags_only_overflowed_published_score(write: Write) -> None:
-    rows = [f"random,{game.rom_id},{game.random}" for game in all_games()]
+    rows = [f"random,{game.rom_id},{game.random}" for game in get_benchmark_games()]
     for agent in load_published_agents():
         rows += [
             f"{agent.id},{game},{score}" for game, score in get_published_scores(agent).items()

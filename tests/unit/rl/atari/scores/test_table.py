@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.rl.atari.games import all_games
+from mlscale.rl.atari.games import get_benchmark_games
 from mlscale.rl.atari.scores import accumulate as score_rows
 from mlscale.rl.atari.scores import accumulate as score_totals
 from mlscale.rl.atari.scores.table import ScoreTable, read_scores
@@ -222,7 +222,7 @@ def large_table() -> str:
     lines += [
         f"a{agent},{game.display_name},{seed},{episode},{agent + seed * episode},{agent + 1}e6"
         for episode, agent, game, seed in itertools.product(
-            range(3), range(2), all_games()[:9], range(2)
+            range(3), range(2), get_benchmark_games()[:9], range(2)
         )
     ]
     return "\n".join(lines) + "\n"

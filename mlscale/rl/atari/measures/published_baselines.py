@@ -1,0 +1,61 @@
+"""Score the built-in published agents on exactly the games of an evaluated agent."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from mlscale.rl.atari.measures.rows import AgentRow
+from mlscale.rl.atari.measures.scoring import AgentRuns, build_agent_row
+from mlscale.rl.atari.published import PublishedAgent, get_published_scores, load_published_agents
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mlscale.rl.atari.config import ScoringOptions
+    from mlscale.rl.atari.records import ReferenceScores
+
+
+@dataclass(frozen=True, slots=True)
+class PublishedBaselines:
+    """The published agents, split by whether they report a score for every requested game.
+
+    Attributes:
+        scored: Agents that cover all the games, with their scores on those games only.
+        excluded: The other agents, with the ROM IDs that they lack. They are not scored, because
+            aggregates over different games are not comparable.
+    """
+
+    scored: tuple[tuple[PublishedAgent, AgentRow], ...]
+    excluded: tuple[tuple[PublishedAgent, tuple[str, ...]], ...]
+
+
+def score_published_baselines(
+    games: Sequence[str],
+    config: ScoringOptions,
+    reference: ReferenceScores,
+    *,
+    skip: PublishedAgent | None = None,
+) -> PublishedBaselines:
+    """Score every published agent on `games` (ROM IDs) with the given options and references.
+
+    `skip` is the evaluated agent, if that is itself a published agent.
+    """
+    scored, excluded = [], []
+    for agent in load_published_agents():
+        if agent == skip:
+            continue
+        scores = get_published_scores(agent)
+        if missing := tuple(game for game in games if game not in scores):
+            excluded.append((agent, missing))
+            continue
+        runs = AgentRuns(
+            agent=agent.display_name,
+            scores={game: np.array([scores[game]]) for game in games},
+            frames=agent.frames,
+            origin=f"published: {agent.paper}",
+        )
+        scored.append((agent, build_agent_row(runs, config, reference)))
+    return PublishedBaselines(tuple(scored), tuple(excluded))

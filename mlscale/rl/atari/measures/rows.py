@@ -1,0 +1,83 @@
+"""Row types of the Atari result tables, shared by scoring, the report and the terminal summary."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, NotRequired, TypeAlias, TypedDict
+
+ScaleName: TypeAlias = Literal["hwrns", "hns", "saber"]
+"""Key of a normalized score in a `GameRow`."""
+ConfidenceInterval: TypeAlias = Sequence[float] | None
+"""Lower and upper bound of a 95% confidence interval, or None with too few seeds."""
+
+
+class AggregateRow(TypedDict):
+    """A score aggregated over games, with its 95% confidence interval."""
+
+    value: float
+    ci95: ConfidenceInterval
+
+
+class EpisodeStats(TypedDict, total=False):
+    """Per-game statistics that only `atari eval` records.
+
+    Attributes:
+        episodes: Number of episodes over all seeds.
+        frames: Number of emulator frames over all episodes.
+        ends: Number of episodes by end reason.
+        scores: Mean raw score of each seed.
+    """
+
+    episodes: int
+    frames: int
+    ends: dict[str, int]
+    scores: list[float]
+
+
+class GameRow(EpisodeStats):
+    """An agent's mean score on one game. Normalized scores are ratios, and None if undefined."""
+
+    game: str
+    name: str
+    score: float
+    seeds: int
+    random: float | None
+    human: float | None
+    record: float | None
+    hns: float | None
+    chns: float | None
+    hwrns: float | None
+    saber: float | None
+    record_broken: bool | None
+    score_ci95: ConfidenceInterval
+    hns_ci95: ConfidenceInterval
+    hwrns_ci95: ConfidenceInterval
+
+
+class AgentRow(TypedDict):
+    """A row of the `agents` table. `full_name` is added for display if `agent` is shortened."""
+
+    agent: str
+    origin: str
+    caveats: list[str]
+    frames: int | None
+    aggregates: dict[str, AggregateRow]
+    games: list[GameRow]
+    hns_games: list[str]
+    record_games: list[str]
+    without_record: list[str]
+    num_resamples: int
+    resamples_wanted: int
+    learning_efficiency: dict[str, float] | None
+    game_days: float | None
+    full_name: NotRequired[str]
+
+
+class ImprovementRow(TypedDict):
+    """A row of the `improvement` table: P(X > Y) over the games that both agents share."""
+
+    x: str
+    y: str
+    num_games: int
+    probability: float | None
+    ci95: ConfidenceInterval
