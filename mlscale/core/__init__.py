@@ -1,1 +1,1 @@
-"""What two or more studies share: errors, configuration, runs, statistics, engine, reports."""
+"""Infrastructure shared by the studies: errors, configs, runs, statistics, engines and reports."""

@@ -1,8 +1,7 @@
-"""How the C library hands out memory: work on CPUs frees and takes the same large tensors.
+"""Tuning of the glibc allocator for CPU workloads that repeatedly allocate large tensors.
 
-glibc gives freed memory back to the system where there is much of it at the end of the heap, and
-taking it again costs a page fault for every 4 KiB: a tenth to a sixth of the time of updates of a
-convolutional network.
+glibc trims the heap when a large amount of memory at its top is free. Reacquiring that memory
+costs one page fault per 4 KiB, which is 10 to 17% of a convolutional network's update time.
 """
 
 from __future__ import annotations
@@ -11,39 +10,39 @@ import ctypes
 import sys
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # malloc.h
-KEPT_BYTES = 2**30
-LARGEST_KEPT_BYTES = 2**25  # of one block; glibc of 64 bits allows no more
+HEAP_TRIM_THRESHOLD_BYTES = 2**30
+MMAP_THRESHOLD_BYTES = 2**25  # The maximum that 64-bit glibc accepts.
 
 
 def keep_freed_memory() -> bool:
-    """Let this process keep up to 1 GiB that it freed for what it allocates next.
+    """Make glibc retain up to 1 GiB of freed memory for reuse by this process.
 
     Returns:
-        Whether it does: not where the C library is another than glibc.
+        Whether the setting was applied. False if the C library is not glibc.
 
     Source: Linux man-pages, mallopt(3).
     """
-    library = _glibc()
+    library = _load_glibc()
     if library is None:
         return False
-    settings = {M_MMAP_THRESHOLD: LARGEST_KEPT_BYTES, M_TRIM_THRESHOLD: KEPT_BYTES}
+    settings = {M_MMAP_THRESHOLD: MMAP_THRESHOLD_BYTES, M_TRIM_THRESHOLD: HEAP_TRIM_THRESHOLD_BYTES}
     return all(library.mallopt(name, value) == 1 for name, value in settings.items())
 
 
 def return_freed_memory() -> None:
-    """Give the system back what this process freed, as far as glibc still holds it.
+    """Release the freed memory that glibc still holds to the operating system.
 
-    A small tensor that stays cuts into the place of a large one that was freed, and the next large
-    one then takes new memory: results of a few KB can keep a GB.
+    A small long-lived tensor fragments the space of a large freed one, so the next large tensor
+    needs new memory. A few KB of results can pin a GB this way.
 
     Source: Linux man-pages, malloc_trim(3).
     """
-    library = _glibc()
+    library = _load_glibc()
     if library is not None:
         library.malloc_trim(0)
 
 
-def _glibc() -> ctypes.CDLL | None:
+def _load_glibc() -> ctypes.CDLL | None:
     if not sys.platform.startswith("linux"):
         return None
     library = ctypes.CDLL(None)

@@ -1,7 +1,8 @@
-"""Checkpoints: safetensors for tensors, JSON for the rest, written whole, the last two kept.
+"""Atomic checkpoints: safetensors for tensors and JSON for all other state.
 
-A checkpoint is a folder `checkpoints/<step>/` with `tensors.safetensors` and `state.json`. It
-is written under a temporary name and renamed, so a folder with a plain number is complete.
+A checkpoint is a directory `checkpoints/<step>/` with `tensors.safetensors` and `state.json`. It
+is written under a temporary name and then renamed, so a directory with a numeric name is always
+complete. Only the two most recent checkpoints are kept.
 """
 
 from __future__ import annotations
@@ -13,7 +14,14 @@ import shutil
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
-from mlscale.core.files import from_json, is_written, remove_written, to_json, write_atomic, writing
+from mlscale.core.files import (
+    contains_only_run_files,
+    from_json,
+    remove_written,
+    to_json,
+    write_atomic,
+    writing,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -23,27 +31,27 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
-KEEP = 2
-TENSORS, STATE = "tensors.safetensors", "state.json"
-HIDDEN = re.compile(r"\.\d+\.(tmp|old)")
+NUM_KEPT_CHECKPOINTS = 2
+TENSORS_FILE, STATE_FILE = "tensors.safetensors", "state.json"
+TEMPORARY_CHECKPOINT_PATTERN = re.compile(r"\.\d+\.(tmp|old)")
 
 
 def save_checkpoint(
     folder: Path, step: int, tensors: Mapping[str, Tensor], state: Mapping[str, Any]
 ) -> Path:
-    """Write the checkpoint of `step` and remove all but the newest two.
+    """Save the checkpoint for `step` and delete all but the two most recent checkpoints.
 
-    What is no checkpoint stays: the folder may be a link to one with files of the user's own.
+    Other files are left untouched, because the directory may be a symlink to a user's directory.
 
     Args:
-        folder: The run's `checkpoints` folder; created when missing.
-        step: Non-negative step number, the checkpoint's name.
+        folder: The run's `checkpoints` directory. Created if missing.
+        step: Non-negative step number, used as the checkpoint's name.
         tensors: Tensors by name.
-        state: Everything else, JSON-ready.
+        state: All other state. Must be JSON-serializable.
 
     Raises:
-        WorkFailed: The disk is full; the checkpoints before this one are untouched.
-        UserError: It cannot be written, as where something else has its name.
+        WorkFailed: The disk is full. Earlier checkpoints are unaffected.
+        UserError: The checkpoint cannot be written, e.g. because another file has its name.
     """
     from safetensors.torch import save
 
@@ -52,24 +60,24 @@ def save_checkpoint(
         _remove_leftovers(folder)
         temporary.mkdir(parents=True)
         try:
-            write_atomic(temporary / TENSORS, save(_unshared(tensors)))
-            write_atomic(temporary / STATE, to_json(dict(state)))
-            _set_aside(target)
+            write_atomic(temporary / TENSORS_FILE, save(_clone_shared_tensors(tensors)))
+            write_atomic(temporary / STATE_FILE, to_json(dict(state)))
+            _hide_checkpoint(target)
             temporary.replace(target)
-            _sync_folder(folder)
+            _fsync_directory(folder)
         except BaseException:
             shutil.rmtree(temporary, ignore_errors=True)
-            _put_back(target)
+            _restore_hidden_checkpoint(target)
             raise
-        for old in checkpoint_steps(folder)[:-KEEP]:
-            if is_written(folder / str(old)):
-                _set_aside(folder / str(old))
+        for old in checkpoint_steps(folder)[:-NUM_KEPT_CHECKPOINTS]:
+            if contains_only_run_files(folder / str(old)):
+                _hide_checkpoint(folder / str(old))
         _remove_leftovers(folder)
     return target
 
 
-def _unshared(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return contiguous tensors, with a copy of each that shares memory with one before it."""
+def _clone_shared_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return contiguous tensors, cloning any tensor that shares storage with an earlier one."""
     seen: set[int] = set()
     unshared = {}
     for name, tensor in tensors.items():
@@ -80,31 +88,31 @@ def _unshared(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return unshared
 
 
-def _set_aside(checkpoint: Path) -> None:
-    """Hide a checkpoint under another name: a kill while files go must leave none half there."""
+def _hide_checkpoint(checkpoint: Path) -> None:
+    """Rename a checkpoint to a hidden name, so that a kill cannot leave it partially deleted."""
     if checkpoint.exists():
-        if not is_written(checkpoint):
-            raise FileExistsError(errno.EEXIST, "there is something else of that name")
-        checkpoint.replace(_aside(checkpoint))
+        if not contains_only_run_files(checkpoint):
+            raise FileExistsError(errno.EEXIST, "the path exists and is not a checkpoint")
+        checkpoint.replace(_get_hidden_path(checkpoint))
 
 
-def _put_back(checkpoint: Path) -> None:
-    if _aside(checkpoint).exists() and not checkpoint.exists():
-        _aside(checkpoint).replace(checkpoint)
+def _restore_hidden_checkpoint(checkpoint: Path) -> None:
+    if _get_hidden_path(checkpoint).exists() and not checkpoint.exists():
+        _get_hidden_path(checkpoint).replace(checkpoint)
 
 
-def _aside(checkpoint: Path) -> Path:
+def _get_hidden_path(checkpoint: Path) -> Path:
     return checkpoint.with_name(f".{checkpoint.name}.old")
 
 
 def _remove_leftovers(folder: Path) -> None:
-    """Remove checkpoints that were set aside, and those that a kill left half-written."""
+    """Delete hidden checkpoints and the partial checkpoints left by a killed process."""
     for entry in folder.glob(".*"):
-        if HIDDEN.fullmatch(entry.name):
+        if TEMPORARY_CHECKPOINT_PATTERN.fullmatch(entry.name):
             remove_written(entry)
 
 
-def _sync_folder(folder: Path) -> None:
+def _fsync_directory(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -113,62 +121,63 @@ def _sync_folder(folder: Path) -> None:
 
 
 def checkpoint_steps(folder: Path) -> list[int]:
-    """Return the steps of the complete checkpoints in `folder`, smallest first."""
+    """Return the steps of the complete checkpoints in `folder`, in ascending order."""
     if not folder.is_dir():
         return []
     return sorted(int(entry.name) for entry in folder.iterdir() if _is_checkpoint(entry))
 
 
 def _is_checkpoint(entry: Path) -> bool:
-    """Tell a checkpoint, damaged or not, from other folders that have a number for a name."""
+    """Distinguish a checkpoint, even a corrupt one, from other directories with numeric names."""
     is_number = entry.name.isascii() and entry.name.isdigit()
-    return is_number and any((entry / name).exists() for name in (TENSORS, STATE))
+    return is_number and any((entry / name).exists() for name in (TENSORS_FILE, STATE_FILE))
 
 
 def load_checkpoint(folder: Path, step: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Return the tensors and the state of the checkpoint of `step`.
+    """Load the tensors and the JSON state of the checkpoint for `step`.
 
     Raises:
-        UserError: It is missing or damaged.
+        UserError: The checkpoint is missing or corrupt.
     """
     from safetensors import SafetensorError
     from safetensors.torch import load
 
     target = folder / str(step)
     try:
-        tensors = load((target / TENSORS).read_bytes())
-        state = from_json((target / STATE).read_text(encoding="utf-8"))
+        tensors = load((target / TENSORS_FILE).read_bytes())
+        state = from_json((target / STATE_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError, SafetensorError) as error:
         raise UserError(
             f"{target} is not a readable checkpoint: {error}",
-            f"complete checkpoints here: {checkpoint_steps(folder) or 'none'}",
+            f"available checkpoints: {checkpoint_steps(folder) or 'none'}",
         ) from None
     return tensors, state
 
 
 def load_arrays(folder: Path, step: int, prefix: str) -> dict[str, NDArray[np.generic]]:
-    """Return the tensors of a checkpoint whose names begin with `prefix`, named without it.
+    """Load the checkpoint tensors whose names start with `prefix` as NumPy arrays.
 
-    The others are not read, nor is torch imported: a network can be had without its replay.
+    The prefix is stripped from the names. Other tensors are not read and torch is not imported, so
+    a network can be loaded without its replay buffer.
 
     Raises:
-        UserError: The checkpoint is missing or damaged, or has no such tensor.
+        UserError: The checkpoint is missing or corrupt, or no tensor has the prefix.
     """
     from safetensors import SafetensorError, safe_open
 
-    file = folder / str(step) / TENSORS
+    file = folder / str(step) / TENSORS_FILE
     try:
         with safe_open(file, framework="numpy") as tensors:
             arrays = {
                 name.removeprefix(prefix): tensors.get_tensor(name)
-                for name in tensors.keys()  # noqa: SIM118 - it is no mapping
+                for name in tensors.keys()  # noqa: SIM118 - not a mapping
                 if name.startswith(prefix)
             }
     except (OSError, SafetensorError) as error:
         raise UserError(
             f"{file.parent} is not a readable checkpoint: {error}",
-            f"complete checkpoints here: {checkpoint_steps(folder) or 'none'}",
+            f"available checkpoints: {checkpoint_steps(folder) or 'none'}",
         ) from None
     if not arrays:
-        raise UserError(f"{file.parent} has no tensor named {prefix}...")
+        raise UserError(f"checkpoint {file.parent} has no tensor with the prefix {prefix!r}")
     return arrays

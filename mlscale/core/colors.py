@@ -1,50 +1,50 @@
-"""One scale of colors from harmless to harmful, for pictures and pages alike.
+"""A sequential color map for severity, shared by figures and HTML heat maps.
 
-It grows darker all the way, so that it reads without colors too.
+Luminance decreases monotonically, so the scale is also readable in grayscale.
 """
 
 from __future__ import annotations
 
 ANCHORS = ("#fffbe3", "#fddc8a", "#f8a05c", "#de5465", "#96226c", "#3c0f52")
-"""Evenly spaced, pale to dark."""
+"""Evenly spaced colors, from light to dark."""
 BLACK, WHITE = "#000000", "#ffffff"
-MIN_CONTRAST = 4.5
-"""What text needs to be read, by the guidelines for accessible pages."""
+MIN_CONTRAST_RATIO = 4.5
+"""Minimum contrast ratio for readable text according to WCAG 2."""
 
 
 def colour(level: float) -> str:
-    """Return the color of a level, 0 pale to 1 dark, as "#rrggbb"; beyond is cut off."""
-    place = min(max(level, 0.0), 1.0) * (len(ANCHORS) - 1)
-    k = min(int(place), len(ANCHORS) - 2)
-    pairs = zip(_channels(ANCHORS[k]), _channels(ANCHORS[k + 1]), strict=True)
-    mixed = [round(low + (place - k) * (high - low)) for low, high in pairs]
+    """Map a level from 0 (light) to 1 (dark) to a "#rrggbb" color, clamping other values."""
+    position = min(max(level, 0.0), 1.0) * (len(ANCHORS) - 1)
+    k = min(int(position), len(ANCHORS) - 2)
+    pairs = zip(_parse_rgb(ANCHORS[k]), _parse_rgb(ANCHORS[k + 1]), strict=True)
+    mixed = [round(low + (position - k) * (high - low)) for low, high in pairs]
     return "#" + "".join(f"{channel:02x}" for channel in mixed)
 
 
 def ink(background: str) -> str:
-    """Return black or white, whichever is read better on a color."""
-    return max((BLACK, WHITE), key=lambda text: contrast(text, background))
+    """Return black or white, whichever has the higher contrast with `background`."""
+    return max((BLACK, WHITE), key=lambda text: contrast_ratio(text, background))
 
 
-def contrast(one: str, other: str) -> float:
-    """Return the contrast of two colors, 1 to 21.
+def contrast_ratio(first: str, second: str) -> float:
+    """Compute the contrast ratio of two colors, from 1 to 21.
 
     Source: Web Content Accessibility Guidelines 2, contrast ratio.
     """
-    low, high = sorted((_luminance(one), _luminance(other)))
+    low, high = sorted((_luminance(first), _luminance(second)))
     return (high + 0.05) / (low + 0.05)
 
 
-def _channels(code: str) -> tuple[int, int, int]:
+def _parse_rgb(code: str) -> tuple[int, int, int]:
     return int(code[1:3], 16), int(code[3:5], 16), int(code[5:7], 16)
 
 
 def _luminance(code: str) -> float:
-    red, green, blue = (_linear(channel / 255) for channel in _channels(code))
+    red, green, blue = (_srgb_to_linear(channel / 255) for channel in _parse_rgb(code))
     return 0.2126 * red + 0.7152 * green + 0.0722 * blue
 
 
-def _linear(channel: float) -> float:
+def _srgb_to_linear(channel: float) -> float:
     if channel <= 0.04045:
         return channel / 12.92
     return float(((channel + 0.055) / 1.055) ** 2.4)

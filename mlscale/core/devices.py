@@ -1,4 +1,4 @@
-"""Which device a run computes on, in which number format, and with how many threads."""
+"""Selection of the compute device, the dtype and the number of threads."""
 
 from __future__ import annotations
 
@@ -14,32 +14,32 @@ if TYPE_CHECKING:
 
     from mlscale.core.torchrun import World
 
-DEVICES = ("auto", "cpu", "cuda", "mps")
-INSTRUCTIONS = {
+DEVICE_NAMES = ("auto", "cpu", "cuda", "mps")
+CPU_FEATURES_BY_DTYPE = {
     "float32": ("avx2", "avx512_f", "neon", "sve"),
     "bfloat16": ("avx512_bf16", "amx_bf16"),
     "float16": ("avx512_fp16", "amx_fp16"),
     "int8": ("avx_vnni", "avx512_vnni", "amx_int8"),
 }
-"""What makes products in a number format fast on a processor, by torch's names."""
+"""CPU instruction sets that accelerate matrix multiplication in each dtype, as torch names them."""
 
 
 def check_device_name(name: str) -> None:
-    """Check the form of a device name without importing torch.
+    """Validate the syntax of a device name without importing torch.
 
     Raises:
-        UserError: It is none of auto, cpu, cuda, cuda:N, mps.
+        UserError: The name is not auto, cpu, cuda, cuda:N or mps.
     """
-    if name not in DEVICES and not re.fullmatch("cuda:[0-9]+", name):
-        listing = f"choices: {', '.join(DEVICES)}, cuda:N"
-        raise unknown_name("device", name, DEVICES, listing=listing)
+    if name not in DEVICE_NAMES and not re.fullmatch("cuda:[0-9]+", name):
+        listing = f"choices: {', '.join(DEVICE_NAMES)}, cuda:N"
+        raise unknown_name("device", name, DEVICE_NAMES, listing=listing)
 
 
 def resolve_device(name: str) -> str:
-    """Return the torch device for `name`; "auto" takes a GPU where there is one.
+    """Resolve a device name to a torch device. "auto" selects a GPU if one is available.
 
     Raises:
-        UserError: The device is not a device here.
+        UserError: The device is not available on this machine.
     """
     import torch
 
@@ -49,37 +49,41 @@ def resolve_device(name: str) -> str:
         return "cuda" if torch.cuda.is_available() else "mps" if has_mps else "cpu"
     kind, _, index = name.partition(":")
     if kind == "cuda" and not torch.cuda.is_available():
-        raise UserError("no CUDA device here", "use --device cpu, or `mlscale doctor` to see why")
+        raise UserError(
+            "no CUDA device is available",
+            "use --device cpu, or run `mlscale doctor` to find the cause",
+        )
     if kind == "cuda" and index and int(index) >= torch.cuda.device_count():
-        raise UserError(f"no device {name}: this machine has {torch.cuda.device_count()}")
+        raise UserError(
+            f"device {name} not found: this machine has {torch.cuda.device_count()} CUDA device(s)"
+        )
     if kind == "mps" and not has_mps:
-        raise UserError("no MPS device here", "use --device cpu, or `mlscale doctor` to see why")
+        raise UserError(
+            "no MPS device is available",
+            "use --device cpu, or run `mlscale doctor` to find the cause",
+        )
     return name
 
 
 def devices_for_jobs(device: str) -> tuple[str, ...]:
-    """Return where jobs that run side by side take turns: on all GPUs, unless one is named.
-
-    Args:
-        device: From `resolve_device`.
-    """
+    """List the devices to distribute parallel jobs over: all GPUs for "cuda", else `device`."""
     if device != "cuda":
         return (device,)
     import torch
 
-    return tuple(f"cuda:{number}" for number in range(torch.cuda.device_count()))
+    return tuple(f"cuda:{index}" for index in range(torch.cuda.device_count()))
 
 
 def own_device(name: str, world: World | None) -> str:
-    """Return where this process computes: each of several on one machine has a GPU of its own.
+    """Select this process's device. Under torchrun, each local rank gets its own GPU.
 
     Args:
-        name: As for `resolve_device`.
-        world: The process among those of torchrun; None without it.
+        name: Device name, as for `resolve_device`.
+        world: This process's torchrun ranks, or None outside torchrun.
 
     Raises:
-        UserError: The device is not one here, one GPU is named for several processes, or there
-            are fewer GPUs than processes.
+        UserError: The device is unavailable, a specific GPU is requested under torchrun, or there
+            are fewer GPUs than local processes.
     """
     import torch
 
@@ -88,24 +92,24 @@ def own_device(name: str, world: World | None) -> str:
         return device
     if ":" in device:
         raise UserError(
-            f"--device {device}: each process of torchrun has a GPU of its own",
-            "use --device cuda; CUDA_VISIBLE_DEVICES says which GPUs it takes",
+            f"--device {device} is not supported under torchrun, where each process uses its own "
+            "GPU",
+            "use --device cuda, and select the GPUs with CUDA_VISIBLE_DEVICES",
         )
-    found = torch.cuda.device_count()
-    if found < world.local_size:
+    num_gpus = torch.cuda.device_count()
+    if num_gpus < world.local_size:
         raise UserError(
-            f"torchrun has started {world.local_size} processes on a machine of {found} GPUs",
-            f"use --nproc-per-node {found}, or --device cpu",
+            f"torchrun started {world.local_size} processes on a machine with {num_gpus} GPUs",
+            f"use --nproc-per-node {num_gpus}, or --device cpu",
         )
     torch.cuda.set_device(world.local_rank)
     return f"cuda:{world.local_rank}"
 
 
 def machine_bytes(device: str = "cpu") -> int | None:
-    """Return the bytes of memory of this machine, or that are free on a CUDA device.
+    """Return the machine's total RAM, or a CUDA device's free memory, in bytes.
 
-    Returns:
-        None where the system does not say.
+    Returns None if the operating system does not report it.
     """
     if device.startswith("cuda"):
         import torch
@@ -117,26 +121,25 @@ def machine_bytes(device: str = "cpu") -> int | None:
 
 
 def resolve_number_format(name: str, device: str) -> str:
-    """Return the number format for `name`; "auto" takes bfloat16 where the device is built for it.
+    """Resolve a dtype name. "auto" selects bfloat16 if the device supports it natively.
 
-    A CPU without instructions for bfloat16 emulates it: convolutions take tens of times as long as
-    in float32.
+    A CPU without bfloat16 instructions emulates them, which makes convolutions tens of times slower
+    than in float32.
 
     Args:
-        name: auto, float32 or bfloat16.
-        device: As `resolve_device` returns it.
+        name: "auto", "float32" or "bfloat16".
+        device: A device returned by `resolve_device`.
     """
     if name != "auto":
         return name
-    return "bfloat16" if _has_bfloat16(device) else "float32"
+    return "bfloat16" if _supports_bfloat16(device) else "float32"
 
 
 def use_threads(num_threads: int = 1) -> None:
-    """Set how many threads torch computes with.
+    """Set the number of intra-op threads that torch uses.
 
-    Args:
-        num_threads: One is fastest for small networks, leaves the other cores to jobs beside this
-            one, and gives the same sums however many cores a machine has.
+    A single thread is fastest for small networks, leaves the other cores to parallel jobs, and
+    gives the same floating-point sums regardless of the machine's core count.
     """
     import torch
 
@@ -144,33 +147,36 @@ def use_threads(num_threads: int = 1) -> None:
 
 
 def share_of_cores(world: World | None = None) -> int:
-    """Return the threads of a large model: all cores, shared among the processes of torchrun."""
+    """Return the number of threads for a large model: all cores, divided among local ranks."""
     return max(1, usable_cpus() // (world.local_size if world else 1))
 
 
-def choice_in_words(number_format: str, device: str) -> str:
-    """Return what a run says at its start, once torch's threads are set."""
+def choice_in_words(dtype: str, device: str) -> str:
+    """Describe the dtype, device and thread count for the note at the start of a run.
+
+    Call this after torch's thread count has been set.
+    """
     import torch
 
     if device != "cpu":
-        return f"computes in {number_format} on {device}"
-    instructions = ", ".join(cpu_instructions(number_format))
+        return f"using {dtype} on {device}"
+    instructions = ", ".join(cpu_instructions(dtype))
     processor = f"the CPU ({instructions})" if instructions else "the CPU"
-    return f"computes in {number_format} on {processor}; torch threads: {torch.get_num_threads()}"
+    return f"using {dtype} on {processor}; torch threads: {torch.get_num_threads()}"
 
 
-def cpu_instructions(number_format: str) -> tuple[str, ...]:
-    """Return which of the `INSTRUCTIONS` of a number format this processor is known to have."""
+def cpu_instructions(dtype: str) -> tuple[str, ...]:
+    """Return the instruction sets for `dtype` that this CPU is known to support."""
     import torch
 
-    capabilities_of: Callable[[], Mapping[str, object]]
-    capabilities_of = getattr(torch.cpu, "get_capabilities", dict)  # not in older versions
-    capabilities = capabilities_of()
-    return tuple(name for name in INSTRUCTIONS[number_format] if capabilities.get(name))
+    get_capabilities: Callable[[], Mapping[str, object]]
+    get_capabilities = getattr(torch.cpu, "get_capabilities", dict)  # Missing in older torch.
+    capabilities = get_capabilities()
+    return tuple(name for name in CPU_FEATURES_BY_DTYPE[dtype] if capabilities.get(name))
 
 
-def _has_bfloat16(device: str) -> bool:
-    """Return whether a device is known to have instructions: x86 processors and CUDA only."""
+def _supports_bfloat16(device: str) -> bool:
+    """Return whether a device is known to support bfloat16 natively (x86 CPUs and CUDA only)."""
     import torch
 
     if device == "cpu":

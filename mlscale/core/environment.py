@@ -1,4 +1,4 @@
-"""What a result was made with: versions, git state, command line, machine."""
+"""The environment recorded with a result: versions, git state, command line and machine."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from typing import Any
 import mlscale
 from mlscale.core.safe_text import command_line
 
-PACKAGES = (
+RECORDED_PACKAGES = (
     "torch", "numpy", "gymnasium", "ale-py", "mujoco-core",
     "transformers", "tokenizers", "datasets",
 )  # fmt: skip
 
 
 def describe(device: str = "cpu") -> dict[str, Any]:
-    """Return the versions, commit, command line, folder and machine behind a result.
+    """Collect the versions, git commit, command line, working directory and machine of a run.
 
-    Versions come from package metadata, so nothing heavy is imported to learn them.
+    Versions are read from package metadata, so no heavy module is imported.
     """
     program = Path(sys.argv[0]).name.replace("__main__.py", "mlscale")  # for python -m mlscale
-    commit, dirty = _git_state(Path(mlscale.__file__).parent)
+    commit, dirty = _get_git_state(Path(mlscale.__file__).parent)
     return {
         "mlscale": mlscale.__version__,
         "git": commit,
@@ -34,7 +34,7 @@ def describe(device: str = "cpu") -> dict[str, Any]:
         "folder": str(Path.cwd()),
         "command": command_line([program, *sys.argv[1:]]),
         "python": platform.python_version(),
-        "packages": {name: version_of(name) for name in PACKAGES},
+        "packages": {name: version_of(name) for name in RECORDED_PACKAGES},
         "torch": version_of("torch") or "",
         "device": device,
         "platform": platform.platform(),
@@ -44,7 +44,7 @@ def describe(device: str = "cpu") -> dict[str, Any]:
 
 @functools.cache  # parsing the metadata of torch or transformers takes milliseconds
 def version_of(package: str) -> str | None:
-    """Return the installed version of a package, or None."""
+    """Return the installed version of a package, or None if it is not installed."""
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
@@ -52,7 +52,7 @@ def version_of(package: str) -> str | None:
 
 
 def usable_cpus() -> int:
-    """Return how many CPU cores this process may keep busy: its affinity and container quota."""
+    """Count the CPU cores available to this process, given its affinity and cgroup quota."""
     if hasattr(os, "sched_getaffinity"):
         cores = len(os.sched_getaffinity(0))
     else:
@@ -64,31 +64,31 @@ def usable_cpus() -> int:
         return cores
 
 
-def _git_state(folder: Path) -> tuple[str, bool]:
-    """Return the commit of the checkout mlscale runs from and whether it has changes.
+def _get_git_state(folder: Path) -> tuple[str, bool]:
+    """Return the commit of mlscale's git checkout and whether it has uncommitted changes.
 
-    Both are empty when mlscale is installed as a package: then its version says it all.
+    Returns `("", False)` for an installed package, which its version identifies.
     """
     if not (folder.parent / ".git").exists():
         return "", False
     try:
-        commit = _git(folder, "rev-parse", "HEAD")
-        return commit, bool(_git(folder, "status", "--porcelain", "--untracked-files=no"))
+        commit = _run_git(folder, "rev-parse", "HEAD")
+        return commit, bool(_run_git(folder, "status", "--porcelain", "--untracked-files=no"))
     except (OSError, subprocess.SubprocessError):
         return "", False
 
 
-def _git(folder: Path, *arguments: str) -> str:
-    done = subprocess.run(  # noqa: S603 - fixed arguments, no shell
+def _run_git(folder: Path, *arguments: str) -> str:
+    process = subprocess.run(  # noqa: S603 - fixed arguments, no shell
         ["git", "-C", str(folder), *arguments],  # noqa: S607 - the user's own git
         capture_output=True,
         text=True,
         check=True,
         timeout=10,
     )
-    return done.stdout.strip()
+    return process.stdout.strip()
 
 
 def default_workers(threads_per_worker: int) -> int:
-    """Return how many workers keep busy the processor cores that this process may use."""
+    """Return the number of workers that fit on the CPU cores available to this process."""
     return max(1, usable_cpus() // threads_per_worker)

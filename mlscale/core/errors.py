@@ -1,4 +1,4 @@
-"""The errors a command turns into one clear line and an exit code, and near-miss suggestions."""
+"""Exceptions that the CLI reports as one line and an exit code, and "did you mean" helpers."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ if TYPE_CHECKING:
 
 
 class MlscaleError(Exception):
-    """An error with a message for the user and, where one is known, the way out.
+    """Base class of mlscale's errors, with a user-facing message and an optional hint.
 
     Args:
-        message: One line saying what is wrong.
-        hint: One line saying what would be right.
+        message: One line that states what is wrong.
+        hint: One line that states how to fix it.
 
     Attributes:
-        partial: The result of the part of the work that was done, for the command line to show.
-        worker_traceback: Where a job in another process raised, for --debug.
+        partial: Result of the work completed before the error, which the CLI displays.
+        worker_traceback: Traceback from the worker process that raised the error, for --debug.
     """
 
     exit_code = 1
@@ -33,18 +33,18 @@ class MlscaleError(Exception):
         self.worker_traceback = ""
 
     def __reduce__(self) -> tuple[type[MlscaleError], tuple[str, str | None]]:
-        """Pickle with the hint, since jobs raise in one process and are reported in another."""
+        """Preserve the hint when pickling, because worker errors are reported by the driver."""
         return type(self), (self.message, self.hint)
 
 
 class UserError(MlscaleError):
-    """Wrong usage or bad input: exit code 2."""
+    """Invalid usage or invalid input (exit code 2)."""
 
     exit_code = 2
 
 
 class WorkFailed(MlscaleError):
-    """The input was fine and the work was not done: exit code 1."""
+    """The input was valid, but the run failed (exit code 1)."""
 
     exit_code = 1
 
@@ -54,32 +54,32 @@ class DivergenceError(WorkFailed):
 
 
 class Interrupted(MlscaleError):
-    """The user stopped the work (Ctrl-C); what was done is on disk: exit code 130."""
+    """The user interrupted the run with Ctrl-C. Completed work is saved (exit code 130)."""
 
     exit_code = 130
 
 
 def one_line(error: BaseException) -> str:
-    """Return an error that nobody wrote for the user in one line: its type, its first line."""
+    """Summarize an unexpected exception as its type and the first line of its message."""
     first = next(iter(str(error).strip().splitlines()), "")
     return f"{type(error).__name__}: {first}" if first else type(error).__name__
 
 
 def nearest(name: str, choices: Iterable[str]) -> str | None:
-    """Return the choice most like `name`, ignoring case, or None when nothing is close."""
+    """Return the choice most similar to `name`, ignoring case, or None if none is close."""
     by_folded = {choice.casefold(): choice for choice in choices}
     matches = difflib.get_close_matches(name.casefold(), by_folded, n=1, cutoff=0.6)
     return by_folded[matches[0]] if matches else None
 
 
 def unknown_name(kind: str, name: str, choices: Iterable[str], *, listing: str) -> UserError:
-    """Return the error for a name that is not among `choices`.
+    """Create the `UserError` for a name that is not in `choices`, suggesting the closest match.
 
     Args:
-        kind: What the name stands for, as in "game".
-        name: The name as the user wrote it.
-        choices: The names that would have been right.
-        listing: Where all the right names can be seen, as in "mlscale atari games lists them".
+        kind: What the name refers to, e.g. "game".
+        name: The name that the user passed.
+        choices: The valid names.
+        listing: Hint that lists the valid names or gives the command that does.
     """
     close = nearest(name, choices)
     hint = f"did you mean {close!r}? {listing}" if close else listing

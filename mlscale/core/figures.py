@@ -1,8 +1,8 @@
-"""Figures in one style: drawn without a display, saved as SVG and PNG, the same bytes every time.
+"""Headless, reproducible Matplotlib figures in a shared style, saved as SVG and PNG.
 
-A study writes functions that paint on a `matplotlib.figure.Figure`; `draw` sets the style, lays
-the figure out, saves it in the run directory and returns the SVG for the report. pyplot, with its
-global list of figures, is never imported.
+Studies provide functions that plot on a `matplotlib.figure.Figure`. `render_figure` applies the
+style, computes the layout, saves the figure in the run directory and returns the SVG for the
+report. pyplot and its global figure registry are never imported.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 WIDTH_IN = 7.2
-"""As wide as a report's text, so that text in figures is about as large as text around them."""
+"""Matches the report's text width, so that figure text is about as large as body text."""
 PNG_DPI = 160
 
 INK = "#222222"
@@ -40,12 +40,11 @@ PALETTE = (
     "#555555",
     "#7a3e9d",
 )
-"""Okabe and Ito's colors, told apart by color-blind readers too; the yellows are darkened so
-that they show on white."""
-MARKERS = ("o", "s", "^", "D", "v", "P", "X", "h")
-DASHES = ("-", "--", "-.", ":")
+"""The colorblind-safe Okabe-Ito palette, with the yellows darkened for a white background."""
+SERIES_MARKERS = ("o", "s", "^", "D", "v", "P", "X", "h")
+SERIES_LINE_STYLES = ("-", "--", "-.", ":")
 
-STYLE: Any = {
+MATPLOTLIB_RC_PARAMS: Any = {
     "font.family": "sans-serif",
     "font.sans-serif": ["DejaVu Sans", "Verdana", "Arial"],
     "font.size": 9.5,
@@ -76,33 +75,36 @@ STYLE: Any = {
     "figure.facecolor": "white",
     "figure.constrained_layout.h_pad": 0.06,
     "figure.constrained_layout.w_pad": 0.06,
-    # Names come from users: a dollar sign in one starts no formula.
+    # Labels contain user-supplied names, in which a dollar sign must not start mathtext.
     "text.parse_math": False,
-    # Text stays text: smaller files, and glyphs that the shipped font lacks.
+    # Keep text as text: files are smaller, and browsers render glyphs missing from the font.
     "svg.fonttype": "none",
     "svg.hashsalt": "mlscale",
 }
 
 
-class Look(NamedTuple):
-    """How one series is drawn: told apart by color, and by shape or dashes without color."""
+class SeriesStyle(NamedTuple):
+    """Color, marker and line style of a data series. The last two distinguish it in grayscale."""
 
     color: str
     marker: str
     dashes: str
 
 
-def look(k: int) -> Look:
-    """Return the look of the k-th series; it is the same in every figure of a report."""
-    return Look(
+def look(k: int) -> SeriesStyle:
+    """Return the style of the k-th data series, which is the same in every figure."""
+    return SeriesStyle(
         PALETTE[k % len(PALETTE)],
-        MARKERS[(k + k // len(PALETTE)) % len(MARKERS)],
-        DASHES[(k + k // len(PALETTE)) % len(DASHES)],
+        SERIES_MARKERS[(k + k // len(PALETTE)) % len(SERIES_MARKERS)],
+        SERIES_LINE_STYLES[(k + k // len(PALETTE)) % len(SERIES_LINE_STYLES)],
     )
 
 
 def short(name: str, limit: int = 30) -> str:
-    """Return a name as a label: one line, cut to `limit` letters, never hidden by matplotlib."""
+    """Format a name as a one-line label of at most `limit` characters.
+
+    A leading underscore is escaped, because Matplotlib omits such labels from legends.
+    """
     line = " ".join("".join(c if c.isprintable() else " " for c in name).split())
     line = line if len(line) <= limit else line[: limit - 1] + "…"
     return f"\u200a{line}" if line.startswith("_") else line
@@ -116,12 +118,12 @@ def draw(
     height_in: float,
     width_in: float = WIDTH_IN,
 ) -> str:
-    """Draw a figure, write `figures/NAME.svg` and `figures/NAME.png`, return the SVG text.
+    """Render a figure, write `figures/NAME.svg` and `figures/NAME.png`, and return the SVG text.
 
     Args:
-        run: Whose directory the files go to; without a directory nothing is written.
-        name: The file's stem.
-        paint: Puts axes and artists on the empty figure.
+        run: The run to write the files to. Nothing is written if it has no directory.
+        name: File stem.
+        paint: Callback that plots on the empty figure.
         height_in: Height in inches.
         width_in: Width in inches.
     """
@@ -130,10 +132,12 @@ def draw(
     with styled():
         figure = Figure(figsize=(width_in, height_in), layout="constrained")
         paint(figure)
-        _lay_out(figure)
-        svg = _saved(figure, format="svg", metadata={"Date": None, "Creator": None}).decode()
-        png = _saved(figure, format="png", dpi=PNG_DPI, metadata={"Software": None})
-    svg = visible(svg, keep="\n\t")  # with a control character it would be no XML
+        _freeze_layout(figure)
+        svg = _encode_figure(
+            figure, format="svg", metadata={"Date": None, "Creator": None}
+        ).decode()
+        png = _encode_figure(figure, format="png", dpi=PNG_DPI, metadata={"Software": None})
+    svg = visible(svg, keep="\n\t")  # Control characters are invalid in XML.
     run.write(f"figures/{name}.svg", svg)
     run.write(f"figures/{name}.png", png)
     return svg
@@ -141,43 +145,43 @@ def draw(
 
 @contextmanager
 def styled() -> Iterator[None]:
-    """Set mlscale's style, whatever the user's matplotlibrc says, and put the old one back."""
+    """Temporarily apply mlscale's Matplotlib style, ignoring the user's matplotlibrc."""
     import matplotlib as mpl
 
     with mpl.rc_context(), warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="Glyph .* missing from")
         mpl.rcdefaults()
-        mpl.rcParams.update(STYLE)
+        mpl.rcParams.update(MATPLOTLIB_RC_PARAMS)
         yield
 
 
 def paint_over_seeds(
-    axes: Axes, place: int, found: Mapping[str, Any], style: Look, factor: float = 1.0
+    axes: Axes, position: int, summary: Mapping[str, Any], style: SeriesStyle, factor: float = 1.0
 ) -> None:
-    """Paint what `over_seeds` returns on a line: small points seeds, a large one their mean."""
-    values = [factor * value for value in found["values"]]
-    axes.plot(values, [place] * len(values), "o", color=style.color, alpha=0.3, markersize=3)
-    axes.plot(factor * found["mean"], place, style.marker, color=style.color)
-    if found["ci95"]:
-        low, high = found["ci95"]
-        axes.hlines(place, factor * low, factor * high, color=style.color, linewidth=1.2)
+    """Plot a metric's per-seed values, mean and 95% CI on the horizontal line `y = position`."""
+    values = [factor * value for value in summary["values"]]
+    axes.plot(values, [position] * len(values), "o", color=style.color, alpha=0.3, markersize=3)
+    axes.plot(factor * summary["mean"], position, style.marker, color=style.color)
+    if summary["ci95"]:
+        low, high = summary["ci95"]
+        axes.hlines(position, factor * low, factor * high, color=style.color, linewidth=1.2)
 
 
 def add_legend(figure: Figure, handles: list[Any]) -> None:
-    """Put a legend above all axes, where it covers no data, in as many columns as fit."""
+    """Add a legend above all axes, where it hides no data, with as many columns as fit."""
     labels = [handle.get_label() for handle in handles]
     figure.legend(
         handles=handles,
         labels=labels,
         loc="outside upper left",
-        ncols=_legend_columns([len(label) for label in labels], figure.get_figwidth()),
+        ncols=_count_legend_columns([len(label) for label in labels], figure.get_figwidth()),
         handletextpad=0.5,
         columnspacing=1.4,
     )
 
 
-def _legend_columns(lengths: list[int], width_in: float) -> int:
-    """Return the most columns whose longest labels, in letters, fit beside one another."""
+def _count_legend_columns(lengths: list[int], width_in: float) -> int:
+    """Return the maximum number of legend columns that fit, given the label lengths."""
     for columns in range(len(lengths), 1, -1):
         size, larger = divmod(len(lengths), columns)
         starts = [k * size + min(k, larger) for k in range(columns + 1)]
@@ -188,7 +192,7 @@ def _legend_columns(lengths: list[int], width_in: float) -> int:
 
 
 def bare(axes: Axes, *, grid: str | None = None) -> None:
-    """Take the frame and tick marks off, with grid lines of one axis (`x`, `y`) or none."""
+    """Hide the spines and tick marks, and optionally show the grid lines of axis `x` or `y`."""
     axes.spines[:].set_visible(False)
     axes.tick_params(length=0)
     axes.grid(visible=False)
@@ -198,15 +202,15 @@ def bare(axes: Axes, *, grid: str | None = None) -> None:
         axes.grid(visible=True, axis="y")
 
 
-def _lay_out(figure: Figure) -> None:
-    """Place the axes once, so that the SVG and the PNG agree and the work is done once."""
+def _freeze_layout(figure: Figure) -> None:
+    """Compute the layout once and freeze it, so that the SVG and the PNG are identical."""
     engine = figure.get_layout_engine()
     if engine is not None:
         engine.execute(figure)
         figure.set_layout_engine("none")
 
 
-def _saved(figure: Figure, **options: Any) -> bytes:
+def _encode_figure(figure: Figure, **options: Any) -> bytes:
     file = io.BytesIO()
     figure.savefig(file, **options)
     return file.getvalue()

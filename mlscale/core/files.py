@@ -1,4 +1,4 @@
-"""Writing files so that a crash leaves the old content or the new, never half of either."""
+"""Atomic file writes, strict JSON, and safe removal of run files."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.safe_text import visible_json
+from mlscale.core.safe_text import escape_json_control_chars
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,11 +23,11 @@ NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 @contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """Turn the operating system's refusals to write `path` into mlscale's errors.
+    """Convert an `OSError` raised while writing `path` into an mlscale error.
 
     Raises:
-        WorkFailed: The disk is full (or the quota is used up).
-        UserError: The path is not to be written: no permission, read-only, a file in the way.
+        WorkFailed: The disk is full or the quota is exceeded.
+        UserError: The path is not writable, e.g. because of permissions or a conflicting file.
     """
     try:
         yield
@@ -35,7 +35,7 @@ def writing(path: Path) -> Iterator[None]:
         reason = error.strerror or str(error)
         if error.errno in NO_ROOM:
             raise WorkFailed(
-                f"cannot write {path}: {reason}", "free some space, then run the command again"
+                f"cannot write {path}: {reason}", "free some disk space, then run the command again"
             ) from error
         raise UserError(
             f"cannot write {path}: {reason}", "choose another directory with --out DIR"
@@ -43,7 +43,7 @@ def writing(path: Path) -> Iterator[None]:
 
 
 def write_atomic(path: Path, content: bytes | str) -> None:
-    """Write a whole file through a temporary one beside it (write, fsync, rename)."""
+    """Write a file atomically: write a temporary sibling file, fsync it and rename it."""
     data = content.encode() if isinstance(content, str) else content
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     with writing(path):
@@ -59,33 +59,35 @@ def write_atomic(path: Path, content: bytes | str) -> None:
 
 
 def from_json(text: str | bytes) -> Any:
-    """Return what strict JSON text holds, as bytes also in the encodings that editors save it in.
+    """Parse strict JSON. Bytes may be encoded as UTF-8, UTF-16 or UTF-32.
 
     Raises:
-        ValueError: It is not JSON, holds a NaN or an infinity, or is nested too deep to be read.
+        ValueError: The text is invalid JSON, contains NaN or infinity, or is nested too deeply.
     """
     try:
         if not isinstance(text, str):
             text = text.decode(json.detect_encoding(text))
-        return _STRICT.decode(text)
+        return _STRICT_DECODER.decode(text)
     except RecursionError:
-        raise ValueError("it is nested too deep") from None
+        raise ValueError("JSON is nested too deeply") from None
 
 
-def _refuse_constant(name: str) -> None:
-    raise ValueError(f"{name} is not JSON")
+def _reject_constant(name: str) -> None:
+    raise ValueError(f"{name} is not valid JSON")
 
 
-_STRICT = json.JSONDecoder(parse_constant=_refuse_constant)
+_STRICT_DECODER = json.JSONDecoder(parse_constant=_reject_constant)
 
 
 def to_json(value: Any, *, indent: int | None = 2, encoding: str = "utf-8") -> str:
-    """Return `value` as strict JSON text: a NaN or an infinity is an error, not a token.
+    """Serialize `value` as strict JSON. NaN and infinity raise `ValueError`.
 
-    Control characters are escaped, so that it can be shown in a terminal, and everything outside
-    ASCII where `encoding` cannot hold the text.
+    Control characters are escaped so that the text is safe to print. Non-ASCII characters are also
+    escaped if `encoding` cannot represent the text.
     """
-    text = visible_json(json.dumps(value, indent=indent, allow_nan=False, ensure_ascii=False))
+    text = escape_json_control_chars(
+        json.dumps(value, indent=indent, allow_nan=False, ensure_ascii=False)
+    )
     try:
         text.encode(encoding)
     except UnicodeEncodeError:
@@ -93,22 +95,26 @@ def to_json(value: Any, *, indent: int | None = 2, encoding: str = "utf-8") -> s
     return text
 
 
-_NAMES = r"(tensors\.safetensors|(state|config|result|run_manifest)\.json|metrics\.jsonl)"
-_WRITTEN = re.compile(rf"{_NAMES}|\.{_NAMES}\.\d+\.tmp")  # the latter where a kill came between
+_RUN_FILE_NAMES = r"(tensors\.safetensors|(state|config|result|run_manifest)\.json|metrics\.jsonl)"
+# Also matches the temporary files that a killed process leaves behind.
+_RUN_FILE_PATTERN = re.compile(rf"{_RUN_FILE_NAMES}|\.{_RUN_FILE_NAMES}\.\d+\.tmp")
 
 
 def remove_written(folder: Path) -> None:
-    """Remove a folder of checkpoints and records, unless there is anything else below it."""
-    if is_written(folder):
+    """Delete a directory if it contains nothing but checkpoints and run records."""
+    if contains_only_run_files(folder):
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def is_written(folder: Path) -> bool:
-    """Return whether a folder is no link and all files below it are named as runs name theirs."""
+def contains_only_run_files(folder: Path) -> bool:
+    """Return whether a directory is not a symlink and contains only files that runs write."""
     if folder.is_symlink():
         return False
     try:
         entries = list(folder.iterdir())
-    except OSError:  # no folder, or none to look into
+    except OSError:  # Not a directory, or not readable.
         return False
-    return all(_WRITTEN.fullmatch(entry.name) or is_written(entry) for entry in entries)
+    return all(
+        _RUN_FILE_PATTERN.fullmatch(entry.name) or contains_only_run_files(entry)
+        for entry in entries
+    )

@@ -1,4 +1,4 @@
-"""Checks of what this machine can run, each with the command that mends what it finds wanting."""
+"""Environment checks for `mlscale doctor`, each with a command that fixes the problem."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.devices import (
-    INSTRUCTIONS,
+    CPU_FEATURES_BY_DTYPE,
     cpu_instructions,
     machine_bytes,
     resolve_device,
@@ -23,70 +23,70 @@ from mlscale.core.errors import one_line
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-State = Literal["ok", "absent", "broken"]
+CheckState = Literal["ok", "absent", "broken"]
 
 REQUIRED_PACKAGES = (
     "numpy", "torch", "transformers", "tokenizers", "datasets", "gymnasium", "ale-py",
     "safetensors", "matplotlib", "jinja2", "scikit-learn",
 )  # fmt: skip
-EXTRAS = {
-    "ray": ("ray", "many machines: --engine ray"),
+OPTIONAL_EXTRAS = {
+    "ray": ("ray", "multi-node execution: --engine ray"),
     "tensorboard": ("tensorboard", "training curves in TensorBoard"),
-    "video": ("imageio_ffmpeg", "films of episodes"),
-    "gpu": ("mujoco_warp", "robots that move on a GPU: mlscale walk train"),
+    "video": ("imageio_ffmpeg", "video recording of episodes"),
+    "gpu": ("mujoco_warp", "GPU robot simulation: mlscale walk train"),
     "sb3": ("stable_baselines3", "Stable-Baselines3 policies"),
-    "box2d": ("Box2D", "LunarLander"),
-    "gguf": ("gguf", "checkpoints in GGUF files"),
-    "compressed": ("compressed_tensors", "quantised models in transformers"),
+    "box2d": ("Box2D", "Box2D environments such as LunarLander"),
+    "gguf": ("gguf", "GGUF checkpoints"),
+    "compressed": ("compressed_tensors", "loading quantized models in Transformers"),
     "lora": ("peft", "LoRA adapters: mlscale quant probe, quantize"),
-    "onnx": ("onnx", "policies of robots: mlscale walk export"),
+    "onnx": ("onnx", "ONNX export of robot policies: mlscale walk export"),
     "sentencepiece": ("sentencepiece", "SentencePiece models"),
-    "hunspell": ("spylls", "tokenisers judged by English word forms"),
-    "excel": ("openpyxl", "workbooks (.xlsx)"),
+    "hunspell": ("spylls", "morphological evaluation of tokenizers (Hunspell)"),
+    "excel": ("openpyxl", "Excel workbooks (.xlsx)"),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One thing looked at.
+    """The result of one environment check.
 
     Args:
-        name: What was looked at.
-        state: "absent" is optional and not there, "broken" is required and not right.
-        found: What there is, in a few words.
-        mend: The command that mends it, or nothing.
+        name: Name of the checked component.
+        state: "ok", "absent" (optional and missing) or "broken" (required and not working).
+        found: Short description of what was detected.
+        mend: Command that fixes the problem, or "".
     """
 
     name: str
-    state: State
+    state: CheckState
     found: str
     mend: str = ""
 
 
 def check_all(int8_kernel: Callable[[], str] | None = None) -> list[Check]:
-    """Make every check, in the order they are shown.
+    """Run all environment checks, in display order.
 
     Args:
-        int8_kernel: Says how int8 is multiplied here, which the study that does it finds out.
+        int8_kernel: Callback from the quantization study that describes the int8 matmul kernel.
     """
     checks = [_check_machine(), *map(_check_package, REQUIRED_PACKAGES)]
     checks += [
-        _guarded("torch build", _check_torch, "torch"),
-        _guarded("devices", _check_devices, "torch"),
-        _guarded("instructions", _check_instructions, "torch"),
-        _guarded("chosen", _check_choices, "torch"),
+        _run_guarded("torch build", _check_torch, "torch"),
+        _run_guarded("devices", _check_devices, "torch"),
+        _run_guarded("instructions", _check_instructions, "torch"),
+        _run_guarded("chosen", _check_choices, "torch"),
     ]
     if int8_kernel is not None:
-        checks.append(_guarded("int8", lambda: Check("int8", "ok", int8_kernel()), "torch"))
+        checks.append(_run_guarded("int8", lambda: Check("int8", "ok", int8_kernel()), "torch"))
     checks += [
-        _guarded("backends", _check_backends, "torch"),
-        _guarded("Atari ROMs", _check_roms, "ale-py"),
+        _run_guarded("backends", _check_backends, "torch"),
+        _run_guarded("Atari ROMs", _check_roms, "ale-py"),
     ]
-    checks += [_check_extra(extra, *known) for extra, known in EXTRAS.items()]
+    checks += [_check_extra(extra, *known) for extra, known in OPTIONAL_EXTRAS.items()]
     return checks
 
 
-def _guarded(name: str, check: Callable[[], Check], package: str) -> Check:
+def _run_guarded(name: str, check: Callable[[], Check], package: str) -> Check:
     try:
         return check()
     except Exception as error:  # noqa: BLE001 - a broken install may raise anything at import
@@ -94,10 +94,10 @@ def _guarded(name: str, check: Callable[[], Check], package: str) -> Check:
 
 
 def _check_machine() -> Check:
-    found = f"Python {platform.python_version()}, {usable_cpus()} usable CPU cores"
+    summary = f"Python {platform.python_version()}, {usable_cpus()} usable CPU cores"
     if (num_bytes := machine_bytes()) is not None:
-        found += f", {num_bytes / 2**30:.0f} GiB memory"
-    return Check("machine", "ok", f"{found}, {sys.platform}")
+        summary += f", {num_bytes / 2**30:.0f} GiB memory"
+    return Check("machine", "ok", f"{summary}, {sys.platform}")
 
 
 def _check_package(name: str) -> Check:
@@ -124,45 +124,52 @@ def _check_devices() -> Check:
     if names:
         return Check("devices", "ok", ", ".join(names))
     if torch.version.cuda is not None:
-        return Check("devices", "absent", "CPU only, though torch is built for CUDA", "nvidia-smi")
-    # Without a GPU there is nothing to mend; with one, a CPU build is why it is not seen.
-    mend = "pip install --force-reinstall torch" if shutil.which("nvidia-smi") else ""
-    return Check("devices", "absent", "CPU only", mend)
+        return Check(
+            "devices", "absent", "CPU only, although torch is built for CUDA", "nvidia-smi"
+        )
+    # If the machine has a GPU, the CPU build of torch is hiding it. Otherwise nothing is wrong.
+    fix = "pip install --force-reinstall torch" if shutil.which("nvidia-smi") else ""
+    return Check("devices", "absent", "CPU only", fix)
 
 
 def _check_instructions() -> Check:
-    found = (f"{one}: {', '.join(cpu_instructions(one)) or 'none'}" for one in INSTRUCTIONS)
-    return Check("instructions", "ok", "; ".join(found))
+    features = (
+        f"{dtype}: {', '.join(cpu_instructions(dtype)) or 'none'}"
+        for dtype in CPU_FEATURES_BY_DTYPE
+    )
+    return Check("instructions", "ok", "; ".join(features))
 
 
 def _check_choices() -> Check:
-    """Return what settings of "auto" come to here."""
+    """Report the device, dtype and thread counts that "auto" resolves to on this machine."""
     device = resolve_device("auto")
-    number_format = resolve_number_format("auto", device)
-    threads = f"threads or jobs: {share_of_cores()}; threads of a small network: 1"
-    return Check("chosen", "ok", f"{number_format} on {device}; {threads}")
+    dtype = resolve_number_format("auto", device)
+    threads = f"threads or parallel jobs: {share_of_cores()}; threads for small networks: 1"
+    return Check("chosen", "ok", f"{dtype} on {device}; {threads}")
 
 
 def _check_backends() -> Check:
     import torch.distributed as dist
 
     if not dist.is_available():
-        return Check("backends", "absent", "torch.distributed is not in this torch build")
+        return Check("backends", "absent", "torch.distributed is not available in this torch build")
     known = {"gloo": dist.is_gloo_available(), "nccl": dist.is_nccl_available()}
-    return Check("backends", "ok", ", ".join(name for name, there in known.items() if there))
+    return Check(
+        "backends", "ok", ", ".join(name for name, is_available in known.items() if is_available)
+    )
 
 
 def _check_roms() -> Check:
     from ale_py import roms
 
-    found = roms.get_all_rom_ids()
-    if not found:
-        mend = "pip install -U 'ale-py>=0.12.1'"
-        return Check("Atari ROMs", "broken", "none (0.12.0 shipped without)", mend)
-    return Check("Atari ROMs", "ok", f"{len(found)} found")
+    rom_ids = roms.get_all_rom_ids()
+    if not rom_ids:
+        fix = "pip install -U 'ale-py>=0.12.1'"
+        return Check("Atari ROMs", "broken", "none found (ale-py 0.12.0 includes no ROMs)", fix)
+    return Check("Atari ROMs", "ok", f"{len(rom_ids)} found")
 
 
-def _check_extra(extra: str, module: str, use: str) -> Check:
+def _check_extra(extra: str, module: str, purpose: str) -> Check:
     if importlib.util.find_spec(module) is None:
-        return Check(f"extra {extra}", "absent", use, f"pip install 'mlscale[{extra}]'")
-    return Check(f"extra {extra}", "ok", use)
+        return Check(f"extra {extra}", "absent", purpose, f"pip install 'mlscale[{extra}]'")
+    return Check(f"extra {extra}", "ok", purpose)

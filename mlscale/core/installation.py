@@ -1,4 +1,4 @@
-"""Identify the installed code, so that machines that work together can compare it."""
+"""Identification of the installed code, so that cooperating machines can compare it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mlscale.core.environment import version_of
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-SOURCE_DIGEST = "the mlscale source digest"
+SOURCE_DIGEST_KEY = "the mlscale source digest"
 
 
 def describe_installation(*packages: str) -> dict[str, str]:
@@ -25,7 +25,7 @@ def describe_installation(*packages: str) -> dict[str, str]:
     return {
         "the mlscale version": mlscale.__version__,
         **{f"the {name} version": version for name, version in versions.items()},
-        SOURCE_DIGEST: _compute_source_digest(),
+        SOURCE_DIGEST_KEY: _compute_source_digest(),
     }
 
 

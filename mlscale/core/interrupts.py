@@ -1,4 +1,4 @@
-"""Ctrl-C held back until the work can be saved, or let through where Python would not hear it."""
+"""Deferral of Ctrl-C and SIGTERM until the work in progress can be saved."""
 
 from __future__ import annotations
 
@@ -10,55 +10,57 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM)
-ONE_PRESS_S = 0.5  # wrappers such as `timeout` pass a signal on that came to the whole group
+INTERRUPT_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+# Wrappers such as `timeout` forward a signal that the whole process group already received.
+SIGNAL_DEBOUNCE_S = 0.5
 
 
 class Interrupts:
-    """What has come in while interrupts are held back.
+    """State of the interrupt signals received while they are deferred.
 
     Attributes:
-        pending: Whether the work is asked to stop; it does so at its next safe point.
+        pending: Whether a stop was requested. The work should stop at its next safe point.
     """
 
     def __init__(self) -> None:
         self.pending = False
-        self._came_s = 0.0
+        self._received_s = 0.0
 
-    def take(self, number: int, frame: Any) -> None:
-        """Take in a signal: the first one waits, Ctrl-C again stops at once.
+    def handle_signal(self, signum: int, frame: Any) -> None:
+        """Handle a signal: defer the first one, but stop immediately on a second Ctrl-C.
 
         Raises:
-            KeyboardInterrupt: Ctrl-C a second time.
+            KeyboardInterrupt: Ctrl-C was pressed a second time.
         """
         now_s = time.monotonic()
         if not self.pending:
-            self.pending, self._came_s = True, now_s
-        elif number == signal.SIGINT and now_s - self._came_s >= ONE_PRESS_S:
+            self.pending, self._received_s = True, now_s
+        elif signum == signal.SIGINT and now_s - self._received_s >= SIGNAL_DEBOUNCE_S:
             raise KeyboardInterrupt
 
 
 @contextmanager
 def deferred_interrupts() -> Iterator[Interrupts]:
-    """Hold Ctrl-C and SIGTERM back inside the block, and interrupt at its end.
+    """Defer Ctrl-C and SIGTERM until the end of the block.
 
-    The block looks at `pending` between its steps, and saves and leaves when it is set. Outside
-    the main thread, where Python has no signals, nothing is held back.
+    The block should check `pending` between steps, and save and exit when it is set. Outside the
+    main thread, where Python does not deliver signals, nothing is deferred.
 
     Raises:
-        KeyboardInterrupt: At the end of the block, when a signal came; within it for Ctrl-C again.
+        KeyboardInterrupt: At the end of the block if a signal arrived, or immediately on a second
+            Ctrl-C.
     """
     interrupts = Interrupts()
     with ExitStack() as handlers:
-        for number in SIGNALS:
-            before = signal.getsignal(number)
-            if before in (None, signal.SIG_IGN):  # as in a shell's background: it stays ignored
+        for signum in INTERRUPT_SIGNALS:
+            previous = signal.getsignal(signum)
+            if previous in (None, signal.SIG_IGN):  # Keep it ignored, e.g. in background jobs.
                 continue
             try:
-                signal.signal(number, interrupts.take)
+                signal.signal(signum, interrupts.handle_signal)
             except ValueError:  # not in the main thread
                 break
-            handlers.callback(signal.signal, number, before)
+            handlers.callback(signal.signal, signum, previous)
         yield interrupts
     if interrupts.pending:
         raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""`metrics.jsonl`: one flat JSON object a line, appended and flushed, readable after a crash."""
+"""The append-only `metrics.jsonl` log: one flat JSON object per line, readable after a crash."""
 
 from __future__ import annotations
 
@@ -17,35 +17,32 @@ if TYPE_CHECKING:
 
 
 class MetricsLog:
-    """Appends records to a file, each line whole or absent.
+    """Appends records to a JSON Lines file, never leaving a partial line.
 
-    A write that fails half-way (a full disk) is cut back, so the file always ends after a
-    complete line as long as this process lives; `read_records` deals with the rest. The file is
-    locked against another process that would write to the same run.
-
-    Args:
-        path: The file; created when missing.
+    A write that fails partway, e.g. on a full disk, is rolled back. Only a crash can leave a
+    partial last line, which `read_records` ignores. The file is created if missing, and is locked
+    so that two processes cannot write to the same run.
 
     Raises:
-        UserError: The file cannot be written, or another process is writing to it.
+        UserError: The file is not writable, or another process is writing to it.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         with writing(path):
             self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        if not _lock(self._file):
+        if not _try_lock(self._file):
             os.close(self._file)
             raise UserError(
                 f"another process is writing to {path.parent}",
-                "wait for it, or choose another directory with --out DIR",
+                "wait for it to finish, or choose another directory with --out DIR",
             )
 
     def append(self, record: Mapping[str, Any]) -> None:
-        """Write one record as a line.
+        """Append one record to the log as a JSON line.
 
         Raises:
-            WorkFailed: The disk is full; the lines before this one are safe.
+            WorkFailed: The disk is full. Earlier lines are unaffected.
         """
         line = (to_json(clean(record), indent=None) + "\n").encode()
         with writing(self._path):
@@ -54,18 +51,18 @@ class MetricsLog:
                 remaining = memoryview(line)
                 while remaining:
                     remaining = remaining[os.write(self._file, remaining) :]
-            except BaseException:  # Ctrl-C too may come in the middle of a line
+            except BaseException:  # Ctrl-C can also arrive mid-line.
                 os.ftruncate(self._file, start)
                 raise
 
-    def keep(self, num_records: int) -> None:
-        """Cut off all but the first `num_records` lines."""
+    def truncate(self, num_records: int) -> None:
+        """Truncate the log to its first `num_records` lines."""
         lines = _read(self._path).split(b"\n")[:num_records]
         with writing(self._path):
             os.ftruncate(self._file, sum(len(line) + 1 for line in lines))
 
     def close(self) -> None:
-        """Flush to the disk itself and close."""
+        """Fsync and close the log file."""
         with writing(self._path):
             try:
                 os.fsync(self._file)
@@ -84,10 +81,10 @@ class MetricsLog:
         self.close()
 
 
-def _lock(file: int) -> bool:
-    """Lock an open file until it is closed; return False when another process has it.
+def _try_lock(file: int) -> bool:
+    """Lock an open file until it is closed. Return False if another process holds the lock.
 
-    Where there are no such locks (Windows, some network disks) nothing is locked.
+    On systems without `flock` (Windows, some network file systems), nothing is locked.
     """
     try:
         import fcntl
@@ -101,13 +98,13 @@ def _lock(file: int) -> bool:
 
 
 def read_records(path: Path) -> list[dict[str, Any]]:
-    """Return the records of a metrics file; a last line cut off by a crash is left out.
+    """Read the records of a metrics log, skipping a last line that a crash left incomplete.
 
     Raises:
-        UserError: The file cannot be read, or a line other than a torn last one is no JSON object.
+        UserError: The file is unreadable, or a complete line is not a JSON object.
     """
     lines = _read(path).split(b"\n")
-    return [_record(path, number, line) for number, line in enumerate(lines[:-1], start=1)]
+    return [_parse_record(path, number, line) for number, line in enumerate(lines[:-1], start=1)]
 
 
 def _read(path: Path) -> bytes:
@@ -119,65 +116,65 @@ def _read(path: Path) -> bytes:
         raise UserError(f"cannot read {path}: {error.strerror}") from None
 
 
-def _record(path: Path, number: int, line: bytes) -> dict[str, Any]:
+def _parse_record(path: Path, number: int, line: bytes) -> dict[str, Any]:
     try:
         record = from_json(line)
     except ValueError:
         record = None
     if not isinstance(record, dict):
-        raise _damaged(path, number)
+        raise _make_corrupt_line_error(path, number)
     return record
 
 
-def _damaged(path: Path, number: int) -> UserError:
+def _make_corrupt_line_error(path: Path, number: int) -> UserError:
     return UserError(
-        f"{path}: line {number} is not a JSON object, the file is damaged",
-        "delete that line to resume without it, or start again in another directory",
+        f"{path} is corrupt: line {number} is not a JSON object",
+        "delete that line to resume without it, or restart in another directory",
     )
 
 
-def unlink_log(path: Path) -> bool:
-    """Put a copy in the place of a log that is a link, to a file or as one of its names.
+def replace_linked_log(path: Path) -> bool:
+    """Replace a metrics log that is a symbolic or hard link with a copy.
 
-    What is appended and cut then leaves the other file as it is: it may be another run's, or a
-    backup's.
+    Appending and truncating then cannot modify the linked file, which may belong to another run or
+    to a backup.
 
     Returns:
-        Whether it was a link.
+        Whether the log was a link.
 
     Raises:
-        UserError: What is there are no records.
+        UserError: The linked file is not a valid metrics log.
     """
     try:
         is_link = path.is_symlink() or path.stat().st_nlink > 1
-    except OSError:  # no log yet, or one that opening it will complain of
+    except OSError:  # The log does not exist, or opening it will report the error.
         return False
     if is_link:
         content = _read(path)
         read_records(path)
-        _whole_lines(path, content)
+        _count_complete_bytes(path, content)
         write_atomic(path, content)
     return is_link
 
 
-def drop_torn_line(path: Path) -> bool:
-    """Cut off a last line that a crash left without its end; return whether there was one.
+def drop_incomplete_line(path: Path) -> bool:
+    """Remove an incomplete last line left by a crash, and return whether there was one.
 
     Raises:
-        UserError: The last line is not the beginning of a record: no run wrote it.
+        UserError: The last line is not the start of a record, so no run wrote it.
     """
     content = _read(path)
-    whole = _whole_lines(path, content)
-    if whole == len(content):
+    complete_bytes = _count_complete_bytes(path, content)
+    if complete_bytes == len(content):
         return False
     with writing(path):
-        os.truncate(path, whole)
+        os.truncate(path, complete_bytes)
     return True
 
 
-def _whole_lines(path: Path, content: bytes) -> int:
-    """Return the bytes of all whole lines; what comes after them must begin like a record."""
-    whole = content.rfind(b"\n") + 1
-    if content[whole:].lstrip(b"\0")[:1] not in (b"", b"{"):  # a power cut may leave zeros
-        raise _damaged(path, content.count(b"\n") + 1)
-    return whole
+def _count_complete_bytes(path: Path, content: bytes) -> int:
+    """Return the byte length of the complete lines. Any remainder must start like a record."""
+    complete_bytes = content.rfind(b"\n") + 1
+    if content[complete_bytes:].lstrip(b"\0")[:1] not in (b"", b"{"):  # Power loss can leave NULs.
+        raise _make_corrupt_line_error(path, content.count(b"\n") + 1)
+    return complete_bytes

@@ -1,4 +1,4 @@
-"""How a running study speaks to whoever watches it; the command line draws from these calls."""
+"""Callback interfaces through which a run reports notes, progress and logged records."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ if TYPE_CHECKING:
 
 
 class Reporter(Protocol):
-    """Receives what a run says while it works. Nothing a reporter does changes the result."""
+    """Receives the notes and progress updates of a run. A reporter never affects the result."""
 
     def note(self, text: str) -> None:
-        """Take one plain sentence about something skipped, defaulted or lost."""
+        """Report a one-sentence note about something that was skipped, defaulted or lost."""
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Take the state of the work: `done` of `total` (None when unknown) and a short text."""
+        """Report progress: `done` of `total` units (None if unknown), with a status text."""
 
 
-class Listener(Protocol):
-    """Takes in a run's records as they are logged. Nothing it does changes the result."""
+class RecordListener(Protocol):
+    """Receives a run's records as they are logged. A listener never affects the result."""
 
     def logged(self, records: Sequence[Mapping[str, Any]]) -> None:
-        """Take in the last of the run's records; those before it may be of earlier processes."""
+        """Handle the newest record, `records[-1]`. Earlier ones may predate a resume."""
 
     def close(self) -> None:
-        """Put away what was taken in: the run ends, or goes back to an earlier record."""
+        """Flush and release resources, because the run has ended or is rolling back its log."""
 
 
 class Silent:
-    """A reporter for tests and library use: it drops everything."""
+    """A reporter that discards all notes and progress, for tests and library use."""
 
     def note(self, text: str) -> None:
-        """Drop the note."""
+        """Discard the note."""
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Drop the progress."""
+        """Discard the progress update."""

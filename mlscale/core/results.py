@@ -1,4 +1,4 @@
-"""What a study hands back: metrics with their intervals, tables, notes; one JSON schema for all."""
+"""The result of a study (metrics with intervals, tables and notes) and its JSON form."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-SCHEMA = "mlscale.result/1"
+RESULT_SCHEMA_ID = "mlscale.result/1"
 
 Status = Literal["complete", "interrupted", "failed", "unfinished"]
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One measured number.
+    """A measured value with its unit, sample size and confidence interval.
 
     Args:
-        value: The number, or None where it could not be had.
-        unit: What it counts, as in "record-normalized".
-        n: How many independent values it summarizes.
-        ci95: Ends of the 95 % interval, or None where there is none.
+        value: The value, or None if it could not be computed.
+        unit: Unit of the value, e.g. "record-normalized".
+        n: Number of independent samples that the value summarizes.
+        ci95: Bounds of the 95% confidence interval, or None if there is none.
     """
 
     value: float | None
@@ -31,16 +31,16 @@ class Metric:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """The outcome of one run; `docs/results.md` describes the JSON it becomes.
+    """The result of one run. `docs/results.md` describes its JSON form.
 
     Args:
-        study: The study's name, as in "atari.eval".
-        metrics: Headline numbers by name.
-        protocol: The conventions the numbers hold under.
-        tables: The rest, study by study: per-game rows, per-agent rows, curves.
-        notes: What was skipped, defaulted or approximated on the user's behalf.
-        status: "failed" and "interrupted" results hold what was done; "unfinished" is written
-            before the work, so a run that was killed still says so.
+        study: Study name, e.g. "atari.eval".
+        metrics: Headline metrics by name.
+        protocol: The evaluation conditions under which the metrics were measured.
+        tables: Study-specific data, such as per-game rows, per-agent rows and curves.
+        notes: Notes on anything that was skipped, defaulted or approximated.
+        status: "failed" and "interrupted" results contain the work completed so far. "unfinished"
+            is written before the work starts, so it marks a run that was killed.
     """
 
     study: str
@@ -60,20 +60,20 @@ def to_document(
     elapsed_s: float,
     environment: Mapping[str, Any],
 ) -> dict[str, Any]:
-    """Return the `result.json` document: plain values, every NaN or infinity as null.
+    """Build the `result.json` document, with every NaN or infinity replaced by null.
 
-    A complete result with a metric that is NaN or infinite has diverged: its status is "failed".
+    A complete result with a non-finite metric has diverged, and gets the status "failed".
     """
     values = [metric.value for metric in result.metrics.values()]
     diverged = any(value is not None and not math.isfinite(value) for value in values)
     return {
-        "schema": SCHEMA,
+        "schema": RESULT_SCHEMA_ID,
         "study": result.study,
         "status": "failed" if diverged and result.status == "complete" else result.status,
         "seed": seed,
         "config": clean(config),
         "protocol": clean(result.protocol),
-        "metrics": {name: _metric(metric) for name, metric in result.metrics.items()},
+        "metrics": {name: _metric_to_json(metric) for name, metric in result.metrics.items()},
         "tables": clean(result.tables),
         "notes": list(result.notes),
         "artifacts": artifacts,
@@ -82,7 +82,7 @@ def to_document(
     }
 
 
-def _metric(metric: Metric) -> dict[str, Any]:
+def _metric_to_json(metric: Metric) -> dict[str, Any]:
     interval = list(metric.ci95) if metric.ci95 else None
     document = {"value": metric.value, "ci95": interval, "n": metric.n, "unit": metric.unit}
     cleaned: dict[str, Any] = clean(document)
@@ -90,7 +90,7 @@ def _metric(metric: Metric) -> dict[str, Any]:
 
 
 def clean(value: Any) -> Any:
-    """Return `value` with NumPy scalars and arrays unpacked, tuples as lists, NaN as None."""
+    """Convert NumPy values and tuples to JSON types, and non-finite floats to None."""
     if hasattr(value, "tolist"):
         value = value.tolist()
     if isinstance(value, float):

@@ -1,4 +1,4 @@
-"""Which files in a run directory belong to the run, and replacing them for `--overwrite`."""
+"""Identification of the files that belong to a run, and their replacement for `--overwrite`."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.core.files import from_json, writing
-from mlscale.core.inputs.fingerprints import RUN_FILES
+from mlscale.core.inputs.fingerprints import RUN_METADATA_FILES
 from mlscale.core.run_manifest import read_manifest
 from mlscale.core.stored_runs import read_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-CHECKPOINT_FILES = tuple(
+CHECKPOINT_FILE_PATTERNS = tuple(
     f"checkpoints/{folder}/{name}"
     for folder in ("[0-9]*", "rank-*/[0-9]*", "stage-*/[0-9]*")
     for name in ("tensors.safetensors", "state.json")
 )
-LOG_FILES = ("tensorboard/events.out.tfevents.*",)
-REPLACED_FOLDER = ".replaced"
+TENSORBOARD_FILE_PATTERNS = ("tensorboard/events.out.tfevents.*",)
+REPLACED_RUN_DIR = ".replaced"
 """Holds the files of an overwritten run until the new run has passed its checks."""
 
 
@@ -55,7 +55,7 @@ def has_reusable_state(run_path: Path, policy: RunPolicy) -> bool:
     metrics = run_path / "metrics.jsonl"
     if metrics.is_file() and metrics.stat().st_size:
         return True
-    patterns = (*CHECKPOINT_FILES, *policy.state, *policy.nested_runs)
+    patterns = (*CHECKPOINT_FILE_PATTERNS, *policy.state, *policy.nested_runs)
     return any(any(run_path.glob(pattern)) for pattern in patterns)
 
 
@@ -89,7 +89,7 @@ def _find_nested_runs(run_path: Path, policy: RunPolicy) -> Iterator[Path]:
 
 
 def _find_in_run(run_path: Path, state: Iterable[str]) -> Iterator[Path]:
-    for pattern in (*RUN_FILES, *CHECKPOINT_FILES, *LOG_FILES):
+    for pattern in (*RUN_METADATA_FILES, *CHECKPOINT_FILE_PATTERNS, *TENSORBOARD_FILE_PATTERNS):
         yield from run_path.glob(pattern)  # `checkpoints` may be a link to another disk
     # A run directory can come from anywhere, so the names that it lists must stay inside it.
     listed = [run_path / name for name in list_outputs(run_path)]
@@ -108,17 +108,17 @@ def _is_inside(file: Path, folder: Path) -> bool:
 
 
 def set_aside_run(run_path: Path, policy: RunPolicy) -> None:
-    """Move a run's own files to a hidden folder, so that a new run can start in its directory."""
-    discard_replaced(run_path)
+    """Move a run's own files to a hidden subdirectory, so that a new run can take its place."""
+    discard_replaced_run(run_path)
     files = find_run_files(run_path, policy)
     # These go last: after a crash, the directory is still a run that can be overwritten.
-    files.sort(key=lambda file: file.parent == run_path and file.name in RUN_FILES)
+    files.sort(key=lambda file: file.parent == run_path and file.name in RUN_METADATA_FILES)
     with writing(run_path):
         try:
             for file in files:
-                _move(file, run_path / REPLACED_FOLDER / file.relative_to(run_path))
+                _move(file, run_path / REPLACED_RUN_DIR / file.relative_to(run_path))
         except BaseException:
-            restore_replaced(run_path)
+            restore_replaced_run(run_path)
             raise
     _remove_empty_parents(files, run_path)
 
@@ -131,20 +131,20 @@ def remove_run_files(run_path: Path, policy: RunPolicy) -> None:
     _remove_empty_parents(files, run_path)
 
 
-def restore_replaced(run_path: Path) -> None:
-    """Undo `set_aside_run`."""
-    replaced = run_path / REPLACED_FOLDER
+def restore_replaced_run(run_path: Path) -> None:
+    """Restore the files of an overwritten run that `set_aside_run` moved."""
+    replaced = run_path / REPLACED_RUN_DIR
     for parent, subfolders, names in os.walk(replaced):
         links = [name for name in subfolders if Path(parent, name).is_symlink()]
         for name in (*names, *links):
             file = Path(parent, name)
             _move(file, run_path / file.relative_to(replaced))
-    discard_replaced(run_path)
+    discard_replaced_run(run_path)
 
 
-def discard_replaced(run_path: Path) -> None:
-    """Delete the files that `set_aside_run` moved."""
-    replaced = run_path / REPLACED_FOLDER
+def discard_replaced_run(run_path: Path) -> None:
+    """Delete the files of an overwritten run that `set_aside_run` moved."""
+    replaced = run_path / REPLACED_RUN_DIR
     if replaced.is_symlink():
         replaced.unlink()
     shutil.rmtree(replaced, ignore_errors=True)
@@ -158,5 +158,5 @@ def _move(source: Path, target: Path) -> None:
 def _remove_empty_parents(files: Iterable[Path], run_path: Path) -> None:
     folders = {parent for file in files for parent in file.relative_to(run_path).parents[:-1]}
     for folder in sorted(folders, reverse=True):
-        with contextlib.suppress(OSError):  # it holds files of the user
+        with contextlib.suppress(OSError):  # It still contains user files.
             (run_path / folder).rmdir()

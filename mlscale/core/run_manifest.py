@@ -11,13 +11,13 @@ from mlscale.core.files import from_json, to_json, write_atomic
 from mlscale.core.inputs.fingerprints import Fingerprint, compute_fingerprint, describe_change
 from mlscale.core.inputs.recorder import RESTART_HINT
 
-MANIFEST = "run_manifest.json"
-SCHEMA = "mlscale.run_manifest/1"
-MAX_NAMED_CHANGES = 3
+RUN_MANIFEST_FILE = "run_manifest.json"
+MANIFEST_SCHEMA_ID = "mlscale.run_manifest/1"
+MAX_LISTED_INPUT_CHANGES = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class RunManifest:
     """The content of `run_manifest.json`.
 
     Attributes:
@@ -34,13 +34,13 @@ class Manifest:
     launch_id: str = ""
 
 
-def read_manifest(run_path: Path) -> Manifest | None:
-    """Return a run's manifest, or None for a run of a version that did not write one.
+def read_manifest(run_path: Path) -> RunManifest | None:
+    """Return a run's manifest, or None if the run predates manifests.
 
     Raises:
         UserError: The file is corrupt.
     """
-    file = run_path / MANIFEST
+    file = run_path / RUN_MANIFEST_FILE
     try:
         document = from_json(file.read_bytes())
         inputs = tuple(
@@ -56,19 +56,19 @@ def read_manifest(run_path: Path) -> Manifest | None:
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise UserError(
             f"{file} is corrupt: {one_line(error)}",
-            "delete it to resume without checking the inputs, or start again with --overwrite",
+            "delete it to resume without checking the inputs, or restart with --overwrite",
         ) from None
     has_untracked_work = bool(document.get("has_untracked_work"))
-    return Manifest(inputs, outputs, has_untracked_work, str(document.get("launch_id", "")))
+    return RunManifest(inputs, outputs, has_untracked_work, str(document.get("launch_id", "")))
 
 
-def write_manifest(run_path: Path, manifest: Manifest) -> None:
+def write_manifest(run_path: Path, manifest: RunManifest) -> None:
     """Write a run's manifest atomically."""
-    document = {"schema": SCHEMA, **dataclasses.asdict(manifest)}
-    write_atomic(run_path / MANIFEST, to_json(document) + "\n")
+    document = {"schema": MANIFEST_SCHEMA_ID, **dataclasses.asdict(manifest)}
+    write_atomic(run_path / RUN_MANIFEST_FILE, to_json(document) + "\n")
 
 
-def verify_inputs(run_path: Path, manifest: Manifest, *, allow_missing: bool) -> list[str]:
+def verify_inputs(run_path: Path, manifest: RunManifest, *, allow_missing: bool) -> list[str]:
     """Check that the files a run has read are unchanged.
 
     Args:
@@ -97,8 +97,8 @@ def verify_inputs(run_path: Path, manifest: Manifest, *, allow_missing: bool) ->
         elif change := describe_change(stored, current):
             changes.append(change)
     if changes:
-        named = "; ".join(changes[:MAX_NAMED_CHANGES])
-        num_more = len(changes) - MAX_NAMED_CHANGES
+        named = "; ".join(changes[:MAX_LISTED_INPUT_CHANGES])
+        num_more = len(changes) - MAX_LISTED_INPUT_CHANGES
         more = f" (and {num_more} more)" if num_more > 0 else ""
         raise UserError(f"cannot reuse the results in {run_path}: {named}{more}", RESTART_HINT)
     return missing

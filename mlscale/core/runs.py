@@ -1,4 +1,4 @@
-"""Run directories: what a run was asked, what it measured on the way and what came out."""
+"""Run directories, which store a run's configuration, logged metrics, artifacts and result."""
 
 from __future__ import annotations
 
@@ -15,27 +15,32 @@ from mlscale.core.config import to_dict, with_defaults
 from mlscale.core.errors import UserError
 from mlscale.core.files import from_json, to_json, write_atomic, writing
 from mlscale.core.inputs import InputRecorder
-from mlscale.core.metrics_log import MetricsLog, drop_torn_line, read_records, unlink_log
-from mlscale.core.reporter import Listener, Reporter, Silent
+from mlscale.core.metrics_log import (
+    MetricsLog,
+    drop_incomplete_line,
+    read_records,
+    replace_linked_log,
+)
+from mlscale.core.reporter import RecordListener, Reporter, Silent
 from mlscale.core.results import Result, clean, to_document
 from mlscale.core.run_files import (
-    REPLACED_FOLDER,
+    REPLACED_RUN_DIR,
     RunPolicy,
-    discard_replaced,
+    discard_replaced_run,
     has_reusable_state,
     list_outputs,
     remove_run_files,
-    restore_replaced,
+    restore_replaced_run,
     set_aside_run,
 )
 from mlscale.core.run_manifest import (
-    MANIFEST,
-    Manifest,
+    RUN_MANIFEST_FILE,
+    RunManifest,
     read_manifest,
     verify_inputs,
     write_manifest,
 )
-from mlscale.core.stored_runs import RUNS_FOLDER, elapsed_of, read_run
+from mlscale.core.stored_runs import RUNS_FOLDER, get_elapsed_s, read_run
 from mlscale.core.torchrun import launch_id
 from mlscale.core.trust import TRUST, resume_command
 
@@ -46,19 +51,19 @@ if TYPE_CHECKING:
 
 
 class Run:
-    """One run of one study, with a directory to write to or without one.
+    """One execution of a study, optionally backed by a run directory.
 
     Args:
-        study: The study's name, as in "atari.eval".
+        study: Study name, e.g. "atari.eval".
         config: The study's resolved configuration.
-        path: The run directory, or None for a run that leaves nothing behind.
-        reporter: Who is told of progress and notes.
+        path: The run directory, or None for a run that writes no files.
+        reporter: Receives progress updates and notes.
 
     Attributes:
-        device: What the study computes on, for the result; the study sets it.
-        records: The records of `metrics.jsonl`, those of before first.
-        listeners: Who else takes in the records.
-        notes: What was said so far.
+        device: Compute device to record in the result. Set by the study.
+        records: The records of `metrics.jsonl`, including those from before a resume.
+        listeners: Additional consumers of the logged records.
+        notes: Notes reported so far.
         artifacts: Names of the files written so far.
         inputs: Collects input fingerprints; see `keep_manifest`. None if nothing is reused.
     """
@@ -77,18 +82,18 @@ class Run:
         self.notes: list[str] = []
         self.artifacts: list[str] = []
         self.records: list[dict[str, Any]] = []
-        self.listeners: list[Listener] = []
+        self.listeners: list[RecordListener] = []
         self._started_s = time.monotonic()
         self._log: MetricsLog | None = None
         self._is_new = False
-        self._earlier: dict[str, bytes] = {}  # files of a reopened run, as they were
-        self._earlier_s = 0.0
+        self._original_files: dict[str, bytes] = {}  # Original files of a reopened run.
+        self._previous_elapsed_s = 0.0
         self.device = "cpu"
         self.inputs: InputRecorder | None = None
         self._policy: RunPolicy | None = None
-        self._manifest = Manifest()
+        self._manifest = RunManifest()
 
-    def keep_manifest(self, policy: RunPolicy, stored: Manifest) -> None:
+    def keep_manifest(self, policy: RunPolicy, stored: RunManifest) -> None:
         """Maintain `run_manifest.json` from now on, starting from the stored content."""
         self._policy, self._manifest = policy, dataclasses.replace(stored, launch_id=launch_id())
         if not policy.recomputes:
@@ -105,23 +110,23 @@ class Run:
             write_manifest(self.path, self._manifest)
 
     def log(self, record: Mapping[str, Any]) -> None:
-        """Append a flat record to `metrics.jsonl` and keep it in `records`, as it reads back."""
+        """Append a flat record to `metrics.jsonl`, and its JSON-normalized form to `records`."""
         record = clean(record)
         if self.inputs is not None:
             self.inputs.flush()
         if not self.records and self.path is not None:
-            discard_replaced(self.path)
+            discard_replaced_run(self.path)
         if self._log is not None:
             self._log.append(record)
         self.records.append(dict(record))
-        self._earlier.clear()
+        self._original_files.clear()
         for listener in self.listeners:
             listener.logged(self.records)
 
     def rewind(self, num_records: int) -> None:
-        """Cut `metrics.jsonl` and `records` back to their first `num_records`.
+        """Truncate `metrics.jsonl` and `records` to their first `num_records` entries.
 
-        A run that goes on from a checkpoint logs again what came after it.
+        A run that resumes from a checkpoint logs the later records again.
         """
         if num_records >= len(self.records):
             return
@@ -129,17 +134,17 @@ class Run:
         for listener in self.listeners:
             listener.close()
         if self._log is not None:
-            self._log.keep(num_records)
-        self._earlier.clear()
+            self._log.truncate(num_records)
+        self._original_files.clear()
 
     def note(self, text: str) -> None:
-        """Say once what was skipped, defaulted or approximated; it goes into the result too."""
+        """Report a note, such as a skipped or approximated step, once and add it to the result."""
         if text not in self.notes:
             self.notes.append(text)
             self.reporter.note(text)
 
     def write(self, name: str, content: bytes | str) -> None:
-        """Write an artifact of the run whole; without a directory, do nothing."""
+        """Write an artifact to the run directory atomically. Does nothing without a directory."""
         if self.path is not None:
             target = self.path / name
             with writing(target):
@@ -151,40 +156,40 @@ class Run:
                 self._save_manifest()
 
     def finish(self, result: Result) -> dict[str, Any]:
-        """Write `result.json` and return the document it holds."""
+        """Close the log, write `result.json` and return its content."""
         self._close_log()
-        document = self._document(result)
+        document = self._build_document(result)
         if self.path is not None:
-            discard_replaced(self.path)
+            discard_replaced_run(self.path)
             write_atomic(self.path / "result.json", to_json(document) + "\n")
             self._save_manifest()
         return document
 
     def withdraw(self) -> None:
-        """Undo `begin` when the work was refused: nothing was measured or written since.
+        """Roll back `begin` after the input was rejected, before anything was logged or written.
 
         A directory that this run created is removed. One that it reopened or overwrote is
         restored.
         """
         if self.path is None:
             return
-        if self._policy is not None and (self.path / REPLACED_FOLDER).is_dir():
+        if self._policy is not None and (self.path / REPLACED_RUN_DIR).is_dir():
             self._close_log()
             self._save_manifest()
             remove_run_files(self.path, self._policy)
-            restore_replaced(self.path)
+            restore_replaced_run(self.path)
             return
         if self.artifacts:
             return
         self._close_log()
-        if self._earlier and MANIFEST not in self._earlier:
-            (self.path / MANIFEST).unlink(missing_ok=True)
-        for name, content in self._earlier.items():
+        if self._original_files and RUN_MANIFEST_FILE not in self._original_files:
+            (self.path / RUN_MANIFEST_FILE).unlink(missing_ok=True)
+        for name, content in self._original_files.items():
             write_atomic(self.path / name, content)
-        if not self._earlier and self._is_new and not self.records:
-            for name in ("metrics.jsonl", "config.json", "result.json", MANIFEST):
+        if not self._original_files and self._is_new and not self.records:
+            for name in ("metrics.jsonl", "config.json", "result.json", RUN_MANIFEST_FILE):
                 (self.path / name).unlink(missing_ok=True)
-            with contextlib.suppress(OSError):  # the user's own files are in it
+            with contextlib.suppress(OSError):  # It contains user files.
                 self.path.rmdir()
 
     def _close_log(self) -> None:
@@ -195,37 +200,39 @@ class Run:
             listener.close()
 
     def begin(self) -> None:
-        """Write what is known before the work, so that a killed run can be told and resumed."""
+        """Write the config and an "unfinished" result, so that a killed run can be resumed."""
         if self.path is None:
             return
         metrics = self.path / "metrics.jsonl"
         self._is_new = not metrics.exists()
-        if unlink_log(metrics):
-            self.note("metrics.jsonl was a link: the run continues in a copy of what it led to")
+        if replace_linked_log(metrics):
+            self.note("metrics.jsonl was a link and has been replaced with a copy of its target")
         self._log = MetricsLog(metrics)
         try:
-            self._take_up(metrics)
+            self._load_and_mark_unfinished(metrics)
         except BaseException:
             self._close_log()
             raise
 
-    def _take_up(self, metrics: Path) -> None:
-        folder = metrics.parent
+    def _load_and_mark_unfinished(self, metrics: Path) -> None:
+        run_dir = metrics.parent
         self.records = read_records(metrics)
-        if drop_torn_line(metrics):
-            self.note("the last line of metrics.jsonl was cut short by a crash and is dropped")
+        if drop_incomplete_line(metrics):
+            self.note("dropped the last line of metrics.jsonl, which a crash left incomplete")
         with contextlib.suppress(FileNotFoundError):
             for name in ("config.json", "result.json"):
-                self._earlier[name] = (folder / name).read_bytes()
-            result = from_json(self._earlier["result.json"])
-            self._earlier_s = (elapsed_of(result) if isinstance(result, dict) else None) or 0.0
-            self._earlier[MANIFEST] = (folder / MANIFEST).read_bytes()
-        write_atomic(folder / "config.json", to_json(to_dict(self.config)) + "\n")
+                self._original_files[name] = (run_dir / name).read_bytes()
+            result = from_json(self._original_files["result.json"])
+            self._previous_elapsed_s = (
+                get_elapsed_s(result) if isinstance(result, dict) else None
+            ) or 0.0
+            self._original_files[RUN_MANIFEST_FILE] = (run_dir / RUN_MANIFEST_FILE).read_bytes()
+        write_atomic(run_dir / "config.json", to_json(to_dict(self.config)) + "\n")
         unfinished = Result(study=self.study, status="unfinished")
-        document = to_json(self._document(unfinished)) + "\n"
-        write_atomic(folder / "result.json", document)
+        document = to_json(self._build_document(unfinished)) + "\n"
+        write_atomic(run_dir / "result.json", document)
 
-    def _document(self, result: Result) -> dict[str, Any]:
+    def _build_document(self, result: Result) -> dict[str, Any]:
         config = to_dict(self.config)
         notes = (*self.notes, *(note for note in result.notes if note not in self.notes))
         return to_document(
@@ -233,7 +240,7 @@ class Run:
             seed=int(config.get("seed", 0)),
             config=config,
             artifacts=self.artifacts,
-            elapsed_s=self._earlier_s + time.monotonic() - self._started_s,
+            elapsed_s=self._previous_elapsed_s + time.monotonic() - self._started_s,
             environment=environment.describe(self.device),
         )
 
@@ -248,42 +255,42 @@ def open_run(
     policy: RunPolicy | None = None,
     replace: RunPolicy | None = None,
 ) -> Run:
-    """Create a run directory, or reopen the one at `out` when it holds the same configuration.
+    """Create a run directory, or reopen the one at `out` if it has the same configuration.
 
     Args:
-        study: The study's name.
+        study: Study name, e.g. "atari.eval".
         config: The resolved configuration.
-        out: The directory; by default `runs/<study>/<UTC time>-<name>-s<seed>`.
-        name: What the default directory is called after.
-        reporter: Who is told of progress and notes.
-        policy: What the study reuses. With a policy, the run keeps a manifest, and it is reopened
-            only if its inputs are unchanged.
-        replace: To overwrite the run at `out`, the policy of that run's study.
+        out: The run directory. Default: `runs/<study>/<UTC time>-<name>-s<seed>`.
+        name: Label used in the default directory name.
+        reporter: Receives progress updates and notes.
+        policy: The state that the study reuses. With a policy, the run keeps a manifest and is
+            reopened only if its inputs are unchanged.
+        replace: Policy of the existing run at `out`. Pass it to overwrite that run.
 
     Raises:
-        UserError: `out` cannot be written, is not a run directory, or holds a run with other
+        UserError: `out` is not writable, is not a run directory, or contains a run with different
             settings or inputs.
     """
-    path = out or _make_default(study, name, int(getattr(config, "seed", 0)))
+    path = out or _create_default_run_dir(study, name, int(getattr(config, "seed", 0)))
     with writing(path):
-        if replace is not None and _holds_run(path):
+        if replace is not None and _contains_run(path):
             with MetricsLog(path / "metrics.jsonl"):  # fails if the run is still active
                 set_aside_run(path, replace)
         elif path.exists():
             _check_same_run(path, study, config)
-            discard_replaced(path)
+            discard_replaced_run(path)
         path.mkdir(parents=True, exist_ok=True)
     run = Run(study, config, path, reporter)
-    stored = _verify_manifest(run, path, policy) if policy else Manifest()
+    stored = _verify_manifest(run, path, policy) if policy else RunManifest()
     run.begin()
     if policy is not None:
         run.keep_manifest(policy, stored)
     return run
 
 
-def _holds_run(path: Path) -> bool:
+def _contains_run(path: Path) -> bool:
     """Return whether a directory was written by a run, even if some of its files are corrupt."""
-    if (path / MANIFEST).is_file() or (path / REPLACED_FOLDER).is_dir():
+    if (path / RUN_MANIFEST_FILE).is_file() or (path / REPLACED_RUN_DIR).is_dir():
         return True
     with contextlib.suppress(UserError):
         read_run(path)
@@ -291,24 +298,24 @@ def _holds_run(path: Path) -> bool:
     return False
 
 
-def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> Manifest:
+def _verify_manifest(run: Run, path: Path, policy: RunPolicy) -> RunManifest:
     """Return the manifest to continue from, after checking the inputs of any reused work."""
     outputs = tuple(list_outputs(path))
     if not has_reusable_state(path, policy):
-        return Manifest(outputs=outputs)
-    manifest = read_manifest(path) or Manifest(has_untracked_work=True)
+        return RunManifest(outputs=outputs)
+    manifest = read_manifest(path) or RunManifest(has_untracked_work=True)
     if manifest.has_untracked_work:
         run.note(
             "this run began with no input fingerprints, so its inputs are assumed to be "
-            "unchanged; if they have changed, start again with --overwrite"
+            "unchanged; if they have changed, restart with --overwrite"
         )
     for name in verify_inputs(path, manifest, allow_missing=policy.copies_inputs):
         run.note(f"{name} no longer exists, so it is not compared with the copy in the run")
     return dataclasses.replace(manifest, outputs=outputs)
 
 
-def _make_default(study: str, name: str, seed: int) -> Path:
-    """Create the default directory, and none that another run created in the same second."""
+def _create_default_run_dir(study: str, name: str, seed: int) -> Path:
+    """Create the default run directory, adding a numeric suffix if its name is taken."""
     stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     label = re.sub(r"[^A-Za-z0-9_.]+", "-", name).strip("-")[:40] or "run"
     base = RUNS_FOLDER / study / f"{stamp}-{label}-s{seed}"
@@ -325,36 +332,36 @@ def _make_default(study: str, name: str, seed: int) -> Path:
 
 
 def _check_same_run(path: Path, study: str, config: DataclassInstance) -> None:
-    """Refuse to write over anything but a run of the same study and configuration."""
+    """Raise `UserError` unless `path` is empty or has a run of the same study and config."""
     if not path.is_dir():
-        raise UserError(f"{path} is a file", "choose a directory with --out DIR")
+        raise UserError(f"{path} is a file, not a directory", "choose a directory with --out DIR")
     if not any(path.iterdir()):
         return
-    or_overwrite = ", or use --overwrite" if _holds_run(path) else ""
+    or_overwrite = ", or use --overwrite" if _contains_run(path) else ""
     earlier = read_run(
         path,
-        none=f"choose an empty or new directory with --out DIR{or_overwrite}",
-        damaged=f"start again in another directory with --out DIR{or_overwrite}",
+        missing_hint=f"choose an empty or new directory with --out DIR{or_overwrite}",
+        corrupt_hint=f"restart in another directory with --out DIR{or_overwrite}",
     )
     if earlier.study != study:
         raise UserError(
-            f"{path} holds a run of {earlier.study}, not of {study}",
+            f"{path} contains a run of {earlier.study}, not {study}",
             "choose another directory with --out DIR, or replace it with --overwrite",
         )
-    changed = changed_fields(config, earlier.config)
+    changed = find_changed_fields(config, earlier.config)
     if changed:
         raise UserError(
-            f"{path} holds a run with other settings: {', '.join(changed)}",
+            f"{path} contains a run with different settings: {', '.join(changed)}",
             "choose another directory with --out DIR, replace it with --overwrite, or "
-            f"`{resume_command(path, earlier.config)}`",
+            f"resume it with `{resume_command(path, earlier.config)}`",
         )
 
 
-def changed_fields(config: DataclassInstance, earlier: Mapping[str, Any]) -> list[str]:
-    """Return the fields that differ and may not: all but trust and those marked `may_change`.
+def find_changed_fields(config: DataclassInstance, earlier: Mapping[str, Any]) -> list[str]:
+    """Return the config fields that differ from a stored config and prevent resuming.
 
-    A field of a nested configuration is named with dots, as its flag is. One that `earlier`
-    lacks, since an older version wrote it, had its default.
+    `trust` and fields marked `may_change` are ignored. Nested fields have dotted names, like their
+    flags. A field missing from `earlier`, which an older version wrote, takes its default.
     """
     now, earlier = to_dict(config), with_defaults(type(config), earlier)
     changed = []
@@ -365,7 +372,7 @@ def changed_fields(config: DataclassInstance, earlier: Mapping[str, Any]) -> lis
             continue
         nested = dataclasses.is_dataclass(value) and not isinstance(value, type)
         if nested and isinstance(before, Mapping):
-            changed += [f"{field.name}.{name}" for name in changed_fields(value, before)]
+            changed += [f"{field.name}.{name}" for name in find_changed_fields(value, before)]
         else:
             changed.append(field.name)
     return changed

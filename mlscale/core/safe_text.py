@@ -1,7 +1,7 @@
-"""Users' text where a program would read it as more than text: terminals, spreadsheets, shells.
+"""Escaping of untrusted text for terminals, spreadsheets and shells.
 
-Names of agents, files and columns come from anywhere. Whatever shows them or writes them into a
-text file takes them through these functions.
+Names of agents, files and columns can contain anything. Code that displays them or writes them to
+a text file must pass them through these functions.
 """
 
 from __future__ import annotations
@@ -16,36 +16,38 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# Control characters, which terminals take for commands; line and paragraph separators;
-# bidirectional controls, which show text in another order than it has; surrogates.
-_NOT_ASCII = "\x80-\x9f\u2028\u2029\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff"
-_UNSEEN = re.compile(f"[\x00-\x1f\x7f{_NOT_ASCII}]")
-_UNSEEN_IN_JSON = re.compile(f"[\x7f{_NOT_ASCII}]")
-_STARTS_FORMULA = tuple("=+-@＝＋－＠")  # noqa: RUF001 - East Asian spreadsheets take the wide ones
+# Control characters, which terminals interpret as commands; line and paragraph separators;
+# bidirectional controls, which reorder the displayed text; and surrogates.
+_NON_ASCII_CONTROLS = (
+    "\x80-\x9f\u2028\u2029\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff"
+)
+_CONTROL_CHARS = re.compile(f"[\x00-\x1f\x7f{_NON_ASCII_CONTROLS}]")
+_JSON_CONTROL_CHARS = re.compile(f"[\x7f{_NON_ASCII_CONTROLS}]")
+_FORMULA_PREFIXES = tuple("=+-@＝＋－＠")  # noqa: RUF001 - East Asian spreadsheets accept full-width forms
 
 
 def visible(text: str, *, keep: str = "") -> str:
-    r"""Return text with its control characters escaped, as in `\x1b` and `\u202e`.
+    r"""Escape the control characters in a text, e.g. as `\x1b` or `\u202e`.
 
-    Args:
-        text: Any text.
-        keep: Control characters to leave as they are, such as a newline in text of several lines.
+    Characters in `keep`, such as newlines in multi-line text, are left unchanged.
     """
-    return _UNSEEN.sub(lambda found: found[0] if found[0] in keep else _escape(found[0]), text)
+    return _CONTROL_CHARS.sub(
+        lambda match: match[0] if match[0] in keep else _escape(match[0]), text
+    )
 
 
-def visible_json(text: str) -> str:
-    r"""Return JSON text with the control characters in its strings escaped, as in `\u202e`.
+def escape_json_control_chars(text: str) -> str:
+    r"""Escape all control characters in serialized JSON, e.g. as `\u202e`.
 
-    It reads back the same. JSON itself asks for no more than those below a space.
+    The parsed value is unchanged. JSON itself only requires escaping characters below U+0020.
     """
     if text.isascii() and "\x7f" not in text:
         return text
-    return _UNSEEN_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _JSON_CONTROL_CHARS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
-def _escape(letter: str) -> str:
-    return letter.encode("unicode_escape").decode("ascii")
+def _escape(char: str) -> str:
+    return char.encode("unicode_escape").decode("ascii")
 
 
 @overload
@@ -53,14 +55,14 @@ def csv_cell(value: str) -> str: ...
 @overload
 def csv_cell(value: T) -> T: ...
 def csv_cell(value: object) -> object:
-    """Return a value for `csv.writer`, text such that no spreadsheet takes it for a formula.
+    """Escape a value for `csv.writer` so that spreadsheets do not evaluate it as a formula.
 
-    Text that begins like one gets an apostrophe before it, unless it is a number. Control
-    characters are escaped; what is no text stays as it is.
+    A non-numeric string that starts like a formula is prefixed with an apostrophe, and control
+    characters are escaped. Values other than strings are returned unchanged.
     """
     if not isinstance(value, str):
         return value
-    begins_like_formula = value.lstrip().startswith(_STARTS_FORMULA) and not _is_number(value)
+    begins_like_formula = value.lstrip().startswith(_FORMULA_PREFIXES) and not _is_number(value)
     return f"'{visible(value)}" if begins_like_formula else visible(value)
 
 
@@ -73,11 +75,9 @@ def _is_number(text: str) -> bool:
 
 
 def command_line(arguments: Iterable[str | PurePath]) -> str:
-    """Return a command to copy into a shell, which reads the same arguments from it.
+    """Join arguments into a quoted command that can be pasted into a shell.
 
-    Args:
-        arguments: The command and its arguments. A `Path` whose name begins with a dash is written
-            with `./` before it, since it would be read as a flag.
+    A `Path` that starts with a dash is prefixed with `./`, so that it is not parsed as a flag.
     """
     return " ".join(_quote(argument) for argument in arguments)
 
@@ -86,17 +86,17 @@ def _quote(argument: str | PurePath) -> str:
     text = str(argument)
     if isinstance(argument, PurePath) and text.startswith("-"):
         text = f"./{text}"
-    if not _UNSEEN.search(text):
+    if not _CONTROL_CHARS.search(text):
         return shlex.quote(text)
-    # Within $'...' shells read bytes from octal numbers, so that nothing unseen is copied.
-    return "$'" + "".join(map(_in_octal, text)) + "'"
+    # Shells decode octal escapes within $'...', so no invisible character has to be pasted.
+    return "$'" + "".join(map(_escape_octal, text)) + "'"
 
 
-def _in_octal(letter: str) -> str:
-    if letter in "\\'":
-        return f"\\{letter}"
-    if not _UNSEEN.match(letter):
-        return letter
-    is_byte = "\udc80" <= letter <= "\udcff"  # of a file name that is not UTF-8, as Python has it
-    data = letter.encode("utf-8", "surrogateescape" if is_byte else "surrogatepass")
+def _escape_octal(char: str) -> str:
+    if char in "\\'":
+        return f"\\{char}"
+    if not _CONTROL_CHARS.match(char):
+        return char
+    is_byte = "\udc80" <= char <= "\udcff"  # A surrogate-escaped byte of a non-UTF-8 file name.
+    data = char.encode("utf-8", "surrogateescape" if is_byte else "surrogatepass")
     return "".join(f"\\{byte:03o}" for byte in data)

@@ -1,4 +1,4 @@
-"""Named random streams from one seed, so that no part's draws shift another's."""
+"""Independent named random streams derived from a single seed."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ if TYPE_CHECKING:
 
 
 def derive_seed(seed: int, *names: str | int, bits: int = 31) -> int:
-    """Return a seed for the stream called `names` under the run's `seed`.
+    """Derive the seed of the random stream identified by `names` from the run's seed.
 
-    The same arguments give the same number on every machine and Python; different names give
-    unrelated ones, so an episode's seed does not depend on which episodes ran before it.
+    The result is the same on every machine and Python version. Different names give unrelated
+    seeds, so an episode's seed does not depend on which episodes ran before it.
 
     Args:
         seed: The run's seed.
-        names: The path of the stream, as in ("pong", 3).
-        bits: Width of the result; 31 fits a C int.
+        names: Components of the stream's name, e.g. ("pong", 3).
+        bits: Bit width of the result. The default fits in a C int.
     """
     text = "\x1f".join([str(seed), *(str(name) for name in names)])
     digest = hashlib.sha256(text.encode()).digest()
@@ -27,19 +27,19 @@ def derive_seed(seed: int, *names: str | int, bits: int = 31) -> int:
 
 
 def generator(seed: int, *names: str | int) -> np.random.Generator:
-    """Return NumPy's default generator for the stream called `names`."""
+    """Create a NumPy random generator for the stream identified by `names`."""
     import numpy as np
 
     return np.random.default_rng(derive_seed(seed, *names, bits=63))
 
 
-def restore_draws(draws: torch.Generator, stored: torch.Tensor) -> None:
-    """Put back what a generator's `get_state` gave.
+def restore_draws(rng: torch.Generator, state: torch.Tensor) -> None:
+    """Restore a torch generator from a state returned by `get_state`.
 
-    What was stored on another kind of device has other random numbers and does not fit: then the
-    generator begins a new stream, the same for the same seed and state.
+    A state saved on a different device type is incompatible. In that case, the generator is
+    reseeded deterministically from its initial seed and the saved state.
     """
-    if len(stored) == len(draws.get_state()):
-        draws.set_state(stored)
+    if len(state) == len(rng.get_state()):
+        rng.set_state(state)
     else:
-        draws.manual_seed(derive_seed(draws.initial_seed(), stored.numpy().tobytes().hex()))
+        rng.manual_seed(derive_seed(rng.initial_seed(), state.numpy().tobytes().hex()))

@@ -1,4 +1,4 @@
-"""Run directories read back from disk."""
+"""Reading and listing of run directories on disk."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import from_json
 
 RUNS_FOLDER = Path("runs")
-LIST_HINT = "`mlscale runs list` shows the runs here"
-OWN_FOLDERS = ("checkpoints", "figures", "tables")
-"""Folders of a run that are not searched for other runs."""
-PART_BYTES = 1 << 12
-_TOP_LINE = re.compile(rb'\n  "(study|status|seed|elapsed_s)": (.*?),?$', re.MULTILINE)
-COPY_HINT = f"put a copy of that file back, or name another run: {LIST_HINT}"
+LIST_RUNS_HINT = "`mlscale runs list` shows the available runs"
+RUN_ARTIFACT_DIRS = ("checkpoints", "figures", "tables")
+"""Subdirectories of a run that are not searched for nested runs."""
+RESULT_PEEK_BYTES = 1 << 12
+_TOP_LEVEL_FIELD = re.compile(rb'\n  "(study|status|seed|elapsed_s)": (.*?),?$', re.MULTILINE)
+CORRUPT_RUN_HINT = f"restore the file from a backup, or choose another run; {LIST_RUNS_HINT}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredRun:
-    """A run directory as read back from disk.
+    """A run directory loaded from disk.
 
     Args:
-        path: The directory.
-        study: The study's name.
-        status: "complete", "failed", "interrupted", or "unfinished" (running, or killed).
-        config: The configuration as plain values.
-        result: The whole `result.json` document.
+        path: The run directory.
+        study: Study name.
+        status: "complete", "failed", "interrupted", or "unfinished" (running or killed).
+        config: Content of `config.json`.
+        result: Content of `result.json`.
     """
 
     path: Path
@@ -41,23 +41,29 @@ class StoredRun:
     result: Mapping[str, Any]
 
 
-def read_run(path: Path, *, none: str = LIST_HINT, damaged: str = COPY_HINT) -> StoredRun:
-    """Read a run directory.
+def read_run(
+    path: Path, *, missing_hint: str = LIST_RUNS_HINT, corrupt_hint: str = CORRUPT_RUN_HINT
+) -> StoredRun:
+    """Read the config and result of a run directory.
 
     Args:
-        path: The directory.
-        none: The hint where it is no run directory.
-        damaged: The hint where a file cannot be read.
+        path: The run directory.
+        missing_hint: Error hint to use if `path` is not a run directory.
+        corrupt_hint: Error hint to use if one of its files is corrupt.
 
     Raises:
-        UserError: It is missing, is not a run directory, or one of its files is damaged.
+        UserError: The path is missing, is not a run directory, or has a corrupt file.
     """
     if not path.is_dir():
-        raise UserError(f"{path}: no such directory", none)
-    result = _read_object(path / "result.json", none=none, damaged=damaged)
-    config = _read_object(path / "config.json", none=none, damaged=damaged)
+        raise UserError(f"{path}: no such directory", missing_hint)
+    result = _read_object(
+        path / "result.json", missing_hint=missing_hint, corrupt_hint=corrupt_hint
+    )
+    config = _read_object(
+        path / "config.json", missing_hint=missing_hint, corrupt_hint=corrupt_hint
+    )
     if "study" not in result or "status" not in result:
-        raise UserError(f"{path / 'result.json'} is not a result of mlscale", none)
+        raise UserError(f"{path / 'result.json'} is not an mlscale result file", missing_hint)
     return StoredRun(
         path=path,
         study=str(result["study"]),
@@ -67,30 +73,30 @@ def read_run(path: Path, *, none: str = LIST_HINT, damaged: str = COPY_HINT) -> 
     )
 
 
-def _read_object(path: Path, *, none: str, damaged: str) -> dict[str, Any]:
+def _read_object(path: Path, *, missing_hint: str, corrupt_hint: str) -> dict[str, Any]:
     try:
         document = from_json(path.read_bytes())
         if not isinstance(document, dict):
             raise ValueError("not a JSON object")
     except FileNotFoundError:
         raise UserError(
-            f"{path.parent} is not a run directory: it has no {path.name}", none
+            f"{path.parent} is not a run directory: {path.name} not found", missing_hint
         ) from None
     except (ValueError, OSError) as error:
-        raise UserError(f"{path} is damaged: {error}", damaged) from None
+        raise UserError(f"{path} is corrupt: {error}", corrupt_hint) from None
     return document
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedRun:
-    """What a list says of a run.
+    """Summary of a run for `mlscale runs list`.
 
     Args:
-        path: The directory.
-        study: The study's name; empty where the result is damaged.
-        status: As of a `StoredRun`, or "damaged".
-        seed: Its seed, where it says one.
-        elapsed_s: How long it took, where it says so.
+        path: The run directory.
+        study: Study name, or "" if `result.json` is corrupt.
+        status: A `StoredRun` status, or "damaged" if `result.json` is corrupt.
+        seed: The run's seed, if recorded.
+        elapsed_s: The run's duration in seconds, if recorded.
     """
 
     path: Path
@@ -101,41 +107,39 @@ class ListedRun:
 
 
 def list_runs(root: Path = RUNS_FOLDER) -> list[ListedRun]:
-    """Return the runs below `root`, last written last, passing over what is not a run."""
-    found = []
-    for folder, folders, files in os.walk(root):  # `Path.glob` reads every folder twice
+    """List the runs under `root` in order of modification time, skipping other directories."""
+    entries = []
+    for folder, folders, files in os.walk(root):  # `Path.glob` reads every directory twice
         if "config.json" in files and "result.json" in files + folders:
-            folders[:] = [name for name in folders if name not in OWN_FOLDERS]
+            folders[:] = [name for name in folders if name not in RUN_ARTIFACT_DIRS]
             file = f"{folder}{os.sep}result.json"  # thousands of `Path` objects are slow
-            with suppress(OSError):  # a link that leads nowhere
+            with suppress(OSError):  # A broken symlink.
                 status = os.stat(file)  # noqa: PTH116 - see above
-                found.append((status.st_mtime, folder, _listed(Path(folder), file, status.st_size)))
-    return [run for _, _, run in sorted(found) if run is not None]
+                entries.append(
+                    (status.st_mtime, folder, _read_listed_run(Path(folder), file, status.st_size))
+                )
+    return [run for _, _, run in sorted(entries) if run is not None]
 
 
-def _listed(path: Path, file: str, num_bytes: int) -> ListedRun | None:
+def _read_listed_run(path: Path, file: str, num_bytes: int) -> ListedRun | None:
     try:
-        heading = _heading(file, num_bytes)
+        fields = _read_top_level_fields(file, num_bytes)
     except (ValueError, OSError):
         return ListedRun(path=path, study="", status="damaged")
-    if "study" not in heading or "status" not in heading:
+    if "study" not in fields or "status" not in fields:
         return None
-    seed = heading.get("seed")
+    seed = fields.get("seed")
     return ListedRun(
         path=path,
-        study=str(heading["study"]),
-        status=str(heading["status"]),
+        study=str(fields["study"]),
+        status=str(fields["status"]),
         seed=seed if isinstance(seed, int) else None,
-        elapsed_s=elapsed_of(heading),
+        elapsed_s=get_elapsed_s(fields),
     )
 
 
-def elapsed_of(result: Mapping[str, Any]) -> float | None:
-    """Return how long a run took; None where somebody has edited that away.
-
-    Args:
-        result: Its `result.json`, or what that says outside its tables.
-    """
+def get_elapsed_s(result: Mapping[str, Any]) -> float | None:
+    """Return the duration recorded in a result document, or None if it is missing or invalid."""
     elapsed_s = result.get("elapsed_s")
     try:
         return float(elapsed_s) if isinstance(elapsed_s, float | int) else None
@@ -143,21 +147,21 @@ def elapsed_of(result: Mapping[str, Any]) -> float | None:
         return None
 
 
-def _heading(file: str, num_bytes: int) -> dict[str, Any]:
-    """Return what a result says before and after its tables.
+def _read_top_level_fields(file: str, num_bytes: int) -> dict[str, Any]:
+    """Read the study, status, seed and duration from a `result.json` file.
 
-    Of a large one only its beginning and its end are read, as files of mlscale have them: a list
-    of runs must need neither the time nor the memory to read all their results.
+    Only the start and end of a large file are read, where mlscale writes these fields. This keeps
+    listing runs fast and its memory use small.
     """
     with open(file, "rb", buffering=0) as content:  # noqa: PTH123 - a `Path` is slower
-        if num_bytes > 2 * PART_BYTES:
-            first = content.read(PART_BYTES).rpartition(b"\n")[0]
-            content.seek(-PART_BYTES, os.SEEK_END)
+        if num_bytes > 2 * RESULT_PEEK_BYTES:
+            first = content.read(RESULT_PEEK_BYTES).rpartition(b"\n")[0]
+            content.seek(-RESULT_PEEK_BYTES, os.SEEK_END)
             last = content.read().partition(b"\n")[2]
-            lines = _TOP_LINE.findall(first + b"\n" + last)
-            found = {name.decode(): from_json(value) for name, value in lines}
-            if {"study", "status", "elapsed_s"} <= found.keys():
-                return found
+            lines = _TOP_LEVEL_FIELD.findall(first + b"\n" + last)
+            fields = {name.decode(): from_json(value) for name, value in lines}
+            if {"study", "status", "elapsed_s"} <= fields.keys():
+                return fields
             content.seek(0)
         document = from_json(content.read())
     if not isinstance(document, dict):

@@ -1,4 +1,4 @@
-"""A run's records as TensorBoard shows them: a curve for every number, over the run's steps."""
+"""Logging of a run's numeric records to TensorBoard."""
 
 from __future__ import annotations
 
@@ -13,64 +13,64 @@ if TYPE_CHECKING:
 
     from torch.utils.tensorboard import SummaryWriter
 
-FOLDER = "tensorboard"
-STEP = "step"
+TENSORBOARD_DIR = "tensorboard"
+STEP_KEY = "step"
 
 
 def check_tensorboard() -> None:
-    """Make sure that TensorBoard's files can be written here, before any work is done.
+    """Check that TensorBoard is installed, before the run starts.
 
     Raises:
-        UserError: The extra is missing.
+        UserError: The `tensorboard` extra is not installed.
     """
     if importlib.util.find_spec("tensorboard") is None:
         raise UserError(
-            "--tensorboard needs the extra 'tensorboard'", "pip install 'mlscale[tensorboard]'"
+            "--tensorboard requires the 'tensorboard' extra", "pip install 'mlscale[tensorboard]'"
         )
 
 
 class TensorBoard:
-    """Writes what a run logs to its `tensorboard` folder; see `mlscale.core.runs.Listener`.
+    """A `RecordListener` that writes a run's records to its `tensorboard` directory.
 
-    Every process begins a file with all records so far and marks void in it what was written
-    before, which TensorBoard leaves out: the run may have been cut back since, going on from a
-    checkpoint, or may have gone on for a while without this listener.
+    Each process starts a new event file with all records so far, and purges the earlier files'
+    events. This is necessary because the run may have rolled back to a checkpoint, or may have
+    continued without this listener.
     """
 
     def __init__(self, run_path: Path) -> None:
-        self._folder = run_path / FOLDER
+        self._folder = run_path / TENSORBOARD_DIR
         self._writer: SummaryWriter | None = None
 
     def logged(self, records: Sequence[Mapping[str, Any]]) -> None:
-        """Write the last of the records."""
+        """Write the newest record to the event file."""
         if self._writer is None:
             self._writer = self._open(records[:-1])
         self._write(self._writer, records, len(records) - 1)
-        self._writer.flush()  # as safe as metrics.jsonl, whatever becomes of the process
+        self._writer.flush()  # Survive a crash, as metrics.jsonl does.
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the event file."""
         if self._writer is not None:
             self._writer.close()
             self._writer = None
 
-    def _open(self, kept: Sequence[Mapping[str, Any]]) -> SummaryWriter:
-        """Begin a file with the records of before, in place of all earlier files."""
+    def _open(self, earlier_records: Sequence[Mapping[str, Any]]) -> SummaryWriter:
+        """Start an event file with the earlier records, superseding all previous files."""
         from torch.utils.tensorboard import SummaryWriter
 
         writer = SummaryWriter(str(self._folder), purge_step=0)
-        for number in range(len(kept)):
-            self._write(writer, kept, number)
+        for index in range(len(earlier_records)):
+            self._write(writer, earlier_records, index)
         return writer
 
     @staticmethod
-    def _write(writer: SummaryWriter, records: Sequence[Mapping[str, Any]], number: int) -> None:
-        step = _step_of(records, number)
-        for name, value in records[number].items():
-            if name != STEP and isinstance(value, int | float):
+    def _write(writer: SummaryWriter, records: Sequence[Mapping[str, Any]], index: int) -> None:
+        step = _get_step(records, index)
+        for name, value in records[index].items():
+            if name != STEP_KEY and isinstance(value, int | float):
                 writer.add_scalar(name, float(value), step)
 
 
-def _step_of(records: Sequence[Mapping[str, Any]], number: int) -> int:
-    """Return where on the axis a record stands: its own step or, without one, its number."""
-    return int(records[number].get(STEP, number))
+def _get_step(records: Sequence[Mapping[str, Any]], index: int) -> int:
+    """Return a record's step, or its index if it has no step."""
+    return int(records[index].get(STEP_KEY, index))

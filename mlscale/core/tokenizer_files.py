@@ -26,7 +26,7 @@ TOKENIZER_CONFIG = "tokenizer_config.json"
 AS_WRITTEN_KEY = "mlscale_tokenizer_as_written"
 """Set in the `tokenizer_config.json` of a model that mlscale trained on `tokenizer.json`'s IDs."""
 LEGACY_NOTE = (
-    "an earlier version of mlscale began this training with AutoTokenizer's token IDs, which "
+    "an earlier version of mlscale started this training run with AutoTokenizer's token IDs, which "
     "differ from those of tokenizer.json; AutoTokenizer's IDs are kept"
 )
 NUM_VOCAB_PROBES = 200
@@ -102,7 +102,8 @@ def load_transformers_tokenizer(folder: Path, *, legacy: bool = False) -> Any:
     The special token roles, chat template and model input names still come from `AutoTokenizer`.
     So do the special tokens around a text if the file has no post-processor, because an encoder
     cannot work without its `[CLS]`. A directory without `tokenizer.json` is left to `AutoTokenizer`
-    entirely. Errors raised by Transformers propagate. See `get_tokenizer_notes` for what to tell
+    entirely. Errors raised by Transformers propagate. See `get_tokenizer_notes` for the notes to
+    show
     the user.
 
     Args:

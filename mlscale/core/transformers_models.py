@@ -1,4 +1,4 @@
-"""Models of transformers: loaded without its remarks, and how much text they read."""
+"""Helpers for Transformers models: silencing log output and finding the context length."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
 @contextmanager
 def quiet_transformers() -> Iterator[None]:
-    """Keep transformers silent, and leave its settings as they were."""
+    """Temporarily silence the logs, warnings and progress bars of Transformers."""
     from transformers.utils import logging as transformers_logging
 
-    settings: Any = transformers_logging  # half of it has no types
+    settings: Any = transformers_logging  # Partly untyped.
     verbosity, bars = settings.get_verbosity(), settings.is_progress_bar_enabled()
     settings.set_verbosity(logging.CRITICAL)
     settings.disable_progress_bar()
@@ -30,15 +30,19 @@ def quiet_transformers() -> Iterator[None]:
             settings.enable_progress_bar()
 
 
-NAMES = ("max_position_embeddings", "n_positions", "n_ctx")
+CONTEXT_LENGTH_CONFIG_KEYS = ("max_position_embeddings", "n_positions", "n_ctx")
 NO_LIMIT = 1 << 30
 
 
 def most_positions(model: Any, settings: Mapping[str, Any]) -> int:
-    """Return how many tokens a model reads at most, `NO_LIMIT` where nothing says so."""
-    known = [settings[name] for name in NAMES if isinstance(settings.get(name), int)]
+    """Return a model's maximum sequence length, or `UNLIMITED_CONTEXT_LENGTH` if it has none."""
+    limits = [
+        settings[name] for name in CONTEXT_LENGTH_CONFIG_KEYS if isinstance(settings.get(name), int)
+    ]
     for name, module in model.named_modules():
         padding = getattr(module, "padding_idx", None)
         if name.endswith("position_embeddings") and padding is not None:
-            known.append(module.num_embeddings - padding - 1)  # RoBERTa counts from there
-    return min(known, default=NO_LIMIT)
+            limits.append(
+                module.num_embeddings - padding - 1
+            )  # RoBERTa's positions start after the padding index.
+    return min(limits, default=NO_LIMIT)

@@ -1,7 +1,7 @@
-"""Who decides whether the code of others is run: the command line, each time, and no file.
+"""The `--trust` policy: only the command line can authorize running third-party code.
 
-Some agents and checkpoints are code, or run code when they are read. A run directory or a file
-of settings may come from anywhere, so what it says of trust counts for nothing.
+Some agents and checkpoints are code, or execute code when loaded. Run directories and config files
+can come from anywhere, so a `trust` setting stored in them is never honored.
 """
 
 from __future__ import annotations
@@ -17,89 +17,89 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
 TRUST = "trust"
-"""The setting by which a study may run code that comes with its files."""
-NAMES_CODE = ("agent", "env", "model_factory")
-"""Settings that import a module where they have the form `module:name`."""
+"""The config field that allows a study to run code that accompanies its input files."""
+CODE_REFERENCE_FIELDS = ("agent", "env", "model_factory")
+"""Config fields that import a module if their value has the form `module:name`."""
 
 
 def resume_command(run: Path, settings: Mapping[str, Any]) -> str:
-    """Return the command that goes on with a run, to copy into a shell."""
-    trust = ["--trust"] if _needs_trust(settings) else []
+    """Format the shell command that resumes a run, including `--trust` if it is required."""
+    trust = ["--trust"] if _get_trust_reason(settings) else []
     return command_line(["mlscale", "runs", "resume", run, *trust])
 
 
 def check_run(run: Path, settings: Mapping[str, Any]) -> None:
-    """Refuse to go on without --trust with a run that needs it.
+    """Reject resuming a run that requires `--trust`. Call this if the flag was not passed.
 
     Raises:
-        UserError: It was started with --trust, or imports a module that it names.
+        UserError: The run was started with --trust, or its config imports a module.
     """
-    why = _needs_trust(settings)
-    if why:
+    reason = _get_trust_reason(settings)
+    if reason:
         raise UserError(
-            f"{run} {why}", f"if you trust where it comes from: {resume_command(run, settings)}"
+            f"{run} {reason}", f"if you trust its source, run: {resume_command(run, settings)}"
         )
 
 
-def _needs_trust(settings: Mapping[str, Any]) -> str:
-    """Return why a run needs trust, to follow its name; nothing where it needs none."""
+def _get_trust_reason(settings: Mapping[str, Any]) -> str:
+    """Return why a run requires `--trust`, as a phrase to follow its path, or "" if it does not."""
     if settings.get(TRUST):
-        return "was started with --trust, which has to be given again"
-    for name, value in _modules(settings):
-        return f"imports code that it names, {flag_name(name)} {value}, which needs --trust"
+        return "was started with --trust, which must be passed again to resume it"
+    for name, value in _iter_code_references(settings):
+        return f"imports code ({flag_name(name)} {value}), so resuming it requires --trust"
     return ""
 
 
-def _modules(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    for name in NAMES_CODE:
+def _iter_code_references(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for name in CODE_REFERENCE_FIELDS:
         value = settings.get(name)
         if isinstance(value, str) and ":" in value:
             yield name, value
 
 
 def check_file(file: Path, settings: Mapping[str, Any], typed: Collection[str]) -> None:
-    """Refuse a file of settings that gives trust, or names code that came with a run or with it.
+    """Reject a config file that sets `trust` or references third-party code.
 
     Args:
-        file: The file.
-        settings: What it holds.
-        typed: Settings that the command line has too, which win over it.
+        file: Path to the config file.
+        settings: Content of the file.
+        typed: Settings that were also passed on the command line, which take precedence.
 
     Raises:
-        UserError: The command line has to say so.
+        UserError: A setting is allowed only on the command line.
     """
     if settings.get(TRUST) and TRUST not in typed:
         raise UserError(
-            f"{file} sets {TRUST}, which only the command line can",
-            "if you trust the files that it names, add --trust",
+            f"{file} sets {TRUST}, which is allowed only on the command line",
+            "if you trust the files that it references, pass --trust",
         )
-    for name, value in _modules(settings):
+    for name, value in _iter_code_references(settings):
         if name not in typed and is_of_others(value, file):
             flag = command_line([flag_name(name), value])
             raise UserError(
-                f"{file} names code from a folder that is not yours to import from: {value}",
-                f"if you trust it, name it on the command line: {flag}",
+                f"{file} references code in an untrusted directory: {value}",
+                f"if you trust this code, pass it on the command line: {flag}",
             )
 
 
 def is_of_others(reference: str, file: Path) -> bool:
-    """Tell modules that would come from a run directory, or from the folder of the file.
+    """Return whether a module would be imported from a run directory or next to a config file.
 
     Args:
-        reference: As in `module:name` or `FILE.py:name`.
-        file: The settings that name it.
+        reference: `module:name` or `FILE.py:name`.
+        file: The config file that contains the reference.
     """
-    here = Path.cwd()
+    cwd = Path.cwd()
     location = reference.rpartition(":")[0]
     if location.endswith(".py"):
-        module = (here / location).resolve().with_suffix("")
+        module = (cwd / location).resolve().with_suffix("")
     else:
-        module = here.joinpath(*reference.partition(":")[0].split("."))
-    # Python takes the file my.py before a folder my, such as a run's, that is no package
+        module = cwd.joinpath(*reference.partition(":")[0].split("."))
+    # Python prefers my.py to a directory `my` that is not a package, such as a run directory.
     is_file = module.with_suffix(".py").is_file() and not any(module.glob("__init__.*"))
     folders = tuple(module.parents) if is_file else (module, *module.parents)
-    beside = file.resolve().parent
-    return (beside in folders and beside not in (here, *here.parents)) or any(
+    config_dir = file.resolve().parent
+    return (config_dir in folders and config_dir not in (cwd, *cwd.parents)) or any(
         (folder / "result.json").is_file() and (folder / "config.json").is_file()
         for folder in folders
     )

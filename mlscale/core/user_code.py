@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from types import ModuleType
 
-LIBRARY_PATHS = (str(Path(__file__).parents[1]), sys.prefix, sys.base_prefix, "<")
+LIBRARY_PATH_PREFIXES = (str(Path(__file__).parents[1]), sys.prefix, sys.base_prefix, "<")
 """Prefixes of source files that are not the user's own, for locating an error."""
 
 
@@ -64,8 +64,14 @@ def user_errors(action: str) -> Iterator[None]:
         raise
     except (Exception, SystemExit) as error:  # a script may exit when it is imported
         frames = traceback.extract_tb(error.__traceback__)
-        own = [frame for frame in frames if not frame.filename.startswith(LIBRARY_PATHS)]
-        hint = f"raised at {own[-1].filename}:{own[-1].lineno}" if own else None
+        user_frames = [
+            frame for frame in frames if not frame.filename.startswith(LIBRARY_PATH_PREFIXES)
+        ]
+        hint = (
+            f"raised at {user_frames[-1].filename}:{user_frames[-1].lineno}"
+            if user_frames
+            else None
+        )
         raise UserError(f"{action} failed: {one_line(error)}", hint) from error
 
 

@@ -1,6 +1,6 @@
-"""Films: one picture after another into an mp4 (H.264, by the extra `video`) or a GIF.
+"""Video encoding as MP4 (H.264, with the `video` extra) or GIF, and frame captions.
 
-Letters: H height, W width, C colors (red, green, blue).
+Shape letters: H height; W width; C RGB channels.
 """
 
 from __future__ import annotations
@@ -26,130 +26,135 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 
-FilmFormat = Literal["mp4", "gif"]
+VideoFormat = Literal["mp4", "gif"]
 
-MAX_GIF_PICTURES = 900  # Pillow holds all of them in memory, about 0.3 MB each
-MP4_QUALITY = 7  # of 10: sharp pixels, and a tenth of a megabyte a second at most
+MAX_GIF_FRAMES = 900  # Pillow holds all frames in memory, about 0.3 MB each.
+MP4_QUALITY = 7  # Out of 10. Keeps pixels sharp at no more than 0.1 MB per second.
 
 
 class Film(NamedTuple):
-    """What was written.
+    """Frame counts of a written video.
 
     Attributes:
-        num_pictures: Pictures in the film.
-        num_left_out: Pictures that it had no room for, at its end.
+        num_frames: Number of frames in the video.
+        num_dropped_frames: Number of trailing frames omitted because of the GIF length limit.
     """
 
-    num_pictures: int
-    num_left_out: int
+    num_frames: int
+    num_dropped_frames: int
 
-    def described(self, pictures_per_s: float) -> dict[str, float]:
-        """Return its length and speed, for a result."""
+    def described(self, fps: float) -> dict[str, float]:
+        """Return the video's frame count, frame rate and duration for a result."""
         return {
-            "pictures": self.num_pictures,
-            "pictures_per_s": pictures_per_s,
-            "length_s": self.num_pictures / pictures_per_s,
+            "pictures": self.num_frames,
+            "pictures_per_s": fps,
+            "length_s": self.num_frames / fps,
         }
 
 
 def add_film(
-    run: Run, pictures: Iterator[NDArray[np.uint8]], kind: FilmFormat, pictures_per_s: float
+    run: Run, frames: Iterator[NDArray[np.uint8]], video_format: VideoFormat, fps: float
 ) -> Film:
-    """Write a film as the run's `episode.mp4` or `episode.gif`; see `write_film`."""
+    """Save frames as the run's `episode.mp4` or `episode.gif`. See `write_video`."""
     with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / f"episode.{kind}"
-        film = write_film(path, pictures, kind, pictures_per_s)
+        path = Path(folder) / f"episode.{video_format}"
+        video = write_film(path, frames, video_format, fps)
         run.write(path.name, path.read_bytes())
-    if film.num_left_out:
+    if video.num_dropped_frames:
         run.note(
-            f"the GIF ends after {film.num_pictures:,} pictures, "
-            f"{film.num_left_out:,} before the end; --format mp4 takes all"
+            f"the GIF is limited to {video.num_frames:,} frames, so the last "
+            f"{video.num_dropped_frames:,} were dropped; use --format mp4 to keep all frames"
         )
-    return film
+    return video
 
 
-def check_format(kind: FilmFormat) -> None:
-    """Make sure that films of this kind can be written here, before anything is played.
+def check_format(video_format: VideoFormat) -> None:
+    """Check that the encoder for a video format is installed, before any episode is played.
 
     Raises:
-        UserError: The extra is missing.
+        UserError: The `video` extra is not installed.
     """
-    if kind == "mp4" and importlib.util.find_spec("imageio_ffmpeg") is None:
+    if video_format == "mp4" and importlib.util.find_spec("imageio_ffmpeg") is None:
         raise UserError(
-            "an mp4 needs the extra 'video'",
-            "pip install 'mlscale[video]', or --format gif, which needs nothing more",
+            "writing MP4 video requires the 'video' extra",
+            "pip install 'mlscale[video]', or use --format gif, which needs no extra",
         )
 
 
 def write_film(
-    path: Path, pictures: Iterator[NDArray[np.uint8]], kind: FilmFormat, pictures_per_s: float
+    path: Path, frames: Iterator[NDArray[np.uint8]], video_format: VideoFormat, fps: float
 ) -> Film:
-    """Write a film; what it has no room for is still drawn from `pictures`.
+    """Encode frames as a video file. `frames` is exhausted even if some frames are dropped.
 
     Args:
-        path: The file, its name ending as its kind does.
-        pictures: (H, W, 3) each, red, green and blue, 0..255; one or more, all of one size.
-        kind: mp4 or gif.
-        pictures_per_s: Speed.
+        path: Output file, with an extension that matches the format.
+        frames: One or more uint8 RGB frames with the same shape (H, W, 3).
+        video_format: "mp4" or "gif".
+        fps: Frames per second.
 
     Raises:
-        WorkFailed: ffmpeg stopped, or did not take in every picture.
+        WorkFailed: ffmpeg exited early or did not encode every frame.
     """
-    if kind == "mp4":
-        return Film(_write_mp4(path, pictures, pictures_per_s), 0)
-    num_written = _write_gif(path, pictures, pictures_per_s)
-    return Film(num_written, sum(1 for _ in pictures))
+    if video_format == "mp4":
+        return Film(_write_mp4(path, frames, fps), 0)
+    num_written = _write_gif(path, frames, fps)
+    return Film(num_written, sum(1 for _ in frames))
 
 
-def _write_mp4(path: Path, pictures: Iterator[NDArray[np.uint8]], pictures_per_s: float) -> int:
+def _write_mp4(path: Path, frames: Iterator[NDArray[np.uint8]], fps: float) -> int:
     import imageio_ffmpeg
 
-    first_HWC = to_even(next(pictures))
+    first_HWC = pad_to_even_size(next(frames))
     height, width, _ = first_HWC.shape
     num_written = 0
     writer = imageio_ffmpeg.write_frames(
         str(path),
         (width, height),
-        fps=pictures_per_s,
+        fps=fps,
         quality=MP4_QUALITY,
         macro_block_size=2,
         ffmpeg_log_level="error",
-        output_params=["-movflags", "+faststart"],  # a browser plays it while it loads
+        output_params=["-movflags", "+faststart"],  # Allows playback while downloading.
     )
     with closing(writer):
         writer.send(None)
-        for picture_HWC in itertools.chain([first_HWC], pictures):
+        for frame_HWC in itertools.chain([first_HWC], frames):
             try:
-                writer.send(np.ascontiguousarray(to_even(picture_HWC)))
+                writer.send(np.ascontiguousarray(pad_to_even_size(frame_HWC)))
             except OSError as error:
-                raise WorkFailed("ffmpeg stopped early", "is the disk full?") from error
+                raise WorkFailed(
+                    "ffmpeg exited before the video was complete", "check that the disk is not full"
+                ) from error
             num_written += 1
-    # ffmpeg's exit code is not told: what it wrote is counted instead.
-    num_there, _ = imageio_ffmpeg.count_frames_and_secs(str(path))
-    if num_there != num_written:
-        raise WorkFailed(f"ffmpeg wrote {num_there} of {num_written} pictures", "is the disk full?")
+    # imageio-ffmpeg does not expose ffmpeg's exit code, so count the encoded frames instead.
+    num_encoded, _ = imageio_ffmpeg.count_frames_and_secs(str(path))
+    if num_encoded != num_written:
+        raise WorkFailed(
+            f"ffmpeg wrote only {num_encoded} of {num_written} frames",
+            "check that the disk is not full",
+        )
     return num_written
 
 
-def to_even(picture_HWC: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    """Return the picture with a black row or column more where H or W is odd.
+def pad_to_even_size(frame_HWC: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Pad a frame with a black row or column so that its height and width are even.
 
-    H.264 with the colors that every player shows stores one color for 2x2 pixels.
+    The widely supported 4:2:0 chroma subsampling of H.264 requires even dimensions.
     """
-    height, width, _ = picture_HWC.shape
+    height, width, _ = frame_HWC.shape
     if height % 2 == width % 2 == 0:
-        return picture_HWC
-    return np.pad(picture_HWC, ((0, height % 2), (0, width % 2), (0, 0)))
+        return frame_HWC
+    return np.pad(frame_HWC, ((0, height % 2), (0, width % 2), (0, 0)))
 
 
-def _write_gif(path: Path, pictures: Iterator[NDArray[np.uint8]], pictures_per_s: float) -> int:
+def _write_gif(path: Path, frames: Iterator[NDArray[np.uint8]], fps: float) -> int:
     num_written = 0
 
     def images() -> Iterator[Image.Image]:
         nonlocal num_written
-        for picture_HWC in itertools.islice(pictures, MAX_GIF_PICTURES):
+        for frame_HWC in itertools.islice(frames, MAX_GIF_FRAMES):
             num_written += 1
-            yield Image.fromarray(picture_HWC)
+            yield Image.fromarray(frame_HWC)
 
     to_write = images()
     next(to_write).save(
@@ -157,63 +162,68 @@ def _write_gif(path: Path, pictures: Iterator[NDArray[np.uint8]], pictures_per_s
         "GIF",
         save_all=True,
         append_images=to_write,
-        duration=gif_durations(MAX_GIF_PICTURES, pictures_per_s),
+        duration=compute_gif_durations(MAX_GIF_FRAMES, fps),
         loop=0,
     )
     return num_written
 
 
-def gif_durations(num_pictures: int, pictures_per_s: float) -> list[int]:
-    """Return for how long each picture is shown, in ms.
+def compute_gif_durations(num_frames: int, fps: float) -> list[int]:
+    """Compute the display duration of each GIF frame in milliseconds.
 
-    A GIF counts in hundredths of a second: the picture's are rounded so that together they keep
-    the time, as 70, 60, 70 ms for 15 pictures a second.
+    GIF durations are multiples of 10 ms. They are rounded so that the error does not accumulate,
+    e.g. 70, 60, 70 ms at 15 frames per second.
     """
-    ends = [round(100 * (number + 1) / pictures_per_s) for number in range(num_pictures)]
+    ends = [round(100 * (index + 1) / fps) for index in range(num_frames)]
     return [10 * (end - start) for start, end in itertools.pairwise([0, *ends])]
 
 
-MIN_WIDTH = 480  # px; smaller pictures are enlarged, each pixel to a square
-FONT_FRAC = 0.038  # height of the letters as a share of the width
-BACKGROUND, LEFT_COLOUR, RIGHT_COLOUR = (24, 24, 28), (170, 170, 178), (255, 255, 255)
+MIN_CAPTIONED_WIDTH_PX = 480  # Narrower frames are upscaled by an integer factor.
+CAPTION_FONT_FRACTION = 0.038  # Font size as a fraction of the frame width.
+CAPTION_BACKGROUND, CAPTION_LEFT_COLOR, CAPTION_RIGHT_COLOR = (
+    (24, 24, 28),
+    (170, 170, 178),
+    (255, 255, 255),
+)
 
 
 def with_caption(
-    picture_HWC: NDArray[np.uint8], rows: Sequence[tuple[str, str]]
+    frame_HWC: NDArray[np.uint8], rows: Sequence[tuple[str, str]]
 ) -> NDArray[np.uint8]:
-    """Return the picture below a strip of text, enlarged where it is small.
+    """Add a text caption above a video frame, upscaling the frame if it is small.
 
     Args:
-        picture_HWC: (H, W, 3) red, green and blue, 0..255.
-        rows: Of each row of text its left and its right half. The left one is cut short where
-            the two have no room side by side.
+        frame_HWC: (H, W, 3) uint8 RGB frame.
+        rows: Left-aligned and right-aligned text of each caption line. The left text is truncated
+            if the two would overlap.
 
     Returns:
-        (strip + scale H, scale W, 3), where scale is the least that makes it `MIN_WIDTH` wide.
+        An array of shape (caption height + scale * H, scale * W, 3), where scale is the smallest
+        integer that gives a width of at least `MIN_CAPTIONED_WIDTH_PX`.
     """
-    scale = -(-MIN_WIDTH // picture_HWC.shape[1])
-    large_HWC = picture_HWC.repeat(scale, axis=0).repeat(scale, axis=1)
-    return np.concatenate([_strip(large_HWC.shape[1], rows), large_HWC])
+    scale = -(-MIN_CAPTIONED_WIDTH_PX // frame_HWC.shape[1])
+    large_HWC = frame_HWC.repeat(scale, axis=0).repeat(scale, axis=1)
+    return np.concatenate([_render_caption(large_HWC.shape[1], rows), large_HWC])
 
 
-def _strip(width: int, rows: Sequence[tuple[str, str]]) -> NDArray[np.uint8]:
-    """Return the rows of text as a picture of that width."""
-    size = round(width * FONT_FRAC)
+def _render_caption(width: int, rows: Sequence[tuple[str, str]]) -> NDArray[np.uint8]:
+    """Render the caption lines as an image that is `width` pixels wide."""
+    size = round(width * CAPTION_FONT_FRACTION)
     font: Any = ImageFont.load_default(size)
     margin, line_height = size // 2, round(1.4 * size)
-    strip = Image.new("RGB", (width, line_height * len(rows) + margin), BACKGROUND)
+    strip = Image.new("RGB", (width, line_height * len(rows) + margin), CAPTION_BACKGROUND)
     draw = ImageDraw.Draw(strip)
-    for number, (left, right) in enumerate((visible(a), visible(b)) for a, b in rows):
-        y = margin // 2 + number * line_height
+    for index, (left, right) in enumerate((visible(a), visible(b)) for a, b in rows):
+        y = margin // 2 + index * line_height
         x = width - margin - font.getlength(right)
-        shown = fit(left, x - 2 * margin, font)
-        draw.text((margin, y), shown, font=font, fill=LEFT_COLOUR)
-        draw.text((x, y), right, font=font, fill=RIGHT_COLOUR)
+        shown = truncate_to_width(left, x - 2 * margin, font)
+        draw.text((margin, y), shown, font=font, fill=CAPTION_LEFT_COLOR)
+        draw.text((x, y), right, font=font, fill=CAPTION_RIGHT_COLOR)
     return np.asarray(strip)
 
 
-def fit(text: str, width: float, font: Any) -> str:
-    """Return the text, with its end cut off for three dots where it is wider than `width` px."""
+def truncate_to_width(text: str, width: float, font: Any) -> str:
+    """Truncate text with an ellipsis so that it is at most `width` pixels wide."""
     if font.getlength(text) <= width:
         return text
     while text and font.getlength(f"{text}...") > width:

@@ -24,7 +24,7 @@ import mlscale
 from mlscale.core.engine.jobs import Failed, Finished, Job, Lost, Progressed, Recorded
 from mlscale.core.engine.make import make_engine
 from mlscale.core.engine.ray_isolation import isolate_ray
-from mlscale.core.engine.ray_worker import driver_context
+from mlscale.core.engine.ray_worker import create_driver_context
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.inputs import recording, track_input
 
@@ -298,10 +298,10 @@ class TestOneCluster:
     def test_worker_that_differs_from_driver_fails(self, changes, message, monkeypatch):
         @contextlib.contextmanager
         def other_context(jobs):
-            with driver_context(jobs) as context:
+            with create_driver_context(jobs) as context:
                 yield dataclasses.replace(context, **changes)
 
-        monkeypatch.setattr("mlscale.core.engine.ray.driver_context", other_context)
+        monkeypatch.setattr("mlscale.core.engine.ray.create_driver_context", other_context)
         (failed,) = run("read_file", {"file": "pyproject.toml"})  # in the cluster's directory
         assert message in failed.error.message
 

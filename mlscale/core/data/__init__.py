@@ -1,5 +1,5 @@
-"""Data that more than one study reads: image sets and texts, and where they came from.
+"""Loaders for the image and text datasets that several studies use, with their provenance.
 
-Loaders take a folder of the user's first, then an installed package, then the hub, and their
-`Source` says which it was.
+Loaders try a user-supplied directory first, then an installed package, then the Hugging Face Hub.
+The returned `Source` records which one was used.
 """

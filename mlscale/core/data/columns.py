@@ -1,7 +1,7 @@
-"""Large tables of plain text by columns, some twenty times as fast as row by row.
+"""Fast columnar reading of large delimited files, about 20 times faster than row by row.
 
-Arrow's parser knows no line numbers and explains nothing. So it takes files that are as they
-should be, and raises `NotPlain` at anything else, which then is read by `Table.rows`.
+Arrow's parser reports neither line numbers nor useful errors, so it is used only for well-formed
+files. Anything else raises `IrregularTableError`, and the caller falls back to `Table.rows`.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.tables import Table
 
-BLOCK_BYTES = 1_000_000
-"""No slower than larger blocks, which cost Arrow a hundred megabytes."""
+ARROW_BLOCK_BYTES = 1_000_000
+"""Larger blocks are no faster and make Arrow use about 100 MB more memory."""
 
 
 class NotPlain(Exception):
-    """Something that has to be read row by row."""
+    """The table cannot be parsed by Arrow and must be read row by row."""
 
 
 def column_blocks(
     table: Table, *, texts: Collection[int], numbers: Collection[int]
 ) -> Iterator[dict[int, Any]]:
-    """Yield blocks of rows, each as Arrow arrays by the place of their column.
+    """Yield blocks of rows as Arrow arrays, keyed by column index.
 
     Args:
-        table: As `open_table` gives it.
-        texts: Places of columns to have as dictionaries of text.
-        numbers: Places of columns to have as float64, all of them numbers with a decimal point.
+        table: A table returned by `open_table`.
+        texts: Indices of the columns to read as dictionary-encoded strings.
+        numbers: Indices of the columns to read as float64. They must use a decimal point.
 
     Raises:
-        NotPlain: The table, or a row of it, is anything out of the ordinary.
+        IrregularTableError: The table or one of its rows needs the row-by-row parser.
     """
     import pyarrow as pa  # type: ignore[import-untyped]
     import pyarrow.csv as pa_csv  # type: ignore[import-untyped]
@@ -52,16 +52,16 @@ def column_blocks(
         or "\n" in "".join(table.names)
     ):
         raise NotPlain
-    names = [str(place) for place in range(len(table.names))]
-    types = {str(place): pa.dictionary(pa.int32(), pa.string()) for place in texts}
-    types |= {str(place): pa.float64() for place in numbers}
+    names = [str(index) for index in range(len(table.names))]
+    types = {str(index): pa.dictionary(pa.int32(), pa.string()) for index in texts}
+    types |= {str(index): pa.float64() for index in numbers}
     try:
         with (
             open_bytes(text.path, text.name) as stream,
             pa_csv.open_csv(
                 stream,
                 read_options=pa_csv.ReadOptions(
-                    column_names=names, skip_rows=table.first_line - 1, block_size=BLOCK_BYTES
+                    column_names=names, skip_rows=table.first_line - 1, block_size=ARROW_BLOCK_BYTES
                 ),
                 parse_options=pa_csv.ParseOptions(
                     delimiter=dialect.delimiter,
@@ -76,5 +76,5 @@ def column_blocks(
             for block in reader:
                 if block.num_rows:
                     yield {int(name): block.column(name) for name in types}
-    except (pa.ArrowException, UserError, OSError, EOFError, zlib.error) as problem:
-        raise NotPlain from problem
+    except (pa.ArrowException, UserError, OSError, EOFError, zlib.error) as error:
+        raise NotPlain from error

@@ -1,7 +1,7 @@
-"""Tables as text: which sign parts the cells, what quotes mean, and the rows, read as a stream.
+"""Dialect detection and streaming row parsing for delimited text files.
 
-CSV with commas or semicolons, tab-separated, or with bars. The standard library's parser gives
-every row with its line; Arrow's, some twenty times as fast, takes large files (`columns`).
+Supports comma, semicolon, tab and pipe delimiters. The `csv` module provides a line number for
+every row. For large files, `columns` uses Arrow's parser, which is about 20 times faster.
 """
 
 from __future__ import annotations
@@ -20,31 +20,33 @@ if TYPE_CHECKING:
     from mlscale.core.data.text_files import TextFile
 
 DELIMITERS = "\t;,|"
-"""In the order in which they are preferred where several would do."""
-SAMPLE_CHARS = 1 << 16
-ROWS_AT_ONCE = 1_024
+"""Candidate delimiters, in order of preference for breaking ties."""
+DIALECT_SAMPLE_CHARS = 1 << 16
+CSV_BATCH_ROWS = 1_024
 MAX_CELL_CHARS = 1 << 24
-"""A quote that is never closed would otherwise take the whole file into memory."""
-_HINT = 'put quotes around a text that contains quotes, and double those inside: "so ""it"" is"'
-_RULE = re.compile(r"[\s:|-]*-[\s:|-]*")
-"""Under the header of a table in Markdown."""
+"""Cell size limit. Without it, an unclosed quote would read the whole file into memory."""
+_QUOTING_HINT = (
+    'enclose a cell that contains quotes in double quotes, and double the inner quotes: "a ""b"" c"'
+)
+_MARKDOWN_RULE = re.compile(r"[\s:|-]*-[\s:|-]*")
+"""The separator line below the header of a Markdown table."""
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*')
-"""Excel's first line, which names the delimiter."""
+"""The optional first line with which Excel declares the delimiter."""
 
 Row = tuple[int, list[str]]
-"""The line that it starts at, and its cells."""
+"""The line number on which a row starts, and its cells."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dialect:
-    """How cells are parted.
+    """The delimiter and quoting rules of a delimited text file.
 
     Args:
-        delimiter: Between them.
-        quotes: Whether cells may stand in double quotes; where not, quotes are text.
-        spaces: Whether a space after the delimiter belongs to neither cell, as in `"a", "b"`.
-        skipped_lines: Lines at the start that are no part of the table.
-        leading_bar: Whether rows start with a bar that delimits no cell, as in Markdown.
+        delimiter: Character that separates cells.
+        quotes: Whether double quotes enclose cells. If False, quotes are literal text.
+        spaces: Whether to skip spaces after a delimiter, e.g. in `"a", "b"`.
+        skipped_lines: Number of leading lines that are not part of the table.
+        leading_bar: Whether rows start with a decorative pipe, as Markdown rows do.
     """
 
     delimiter: str
@@ -54,48 +56,54 @@ class Dialect:
     leading_bar: bool = False
 
 
-def find_dialect(file: TextFile, known: Callable[[str], bool], *, quotes: bool = True) -> Dialect:
-    """Return how the cells of a table are parted.
+def detect_dialect(file: TextFile, known: Callable[[str], bool], *, quotes: bool = True) -> Dialect:
+    """Detect the delimiter and quoting rules of a delimited text file.
 
     Args:
-        file: The table.
-        known: Says whether a cell is a name that its header may have.
-        quotes: False where they are known to be text.
+        file: The file to inspect.
+        known: Predicate that recognizes expected column names.
+        quotes: Pass False if quotes are known to be literal text.
     """
     with file.open() as stream:
-        sample = stream.read(SAMPLE_CHARS)
-        is_whole = not stream.read(1)
+        sample = stream.read(DIALECT_SAMPLE_CHARS)
+        is_complete = not stream.read(1)
     first, _, rest = sample.partition("\n")
-    named = _SEPARATOR_LINE.fullmatch(first.strip("\r"))
-    if named:
+    declared = _SEPARATOR_LINE.fullmatch(first.strip("\r"))
+    if declared:
         sample = rest
     lines = sample.splitlines(keepends=True)
-    lines = lines if is_whole or len(lines) == 1 else lines[:-1]
-    delimiter = named[1] if named else _best_delimiter(lines, known, quotes=quotes)
-    rules = [line for line in lines if delimiter == "|" and "|" in line and _RULE.fullmatch(line)]
+    lines = lines if is_complete or len(lines) == 1 else lines[:-1]
+    delimiter = declared[1] if declared else _choose_delimiter(lines, known, quotes=quotes)
+    rules = [
+        line
+        for line in lines
+        if delimiter == "|" and "|" in line and _MARKDOWN_RULE.fullmatch(line)
+    ]
     if rules:
-        quotes = False  # Markdown has none, and the text above its tables may begin with one
+        quotes = False  # Markdown has no quoting, and prose above a table may start with a quote.
     spaces = quotes and re.search(rf'^[^#\n].*{re.escape(delimiter)} +"', sample, re.MULTILINE)
     dialect = Dialect(
         delimiter=delimiter,
         quotes=quotes,
         spaces=bool(spaces) and delimiter != "\t",
-        skipped_lines=1 if named else 0,
+        skipped_lines=1 if declared else 0,
         leading_bar=bool(rules) and rules[0].lstrip().startswith("|"),
     )
-    if quotes and delimiter == "\t" and not _are_quotes_markup(file, dialect):
+    if quotes and delimiter == "\t" and not _uses_quoting(file, dialect):
         return Dialect(delimiter="\t", quotes=False, skipped_lines=dialect.skipped_lines)
     return dialect
 
 
-def _best_delimiter(lines: list[str], known: Callable[[str], bool], *, quotes: bool) -> str:
-    """Return the sign that parts the most lines alike, one that gives a known header first."""
+def _choose_delimiter(lines: list[str], known: Callable[[str], bool], *, quotes: bool) -> str:
+    """Choose the delimiter that yields the most known column names, then the most uniform rows."""
 
-    def merit(delimiter: str) -> tuple[int, float]:
+    def score(delimiter: str) -> tuple[int, float]:
         if not any(delimiter in line for line in lines):
             return 0, 0.0
         try:
-            rows = [row for row in csv.reader(lines, **_settings(delimiter, quotes)) if row]
+            rows = [
+                row for row in csv.reader(lines, **_get_reader_options(delimiter, quotes)) if row
+            ]
         except csv.Error:
             return 0, 0.0
         num_known = max((sum(map(known, row)) for row in rows[:30]), default=0)
@@ -103,50 +111,49 @@ def _best_delimiter(lines: list[str], known: Callable[[str], bool], *, quotes: b
         widths.pop(1, None)
         return num_known, max(widths.values(), default=0) / max(1, len(rows))
 
-    # A name alone, as in `text`, is known under every delimiter: the even rows decide then.
-    merits = {one: merit(one) for one in DELIMITERS}
-    best = max(merits.values())
+    # A single-column header such as `text` matches every delimiter, so uniformity decides.
+    scores = {candidate: score(candidate) for candidate in DELIMITERS}
+    best = max(scores.values())
     if not best[1] and not best[0]:
         return ","
-    return next(one for one in DELIMITERS if merits[one] == best)
+    return next(candidate for candidate in DELIMITERS if scores[candidate] == best)
 
 
-def _settings(delimiter: str, quotes: bool) -> dict[str, Any]:
+def _get_reader_options(delimiter: str, quotes: bool) -> dict[str, Any]:
     quoting = csv.QUOTE_MINIMAL if quotes else csv.QUOTE_NONE
     return {"delimiter": delimiter, "quoting": quoting}
 
 
-def _are_quotes_markup(file: TextFile, dialect: Dialect) -> bool:
-    """Say whether quotes around the cells of a tab-separated table are no text.
+def _uses_quoting(file: TextFile, dialect: Dialect) -> bool:
+    """Return whether the quotes in a tab-separated file enclose cells or are literal text.
 
-    Spreadsheets quote cells; many data sets do not, and have texts that begin with a quote. Then
-    some quote is never closed, or what it closes has tabs in it.
+    Spreadsheets quote cells, but many datasets do not and contain texts that start with a quote. In
+    those files, some quote is never closed or a quoted span contains tabs.
     """
     try:
-        return not any("\t" in cell for _, cells in rows_of(file, dialect) for cell in cells)
+        return not any(
+            "\t" in cell for _, cells in iter_delimited_rows(file, dialect) for cell in cells
+        )
     except UserError:
         return False
 
 
-def rows_of(
-    file: TextFile, dialect: Dialect, tell: Callable[[int], None] | None = None
+def iter_delimited_rows(
+    file: TextFile, dialect: Dialect, on_progress: Callable[[int], None] | None = None
 ) -> Iterator[Row]:
-    """Yield the rows of a table, its header and what is above it among them.
+    """Yield all rows of a delimited file, including the header and any lines above it.
 
-    Args:
-        file: The table.
-        dialect: How its cells are parted.
-        tell: Called with how many bytes of the file were read.
+    `on_progress` is called with the number of bytes read so far.
 
     Raises:
         UserError: A quote is not closed, or the file cannot be read.
     """
-    with file.open(tell) as stream:
+    with file.open(on_progress) as stream:
         for _ in range(dialect.skipped_lines):
             stream.readline()
         reader = csv.reader(
             stream,
-            **_settings(dialect.delimiter, dialect.quotes),
+            **_get_reader_options(dialect.delimiter, dialect.quotes),
             skipinitialspace=dialect.spaces,
             strict=True,
         )
@@ -154,23 +161,23 @@ def rows_of(
         while error is None:
             rows, line, error = _next_rows(reader)
             for start, cells in rows:
-                if dialect.delimiter != "|" or not _RULE.fullmatch("".join(cells)):
+                if dialect.delimiter != "|" or not _MARKDOWN_RULE.fullmatch("".join(cells)):
                     has_bar = dialect.leading_bar and len(cells) > 1 and not cells[0].strip()
                     yield start + dialect.skipped_lines, cells[1:] if has_bar else cells
             if error is not None:
-                where = f"{file.name}, line {line + dialect.skipped_lines:,}"
-                raise UserError(f"{where}: {_cause(error)}", _HINT)
+                location = f"{file.name}, line {line + dialect.skipped_lines:,}"
+                raise UserError(f"{location}: {_describe_csv_error(error)}", _QUOTING_HINT)
             if not rows:
                 return
 
 
 def _next_rows(reader: Any) -> tuple[list[Row], int, csv.Error | None]:
-    """Return some rows, and where and why there are no more of them if that is an error."""
+    """Read the next batch of rows, and return it with the last line number and any parse error."""
     rows: list[Row] = []
     line = 0
-    usual = csv.field_size_limit(MAX_CELL_CHARS)
+    previous_limit = csv.field_size_limit(MAX_CELL_CHARS)
     try:
-        while len(rows) < ROWS_AT_ONCE:
+        while len(rows) < CSV_BATCH_ROWS:
             line = reader.line_num + 1
             cells = next(reader, None)
             if cells is None:
@@ -180,13 +187,13 @@ def _next_rows(reader: Any) -> tuple[list[Row], int, csv.Error | None]:
     except csv.Error as error:
         return rows, line, error
     finally:
-        csv.field_size_limit(usual)  # it is that of the whole process
+        csv.field_size_limit(previous_limit)  # The limit is global to the process.
     return rows, line, None
 
 
-def _cause(error: csv.Error) -> str:
+def _describe_csv_error(error: csv.Error) -> str:
     if "expected after" in str(error):
-        return "there is text after a closing quote"
+        return "unexpected text after a closing quote"
     if "limit" in str(error) or "end of data" in str(error):
-        return "a quote opens here and is never closed"
-    return f"cannot be read as cells ({error})"
+        return "an opening quote is never closed"
+    return f"cannot parse the row ({error})"

@@ -1,7 +1,7 @@
-"""Where the header of a table is, and its rows made as long as that.
+"""Header detection for tables, and padding of rows to the header's width.
 
-People put titles and comments above headers; spreadsheets leave empty rows, and commas after the
-last column; R leaves out the name of its row names.
+Real files have titles and comments above the header. Spreadsheets add empty rows and trailing
+delimiters, and R omits the header of its row-name column.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
 Row = tuple[int, "Sequence[Any]"]
-"""Its line, and its cells."""
+"""The line number of a row, and its cells."""
 
 
 class Header(NamedTuple):
-    """Names of columns, how many rows it takes with all above it, and the text of these."""
+    """A table's column names, the number of rows through the header, and the text above it."""
 
     names: tuple[str, ...]
     num_rows: int
@@ -27,57 +27,64 @@ class Header(NamedTuple):
 
 
 def fold(name: str) -> str:
-    """Return what spellings of a column's name share: its letters and digits, small."""
+    """Normalize a column name for matching by keeping only its letters and digits, in lowercase."""
     return re.sub(r"[\W_]+", "", name).lower() or name.strip()
 
 
 def find_header(rows: Sequence[Row], known: Callable[[str], bool]) -> Header | None:
-    """Return the header of a table, None where it has no rows.
+    """Find the header row of a table, or return None if the table is empty.
 
-    It is the row with the most names that are known, of those that stand under titles and comments
-    alone; without any, the first row that is neither. A text may be a known name by chance: rows
-    above it that are as wide are rows of the table, unless all its cells are known names.
+    The header is the row with the most known column names among the rows preceded only by titles
+    and comments. If no name is known, it is the first row that is neither a title nor a comment.
+    Because a data cell can match a known name by chance, a row below an equally wide row is chosen
+    only if all its cells are known names.
 
     Args:
-        rows: The first ones of the file, empty ones too.
-        known: Says whether a cell is a name that its header may have.
+        rows: The first rows of the file, including empty rows.
+        known: Predicate that recognizes expected column names.
     """
-    filled = [(place, _trimmed(cells)) for place, (_, cells) in enumerate(rows)]
-    filled = [(place, cells) for place, cells in filled if cells]
-    if not filled:
+    non_empty = [
+        (row_index, _strip_trailing_blanks(cells)) for row_index, (_, cells) in enumerate(rows)
+    ]
+    non_empty = [(row_index, cells) for row_index, cells in non_empty if cells]
+    if not non_empty:
         return None
-    at, most_known, widest = _after_titles([cells for _, cells in filled]), 0, 0
-    for number, (_, cells) in enumerate(filled):
+    header_index, max_known, max_width = _skip_titles([cells for _, cells in non_empty]), 0, 0
+    for number, (_, cells) in enumerate(non_empty):
         num_filled = sum(not blank(cell) for cell in cells)
         num_known = sum(known(str(cell)) for cell in cells)
-        if num_known > most_known and (num_filled > widest or num_known == num_filled > 1):
-            at, most_known = number, num_known
+        if num_known > max_known and (num_filled > max_width or num_known == num_filled > 1):
+            header_index, max_known = number, num_known
         if not str(cells[0]).startswith("#"):
-            widest = max(widest, num_filled)
-    place, cells = filled[at]
+            max_width = max(max_width, num_filled)
+    row_index, cells = non_empty[header_index]
     names = tuple("" if blank(cell) else str(cell).strip() for cell in cells)
-    if _has_row_names(names, [cells for _, cells in filled[at + 1 :]]):
+    if _has_row_names(names, [cells for _, cells in non_empty[header_index + 1 :]]):
         names = ("", *names)
-    above = (",".join(str(cell) for cell in cells if not blank(cell)) for _, cells in filled[:at])
-    return Header(names, place + 1, tuple(above))
+    above = (
+        ",".join(str(cell) for cell in cells if not blank(cell))
+        for _, cells in non_empty[:header_index]
+    )
+    return Header(names, row_index + 1, tuple(above))
 
 
-def _after_titles(rows: list[Sequence[Any]]) -> int:
-    """Return the place of the first row that is no title and no comment.
+def _skip_titles(rows: list[Sequence[Any]]) -> int:
+    """Return the index of the first row that is neither a title nor a comment.
 
-    A title is one cell above wider rows. A comment begins with # and is of another width.
+    A title is a single cell above wider rows. A comment starts with # and differs in width from the
+    next row.
     """
-    for place, cells in enumerate(rows[:-1]):
+    for index, cells in enumerate(rows[:-1]):
         num_filled = sum(not blank(cell) for cell in cells)
-        is_comment = re.match(r"#\s*\S", str(cells[0])) and len(cells) != len(rows[place + 1])
-        has_blank_corner = blank(cells[0]) and len(cells) == len(rows[place + 1])
-        if not is_comment and (num_filled > 1 or len(rows[place + 1]) == 1 or has_blank_corner):
-            return place
+        is_comment = re.match(r"#\s*\S", str(cells[0])) and len(cells) != len(rows[index + 1])
+        has_blank_corner = blank(cells[0]) and len(cells) == len(rows[index + 1])
+        if not is_comment and (num_filled > 1 or len(rows[index + 1]) == 1 or has_blank_corner):
+            return index
     return len(rows) - 1
 
 
 def _has_row_names(names: Sequence[str], rows: list[Sequence[Any]]) -> bool:
-    """Say whether rows begin with their number, for which the header has no name."""
+    """Return whether each row starts with its row number in a column that the header omits."""
     return bool(rows) and all(
         len(cells) == len(names) + 1 and str(cells[0]) == str(number)
         for number, cells in enumerate(rows, 1)
@@ -85,28 +92,27 @@ def _has_row_names(names: Sequence[str], rows: list[Sequence[Any]]) -> bool:
 
 
 def blank(cell: Any) -> bool:
-    """Say whether nothing stands in a cell."""
+    """Return whether a cell is None or contains only whitespace."""
     return cell is None or (isinstance(cell, str) and not cell.strip())
 
 
-def _trimmed(cells: Sequence[Any]) -> Sequence[Any]:
-    """Return cells without blank ones at the end."""
+def _strip_trailing_blanks(cells: Sequence[Any]) -> Sequence[Any]:
+    """Return the cells without trailing blank cells."""
     end = len(cells)
     while end and blank(cells[end - 1]):
         end -= 1
     return cells[:end]
 
 
-def fitted(rows: Iterable[Row], num_columns: int, where: Callable[[int], str]) -> Iterator[Row]:
-    """Yield the rows that are not empty, each with a cell for every column.
+def fit_rows_to_header(
+    rows: Iterable[Row], num_columns: int, locate: Callable[[int], str]
+) -> Iterator[Row]:
+    """Yield the non-empty rows, each padded or trimmed to `num_columns` cells.
 
-    Args:
-        rows: Under the header.
-        num_columns: That the header has.
-        where: Names a line in errors.
+    `locate` formats a line number for error messages.
 
     Raises:
-        UserError: A row has more cells, most likely since a text has a delimiter in it.
+        UserError: A row has too many cells, usually because of an unquoted delimiter.
     """
     for line, cells in rows:
         if not cells or (blank(cells[0]) and all(map(blank, cells))):
@@ -114,10 +120,10 @@ def fitted(rows: Iterable[Row], num_columns: int, where: Callable[[int], str]) -
         if len(cells) == num_columns:
             yield line, cells
             continue
-        kept = _trimmed(cells) if len(cells) > num_columns else cells
-        if len(kept) > num_columns:
+        trimmed = _strip_trailing_blanks(cells) if len(cells) > num_columns else cells
+        if len(trimmed) > num_columns:
             raise UserError(
-                f"{where(line)}: {len(kept)} cells where the header has {num_columns}",
-                "put double quotes around a text that contains the delimiter",
+                f"{locate(line)}: row has {len(trimmed)} cells, but the header has {num_columns}",
+                "enclose cells that contain the delimiter in double quotes",
             )
-        yield line, [*kept, *[None] * (num_columns - len(kept))]
+        yield line, [*trimmed, *[None] * (num_columns - len(trimmed))]

@@ -1,4 +1,4 @@
-"""Data sets of the Hugging Face hub, for users who have no folder and no package."""
+"""Loading of datasets from the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.data.images import Images
+from mlscale.core.data.images import LabeledImages
 from mlscale.core.errors import UserError, one_line
 
 if TYPE_CHECKING:
@@ -17,20 +17,22 @@ if TYPE_CHECKING:
 
 
 PREFIX = "hf:"
-FOLDER = "give a folder that holds it with --data-dir DIR"
-SPLIT = re.compile(r"(train|test|valid|val|validation|dev|eval|all|unsupervised)([_+\[].*)?")
-"""Names of splits, also of parts and sums of them, as in `train[:10%]`."""
+DATA_DIR_HINT = "pass a local copy of the dataset with --data-dir DIR"
+SPLIT_NAME_PATTERN = re.compile(
+    r"(train|test|valid|val|validation|dev|eval|all|unsupervised)([_+\[].*)?"
+)
+"""Matches split names, including slices and sums such as `train[:10%]`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HubSet:
-    """A data set of the hub, as it is named on the command line.
+    """A Hugging Face Hub dataset as specified on the command line.
 
     Args:
-        repository: Its owner and name.
-        config: Of its configurations, None for the only one.
-        split: None where none is named.
-        column: None where none is named.
+        repository: Dataset ID, `OWNER/NAME`.
+        config: Dataset configuration, or None for the default.
+        split: Split name, or None if unspecified.
+        column: Column name, or None if unspecified.
     """
 
     repository: str
@@ -40,18 +42,22 @@ class HubSet:
 
 
 def parse_set(spec: str) -> HubSet:
-    """Return what `hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]]` names.
+    """Parse a dataset specification of the form `hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]]`.
 
-    What follows the name is a configuration unless it is called as splits are; empty parts name
-    none, as in `hf:OWNER/NAME::odd_split:`. `hf:OWNER/NAME/CONFIG:SPLIT:COLUMN` is read too.
+    The field after the dataset ID is a configuration unless it looks like a split name. Empty
+    fields are unspecified, e.g. `hf:OWNER/NAME::odd_split:`. The form
+    `hf:OWNER/NAME/CONFIG:SPLIT:COLUMN` is also accepted.
 
     Raises:
-        UserError: It names no set, or too much.
+        UserError: The dataset ID is missing or there are too many fields.
     """
-    name, *parts = re.split(r":(?![^\[]*\])", spec.removeprefix(PREFIX))  # not in train[:10%]
+    name, *parts = re.split(r":(?![^\[]*\])", spec.removeprefix(PREFIX))  # Keep train[:10%] whole.
     names = name.split("/")
     if not all(names) or len(names) > 3 or len(parts) > 3 - len(names[2:]):
-        raise UserError(f"{spec} names no set of the hub", "as in hf:OWNER/NAME:train:text")
+        raise UserError(
+            f"invalid Hugging Face Hub dataset specification: {spec}",
+            "expected a form such as hf:OWNER/NAME:train:text",
+        )
     config = names[2] if len(names) == 3 else None
     if config is None and _begins_with_config(parts):
         config, *parts = parts
@@ -65,23 +71,25 @@ def parse_set(spec: str) -> HubSet:
 
 
 def _begins_with_config(parts: list[str]) -> bool:
-    """Say whether the first part is a configuration; of two, the other may be a column."""
-    if not parts or SPLIT.fullmatch(parts[0]):
+    """Return whether a specification's first field is a configuration rather than a split."""
+    if not parts or SPLIT_NAME_PATTERN.fullmatch(parts[0]):
         return len(parts) == 3
-    return len(parts) != 2 or SPLIT.fullmatch(parts[1]) is not None
+    return len(parts) != 2 or SPLIT_NAME_PATTERN.fullmatch(parts[1]) is not None
 
 
-def load_split(repository: str, config: str | None, split: str | None, hint: str = FOLDER) -> Any:
-    """Return a split of a set on the hub, or all by name; downloaded unless in the cache.
+def load_split(
+    repository: str, config: str | None, split: str | None, hint: str = DATA_DIR_HINT
+) -> Any:
+    """Load one split of a Hub dataset, downloading it unless it is cached.
 
     Args:
-        repository: Of the set.
-        config: Of its configurations, None for the only one.
-        split: As the hub names it; None for all.
-        hint: Where else it is available.
+        repository: Dataset ID.
+        config: Dataset configuration, or None for the default.
+        split: Split name, or None to load all splits as a dict.
+        hint: Error hint that suggests another source for the dataset.
 
     Raises:
-        UserError: It is not available.
+        UserError: The dataset is not available.
     """
     import datasets  # type: ignore[import-untyped]
 
@@ -91,44 +99,48 @@ def load_split(repository: str, config: str | None, split: str | None, hint: str
 
 @contextlib.contextmanager
 def hub_errors(repository: str, hint: str) -> Iterator[None]:
-    """Say in one line why the hub does not give a set or a model.
+    """Convert errors from loading a Hub dataset or model into one-line user errors.
 
     Raises:
-        UserError: The hub cannot be reached, has nothing of this name, or refuses it.
+        UserError: The Hub is unreachable, the repository does not exist, or access is denied.
     """
     from huggingface_hub.errors import HfHubHTTPError
 
-    http_error: Any = HfHubHTTPError.__mro__[1]  # of the library that huggingface_hub is built on
+    http_error: Any = HfHubHTTPError.__mro__[1]  # The HTTP client's base error.
     try:
         yield
     except (OSError, ValueError, http_error) as error:
         cause = one_line(error)
-        is_answer = isinstance(error, HfHubHTTPError) or not isinstance(error, http_error)
-        if not is_answer or "LocalEntryNotFound" in cause or "Couldn't reach" in cause:
-            message = f"{repository} is not in the cache, and the hub cannot be reached"
+        has_response = isinstance(error, HfHubHTTPError) or not isinstance(error, http_error)
+        if not has_response or "LocalEntryNotFound" in cause or "Couldn't reach" in cause:
+            message = (
+                f"{repository} is not in the cache, and the Hugging Face Hub cannot be reached"
+            )
         elif cause.startswith(("DatasetNotFoundError", "RepositoryNotFoundError")):
-            message = f"the hub has no {repository}, or only for accounts that may read it"
+            message = (
+                f"{repository} was not found on the Hugging Face Hub, or requires authorization"
+            )
         else:
-            message = f"{repository} cannot be had from the hub: {cause}"
+            message = f"cannot download {repository} from the Hugging Face Hub: {cause}"
         raise UserError(message, hint) from error
 
 
 def version_of_split(split: Any) -> str:
-    """Return the version a split of the hub states, "" without one."""
+    """Return the version of a Hub dataset split, or "" if it declares none."""
     return str(getattr(split, "version", None) or "")
 
 
-def images_of(rows: Iterable[Mapping[str, Any]], image: str, label: str) -> Images:
-    """Return the images of a split.
+def decode_split_images(rows: Iterable[Mapping[str, Any]], image: str, label: str) -> LabeledImages:
+    """Decode the images and labels of a dataset split into arrays.
 
     Args:
-        rows: Each with a pillow image of the same size and a class number.
-        image: Column of the images.
-        label: Column of the classes.
+        rows: Dataset rows, each with a Pillow image of the same size and a class index.
+        image: Name of the image column.
+        label: Name of the label column.
     """
     pixels, labels = [], []
     for row in rows:
         pixels_HWx = np.asarray(row[image], np.uint8)
         pixels.append(pixels_HWx.reshape(*pixels_HWx.shape[:2], -1).transpose(2, 0, 1))
         labels.append(row[label])
-    return Images(np.stack(pixels), np.array(labels, np.int64))
+    return LabeledImages(np.stack(pixels), np.array(labels, np.int64))

@@ -1,4 +1,4 @@
-"""Labeled images of a set on the hub that is too large for memory, decoded one by one.
+"""Lazily decoded labeled images from a Hub dataset that is too large for memory.
 
 Shape letters: N images.
 """
@@ -14,20 +14,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.core.data.hub import load_split, version_of_split
-from mlscale.core.data.image_folder import read_square
+from mlscale.core.data.image_folder import read_center_crop
 from mlscale.core.errors import UserError
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class HubImages:
-    """One split of a set, used as an `ImageFolder` is.
+    """One split of a Hub image dataset, with the same interface as `ImageFolder`.
 
     Args:
-        files: N rows, each with the bytes or the path of an image's file; on disk until asked for.
-        labels_N: (N,) their class numbers.
-        classes: Names of the classes.
-        name: What errors call the split.
-        version: Of the set, "" where it states none.
+        files: N rows with the bytes or the path of an image file, kept on disk until accessed.
+        labels_N: (N,) class indices.
+        classes: Class names.
+        name: Name of the split in error messages.
+        version: Dataset version, or "" if it declares none.
     """
 
     files: Any
@@ -36,43 +36,39 @@ class HubImages:
     name: str
     version: str
 
-    def square(self, number: int, size: int, share: float) -> NDArray[np.uint8]:
-        """Return an image by its number, as `read_square` does."""
-        (found,) = self.files[number].values()
-        image = Path(found["path"]) if found["bytes"] is None else io.BytesIO(found["bytes"])
-        return read_square(image, size, share, name=f"image {number:,} of {self.name}")
+    def square(self, index: int, size: int, crop_fraction: float) -> NDArray[np.uint8]:
+        """Load an image by index, center-cropped and resized to `size` x `size` pixels."""
+        (file,) = self.files[index].values()
+        image = Path(file["path"]) if file["bytes"] is None else io.BytesIO(file["bytes"])
+        return read_center_crop(image, size, crop_fraction, name=f"image {index:,} of {self.name}")
 
 
 def load_hub_images(repository: str, split: str, *, image: str, label: str) -> HubImages:
-    """Return the images of one split, none of them decoded yet.
+    """Load one split of a Hub image dataset without decoding the images.
 
-    Args:
-        repository: Of the set.
-        split: As the hub names it.
-        image: Column of the images.
-        label: Column of the classes.
+    `image` and `label` are the names of the image and label columns.
 
     Raises:
-        UserError: It cannot be had, has no such columns, or has images without a class.
+        UserError: The dataset is unavailable, a column is missing, or an image has no valid label.
     """
     rows = load_split(repository, None, split)
     import datasets  # type: ignore[import-untyped]
 
     name = f"{split} of {repository}"
-    kinds = [
-        (image, datasets.Image, "images"),
-        (label, datasets.ClassLabel, "classes"),
+    expected_columns = [
+        (image, datasets.Image, "image"),
+        (label, datasets.ClassLabel, "class label"),
     ]
-    for column, kind, what in kinds:
-        if not isinstance(rows.features.get(column), kind):
+    for column, feature_type, description in expected_columns:
+        if not isinstance(rows.features.get(column), feature_type):
             raise UserError(
-                f"{name} has no column {column!r} of {what}",
-                f"its columns are {', '.join(rows.features)}",
+                f"{name} has no {description} column named {column!r}",
+                f"available columns: {', '.join(rows.features)}",
             )
     classes = tuple(rows.features[label].names)
     labels_N = np.array(rows[label][:], np.int64)
     if len(labels_N) and not 0 <= labels_N.min() <= labels_N.max() < len(classes):
-        raise UserError(f"{name} has images without a class")
-    # Bytes, not images: they are decoded as those of a folder are.
+        raise UserError(f"{name} contains images without a valid class label")
+    # Keep the encoded bytes, so that decoding is identical to that of an image directory.
     undecoded = rows.select_columns([image]).cast_column(image, datasets.Image(decode=False))
     return HubImages(undecoded, labels_N, classes, name, version_of_split(rows))

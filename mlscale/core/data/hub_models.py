@@ -1,4 +1,4 @@
-"""Models and tokenizers named on the command line: folders, files, or names of the hub."""
+"""Resolution of model and tokenizer arguments: directories, files or Hugging Face Hub IDs."""
 
 from __future__ import annotations
 
@@ -9,17 +9,19 @@ from mlscale.core.data.hub import PREFIX, hub_errors
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_input, track_inputs
 
-_NAME = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
-_FILE = re.compile(r".*\.(pt|pth|bin|ckpt|safetensors|gguf|onnx|npz|zip|tar|gz|json|model|txt)")
-TOKENIZER_FILES = ("*.json", "*.txt", "*.model", "*.tiktoken")
-"""Settings, vocabularies and merges; weights have other suffixes, and code is never fetched."""
-WEIGHTS = (
+_HUB_ID_PATTERN = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")
+_MODEL_FILE_PATTERN = re.compile(
+    r".*\.(pt|pth|bin|ckpt|safetensors|gguf|onnx|npz|zip|tar|gz|json|model|txt)"
+)
+TOKENIZER_FILE_PATTERNS = ("*.json", "*.txt", "*.model", "*.tiktoken")
+"""Configs, vocabularies and merges. Weights have other suffixes, and code is never downloaded."""
+SAFETENSORS_WEIGHT_PATTERNS = (
     "model.safetensors",
     "model-*.safetensors",
     "model.safetensors.index.json",
     "adapter_model.safetensors",
 )
-OLD_WEIGHTS = (
+PYTORCH_WEIGHT_PATTERNS = (
     "pytorch_model.bin",
     "pytorch_model-*.bin",
     "pytorch_model.bin.index.json",
@@ -32,39 +34,46 @@ TOKENIZER_SIDECARS = ("special_tokens_map.json", "tokenizer.json", "tokenizer_co
 
 
 def hub_name(name: Path | str) -> str | None:
-    """Return the repository that a name stands for, None where it is a path.
+    """Return the Hub model ID that `name` refers to, or None if `name` is a local path.
 
-    `hf:OWNER/NAME` always is one; `OWNER/NAME` is one where no such file or folder exists.
+    `hf:OWNER/NAME` is always a Hub ID. `OWNER/NAME` is a Hub ID only if no such path exists.
     """
     text = str(name)
     if text.startswith(PREFIX):
         repository = text.removeprefix(PREFIX)
-        if not _NAME.fullmatch(repository):
-            raise UserError(f"{text} names no model of the hub", "as in hf:openai-community/gpt2")
+        if not _HUB_ID_PATTERN.fullmatch(repository):
+            raise UserError(
+                f"invalid Hugging Face Hub model ID: {text}",
+                "expected hf:OWNER/NAME, e.g. hf:openai-community/gpt2",
+            )
         return repository
-    is_path = Path(text).exists() or Path(text).parent.is_dir() or _FILE.fullmatch(text)
-    return text if _NAME.fullmatch(text) and not is_path else None
+    is_path = (
+        Path(text).exists() or Path(text).parent.is_dir() or _MODEL_FILE_PATTERN.fullmatch(text)
+    )
+    return text if _HUB_ID_PATTERN.fullmatch(text) and not is_path else None
 
 
 def local_model(name: Path | str, *, weights: bool = True) -> Path:
-    """Return where a model or tokenizer lies, downloaded into the hub's cache if need be.
+    """Return the local path of a model or tokenizer, downloading it to the Hub cache if needed.
 
-    Weights are taken as safetensors where the repository has them. No code is fetched.
+    Safetensors weights are preferred when the repository has them. Code is never downloaded.
 
     Args:
-        name: A path, which is returned as it is, or `OWNER/NAME` or `hf:OWNER/NAME`.
-        weights: False where the tokenizer or the settings are all that is wanted.
+        name: A local path, which is returned unchanged, or `OWNER/NAME` or `hf:OWNER/NAME`.
+        weights: Pass False to download only the tokenizer and config files.
 
     Raises:
-        UserError: The hub has no such model, or cannot be reached.
+        UserError: The model does not exist on the Hub, or the Hub cannot be reached.
     """
     repository = hub_name(name)
     if repository is None:
         track_model(Path(name), weights=weights)
         return Path(name)
-    folder = download_files(repository, (*TOKENIZER_FILES, *(WEIGHTS if weights else ())))
+    folder = download_files(
+        repository, (*TOKENIZER_FILE_PATTERNS, *(SAFETENSORS_WEIGHT_PATTERNS if weights else ()))
+    )
     if weights and not any(folder.glob("*.safetensors")):
-        folder = download_files(repository, (*TOKENIZER_FILES, *OLD_WEIGHTS))
+        folder = download_files(repository, (*TOKENIZER_FILE_PATTERNS, *PYTORCH_WEIGHT_PATTERNS))
     return folder
 
 
@@ -78,8 +87,8 @@ def download_files(repository: str, patterns: tuple[str, ...]) -> Path:
     from huggingface_hub.utils.tqdm import disable_progress_bars
 
     disable_progress_bars()
-    hint = f"check the name, or where there is a network: hf download {repository}"
-    with hub_errors(repository, f"{hint}; or name a folder"):
+    hint = f"check the model ID, or run `hf download {repository}` with network access"
+    with hub_errors(repository, f"{hint}, or pass a local directory"):
         folder = Path(snapshot_download(repository, allow_patterns=list(patterns)))
     track_model(folder)
     return folder

@@ -1,4 +1,4 @@
-"""Folders of images, one subfolder per class, read image by image as squares of one size.
+"""Image directories with one subdirectory per class, read lazily as fixed-size square crops.
 
 Shape letters: N images.
 """
@@ -23,78 +23,85 @@ SUFFIXES = frozenset({".jpg", ".jpeg", ".png", ".bmp", ".webp", ".ppm"})
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ImageFolder:
-    """What a folder of images holds.
+    """The files and labels of an image directory.
 
     Args:
-        paths: N files, by class and then by name.
-        labels_N: (N,) their class numbers.
-        classes: Names of the classes' folders, ascending.
+        paths: N image files, sorted by class and then by name.
+        labels_N: (N,) class indices.
+        classes: Names of the class subdirectories, sorted.
     """
 
     paths: tuple[Path, ...]
     labels_N: NDArray[np.int64]
     classes: tuple[str, ...]
 
-    def square(self, number: int, size: int, share: float) -> NDArray[np.uint8]:
-        """Return an image by its number, as `read_square` does."""
-        return read_square(self.paths[number], size, share)
+    def square(self, index: int, size: int, crop_fraction: float) -> NDArray[np.uint8]:
+        """Load an image by index, center-cropped and resized to `size` x `size` pixels."""
+        return read_center_crop(self.paths[index], size, crop_fraction)
 
 
 def list_images(folder: Path) -> ImageFolder:
-    """Return the images below `folder`, whose subfolders are the classes.
+    """List the images in `folder`, which has one subdirectory per class.
 
     Raises:
-        UserError: There is no such folder, or a class without images.
+        UserError: The directory does not exist, or a class has no images.
     """
     if not folder.is_dir():
-        raise UserError(f"{folder} is not a folder", "images lie in train/CLASS and val/CLASS")
+        raise UserError(
+            f"{folder} is not a directory", "expected images in train/CLASS and val/CLASS"
+        )
     paths: list[Path] = []
     labels: list[int] = []
     subfolders = sorted(
-        each for each in folder.iterdir() if each.is_dir() and not each.name.startswith(".")
+        entry for entry in folder.iterdir() if entry.is_dir() and not entry.name.startswith(".")
     )
     for label, subfolder in enumerate(subfolders):
-        found = sorted(path for path in subfolder.iterdir() if path.suffix.lower() in SUFFIXES)
-        if not found:
+        class_paths = sorted(
+            path for path in subfolder.iterdir() if path.suffix.lower() in SUFFIXES
+        )
+        if not class_paths:
             raise UserError(
-                f"{subfolder} has no images", f"images end in {', '.join(sorted(SUFFIXES))}"
+                f"no images found in {subfolder}",
+                f"supported extensions: {', '.join(sorted(SUFFIXES))}",
             )
-        paths += found
-        labels += [label] * len(found)
+        paths += class_paths
+        labels += [label] * len(class_paths)
     if not paths:
-        raise UserError(f"{folder} has no subfolders", "it needs one folder of images per class")
+        raise UserError(
+            f"{folder} has no subdirectories", "expected one subdirectory of images per class"
+        )
     return ImageFolder(
-        tuple(paths), np.array(labels, np.int64), tuple(each.name for each in subfolders)
+        tuple(paths), np.array(labels, np.int64), tuple(entry.name for entry in subfolders)
     )
 
 
-def read_square(
-    image: Path | IO[bytes] | Image.Image, size: int, share: float, name: str = ""
+def read_center_crop(
+    image: Path | IO[bytes] | Image.Image, size: int, crop_fraction: float, name: str = ""
 ) -> NDArray[np.uint8]:
-    """Return the middle of an image as a square.
+    """Read an image, crop a square from its center and resize it.
 
     Args:
-        image: A file by its path or opened, or a pillow image, of any mode; what is transparent or
-            gray becomes color. How a camera was turned is not looked at.
-        size: Its height and width afterwards, in pixels.
-        share: How much of the shorter side the square is wide, in (0, 1].
-        name: What an error calls the image; its path when empty.
+        image: A path, an open file or a Pillow image. Any mode is converted to RGB. EXIF
+            orientation is ignored.
+        size: Output height and width in pixels.
+        crop_fraction: Side of the crop as a fraction of the image's shorter side, in (0, 1].
+        name: Name of the image in error messages. Default: its path.
 
     Returns:
-        (3, size, size) pixels.
+        Pixels of shape (3, size, size).
 
     Raises:
-        UserError: The file is not an image, or not a whole one.
+        UserError: The file is not an image or is truncated.
     """
     from PIL import Image, UnidentifiedImageError
 
     try:
         with nullcontext(image) if isinstance(image, Image.Image) else Image.open(image) as opened:
-            colour = opened.convert("RGB")
+            rgb = opened.convert("RGB")
     except (OSError, UnidentifiedImageError, SyntaxError, ValueError) as error:
         raise UserError(f"{name or image} cannot be read as an image: {error}") from error
-    half = share * min(colour.size) / 2
-    x, y = colour.width / 2, colour.height / 2
+    half = crop_fraction * min(rgb.size) / 2
+    x, y = rgb.width / 2, rgb.height / 2
     box = (x - half, y - half, x + half, y + half)
-    square = colour.resize((size, size), Image.Resampling.BILINEAR, box=box)
+    square = rgb.resize((size, size), Image.Resampling.BILINEAR, box=box)
     return np.ascontiguousarray(np.asarray(square).transpose(2, 0, 1))

@@ -1,4 +1,4 @@
-"""Small image sets that fit in memory.
+"""Small image datasets that fit in memory.
 
 Shape letters: N images; H, W height and width in pixels; C channels.
 """
@@ -18,52 +18,52 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Images:
+class LabeledImages:
     """Labeled images.
 
     Args:
         pixels_NCHW: (N, C, H, W) uint8.
-        labels_N: (N,) class numbers from 0.
+        labels_N: (N,) zero-based class indices.
     """
 
     pixels_NCHW: NDArray[np.uint8]
     labels_N: NDArray[np.int64]
 
     def __len__(self) -> int:
-        """Return N."""
+        """Return the number of images."""
         return len(self.labels_N)
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
-class ImageSet:
-    """Training and test images of one set.
+class ImageDataset:
+    """An in-memory image dataset with training and test splits.
 
     Args:
-        train: To learn from.
-        test: To measure on.
-        classes: What the class numbers stand for.
-        source: Where it was read from.
+        train: Training split.
+        test: Test split.
+        classes: Class names, by class index.
+        source: Provenance of the data.
     """
 
-    train: Images
-    test: Images
+    train: LabeledImages
+    test: LabeledImages
     classes: tuple[str, ...]
     source: Source
 
 
-def image_set(
-    train: Images,
-    test: Images,
+def make_image_dataset(
+    train: LabeledImages,
+    test: LabeledImages,
     classes: Sequence[str],
     *,
     name: str,
     origin: str,
     version: str = "",
     licence: str,
-) -> ImageSet:
-    """Return a set with its source, whose hash covers all pixels and labels.
+) -> ImageDataset:
+    """Create an image dataset whose provenance hash covers all pixels and labels.
 
-    The hash is that of the decoded images, so it is the same for every file format.
+    The decoded images are hashed, so the hash does not depend on the file format.
     """
     arrays = (train.pixels_NCHW, train.labels_N, test.pixels_NCHW, test.labels_N)
     source = Source(
@@ -74,4 +74,4 @@ def image_set(
         sha256=hash_arrays(arrays),
         hashed="training pixels and labels, then those of the test",
     )
-    return ImageSet(train=train, test=test, classes=tuple(classes), source=source)
+    return ImageDataset(train=train, test=test, classes=tuple(classes), source=source)

@@ -1,4 +1,4 @@
-"""JSON as records: a list of objects, an object a line, or one object that holds a table."""
+"""Reading of records from JSON: an array of objects, JSON Lines, or an object of columns."""
 
 from __future__ import annotations
 
@@ -18,64 +18,67 @@ if TYPE_CHECKING:
     from mlscale.core.data.text_files import TextFile
 
 Record = dict[str, Any]
-Numbered = tuple[int, Record]
-"""Its line where there is an object a line, else its place in the list, from 1 on."""
-Flatten = Callable[[Record], list[Record] | None]
-"""Turns an object that is no usual table into records; None when it cannot."""
+NumberedRecord = tuple[int, Record]
+"""A record with its 1-based line number (JSON Lines) or position in the array."""
+RecordFlattener = Callable[[Record], list[Record] | None]
+"""Converts a non-tabular JSON object into records, or returns None if it cannot."""
 
-SUFFIXES = frozenset({".json", ".jsonl", ".ndjson"})
-_BEGINNING = re.compile(r'\s*(\[\s*[{\]]|\{\s*["}])')
+JSON_SUFFIXES = frozenset({".json", ".jsonl", ".ndjson"})
+_JSON_START = re.compile(r'\s*(\[\s*[{\]]|\{\s*["}])')
 _LINE_END = re.compile(r"\r\n?|\n")
-CHUNK_CHARS = 1 << 20
-MAX_CHARS = 1 << 28
-"""Of what cannot be read piece by piece."""
+JSON_CHUNK_CHARS = 1 << 20
+MAX_JSON_VALUE_CHARS = 1 << 28
+"""Size limit for a single JSON value, which cannot be streamed."""
 
 
 def is_json(file: TextFile) -> bool:
-    """Say whether a text is JSON, by its name or by how it begins."""
-    if any(suffix.lower() in SUFFIXES for suffix in Path(file.name).suffixes[-2:]):
+    """Return whether a text file is JSON, based on its extension or its first characters."""
+    if any(suffix.lower() in JSON_SUFFIXES for suffix in Path(file.name).suffixes[-2:]):
         return True
     with file.open() as stream:
-        return _BEGINNING.match(stream.read(CHUNK_CHARS)) is not None
+        return _JSON_START.match(stream.read(JSON_CHUNK_CHARS)) is not None
 
 
-def records_of(
-    file: TextFile, flatten: Flatten | None = None, tell: Callable[[int], None] | None = None
-) -> tuple[str, Iterator[Numbered]]:
-    """Return what the records of a JSON file are called ("line", "entry"), and the records.
+def read_json_records(
+    file: TextFile,
+    flatten: RecordFlattener | None = None,
+    on_progress: Callable[[int], None] | None = None,
+) -> tuple[str, Iterator[NumberedRecord]]:
+    """Return the unit in which a JSON file's records are numbered, and the records.
 
-    A list and lines are read piece by piece, so that their size is not bounded by memory.
+    The unit is "line" or "entry". Arrays and JSON Lines are streamed, so they may be larger than
+    memory.
 
     Args:
-        file: A list of objects; an object a line; columns by name, as pandas writes them.
-        flatten: Called with any other object.
-        tell: Called with how many bytes of the file were read.
+        file: An array of objects, JSON Lines, or an object of columns as written by pandas.
+        flatten: Converter for any other top-level object.
+        on_progress: Callback that receives the number of bytes read so far.
 
     Raises:
-        UserError: It is no such JSON.
+        UserError: The file is not in one of these formats.
     """
     if is_by_line(file):
-        return "line", by_line(file, tell)
+        return "line", by_line(file, on_progress)
     with file.open() as stream:
-        is_list = stream.read(CHUNK_CHARS).lstrip().startswith("[")
+        is_list = stream.read(JSON_CHUNK_CHARS).lstrip().startswith("[")
     if is_list:
-        return "entry", _listed(file, tell)
-    return "entry", enumerate(_of_document(file, flatten), 1)
+        return "entry", _iter_array_items(file, on_progress)
+    return "entry", enumerate(_read_document_records(file, flatten), 1)
 
 
 def is_by_line(file: TextFile) -> bool:
-    """Say whether a JSON file has an object a line; one line alone may be a whole table.
+    """Return whether a file is JSON Lines. A single line is not, since it may be a whole table.
 
     Raises:
-        UserError: It cannot be read.
+        UserError: The file cannot be read.
     """
     with file.open() as stream:
-        text = stream.read(CHUNK_CHARS).lstrip()
+        text = stream.read(JSON_CHUNK_CHARS).lstrip()
         if not text.startswith("{"):
-            return not text  # an empty file, among others with lines
+            return not text  # An empty file may be one of several JSON Lines shards.
         first, *rest = _LINE_END.split(text, maxsplit=1)
         if not rest:
-            first += stream.readline(MAX_CHARS)
+            first += stream.readline(MAX_JSON_VALUE_CHARS)
         return (bool("".join(rest).strip()) or bool(stream.read(1))) and _is_object(first)
 
 
@@ -86,126 +89,137 @@ def _is_object(line: str) -> bool:
         return False
 
 
-def by_line(file: TextFile, tell: Callable[[int], None] | None = None) -> Iterator[Numbered]:
-    """Yield the objects of JSON lines, numbered by line; the file may be a part of whole lines.
+def by_line(
+    file: TextFile, on_progress: Callable[[int], None] | None = None
+) -> Iterator[NumberedRecord]:
+    """Yield the objects of a JSON Lines file with their line numbers.
 
-    Args:
-        file: The lines.
-        tell: Called with how many bytes of the file were read.
+    `file` may be a line-aligned byte range. `on_progress` receives the number of bytes read so far.
 
     Raises:
-        UserError: A line is no object.
+        UserError: A line is not a JSON object.
     """
-    with file.open(tell) as stream:
-        for number, line in enumerate(iter(lambda: stream.readline(MAX_CHARS), ""), 1):
+    with file.open(on_progress) as stream:
+        for number, line in enumerate(iter(lambda: stream.readline(MAX_JSON_VALUE_CHARS), ""), 1):
             if line.strip():
-                yield number, _record(_parsed(line, file.name, number), file, number)
+                yield number, _require_object(_parse_json(line, file.name, number), file, number)
 
 
-def _record(value: Any, file: TextFile, number: int, unit: str = "line") -> Record:
+def _require_object(value: Any, file: TextFile, number: int, unit: str = "line") -> Record:
     if isinstance(value, dict):
         return value
     raise UserError(
-        f"{file.name}, {unit} {number:,}: not an object",
-        'a record names its values: {"text": "...", "label": "..."}',
+        f"{file.name}, {unit} {number:,}: expected a JSON object",
+        'each record must be an object such as {"text": "...", "label": "..."}',
     )
 
 
-def _parsed(text: str, name: str, line: int | None = None) -> Any:
+def _parse_json(text: str, name: str, line: int | None = None) -> Any:
     try:
         return _DECODER.decode(text)
     except json.JSONDecodeError as error:
-        raise UserError(f"{name}, line {line or error.lineno:,}: not JSON ({error.msg})") from None
+        raise UserError(
+            f"{name}, line {line or error.lineno:,}: invalid JSON ({error.msg})"
+        ) from None
     except (ValueError, RecursionError) as error:
-        where = f", line {line:,}" if line else ""
-        raise UserError(f"{name}{where}: {_cause(error)}") from None
+        location = f", line {line:,}" if line else ""
+        raise UserError(f"{name}{location}: {_describe_json_error(error)}") from None
 
 
-def _cause(error: Exception) -> str:
-    return "nested too deep" if isinstance(error, RecursionError) else str(error)
+def _describe_json_error(error: Exception) -> str:
+    return "JSON is nested too deeply" if isinstance(error, RecursionError) else str(error)
 
 
-def _unrepeated(pairs: list[tuple[str, Any]]) -> Record:
-    """Return an object; one that gives a key twice is refused."""
-    found = dict(pairs)
-    if len(found) < len(pairs):
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> Record:
+    """Build a dict from the key-value pairs of a JSON object, rejecting duplicate keys."""
+    record = dict(pairs)
+    if len(record) < len(pairs):
         counts = Counter(key for key, _ in pairs)
-        raise ValueError(
-            f"key {max(counts, key=counts.__getitem__)!r} is given twice in one object"
-        )
-    return found
+        raise ValueError(f"key {max(counts, key=counts.__getitem__)!r} appears twice in one object")
+    return record
 
 
-_DECODER = json.JSONDecoder(object_pairs_hook=_unrepeated)
-"""Made once: `json.loads` with a hook makes one for every line, in more time than a line takes."""
+_DECODER = json.JSONDecoder(object_pairs_hook=_reject_duplicate_keys)
+"""Reused because `json.loads` with a hook builds a decoder per call, which dominates parsing."""
 
 
-def _listed(file: TextFile, tell: Callable[[int], None] | None) -> Iterator[Numbered]:
-    """Yield the items of a list, holding no more of it than the next one needs."""
-    with file.open(tell) as stream:
-        text, place = stream.read(CHUNK_CHARS), 0
-        place = text.index("[") + 1
+def _iter_array_items(
+    file: TextFile, on_progress: Callable[[int], None] | None
+) -> Iterator[NumberedRecord]:
+    """Stream the items of a JSON array, buffering only as much text as the next item needs."""
+    with file.open(on_progress) as stream:
+        text, offset = stream.read(JSON_CHUNK_CHARS), 0
+        offset = text.index("[") + 1
         for number in itertools.count(1):
             separators = "" if number == 1 else ","
-            while True:  # until a whole item is there
-                start = _after(text, place, separators)
+            while True:  # Read until the buffer holds a complete item.
+                start = _skip_separator(text, offset, separators)
                 try:
                     if text[start : start + 1] == "]":
                         return
                     value, end = _DECODER.raw_decode(text, start)
-                    if end < len(text):  # a number that ends with the text may go on
+                    if end < len(text):  # A number at the end of the buffer may be incomplete.
                         break
-                    error: ValueError | RecursionError = ValueError("the list is not closed")
+                    error: ValueError | RecursionError = ValueError("the array is not closed")
                 except (ValueError, RecursionError) as problem:
                     error = problem
-                more = stream.read(max(CHUNK_CHARS, len(text) - place))
-                if not more or len(text) - place > MAX_CHARS or not _may_go_on(error):
-                    cause = getattr(error, "msg", None) or _cause(error)
-                    raise UserError(f"{file.name}, entry {number:,}: not JSON ({cause})")
-                text, place = text[place:] + more, 0
-            yield number, _record(value, file, number, "entry")
-            place = end
+                more = stream.read(max(JSON_CHUNK_CHARS, len(text) - offset))
+                if (
+                    not more
+                    or len(text) - offset > MAX_JSON_VALUE_CHARS
+                    or not _may_be_incomplete(error)
+                ):
+                    cause = getattr(error, "msg", None) or _describe_json_error(error)
+                    raise UserError(f"{file.name}, entry {number:,}: invalid JSON ({cause})")
+                text, offset = text[offset:] + more, 0
+            yield number, _require_object(value, file, number, "entry")
+            offset = end
 
 
-def _may_go_on(error: Exception) -> bool:
-    return not isinstance(error, RecursionError) and "given twice" not in str(error)
+def _may_be_incomplete(error: Exception) -> bool:
+    return not isinstance(error, RecursionError) and "appears twice" not in str(error)
 
 
-def _after(text: str, place: int, separator: str) -> int:
-    """Return where the next item begins, white space and one separator skipped."""
-    while text[place : place + 1].isspace():
-        place += 1
-    if separator and text[place : place + 1] == separator:
-        place += 1
-        while text[place : place + 1].isspace():
-            place += 1
-    return place
+def _skip_separator(text: str, offset: int, separator: str) -> int:
+    """Return the offset of the next array item, skipping whitespace and one separator."""
+    while text[offset : offset + 1].isspace():
+        offset += 1
+    if separator and text[offset : offset + 1] == separator:
+        offset += 1
+        while text[offset : offset + 1].isspace():
+            offset += 1
+    return offset
 
 
-def _of_document(file: TextFile, flatten: Flatten | None) -> list[Record]:
+def _read_document_records(file: TextFile, flatten: RecordFlattener | None) -> list[Record]:
     with file.open() as stream:
-        text = stream.read(MAX_CHARS + 1)
-    if len(text) > MAX_CHARS:
+        text = stream.read(MAX_JSON_VALUE_CHARS + 1)
+    if len(text) > MAX_JSON_VALUE_CHARS:
         raise UserError(
-            f"{file.name} is one JSON object of over {MAX_CHARS >> 20} MB, which has to be whole",
-            "write a list of records, an object a line, or CSV",
+            f"{file.name} is a single JSON object over {MAX_JSON_VALUE_CHARS >> 20} MB and cannot "
+            "be streamed",
+            "convert it to an array of objects, JSON Lines or CSV",
         )
-    document = _parsed(text, file.name)
+    document = _parse_json(text, file.name)
     if not isinstance(document, dict):
-        raise UserError(f"{file.name} is no table", "a table in JSON is a list of objects")
-    found = (flatten(document) if flatten else None) or _of_columns(document)
-    if found is None and "\n" not in text.strip():
-        return [document]  # JSON lines that have one
-    if found is None:
+        raise UserError(f"{file.name} is not a JSON table", "expected an array of objects")
+    records = (flatten(document) if flatten else None) or _columns_to_records(document)
+    if records is None and "\n" not in text.strip():
+        return [document]  # A JSON Lines file with a single record.
+    if records is None:
         raise UserError(
-            f"{file.name} is no table: an object with {', '.join(list(document)[:5]) or 'nothing'}",
-            "a table in JSON is a list of objects, or an object a line",
+            f"{file.name} is not a JSON table: got an object with keys "
+            f"{', '.join(list(document)[:5]) or '(none)'}",
+            "expected an array of objects, or one object per line (JSON Lines)",
         )
-    return found
+    return records
 
 
-def _of_columns(document: Record) -> list[Record] | None:
-    """Return the records of `{"a": [1, 2]}`, `{"a": {"0": 1}}`, `{"columns": .., "data": ..}`."""
+def _columns_to_records(document: Record) -> list[Record] | None:
+    """Convert a column-oriented JSON object to records, or return None for other layouts.
+
+    Accepts `{"a": [1, 2]}`, `{"a": {"0": 1}}` and `{"columns": [...], "data": [...]}`.
+    """
     data, names = document.get("data"), document.get("columns")
     if isinstance(data, list) and isinstance(names, list):
         return [dict(zip(names, row, strict=False)) for row in data]
@@ -213,9 +227,9 @@ def _of_columns(document: Record) -> list[Record] | None:
         return data
     columns = list(document.values())
     if columns and all(
-        isinstance(one, dict) and one.keys() == columns[0].keys() for one in columns
+        isinstance(column, dict) and column.keys() == columns[0].keys() for column in columns
     ):
-        columns = [list(one.values()) for one in columns]
-    if not all(isinstance(one, list) and len(one) == len(columns[0]) for one in columns):
+        columns = [list(column.values()) for column in columns]
+    if not all(isinstance(column, list) and len(column) == len(columns[0]) for column in columns):
         return None
     return [dict(zip(document, row, strict=True)) for row in zip(*columns, strict=True)]

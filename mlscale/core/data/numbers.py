@@ -1,4 +1,4 @@
-"""Numbers as people and spreadsheets write them: 1,234.5 and 1.234,5, U+2212 for minus, gaps."""
+"""Locale-tolerant number parsing: 1,234.5 and 1.234,5, Unicode minus signs, missing values."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 Decimal = Literal[".", ",", "?"]
-"""What marks decimals; "?" where each number has to tell, which `1.234` does not."""
+"""The decimal separator. With "?", it is inferred per number and `1.234` is ambiguous."""
 
-MISSING = frozenset(
+MISSING_VALUE_MARKERS = frozenset(
     ("", "-", "--", "\u2013", "\u2014", "nan", "na", "n/a", "#n/a", "null", "none", "nil")
 )
-"""Cells that stand for no value, in small letters."""
+"""Lowercase cell values that denote a missing value."""
 
 _SPACES = dict.fromkeys(map(ord, " \u00a0\u2009\u202f'\u2019"), None)
-"""Between groups of three digits."""
+"""Space-like thousands separators."""
 _SIGNS = str.maketrans({"\u2212": "-", "\u2013": "-", "\ufe63": "-"}) | {
     0xFF00 + code: 0x20 + code
-    for code in range(1, 0x5F)  # wide forms, as typed in East Asia
+    for code in range(1, 0x5F)  # Full-width forms.
 }
 _NEGATIVE = re.compile(r"\(\s*([\d.,\s]+)\)|([\d.,\s]+)-")
-"""As accountants write them: in brackets, or with the sign behind."""
+"""Negative numbers in accounting notation: parenthesized or with a trailing minus sign."""
 _GROUPS = {
     ".": re.compile(r"[+-]?\d{1,3}(,\d{3})+(\.\d*)?"),
     ",": re.compile(r"[+-]?\d{1,3}(\.\d{3})+(,\d*)?"),
@@ -31,8 +31,8 @@ _GROUPS = {
 _SPACED = re.compile(r"[+-]?\d{1,3}([ \u00a0\u2009\u202f'\u2019]\d{3})+([.,]\d*)?")
 _COMMA = re.compile(r"[+-]?(\d+,\d*|,\d+)(e[+-]?\d+)?", re.IGNORECASE)
 _AMBIGUOUS = re.compile(r"[+-]?[1-9]\d{0,2}\.\d{3}")
-# What can only be one of the two: two groups, or decimals that are no group of three.
-_SURELY = {
+# Numbers that identify the separator: two digit groups, or a fraction not three digits long.
+_UNAMBIGUOUS = {
     ".": re.compile(
         r"[+-]?(\d{1,3}(,\d{3})+\.\d*|\d{1,3}(,\d{3}){2,}|0?\.\d+|\d+\.(\d{1,2}|\d{4,})?|\d{4,}\.\d*)"
     ),
@@ -43,38 +43,34 @@ _SURELY = {
 
 
 def is_missing(cell: Any) -> bool:
-    """Say whether a cell stands for no value: empty, `-`, `NaN`, `N/A` and the like."""
+    """Return whether a cell denotes a missing value, such as an empty string, `-` or `N/A`."""
     if isinstance(cell, str):
-        return cell.strip().lower() in MISSING
+        return cell.strip().lower() in MISSING_VALUE_MARKERS
     return cell is None or cell != cell
 
 
 def find_decimal(cells: Iterable[str], *, semicolons: bool) -> Decimal:
-    """Return what marks decimals in a table, by some of its cells.
+    """Infer a table's decimal separator from a sample of its cells.
 
     Args:
-        cells: Some of the table's, in any order; those that are no numbers do not count.
-        semicolons: Whether they part its columns, as where commas mark decimals.
+        cells: Sample of cells in any order. Non-numeric cells are ignored.
+        semicolons: Whether the delimiter is a semicolon, as is usual with decimal commas.
     """
-    num_sure = {".": 0, ",": 0}
+    votes = {".": 0, ",": 0}
     for cell in cells:
         text = cell.strip().translate(_SIGNS)
-        for mark, pattern in _SURELY.items():
-            num_sure[mark] += pattern.fullmatch(text) is not None
-    if num_sure["."] != num_sure[","]:
-        return "." if num_sure["."] > num_sure[","] else ","
+        for separator, pattern in _UNAMBIGUOUS.items():
+            votes[separator] += pattern.fullmatch(text) is not None
+    if votes["."] != votes[","]:
+        return "." if votes["."] > votes[","] else ","
     return "?" if semicolons else "."
 
 
 def parse_number(cell: Any, decimal: Decimal = ".") -> float | None:
-    """Return the number that a cell spells, infinities among them; None for a missing one.
-
-    Args:
-        cell: Text, or a number already.
-        decimal: What marks decimals.
+    """Parse a table cell as a number, which may be infinite. Return None for a missing value.
 
     Raises:
-        ValueError: It is no number; the text says why, to stand after the cell.
+        ValueError: The cell is not a number. The caller prefixes the message with the cell.
     """
     if isinstance(cell, int | float):
         return None if cell != cell else float(cell)
@@ -83,38 +79,40 @@ def parse_number(cell: Any, decimal: Decimal = ".") -> float | None:
     if not isinstance(cell, str):
         raise ValueError("is not a number")
     text = cell.strip()
-    if decimal == "." and "_" not in text:  # Python reads 1_000, other programs do not
+    if decimal == "." and "_" not in text:  # Only Python accepts 1_000.
         try:
             return float(text)
         except ValueError:
             pass
-    return _spelled(text.translate(_SIGNS), decimal)
+    return _parse_localized_number(text.translate(_SIGNS), decimal)
 
 
 def is_number(cell: Any, decimal: Decimal = ".") -> bool:
-    """Say whether a cell spells a number."""
+    """Return whether a table cell can be parsed as a number."""
     try:
         return parse_number(cell, decimal) is not None
     except ValueError:
         return False
 
 
-def _spelled(text: str, decimal: Decimal) -> float:
-    """Return a number with separators, commas for decimals or a sign that is no hyphen."""
+def _parse_localized_number(text: str, decimal: Decimal) -> float:
+    """Parse a number with thousands separators, a decimal comma or a nonstandard minus sign."""
     if decimal == "?" and _AMBIGUOUS.fullmatch(text):
-        raise ValueError("can be over a thousand or a little over one: write it without a point")
+        raise ValueError(
+            "is ambiguous: the period may be a decimal or a thousands separator; remove it"
+        )
     negative = _NEGATIVE.fullmatch(text)
     if negative:
         text = f"-{(negative[1] or negative[2]).strip()}"
-    mark = "," if decimal == "," or (decimal == "?" and "," in text) else "."
+    separator = "," if decimal == "," or (decimal == "?" and "," in text) else "."
     if _SPACED.fullmatch(text):
         text = text.translate(_SPACES)
-    elif _GROUPS[mark].fullmatch(text):
-        text = text.replace("," if mark == "." else ".", "")
-    if mark == "," and _COMMA.fullmatch(text):
+    elif _GROUPS[separator].fullmatch(text):
+        text = text.replace("," if separator == "." else ".", "")
+    if separator == "," and _COMMA.fullmatch(text):
         text = text.replace(",", ".")
-    elif mark == "," and "." in text:
-        raise ValueError("is not a number here, where commas mark decimals")
+    elif separator == "," and "." in text:
+        raise ValueError("is not a valid number in a table that uses decimal commas")
     if "_" in text or "," in text:
         raise ValueError("is not a number")
     try:

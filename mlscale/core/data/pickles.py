@@ -1,8 +1,7 @@
-"""Reading pickles of plain values and arrays without running anything they name.
+"""A restricted unpickler for plain values and integer arrays that never executes code.
 
-A pickle is a program. Here the few names that CIFAR's batches use are answered by stand-ins of
-ours, which only copy bytes, and every other name is refused; NumPy's own code for pickles is not
-reached either.
+Unpickling can run arbitrary code. This reader maps the few globals that CIFAR batches reference
+to stubs that only copy bytes, and rejects all others. NumPy's unpickling code is never called.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from typing import Any
 
 import numpy as np
 
-NUMBERS = re.compile(r"[<>|=]?[biu][1248]")
-ERRORS = (
+INTEGER_DTYPE_PATTERN = re.compile(r"[<>|=]?[biu][1248]")
+CORRUPT_PICKLE_ERRORS = (
     pickle.UnpicklingError,
     ValueError,
     LookupError,
@@ -28,26 +27,26 @@ ERRORS = (
     struct.error,
     MemoryError,
 )
-"""What a damaged pickle raises."""
+"""Exceptions that unpickling a corrupt file can raise."""
 
 
-class _Dtype:
-    """Stands for numpy.dtype: booleans and integers."""
+class _DtypeStub:
+    """Stub for `numpy.dtype` that accepts only boolean and integer types."""
 
     def __init__(self, code: str | bytes, *_: object) -> None:
-        self.code = _text(code)
-        if not NUMBERS.fullmatch(self.code):
-            raise pickle.UnpicklingError(f"array of type {self.code!r}")
+        self.code = _to_str(code)
+        if not INTEGER_DTYPE_PATTERN.fullmatch(self.code):
+            raise pickle.UnpicklingError(f"unsupported array dtype {self.code!r}")
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
-        order = _text(state[1])
+        order = _to_str(state[1])
         if order not in set("<>|="):
-            raise pickle.UnpicklingError(f"byte order {order!r}")
+            raise pickle.UnpicklingError(f"invalid array byte order {order!r}")
         self.code = order + self.code.lstrip("<>|=")
 
 
-class _Array:
-    """Stands for numpy.ndarray."""
+class _ArrayStub:
+    """Stub for `numpy.ndarray` that only copies raw bytes."""
 
     values: np.ndarray[Any, Any]
 
@@ -56,72 +55,78 @@ class _Array:
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
         _, shape, dtype, is_fortran, content = state
-        if not isinstance(dtype, _Dtype) or not isinstance(content, bytes):
-            raise pickle.UnpicklingError("array of other than numbers")
+        if not isinstance(dtype, _DtypeStub) or not isinstance(content, bytes):
+            raise pickle.UnpicklingError("only numeric arrays are supported")
         flat = np.frombuffer(content, dtype.code)
         if any(size < 0 for size in shape) or math.prod(shape) != flat.size:
-            raise pickle.UnpicklingError(f"array of {flat.size} values in shape {shape}")
+            raise pickle.UnpicklingError(
+                f"array shape {shape} does not match its {flat.size} values"
+            )
         self.values = flat.reshape(shape, order="F" if is_fortran else "C")
 
 
-def _new_array(*_: object) -> _Array:
-    return _Array()
+def _new_array(*_: object) -> _ArrayStub:
+    return _ArrayStub()
 
 
 def _encode(text: str, encoding: str | bytes) -> bytes:
-    """Stand for _codecs.encode, by which Python 3 writes bytes in protocols below 3."""
-    if _text(encoding) != "latin1":
-        raise pickle.UnpicklingError(f"bytes as {encoding!r}")
+    """Replace `_codecs.encode`, which Python 3 uses to pickle bytes in protocols below 3."""
+    if _to_str(encoding) != "latin1":
+        raise pickle.UnpicklingError(f"unsupported bytes encoding {encoding!r}")
     return text.encode("latin1")
 
 
-STAND_INS: dict[tuple[str, str], Any] = {
+ALLOWED_PICKLE_GLOBALS: dict[tuple[str, str], Any] = {
     ("numpy.core.multiarray", "_reconstruct"): _new_array,
     ("numpy._core.multiarray", "_reconstruct"): _new_array,
-    ("numpy", "ndarray"): _Array,
-    ("numpy", "dtype"): _Dtype,
+    ("numpy", "ndarray"): _ArrayStub,
+    ("numpy", "dtype"): _DtypeStub,
     ("_codecs", "encode"): _encode,
 }
 
 
-class _Reader(pickle._Unpickler):
-    # The one in Python: that in C sets aside as much memory as a damaged file names.
+class _RestrictedUnpickler(pickle._Unpickler):
+    # The pure-Python unpickler: the C one allocates whatever size a corrupt file declares.
 
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) not in STAND_INS:
-            raise pickle.UnpicklingError(f"it names {module}.{name}, which is not read")
-        return STAND_INS[module, name]
+        if (module, name) not in ALLOWED_PICKLE_GLOBALS:
+            raise pickle.UnpicklingError(
+                f"the pickle references {module}.{name}, which is not allowed"
+            )
+        return ALLOWED_PICKLE_GLOBALS[module, name]
 
 
 def read_plain_pickle(content: bytes) -> Any:
-    """Return what a pickle of dicts, lists, tuples, numbers, text, bytes and arrays holds.
+    """Unpickle dicts, lists, tuples, numbers, strings, bytes and arrays without executing code.
 
-    Strings of Python 2 come back as bytes.
+    Python 2 strings are returned as bytes.
 
     Raises:
-        ValueError: It holds anything else, or is damaged.
+        ValueError: The pickle is corrupt or contains any other type.
     """
     try:
-        return _plain(_Reader(io.BytesIO(content), encoding="bytes").load())
+        return _unwrap_stubs(_RestrictedUnpickler(io.BytesIO(content), encoding="bytes").load())
     except EOFError as error:
-        raise ValueError("it is cut short") from error
-    except ERRORS as error:
+        raise ValueError("the pickle is truncated") from error
+    except CORRUPT_PICKLE_ERRORS as error:
         raise ValueError(str(error) or type(error).__name__) from error
     except RecursionError as error:
-        raise ValueError("it is nested too deep") from error
+        raise ValueError("the pickle is nested too deeply") from error
 
 
-def _plain(value: Any) -> Any:
-    if isinstance(value, _Array):
+def _unwrap_stubs(value: Any) -> Any:
+    if isinstance(value, _ArrayStub):
         return value.values
     if isinstance(value, dict):
-        return {key: _plain(each) for key, each in value.items()}
+        return {key: _unwrap_stubs(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return type(value)(_plain(each) for each in value)
+        return type(value)(_unwrap_stubs(item) for item in value)
     if value is None or isinstance(value, bool | int | float | str | bytes):
         return value
-    raise pickle.UnpicklingError(f"it holds a {type(value).__name__.lstrip('_')}")
+    raise pickle.UnpicklingError(
+        f"the pickle contains an unsupported {type(value).__name__.lstrip('_')} object"
+    )
 
 
-def _text(value: str | bytes) -> str:
+def _to_str(value: str | bytes) -> str:
     return value.decode("latin1") if isinstance(value, bytes) else value

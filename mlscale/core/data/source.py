@@ -1,4 +1,4 @@
-"""Where data came from, in a form that results carry."""
+"""Dataset provenance, as recorded in results."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Source:
-    """Which data a run used.
+    """Provenance of the data that a run used.
 
     Args:
-        name: What it is, as in "Fashion-MNIST".
-        origin: Where it was read from: a folder, a package, the hub.
-        version: Of the package or of the set, "" where there is none.
-        licence: As its owner states it, "" where that is not known.
-        sha256: Hash by which the same data is known wherever it was read from.
-        hashed: What that is the hash of.
+        name: Dataset name, e.g. "Fashion-MNIST".
+        origin: Where the data was read from: a directory, a package or the Hub.
+        version: Package or dataset version, or "" if there is none.
+        licence: License declared by the owner, or "" if unknown.
+        sha256: Content hash, which does not depend on the origin.
+        hashed: Description of the content that was hashed.
     """
 
     name: str
@@ -33,21 +33,20 @@ class Source:
     hashed: str
 
     def to_json(self) -> dict[str, Any]:
-        """Return the fields, for `result.json`."""
+        """Return the provenance fields as a dict for `result.json`."""
         return asdict(self)
 
     def sentence(self) -> str:
-        """Return one line for the terminal: which data, from where."""
-        place = f" from {self.origin}" if self.origin != self.name else ""
+        """Format the dataset's name, origin, version and hash as one line for the terminal."""
+        origin = f" from {self.origin}" if self.origin != self.name else ""
         version = f" {self.version}" if self.version else ""
-        return f"data: {self.name}{place}{version}, sha256 {self.sha256[:12]}"
+        return f"data: {self.name}{origin}{version}, sha256 {self.sha256[:12]}"
 
 
 def hash_arrays(arrays: Iterable[NDArray[Any]]) -> str:
-    """Return the sha256 of arrays: of each its type, shape and bytes, in order.
+    """Compute the SHA-256 of a sequence of arrays from their dtypes, shapes and bytes.
 
-    Args:
-        arrays: Of any shapes; byte order and memory layout make no difference.
+    The hash does not depend on byte order or memory layout.
     """
     digest = hashlib.sha256()
     for array in arrays:
@@ -58,7 +57,7 @@ def hash_arrays(arrays: Iterable[NDArray[Any]]) -> str:
 
 
 def hash_texts(lines: Iterable[str]) -> str:
-    """Return the sha256 of lines of text, each ended by a newline."""
+    """Compute the SHA-256 of lines of text, each terminated by a newline."""
     digest = hashlib.sha256()
     for line in lines:
         digest.update(line.encode("utf-8", "surrogateescape") + b"\n")

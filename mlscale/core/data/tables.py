@@ -1,14 +1,15 @@
-"""One way to read a table of the user's: CSV, TSV, JSON, JSON lines, Parquet or a workbook.
+"""A single reader for user-supplied tables: CSV, TSV, JSON, JSON Lines, Parquet and Excel.
 
-Files are read as people and spreadsheets save them. Any encoding that can be told; commas,
-semicolons, tabs or bars; quotes; a title above the header; empty rows and columns at the end. The
-result is that of the clean file, or an error that names line and cause. Rows come as a stream.
+The reader tolerates what editors and spreadsheets produce: any detectable encoding; comma,
+semicolon, tab or pipe delimiters; quoting; titles above the header; and trailing empty rows and
+columns. It either returns the rows that a clean file would give, or raises an error with the line
+number and the cause. Rows are streamed.
 
     with open_table(path, known=("text", "label")) as table:
-        place = table.places({"text": ("text", "sentence")})["text"]
+        index = table.find_columns({"text": ("text", "sentence")})["text"]
         for line, cells in table.rows():
             ...
-            raise table.error("no text", line=line)
+            raise table.error("missing text", line=line)
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data import binary_tables, json_records
-from mlscale.core.data.delimited import Dialect, find_dialect, rows_of
-from mlscale.core.data.header import find_header, fitted, fold
+from mlscale.core.data.delimited import Dialect, detect_dialect, iter_delimited_rows
+from mlscale.core.data.header import find_header, fit_rows_to_header, fold
 from mlscale.core.data.numbers import Decimal, find_decimal, parse_number
 from mlscale.core.data.text_files import PACKED, TextFile, find_text, kept
 from mlscale.core.errors import UserError
@@ -31,42 +32,44 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
-    from mlscale.core.data.json_records import Flatten
+    from mlscale.core.data.json_records import RecordFlattener
     from mlscale.core.data.text_files import Errors
 
-Tell = Callable[[int], None]
-"""Called with how many bytes of a file were read, packed as they are."""
+ProgressCallback = Callable[[int], None]
+"""Receives the number of bytes read so far, counted before decompression."""
 Row = tuple[int, "Sequence[Any]"]
-"""Its line (of a workbook its row, of a JSON list its entry), and a cell for each column.
+"""The number of a row (line, workbook row or JSON array entry), and one cell per column.
 
-Cells are text in files of text, with white space as it stands there, and what the format says
-elsewhere. None stands for one that is not there: a key that is missing, a row that ends early.
+Cells of delimited files are strings with their whitespace intact. Other formats keep their native
+types. None marks an absent cell, such as a missing key or the end of a short row.
 """
 SUFFIXES = frozenset(
     (".csv", ".tsv", ".tab", ".txt", ".md", ".json", ".jsonl", ".ndjson", ".parquet", ".xlsx")
 )
-HEADER_WITHIN = 30
-"""Rows among which the header is looked for."""
-SAMPLE_ROWS = 1_000
-"""Rows whose cells tell what marks decimals, and whose keys name the columns of JSON: of the later
-ones only where a known name is missing."""
+HEADER_SEARCH_ROWS = 30
+"""Number of leading rows that are searched for the header."""
+INFERENCE_SAMPLE_ROWS = 1_000
+"""Number of rows used to infer the decimal separator and the columns of a JSON table.
+
+Later JSON records are scanned only if an expected column is missing from the sample.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Table:
-    """A table, its header read and its rows not yet.
+    """An open table whose header has been parsed and whose rows are read lazily.
 
     Args:
-        name: What messages call the file.
-        unit: What they call its rows: "line", "row" or "entry".
-        names: Of the columns, as they are written, without white space around; "" for a column
-            without a name, as pandas writes its index.
-        preamble: What stands above the header: titles, comments.
-        notes: What was assumed, in plain words, for the user to see.
-        decimal: What marks decimals.
-        text: Encoding and place of a file of text, None of any other.
-        dialect: How its cells are parted, None where it is no such file.
-        first_line: Where the first row under the header is, 0 without one.
+        name: File name to use in error messages.
+        unit: What error messages call a row: "line", "row" or "entry".
+        names: Column names with surrounding whitespace stripped. An unnamed column, such as a
+            pandas index, has the name "".
+        preamble: Titles and comments above the header.
+        notes: Assumptions made while reading, to be shown to the user.
+        decimal: Decimal separator.
+        text: Path and encoding of a text file, or None for binary formats.
+        dialect: Delimiter and quoting rules, or None if the file is not delimited text.
+        first_line: Line number of the first data row, or 0 if there is none.
     """
 
     name: str
@@ -78,87 +81,90 @@ class Table:
     text: TextFile | None = None
     dialect: Dialect | None = None
     first_line: int = 0
-    _rows: Callable[[Sequence[int] | None, Tell | None], Iterator[Row]] = field(repr=False)
+    _rows: Callable[[Sequence[int] | None, ProgressCallback | None], Iterator[Row]] = field(
+        repr=False
+    )
 
     @property
     def stem(self) -> str:
-        """The file's name without folder and endings."""
+        """The file name without its directory and its table and compression extensions."""
         stem = Path(self.name)
         while stem.suffix.lower() in PACKED | SUFFIXES:
             stem = stem.with_suffix("")
         return stem.name
 
-    def rows(self, places: Sequence[int] | None = None, tell: Tell | None = None) -> Iterator[Row]:
-        """Yield the rows under the header that are not empty; as often as it is called.
+    def rows(
+        self,
+        column_indices: Sequence[int] | None = None,
+        on_progress: ProgressCallback | None = None,
+    ) -> Iterator[Row]:
+        """Yield the non-empty data rows. Each call reads the file from the start.
 
         Args:
-            places: Of the columns that rows shall have, in this order; None for all. Of Parquet
-                files no others are read.
-            tell: Called with how far the file is read.
+            column_indices: Indices of the columns to return, in order. Default: all columns. Other
+                columns
+                of a Parquet file are not read.
+            on_progress: Callback that receives the number of bytes read so far.
 
         Raises:
-            UserError: A row has more cells than the header, or cannot be read.
+            UserError: A row cannot be parsed or has more cells than the header.
         """
-        return self._rows(places, tell)
+        return self._rows(column_indices, on_progress)
 
-    def number(self, cell: Any, what: str, line: int) -> float | None:
-        """Return the number that a cell spells, None where it stands for none (`-`, `NaN`).
+    def number(self, cell: Any, description: str, line: int) -> float | None:
+        """Parse a cell as a number, or return None for a missing value such as `-` or `NaN`.
 
-        Args:
-            cell: Of a row.
-            what: What it is, for the error.
-            line: Of its row.
+        `description` and `line` identify the cell in the error message.
 
         Raises:
-            UserError: It is no number.
+            UserError: The cell is not a number.
         """
         try:
             return parse_number(cell, self.decimal)
         except ValueError as error:
-            raise self.error(f"{what} {cell!r} {error}", line=line) from None
+            raise self.error(f"{description} {cell!r} {error}", line=line) from None
 
-    def places(self, meanings: Mapping[str, Collection[str]]) -> dict[str, int]:
-        """Return where the first column of each meaning is, of those that there are.
+    def places(self, aliases: Mapping[str, Collection[str]]) -> dict[str, int]:
+        """Map each key to the index of the column that matches one of its accepted names.
 
-        Args:
-            meanings: Names that a column of each meaning may have, in any case and spacing.
+        Matching ignores case and spacing. Keys without a matching column are omitted.
         """
-        folded = [fold(name) for name in self.names]
-        wanted = {key: [fold(name) for name in names] for key, names in meanings.items()}
-        found = {
-            key: next((folded.index(name) for name in names if name in folded), None)
-            for key, names in wanted.items()
+        normalized = [fold(name) for name in self.names]
+        candidates = {key: [fold(name) for name in names] for key, names in aliases.items()}
+        indices = {
+            key: next((normalized.index(name) for name in names if name in normalized), None)
+            for key, names in candidates.items()
         }
-        return {key: place for key, place in found.items() if place is not None}
+        return {key: index for key, index in indices.items() if index is not None}
 
     def refuse_mistyped(self, columns: Iterable[str], wanted: Iterable[str]) -> None:
-        """Refuse columns that are called nearly as others that are missing.
+        """Raise an error if an unrecognized column looks like a misspelling of a missing one.
 
         Args:
-            columns: Names of columns that mean nothing.
-            wanted: Names that are missing.
+            columns: Names of the unrecognized columns.
+            wanted: Names of the expected columns that are missing.
 
         Raises:
-            UserError: One of them is.
+            UserError: A column name is a close match of a missing name.
         """
         missing = list(wanted)
         for name in columns:
             for close in difflib.get_close_matches(fold(name), missing, n=1, cutoff=0.75):
-                hint = f"rename it to {close!r}, or drop it if it is something else"
-                raise self.error(f"column {name!r} looks like {close!r}", hint)
+                hint = f"rename it to {close!r}, or remove it if it is unrelated"
+                raise self.error(f"unknown column {name!r} looks like {close!r}", hint)
 
     @contextlib.contextmanager
     def errors_at(self, line: int) -> Iterator[None]:
-        """Put the file and the line in front of an error raised inside."""
+        """Prefix any `UserError` raised in the block with the file name and line number."""
         try:
             yield
         except UserError as error:
             raise self.error(error.message, error.hint, line=line) from None
 
     def error(self, message: str, hint: str | None = None, *, line: int | None = None) -> UserError:
-        """Return the error `NAME, line N: message`, the line left out where there is none."""
-        where = self.name if line is None else f"{self.name}, {self.unit} {line:,}"
-        return UserError(f"{where}: {message}", hint)
+        """Create a `UserError` of the form `NAME, line N: message`. The line is optional."""
+        location = self.name if line is None else f"{self.name}, {self.unit} {line:,}"
+        return UserError(f"{location}: {message}", hint)
 
 
 @contextlib.contextmanager
@@ -168,115 +174,121 @@ def open_table(
     known: Collection[str] = (),
     names: Sequence[str] | None = None,
     quotes: bool = True,
-    flatten: Flatten | None = None,
+    flatten: RecordFlattener | None = None,
     errors: Errors = "strict",
 ) -> Iterator[Table]:
-    """Give a table; `-` is standard input.
+    """Open a table in any supported format. The path `-` reads standard input.
 
     Args:
-        path: Of the file, packed or not.
-        known: Names that its columns may have, in any case and spacing: the row that has the most
-            of them is the header, whatever stands above it.
-        names: Of the columns where the file has no header.
-        quotes: False where quotes around cells are text, as in GLUE's files.
-        flatten: Turns a JSON object that is no usual table into records.
-        errors: "replace" where bytes that are no UTF-8 become U+FFFD.
+        path: Path to the file, which may be compressed.
+        known: Expected column names, matched ignoring case and spacing. The row with the most
+            matches is the header, regardless of what precedes it.
+        names: Column names for a file that has no header.
+        quotes: Pass False if quotes are literal text, as in GLUE's files.
+        flatten: Converter from a non-tabular JSON object to records.
+        errors: Pass "replace" to decode invalid UTF-8 bytes as U+FFFD.
 
     Raises:
-        UserError: It cannot be read, or is no table.
+        UserError: The file cannot be read or is not a table.
     """
-    folded = frozenset(map(fold, known))
+    normalized = frozenset(map(fold, known))
     with kept(path) as (file, name):
         if file.is_file() and binary_tables.is_parquet(file):
-            yield _parquet(file, name)
+            yield _open_parquet_table(file, name)
         elif file.is_file() and binary_tables.is_workbook(file, name):
             sheet = Table(
                 name=name,
                 unit="row",
                 names=(),
-                _rows=lambda _places, _tell: binary_tables.workbook_rows(file, name),
+                _rows=lambda _indices, _on_progress: binary_tables.iter_workbook_rows(file, name),
             )
-            yield _located(sheet, folded, names)
+            yield _apply_header(sheet, normalized, names)
         else:
             if file.suffix.lower() == ".parquet":
-                raise UserError(f"{name} is no Parquet file", "was it downloaded whole?")
+                raise UserError(
+                    f"{name} is not a valid Parquet file", "check that the download is complete"
+                )
             text = find_text(file, name, errors)
             if json_records.is_json(text):
-                yield _json(text, folded, flatten)
+                yield _open_json_table(text, normalized, flatten)
             else:
-                yield _delimited(text, folded, names, quotes=quotes)
+                yield _open_delimited_table(text, normalized, names, quotes=quotes)
 
 
-def _parquet(path: Path, name: str) -> Table:
-    names = binary_tables.parquet_names(path, name)
+def _open_parquet_table(path: Path, name: str) -> Table:
+    names = binary_tables.read_parquet_column_names(path, name)
 
-    def rows(places: Sequence[int] | None, tell: Tell | None) -> Iterator[Row]:
-        chosen = None if places is None else [names[place] for place in places]
-        return binary_tables.parquet_rows(path, name, chosen, tell)
+    def rows(indices: Sequence[int] | None, on_progress: ProgressCallback | None) -> Iterator[Row]:
+        chosen = None if indices is None else [names[index] for index in indices]
+        return binary_tables.iter_parquet_rows(path, name, chosen, on_progress)
 
     return Table(name=name, unit="row", names=names, _rows=rows)
 
 
-def _json(text: TextFile, known: frozenset[str], flatten: Flatten | None) -> Table:
-    unit, records = json_records.records_of(text, flatten)
-    some = itertools.islice(records, SAMPLE_ROWS)
-    found = dict.fromkeys(key for _, record in some for key in record)
-    if not known or not known <= set(map(fold, found)):  # a column may begin further down
-        found |= dict.fromkeys(key for _, record in records for key in record)
-    if not found:
+def _open_json_table(
+    text: TextFile, known: frozenset[str], flatten: RecordFlattener | None
+) -> Table:
+    unit, records = json_records.read_json_records(text, flatten)
+    sample = itertools.islice(records, INFERENCE_SAMPLE_ROWS)
+    columns = dict.fromkeys(key for _, record in sample for key in record)
+    if not known or not known <= set(map(fold, columns)):  # A column may first appear later.
+        columns |= dict.fromkeys(key for _, record in records for key in record)
+    if not columns:
         raise UserError(f"{text.name} is empty")
-    names = tuple(found)
+    names = tuple(columns)
 
-    def rows(places: Sequence[int] | None, tell: Tell | None) -> Iterator[Row]:
-        keys = names if places is None else [names[place] for place in places]
-        for number, record in json_records.records_of(text, flatten, tell)[1]:
+    def rows(indices: Sequence[int] | None, on_progress: ProgressCallback | None) -> Iterator[Row]:
+        keys = names if indices is None else [names[index] for index in indices]
+        for number, record in json_records.read_json_records(text, flatten, on_progress)[1]:
             yield number, [record.get(key) for key in keys]
 
     return Table(name=text.name, unit=unit, names=names, notes=text.notes, text=text, _rows=rows)
 
 
-def _delimited(
+def _open_delimited_table(
     text: TextFile, known: frozenset[str], names: Sequence[str] | None, *, quotes: bool
 ) -> Table:
-    dialect = find_dialect(text, lambda cell: fold(cell) in known, quotes=quotes)
-    whole = Table(
+    dialect = detect_dialect(text, lambda cell: fold(cell) in known, quotes=quotes)
+    raw_table = Table(
         name=text.name,
         unit="line",
         names=(),
         notes=text.notes,
         text=text,
         dialect=dialect,
-        _rows=lambda _places, tell: rows_of(text, dialect, tell),
+        _rows=lambda _indices, on_progress: iter_delimited_rows(text, dialect, on_progress),
     )
-    return _located(whole, known, names)
+    return _apply_header(raw_table, known, names)
 
 
-def _located(whole: Table, known: frozenset[str], names: Sequence[str] | None) -> Table:
-    """Return a table with its header found in its rows, or with the names that are given."""
+def _apply_header(raw_table: Table, known: frozenset[str], names: Sequence[str] | None) -> Table:
+    """Return the table with column names from its detected header, or from `names` if given."""
     above: tuple[int, tuple[str, ...]] = 0, ()
     if names is None:
-        first = list(itertools.islice(whole.rows(), HEADER_WITHIN))
+        first = list(itertools.islice(raw_table.rows(), HEADER_SEARCH_ROWS))
         header = find_header(first, lambda cell: fold(cell) in known)
         if header is None:
-            raise UserError(f"{whole.name} is empty")
+            raise UserError(f"{raw_table.name} is empty")
         names, above = header.names, (header.num_rows, header.preamble)
     num_above, preamble = above
 
-    def rows(places: Sequence[int] | None, tell: Tell | None) -> Iterator[Row]:
-        under = itertools.islice(whole.rows(tell=tell), num_above, None)
-        found = fitted(under, len(names), lambda line: f"{whole.name}, {whole.unit} {line:,}")
-        if places is None:
-            return found
-        return ((line, [cells[place] for place in places]) for line, cells in found)
+    def rows(indices: Sequence[int] | None, on_progress: ProgressCallback | None) -> Iterator[Row]:
+        data_rows = itertools.islice(raw_table.rows(on_progress=on_progress), num_above, None)
+        padded = fit_rows_to_header(
+            data_rows, len(names), lambda line: f"{raw_table.name}, {raw_table.unit} {line:,}"
+        )
+        if indices is None:
+            return padded
+        return ((line, [cells[index] for index in indices]) for line, cells in padded)
 
-    some = list(itertools.islice(whole.rows(), num_above, num_above + SAMPLE_ROWS))
-    cells = (cell for _, row in some for cell in row if isinstance(cell, str))
-    semicolons = whole.dialect is not None and whole.dialect.delimiter == ";"
+    sample = list(itertools.islice(raw_table.rows(), num_above, num_above + INFERENCE_SAMPLE_ROWS))
+    cells = (cell for _, row in sample for cell in row if isinstance(cell, str))
+    semicolons = raw_table.dialect is not None and raw_table.dialect.delimiter == ";"
     return replace(
-        whole,
+        raw_table,
         names=tuple(names),
         preamble=preamble,
         decimal=find_decimal(cells, semicolons=semicolons),
-        first_line=some[0][0] if some else 0,
+        first_line=sample[0][0] if sample else 0,
         _rows=rows,
     )

@@ -1,7 +1,8 @@
-"""Text files as people save them: packed or not, in any encoding that can be told.
+"""Reading of text files with automatic decompression and encoding detection.
 
-An encoding is told by the mark at a file's start, else by its bytes: UTF-8 where all of them are,
-Windows-1252 (with a note) where they are not, a line to look at where both fit badly.
+The encoding comes from the byte order mark (BOM) if there is one. Otherwise it is UTF-8 if the
+whole file is valid UTF-8, and Windows-1252 (with a note) if not. If neither fits, the error names
+the first offending line.
 """
 
 from __future__ import annotations
@@ -27,37 +28,43 @@ from mlscale.core.errors import UserError, nearest, one_line
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-CHUNK_BYTES = 1 << 20
-BUFFER_BYTES = 1 << 17
-GZIP, BZIP2, XZ, ZSTANDARD, ZIP = b"\x1f\x8b", b"BZh", b"\xfd7zXZ\0", b"\x28\xb5\x2f\xfd", b"PK\3\4"
-"""What packed files begin with."""
+DECODE_CHUNK_BYTES = 1 << 20
+READ_BUFFER_BYTES = 1 << 17
+GZIP_MAGIC, BZIP2_MAGIC, XZ_MAGIC, ZSTD_MAGIC, ZIP_MAGIC = (
+    b"\x1f\x8b",
+    b"BZh",
+    b"\xfd7zXZ\0",
+    b"\x28\xb5\x2f\xfd",
+    b"PK\3\4",
+)
+"""Magic bytes of the supported compression formats."""
 PACKED = frozenset({".gz", ".bz2", ".xz", ".zst", ".zip"})
-MARKS = (
+BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it begins with
+    (codecs.BOM_UTF32_LE, "utf-32"),  # Before UTF-16, whose BOM is a prefix of this one.
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-UNPACKING_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile)
-UNDEFINED = b"\x81\x8d\x8f\x90\x9d"
-"""Bytes that Windows-1252 has no characters for."""
+DECOMPRESSION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile)
+CP1252_UNDEFINED_BYTES = b"\x81\x8d\x8f\x90\x9d"
+"""Bytes that are undefined in Windows-1252."""
 Errors = Literal["strict", "replace"]
-_HINT = "save it as UTF-8 (in a spreadsheet: CSV UTF-8)"
+_ENCODING_HINT = "save the file as UTF-8 (in a spreadsheet, choose CSV UTF-8)"
 
 
 @dataclass(frozen=True, slots=True)
 class TextFile:
-    """A text file, or a part of it, its encoding known.
+    """A text file, or a byte range of one, with a known encoding.
 
     Args:
-        path: Where its bytes are.
-        name: What messages call it.
-        encoding: As Python names it.
-        notes: What was assumed, in plain words.
-        errors: "replace" where bytes that are no text become U+FFFD.
-        begin: Byte that the part begins at.
-        end: Byte that it ends before, None for the end of the file.
+        path: Path to the file.
+        name: File name to use in error messages.
+        encoding: Python codec name.
+        notes: Assumptions made during detection, to be shown to the user.
+        errors: "replace" to decode invalid bytes as U+FFFD.
+        begin: Byte offset at which the range starts.
+        end: Byte offset at which the range ends (exclusive), or None for the end of the file.
     """
 
     path: Path
@@ -69,51 +76,52 @@ class TextFile:
     end: int | None = None
 
     @contextlib.contextmanager
-    def open(self, tell: Callable[[int], None] | None = None) -> Iterator[TextIO]:
-        """Give the text as a stream, ends of lines as they are.
+    def open(self, on_progress: Callable[[int], None] | None = None) -> Iterator[TextIO]:
+        """Open the file as a text stream, without newline translation.
 
-        Args:
-            tell: Called with how many bytes of the file were read, packed as they are.
+        `on_progress` receives the number of bytes read so far, counted before decompression.
 
         Raises:
-            UserError: It cannot be read or unpacked.
+            UserError: The file cannot be read, decompressed or decoded.
         """
-        with self.open_bytes(tell) as stream:
+        with self.open_bytes(on_progress) as stream:
             text = io.TextIOWrapper(
                 cast("Any", stream), encoding=self.encoding, errors=self.errors, newline=""
             )
             try:
                 yield text
-            except UnicodeDecodeError as error:  # its mark said otherwise, or it is cut short
+            except UnicodeDecodeError as error:  # The BOM is wrong or the file is truncated.
                 raise UserError(
-                    f"{self.name} is not {self.encoding.removesuffix('-sig').upper()} to its end: "
+                    f"{self.name} is not valid {self.encoding.removesuffix('-sig').upper()}: "
                     f"{error.reason}",
-                    _HINT,
+                    _ENCODING_HINT,
                 ) from None
 
     def open_bytes(
-        self, tell: Callable[[int], None] | None = None
+        self, on_progress: Callable[[int], None] | None = None
     ) -> contextlib.AbstractContextManager[BinaryIO]:
-        """Give the bytes as a stream, unpacked; arguments and errors are those of `open`."""
-        return open_bytes(self.path, self.name, begin=self.begin, end=self.end, tell=tell)
+        """Open the file as a decompressed binary stream. See `open` for arguments and errors."""
+        return open_bytes(
+            self.path, self.name, begin=self.begin, end=self.end, on_progress=on_progress
+        )
 
 
-class _Followed(io.FileIO):
-    """The bytes of a file from one place to another, which tell how many of them were read."""
+class _RangeReader(io.FileIO):
+    """A raw reader for a byte range of a file that reports its progress to a callback."""
 
     readall = io.RawIOBase.readall
 
     def __init__(
-        self, path: Path, begin: int, end: int | None, tell: Callable[[int], None] | None
+        self, path: Path, begin: int, end: int | None, on_progress: Callable[[int], None] | None
     ) -> None:
         super().__init__(path)
         if begin:
             self.seek(begin)
         self._size = None if end is None else end - begin
-        self._told, self._num_read = tell, 0
+        self._on_progress, self._num_read = on_progress, 0
 
     def read(self, size: int | None = -1) -> Any:
-        return io.RawIOBase.read(self, -1 if size is None else size)  # by `readinto`
+        return io.RawIOBase.read(self, -1 if size is None else size)  # Calls `readinto`.
 
     def readinto(self, buffer: Any) -> int:
         view = memoryview(buffer)
@@ -124,16 +132,16 @@ class _Followed(io.FileIO):
         except OSError as error:
             raise UserError(f"cannot read {self.name}: {error.strerror}") from None
         self._num_read += num_new
-        if self._told:
-            self._told(self._num_read)
+        if self._on_progress:
+            self._on_progress(self._num_read)
         return num_new
 
 
 @contextlib.contextmanager
 def kept(path: Path) -> Iterator[tuple[Path, str]]:
-    """Give a file that can be read more than once, and its name: `-` is standard input.
+    """Yield a path that can be read repeatedly, and its display name. `-` is standard input.
 
-    What comes through a pipe is copied to a temporary file.
+    Standard input and pipes are copied to a temporary file.
     """
     is_standard_input = str(path) == "-"
     if not is_standard_input and not _is_pipe(path):
@@ -163,174 +171,182 @@ def open_bytes(
     *,
     begin: int = 0,
     end: int | None = None,
-    tell: Callable[[int], None] | None = None,
+    on_progress: Callable[[int], None] | None = None,
 ) -> Iterator[BinaryIO]:
-    """Give the bytes of a file, unpacked where it is gzip, bzip2, xz, zstandard or zip.
+    """Open a file as a binary stream, decompressing gzip, bzip2, xz, Zstandard and zip.
 
     Args:
-        path: Of the file.
-        name: What messages call it, when not its path.
-        begin: Byte of the file to begin at.
-        end: Byte to end before, None for all.
-        tell: Called with how many bytes of the file were read, packed as they are.
+        path: Path to the file.
+        name: File name to use in error messages. Default: the path.
+        begin: Byte offset at which to start.
+        end: Byte offset at which to stop (exclusive). Default: the end of the file.
+        on_progress: Callback that receives the number of bytes read, counted before decompression.
 
     Raises:
-        UserError: It cannot be read or unpacked, also while it is read inside.
+        UserError: The file cannot be read or decompressed, including within the `with` block.
     """
     name = name or str(path)
     try:
         with contextlib.ExitStack() as stack:
-            raw = stack.enter_context(_opened(path, name, begin, end, tell))
-            yield raw if begin else stack.enter_context(_unpacked(raw, name))
-    except (*UNPACKING_ERRORS, OSError) as error:
-        if isinstance(error, OSError) and error.errno is not None:  # Arrow's have no number
+            raw = stack.enter_context(_open_range(path, name, begin, end, on_progress))
+            yield raw if begin else stack.enter_context(_open_decompressed(raw, name))
+    except (*DECOMPRESSION_ERRORS, OSError) as error:
+        if isinstance(error, OSError) and error.errno is not None:  # Arrow's have no errno.
             raise
         raise UserError(
-            f"{name} is damaged: it cannot be unpacked ({one_line(error)})",
-            "was it downloaded or copied whole?",
+            f"cannot decompress {name}: the file is corrupt ({one_line(error)})",
+            "check that the download or copy is complete",
         ) from None
 
 
-def _opened(
-    path: Path, name: str, begin: int, end: int | None, tell: Callable[[int], None] | None
+def _open_range(
+    path: Path, name: str, begin: int, end: int | None, on_progress: Callable[[int], None] | None
 ) -> io.BufferedReader:
     try:
-        return io.BufferedReader(_Followed(path, begin, end, tell), BUFFER_BYTES)
+        return io.BufferedReader(_RangeReader(path, begin, end, on_progress), READ_BUFFER_BYTES)
     except FileNotFoundError:
-        close = nearest(path.name, _names_beside(path))
+        close = nearest(path.name, _list_sibling_names(path))
         raise UserError(f"{name}: no such file", close and f"did you mean {close!r}?") from None
     except IsADirectoryError:
-        raise UserError(f"{name} is a folder", "name the file inside it") from None
+        raise UserError(f"{name} is a directory", "pass the path of a file inside it") from None
     except OSError as error:
         raise UserError(f"cannot read {name}: {error.strerror or one_line(error)}") from None
 
 
-def _names_beside(path: Path) -> list[str]:
+def _list_sibling_names(path: Path) -> list[str]:
     try:
-        return [one.name for one in path.parent.iterdir()]
+        return [entry.name for entry in path.parent.iterdir()]
     except OSError:
         return []
 
 
 def is_packed(path: Path) -> bool:
-    """Say whether a file is packed, by its first bytes."""
+    """Return whether a file is compressed, based on its magic bytes."""
     with path.open("rb") as file:
-        return file.read(6).startswith((GZIP, BZIP2, XZ, ZSTANDARD, ZIP))
+        return file.read(6).startswith((GZIP_MAGIC, BZIP2_MAGIC, XZ_MAGIC, ZSTD_MAGIC, ZIP_MAGIC))
 
 
-def _unpacked(raw: io.BufferedReader, name: str) -> contextlib.AbstractContextManager[Any]:
-    """Return the stream under the packing that the first bytes tell."""
+def _open_decompressed(raw: io.BufferedReader, name: str) -> contextlib.AbstractContextManager[Any]:
+    """Wrap a stream in the decompressor that its magic bytes call for, if any."""
     head = raw.peek(6)[:6]
-    if head.startswith(GZIP):
+    if head.startswith(GZIP_MAGIC):
         return gzip.GzipFile(fileobj=raw)
-    if head.startswith(BZIP2):
+    if head.startswith(BZIP2_MAGIC):
         return bz2.BZ2File(raw)
-    if head == XZ:
+    if head == XZ_MAGIC:
         return lzma.LZMAFile(raw)
-    if head.startswith(ZSTANDARD):
+    if head.startswith(ZSTD_MAGIC):
         import pyarrow as pa  # type: ignore[import-untyped]
 
         stream: contextlib.AbstractContextManager[Any] = pa.CompressedInputStream(
             pa.PythonFile(raw, "r"), "zstd"
         )
         return stream
-    if head.startswith(ZIP):
-        return _only_member(zipfile.ZipFile(raw), name)
+    if head.startswith(ZIP_MAGIC):
+        return _open_single_member(zipfile.ZipFile(raw), name)
     return contextlib.nullcontext(raw)
 
 
-def _only_member(archive: zipfile.ZipFile, name: str) -> contextlib.AbstractContextManager[Any]:
-    files = [one for one in archive.namelist() if not one.endswith("/")]
-    files = [one for one in files if not one.startswith("__MACOSX/")]
+def _open_single_member(
+    archive: zipfile.ZipFile, name: str
+) -> contextlib.AbstractContextManager[Any]:
+    files = [member for member in archive.namelist() if not member.endswith("/")]
+    files = [member for member in files if not member.startswith("__MACOSX/")]
     if len(files) != 1:
-        raise UserError(f"{name} is an archive of {len(files)} files", "unpack it, and name one")
+        raise UserError(
+            f"the zip archive {name} contains {len(files)} files, expected one",
+            "extract it and pass one of the files",
+        )
     return archive.open(files[0])
 
 
 def find_text(path: Path, name: str = "", errors: Errors = "strict") -> TextFile:
-    """Return a text file with its encoding, for which it is read once.
+    """Detect the encoding of a text file by reading it once.
 
     Args:
-        path: Of the file.
-        name: What messages call it, when not its path.
-        errors: "replace" for UTF-8 whatever the bytes are, unless a mark says otherwise: those
-            that are no text become U+FFFD.
+        path: Path to the file.
+        name: File name to use in error messages. Default: the path.
+        errors: Pass "replace" to assume UTF-8 unless there is a byte order mark, and to decode
+            invalid bytes as U+FFFD.
 
     Raises:
-        UserError: It cannot be read, is no text, or its encoding cannot be told.
+        UserError: The file is unreadable or binary, or its encoding cannot be detected.
     """
     name = name or str(path)
     decoder = codecs.getincrementaldecoder("utf-8")()
     with open_bytes(path, name) as stream:
         chunk = stream.read(4096)
-        for mark, encoding in MARKS:
-            if chunk.startswith(mark):
+        for bom, encoding in BYTE_ORDER_MARKS:
+            if chunk.startswith(bom):
                 return TextFile(path, name, encoding, errors=errors)
         if errors == "replace":
             return TextFile(path, name, "utf-8", errors=errors)
         if b"\0" in chunk:
-            return _without_mark(path, name, chunk)
+            return _detect_utf16_without_bom(path, name, chunk)
         try:
             while chunk:
-                _check_no_zero(chunk, name)
+                _reject_nul_bytes(chunk, name)
                 decoder.decode(chunk)
-                chunk = stream.read(CHUNK_BYTES)
+                chunk = stream.read(DECODE_CHUNK_BYTES)
             decoder.decode(b"", final=True)
         except UnicodeDecodeError:
-            return _of_old_encoding(path, name)
+            return _detect_legacy_encoding(path, name)
     return TextFile(path, name, "utf-8")
 
 
-def _check_no_zero(chunk: bytes, name: str) -> None:
+def _reject_nul_bytes(chunk: bytes, name: str) -> None:
     if b"\0" in chunk:
-        raise UserError(f"{name} is a binary file: it has bytes that are 0", "text was expected")
+        raise UserError(f"{name} is a binary file: it contains NUL bytes", "expected a text file")
 
 
-def _of_old_encoding(path: Path, name: str) -> TextFile:
-    """Return a file that is not UTF-8 as Windows-1252, unless much of it is UTF-8 after all."""
+def _detect_legacy_encoding(path: Path, name: str) -> TextFile:
+    """Fall back to Windows-1252 for a non-UTF-8 file, unless much of it is valid UTF-8."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
-    num_wrong = num_right = num_lines = wrong_line = 0
-    is_windows = True
+    num_invalid = num_valid = num_lines = first_invalid_line = 0
+    is_cp1252 = True
     with open_bytes(path, name) as stream:
-        while chunk := stream.read(CHUNK_BYTES):
-            _check_no_zero(chunk, name)
+        while chunk := stream.read(DECODE_CHUNK_BYTES):
+            _reject_nul_bytes(chunk, name)
             text = decoder.decode(chunk)
-            wrong = text.count("\ufffd")
-            if wrong and not wrong_line:
-                wrong_line = 1 + num_lines + text.count("\n", 0, text.index("\ufffd"))
+            invalid = text.count("\ufffd")
+            if invalid and not first_invalid_line:
+                first_invalid_line = 1 + num_lines + text.count("\n", 0, text.index("\ufffd"))
             num_lines += text.count("\n")
-            num_wrong += wrong
-            num_right += len(text) - len(text.encode("ascii", "ignore")) - wrong
-            is_windows &= len(chunk.translate(None, UNDEFINED)) == len(chunk)
-    if is_windows and num_right <= num_wrong // 10:  # by chance two letters can look like UTF-8
-        note = f"{name} is not UTF-8: read as Windows-1252; check its letters with accents"
+            num_invalid += invalid
+            num_valid += len(text) - len(text.encode("ascii", "ignore")) - invalid
+            is_cp1252 &= len(chunk.translate(None, CP1252_UNDEFINED_BYTES)) == len(chunk)
+    if is_cp1252 and num_valid <= num_invalid // 10:  # Byte pairs can be valid UTF-8 by chance.
+        note = f"{name} is not UTF-8 and was read as Windows-1252; check accented characters"
         return TextFile(path, name, "cp1252", (note,))
-    where = f"{name}, line {wrong_line:,}" if wrong_line else f"{name}, its end"
-    raise UserError(f"{where}: this is not UTF-8, though other lines are", _HINT)
+    location = (
+        f"{name}, line {first_invalid_line:,}" if first_invalid_line else f"{name}, end of file"
+    )
+    raise UserError(f"{location}: invalid UTF-8 in a file that is otherwise UTF-8", _ENCODING_HINT)
 
 
-def _without_mark(path: Path, name: str, head: bytes) -> TextFile:
-    """Return a file of UTF-16 that lacks its mark: every second byte of plain text is 0."""
+def _detect_utf16_without_bom(path: Path, name: str, head: bytes) -> TextFile:
+    """Detect UTF-16 without a byte order mark: in ASCII text, every second byte is zero."""
     for encoding, zeros, letters in (
         ("utf-16-le", head[1::2], head[::2]),
         ("utf-16-be", head[::2], head[1::2]),
     ):
         if zeros.count(0) > 0.7 * len(zeros) and 0 not in letters:
-            return TextFile(path, name, encoding, (f"{name} is read as UTF-16",))
-    raise UserError(f"{name} is a binary file: byte {head.index(0):,} is 0", "text was expected")
+            return TextFile(path, name, encoding, (f"{name} was read as UTF-16",))
+    raise UserError(
+        f"{name} is a binary file: byte {head.index(0):,} is NUL", "expected a text file"
+    )
 
 
 def read_text(path: Path) -> tuple[str, tuple[str, ...]]:
-    r"""Return a file's text, its lines ended by \n, and what was assumed about its encoding.
+    """Read a text file with normalized newlines, and return it with notes on its encoding.
 
-    Args:
-        path: Of the file; `-` is standard input.
+    The path `-` reads standard input.
 
     Raises:
-        UserError: It cannot be read, is no text, or its encoding cannot be told.
+        UserError: The file is unreadable or binary, or its encoding cannot be detected.
     """
     with kept(path) as (file, name):
-        found = find_text(file, name)
-        with found.open() as stream:
+        text_file = find_text(file, name)
+        with text_file.open() as stream:
             text = stream.read()
-    return text.replace("\r\n", "\n").replace("\r", "\n"), found.notes
+    return text.replace("\r\n", "\n").replace("\r", "\n"), text_file.notes

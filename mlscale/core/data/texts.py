@@ -1,7 +1,6 @@
-"""Texts as bytes: a folder's files, WikiText-2, or the documentation strings of NumPy.
+"""Byte-level text datasets: a directory of files, WikiText-2, or NumPy's docstrings.
 
-WikiText-2 is also there as numbered words. Shape letters: P words of a text, those that end lines
-among them.
+WikiText-2 is also available as word IDs. Shape letters: P word tokens, including <eos>.
 """
 
 from __future__ import annotations
@@ -26,31 +25,31 @@ from mlscale.core.inputs import track_input, track_inputs
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-SUFFIXES = frozenset({".txt", ".md"})
-TEST_SHARE = 10
-"""One byte in so many is for the test: the end of each file."""
+TEXT_SUFFIXES = frozenset({".txt", ".md"})
+TEST_SPLIT_DIVISOR = 10
+"""The last 1/`TEST_SPLIT_DIVISOR` of each file's bytes goes to the test split."""
 
-PARTS = "train", "test"
-WikiForm = Literal["raw", "tokens"]
-"""WikiText-2 as written, or with rare words replaced by <unk>."""
+SPLIT_NAMES = "train", "test"
+WikiTextVariant = Literal["raw", "tokens"]
+"""WikiText-2 as raw text, or with rare words replaced by <unk>."""
 
-HUB = "Salesforce/wikitext"
-HUB_CONFIGS: dict[WikiForm, str] = {"raw": "wikitext-2-raw-v1", "tokens": "wikitext-2-v1"}
-BLANK_LINE = " \n"
-"""As WikiText-2's files have it; the hub has an empty row instead."""
-UNKNOWN, END_OF_LINE = "<unk>", "<eos>"
-MOST_WORDS = 40_000
-"""Words that are known at most; WikiText-2's tokens files have about 33,000, its raw files more."""
+HUB_DATASET_ID = "Salesforce/wikitext"
+HUB_CONFIGS: dict[WikiTextVariant, str] = {"raw": "wikitext-2-raw-v1", "tokens": "wikitext-2-v1"}
+WIKITEXT_BLANK_LINE = " \n"
+"""A blank line in the WikiText-2 files. The Hub version has an empty row instead."""
+UNK_TOKEN, EOS_TOKEN = "<unk>", "<eos>"
+MAX_VOCAB_SIZE = 40_000
+"""Vocabulary size limit. The tokens variant has about 33,000 words, the raw variant more."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TextSet:
-    """Training and test text.
+class TextDataset:
+    """A byte-level text dataset with training and test splits.
 
     Args:
-        train: One item per file.
-        test: The same.
-        source: Where it was read from.
+        train: Training text, one item per file.
+        test: Test text, one item per file.
+        source: Provenance of the data.
     """
 
     train: tuple[bytes, ...]
@@ -58,26 +57,27 @@ class TextSet:
     source: Source
 
 
-def load_text(data_dir: Path | None) -> TextSet:
-    """Return all .txt and .md files below a folder, else the documentation strings of NumPy.
+def load_text(data_dir: Path | None) -> TextDataset:
+    """Load all .txt and .md files under a directory or, by default, NumPy's docstrings.
 
-    The last tenth of every file is the test's.
+    The last tenth of every file is held out as the test split.
 
     Raises:
-        UserError: There is no such file below it.
+        UserError: The directory contains no text files.
     """
     if data_dir is not None:
-        track_input(data_dir, SUFFIXES)
-        files = _files_below(data_dir, SUFFIXES)
+        track_input(data_dir, TEXT_SUFFIXES)
+        files = _list_files(data_dir, TEXT_SUFFIXES)
         if not files:
             raise UserError(
-                f"{data_dir} has no text files", f"files end in {', '.join(sorted(SUFFIXES))}"
+                f"no text files found in {data_dir}",
+                f"supported extensions: {', '.join(sorted(TEXT_SUFFIXES))}",
             )
-        return _with_test_tails(
+        return _split_off_test_tails(
             [_read(path) for path in files], name="text", origin=f"folder {data_dir}", licence=""
         )
-    return _with_test_tails(
-        numpy_docstrings(),
+    return _split_off_test_tails(
+        collect_numpy_docstrings(),
         name="documentation strings of NumPy",
         origin="package numpy",
         version=version_of("numpy") or "",
@@ -85,48 +85,51 @@ def load_text(data_dir: Path | None) -> TextSet:
     )
 
 
-def load_wikitext2(data_dir: Path | None, prefer: WikiForm = "raw") -> TextSet:
-    """Return WikiText-2 from a folder, else from the hub, the same bytes from both.
+def load_wikitext2(data_dir: Path | None, prefer: WikiTextVariant = "raw") -> TextDataset:
+    """Load WikiText-2 from a directory or, by default, the Hub. Both give the same bytes.
 
     Args:
-        data_dir: Folder with `wiki.train.raw` and `wiki.test.raw`, or with `.tokens`.
-        prefer: The form that is read where a folder has both, and from the hub.
+        data_dir: Directory with `wiki.train.raw` and `wiki.test.raw`, or the `.tokens` files.
+        prefer: Variant to load from the Hub, or from a directory that has both.
 
     Raises:
-        UserError: A file is missing, or the hub cannot be reached.
+        UserError: A file is missing, or the Hub cannot be reached.
 
     Source: Merity, Xiong, Bradbury and Socher 2016 (arXiv 1609.07843).
     """
-    version, form = "", prefer
+    version, variant = "", prefer
     if data_dir is not None:
-        form = _form_in(data_dir, prefer)
-        track_inputs(_wiki_file(data_dir, part, form) for part in PARTS)
-        train, test = (_read(_wiki_file(data_dir, part, form)) for part in PARTS)
+        variant = _detect_variant(data_dir, prefer)
+        track_inputs(_get_wikitext_path(data_dir, split, variant) for split in SPLIT_NAMES)
+        train, test = (_read(_get_wikitext_path(data_dir, split, variant)) for split in SPLIT_NAMES)
         origin = f"folder {data_dir}"
     else:
-        splits = [load_split(HUB, HUB_CONFIGS[form], part) for part in PARTS]
-        train, test = map(_joined_rows, splits)
-        origin, version = f"hub {HUB} {HUB_CONFIGS[form]}", version_of_split(splits[0])
-    return _text_set(
+        splits = [load_split(HUB_DATASET_ID, HUB_CONFIGS[variant], split) for split in SPLIT_NAMES]
+        train, test = map(_join_rows, splits)
+        origin, version = (
+            f"hub {HUB_DATASET_ID} {HUB_CONFIGS[variant]}",
+            version_of_split(splits[0]),
+        )
+    return _make_text_dataset(
         [train],
         [test],
-        name=f"WikiText-2 ({form})",
+        name=f"WikiText-2 ({variant})",
         origin=origin,
         version=version,
         licence="CC-BY-SA-3.0 and GFDL",
     )
 
 
-def numpy_docstrings() -> list[bytes]:
-    """Return the documentation strings of NumPy's source files, tests left out, in sorted order.
+def collect_numpy_docstrings() -> list[bytes]:
+    """Collect the docstrings of NumPy's source files, excluding tests, in path order.
 
-    Files are parsed, not run, and those without documentation give nothing.
+    The files are parsed, not imported. Files without docstrings are skipped.
     """
     import numpy as np
 
     folder = Path(np.__file__).parent
     texts = []
-    for path in _files_below(folder, frozenset({".py"})):
+    for path in _list_files(folder, frozenset({".py"})):
         if "tests" not in path.relative_to(folder).parts:
             text = "\n\n".join(docstrings(path.read_text(encoding="utf-8")))
             texts.append(text.encode())
@@ -134,44 +137,48 @@ def numpy_docstrings() -> list[bytes]:
 
 
 def docstrings(source: str) -> list[str]:
-    """Return the documentation strings of a module, its classes and functions, as they stand."""
+    """Extract the module, class and function docstrings from Python source, in source order."""
     documented = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
     nodes = [node for node in ast.walk(ast.parse(source)) if isinstance(node, documented)]
     nodes.sort(key=lambda node: getattr(node, "lineno", 0))
     return [text for node in nodes if (text := ast.get_docstring(node))]
 
 
-def _files_below(folder: Path, suffixes: frozenset[str]) -> list[Path]:
-    """Return files by their path below `folder`, so that it does not matter where that lies."""
-    found = (path for path in folder.rglob("*") if path.suffix.lower() in suffixes)
+def _list_files(folder: Path, suffixes: frozenset[str]) -> list[Path]:
+    """List files recursively, sorted by relative path so that the order is reproducible."""
+    matches = (path for path in folder.rglob("*") if path.suffix.lower() in suffixes)
     return sorted(
-        (path for path in found if path.is_file()),
+        (path for path in matches if path.is_file()),
         key=lambda path: path.relative_to(folder).as_posix(),
     )
 
 
-def _form_in(folder: Path, prefer: WikiForm) -> WikiForm:
-    """Return the form of WikiText-2 that a folder has whole."""
-    forms: tuple[WikiForm, ...] = (prefer, "tokens" if prefer == "raw" else "raw")
+def _detect_variant(folder: Path, prefer: WikiTextVariant) -> WikiTextVariant:
+    """Return the WikiText-2 variant for which a directory has both splits."""
+    variants: tuple[WikiTextVariant, ...] = (prefer, "tokens" if prefer == "raw" else "raw")
     missing = {
-        form: [path for part in PARTS if not (path := _wiki_file(folder, part, form)).is_file()]
-        for form in forms
+        variant: [
+            path
+            for split in SPLIT_NAMES
+            if not (path := _get_wikitext_path(folder, split, variant)).is_file()
+        ]
+        for variant in variants
     }
-    form = min(forms, key=lambda form: len(missing[form]))
-    if missing[form]:
+    variant = min(variants, key=lambda variant: len(missing[variant]))
+    if missing[variant]:
         raise UserError(
-            f"{folder} has no {missing[form][0].name}",
-            "--data-dir takes the unpacked folder of WikiText-2",
+            f"{missing[variant][0].name} not found in {folder}",
+            "set --data-dir to the extracted WikiText-2 directory",
         )
-    return form
+    return variant
 
 
-def _wiki_file(folder: Path, part: str, form: WikiForm) -> Path:
-    return folder / f"wiki.{part}.{form}"
+def _get_wikitext_path(folder: Path, split: str, variant: WikiTextVariant) -> Path:
+    return folder / f"wiki.{split}.{variant}"
 
 
-def _joined_rows(split: Any) -> bytes:
-    return "".join(row["text"] or BLANK_LINE for row in split).encode()
+def _join_rows(split: Any) -> bytes:
+    return "".join(row["text"] or WIKITEXT_BLANK_LINE for row in split).encode()
 
 
 def _read(path: Path) -> bytes:
@@ -181,13 +188,13 @@ def _read(path: Path) -> bytes:
         raise UserError(f"cannot read {path}: {error.strerror}") from error
 
 
-def _with_test_tails(
+def _split_off_test_tails(
     texts: Iterable[bytes], *, name: str, origin: str, version: str = "", licence: str
-) -> TextSet:
-    cuts = [(text, len(text) - len(text) // TEST_SHARE) for text in texts]
-    return _text_set(
-        [text[:cut] for text, cut in cuts],
-        [text[cut:] for text, cut in cuts],
+) -> TextDataset:
+    split_points = [(text, len(text) - len(text) // TEST_SPLIT_DIVISOR) for text in texts]
+    return _make_text_dataset(
+        [text[:offset] for text, offset in split_points],
+        [text[offset:] for text, offset in split_points],
         name=name,
         origin=origin,
         version=version,
@@ -195,7 +202,7 @@ def _with_test_tails(
     )
 
 
-def _text_set(
+def _make_text_dataset(
     train: Sequence[bytes],
     test: Sequence[bytes],
     *,
@@ -203,7 +210,7 @@ def _text_set(
     origin: str,
     version: str,
     licence: str,
-) -> TextSet:
+) -> TextDataset:
     digest = hashlib.sha256()
     for text in (*train, *test):
         digest.update(len(text).to_bytes(8, "little") + text)
@@ -215,18 +222,18 @@ def _text_set(
         sha256=digest.hexdigest(),
         hashed="length and bytes of every training text, then of every test text",
     )
-    return TextSet(train=tuple(train), test=tuple(test), source=source)
+    return TextDataset(train=tuple(train), test=tuple(test), source=source)
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
-class WordSet:
-    """Training and test text as words.
+class WordDataset:
+    """A word-level text dataset with training and test splits.
 
     Args:
-        train_P: (P,) int32 places in the vocabulary.
-        test_P: The same.
-        vocabulary: <unk>, <eos> and the words of the training text, the most frequent first.
-        source: Where it was read from.
+        train_P: (P,) int32 word IDs of the training split.
+        test_P: (P,) int32 word IDs of the test split.
+        vocabulary: <unk>, <eos>, then the training words in descending order of frequency.
+        source: Provenance of the data.
     """
 
     train_P: NDArray[np.int32]
@@ -235,63 +242,63 @@ class WordSet:
     source: Source
 
 
-def load_wikitext2_words(data_dir: Path | None, most: int = MOST_WORDS) -> WordSet:
-    """Return WikiText-2 word by word from a folder, else from the hub.
+def load_wikitext2_words(
+    data_dir: Path | None, max_vocab_size: int = MAX_VOCAB_SIZE
+) -> WordDataset:
+    """Load WikiText-2 as word IDs from a directory or, by default, from the Hub.
 
-    The tokens form is read where there is one, the raw form else, and split in the same way. In
-    the raw form rare words stand as they are, so that many more are known, up to `most`.
+    The tokens variant is preferred. The raw variant is split in the same way, but it keeps rare
+    words, so its vocabulary is much larger.
 
     Args:
-        data_dir: Folder with `wiki.train.tokens` and `wiki.test.tokens`, or with `.raw`.
-        most: Words that are known at most, at least 2.
+        data_dir: Directory with `wiki.train.tokens` and `wiki.test.tokens`, or the `.raw` files.
+        max_vocab_size: Maximum vocabulary size, at least 2.
 
     Raises:
-        UserError: A file is missing or not UTF-8, or the hub cannot be reached.
+        UserError: A file is missing or not UTF-8, or the Hub cannot be reached.
     """
     loaded = load_wikitext2(data_dir, "tokens")
     try:
         train, test = (b"".join(texts).decode() for texts in (loaded.train, loaded.test))
     except UnicodeDecodeError as error:
         raise UserError(
-            f"{loaded.source.name} in the {loaded.source.origin} is not UTF-8: {error.reason} at "
-            f"byte {error.start:,}"
+            f"{loaded.source.name} from {loaded.source.origin} is not valid UTF-8: {error.reason} "
+            f"at byte {error.start:,}"
         ) from error
-    vocabulary = most_frequent(words_of(train), most)
+    vocabulary = build_vocabulary(iter_words(train), max_vocab_size)
     name = f"{loaded.source.name} split at white space, {len(vocabulary):,} words known"
-    return WordSet(
-        train_P=numbered(words_of(train), vocabulary),
-        test_P=numbered(words_of(test), vocabulary),
+    return WordDataset(
+        train_P=encode_words(iter_words(train), vocabulary),
+        test_P=encode_words(iter_words(test), vocabulary),
         vocabulary=vocabulary,
         source=dataclasses.replace(loaded.source, name=name),
     )
 
 
-def words_of(text: str) -> Iterator[str]:
-    """Yield what white space separates, and <eos> at the end of every line, empty or not."""
+def iter_words(text: str) -> Iterator[str]:
+    """Yield whitespace-separated words, with <eos> after every line, including empty lines."""
     *lines, rest = text.split("\n")
     for line in lines:
         yield from line.split()
-        yield END_OF_LINE
-    if rest.split():  # a last line that nothing ends
+        yield EOS_TOKEN
+    if rest.split():  # The last line has no newline.
         yield from rest.split()
-        yield END_OF_LINE
+        yield EOS_TOKEN
 
 
-def most_frequent(words: Iterator[str], most: int) -> tuple[str, ...]:
-    """Return a vocabulary: <unk>, <eos>, then words by their number, equal ones by the alphabet.
+def build_vocabulary(words: Iterator[str], max_size: int) -> tuple[str, ...]:
+    """Build a vocabulary of at most `max_size` (at least 2) entries from the training words.
 
-    Args:
-        words: Of the training text.
-        most: Length of the vocabulary at most, at least 2.
+    <unk> and <eos> come first, then words by descending frequency, with ties in alphabetical order.
     """
     counts = Counter(words)
-    for word in (UNKNOWN, END_OF_LINE):
+    for word in (UNK_TOKEN, EOS_TOKEN):
         del counts[word]
     ranked = sorted(counts, key=lambda word: (-counts[word], word))
-    return (UNKNOWN, END_OF_LINE, *ranked[: most - 2])
+    return (UNK_TOKEN, EOS_TOKEN, *ranked[: max_size - 2])
 
 
-def numbered(words: Iterator[str], vocabulary: tuple[str, ...]) -> NDArray[np.int32]:
-    """Return (P,) places of words in a vocabulary, 0 for those outside of it."""
-    places = {word: place for place, word in enumerate(vocabulary)}
-    return np.fromiter((places.get(word, 0) for word in words), np.int32)
+def encode_words(words: Iterator[str], vocabulary: tuple[str, ...]) -> NDArray[np.int32]:
+    """Map words to their (P,) vocabulary IDs. Unknown words map to 0, the ID of <unk>."""
+    word_ids = {word: index for index, word in enumerate(vocabulary)}
+    return np.fromiter((word_ids.get(word, 0) for word in words), np.int32)

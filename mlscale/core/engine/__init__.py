@@ -1,6 +1,6 @@
-"""Many independent jobs (games x seeds, study grids) on one machine or on a Ray cluster.
+"""Execution of independent jobs, such as games x seeds, on one machine or a Ray cluster.
 
-`jobs` is the contract, `make` turns a name into an engine, `local` runs each job in a process
-of its own and `ray` sends the same jobs to a cluster. `work` is what happens inside a worker;
-`tries` is what both engines know of a job on the caller's side.
+`jobs` defines the interface, and `factory` creates an engine by name. `local` runs each job in its
+own process, and `ray` sends the same jobs to a cluster. `work` runs inside a worker, and `attempts`
+holds the driver-side state of a job, which both engines share.
 """

@@ -1,4 +1,4 @@
-"""Settings of commands that run many jobs. Standard library only: `--help` imports this."""
+"""Options of commands that run many jobs. `--help` imports this, so it must stay light."""
 
 from __future__ import annotations
 
@@ -10,18 +10,27 @@ from mlscale.core.config import opt
 
 @dataclass(frozen=True, kw_only=True)
 class JobSettings:
-    """Where jobs run, and how many at one time: a base beside `Seeded`."""
+    """Config mixin for where jobs run and how many run in parallel. Combine it with `Seeded`."""
 
-    __slots__ = ()  # two bases cannot both have slots of their own
+    __slots__ = ()  # Multiple base classes cannot all have non-empty slots.
 
-    device: str = opt("auto", help="auto, cpu, cuda, cuda:N or mps.", may_change=True)
-    workers: int | None = opt(None, help="Training runs at once.", ge=1, may_change=True)
+    device: str = opt(
+        "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
+    )
+    workers: int | None = opt(
+        None,
+        help="Number of training runs to execute in parallel. Default: one per GPU or CPU core.",
+        ge=1,
+        may_change=True,
+    )
     engine: Literal["local", "ray"] = opt(
-        "local", help="Train in local processes or on Ray.", may_change=True
+        "local",
+        help="Execution engine: run jobs in local processes or on a Ray cluster.",
+        may_change=True,
     )
     silence_limit_s: float = opt(
         600.0,
-        help="Seconds without a sign of life after which a job is killed.",
+        help="Heartbeat timeout in seconds. A job that is silent for this long is killed.",
         gt=0,
         may_change=True,
         flag=False,

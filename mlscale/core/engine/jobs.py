@@ -1,4 +1,4 @@
-"""What a job is, what it yields, and what an engine tells its caller about it."""
+"""The engine interface: jobs, the values that they yield, and the events reported about them."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Any, Protocol
 
 from mlscale.core.errors import MlscaleError
 
-Scalar = str | int | float | bool | None
-Record = dict[str, Scalar]
-"""One finished unit of work, such as one episode: a flat object of JSON scalars."""
+JsonScalar = str | int | float | bool | None
+Record = dict[str, JsonScalar]
+"""One completed unit of work, such as an episode, as a flat dict of JSON scalars."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One independent piece of work.
+    """An independent task that an engine runs in a worker process.
 
     Attributes:
-        key: Names the job; unique among the jobs of a run and the same in every run.
-        payload: What the work needs to know: plain data, picklable, of no class that was
-            defined in a script.
+        key: Identifier that is unique within a run and stable across runs.
+        payload: Arguments of the work function. Must be plain picklable data, without instances of
+            classes defined in `__main__`.
     """
 
     key: str
@@ -29,23 +29,23 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Passing numbers for a progress display; unlike a record, never kept."""
+    """Transient values that a job yields for the progress display. They are not stored."""
 
     values: Record
 
 
-Work = Callable[[Mapping[str, Any], Sequence[Record]], Iterator[Record | Progress | None]]
-"""(payload, finished) -> what the job yields, given to an engine by name: "module:function".
+WorkFunction = Callable[[Mapping[str, Any], Sequence[Record]], Iterator[Record | Progress | None]]
+"""Signature of a work function, `(payload, finished)`. Engines take it as "module:function".
 
-`finished` holds the job's records that exist already, from an earlier run or from a worker that
-died; the job must not redo them. Yielding None is a sign of life and nothing else. A job must
-yield something well within the engine's silence limit.
+`finished` holds the job's existing records, from an earlier run or from a worker that died, and
+the job must not repeat them. Yielding None sends a heartbeat. A job must yield something well
+within the engine's heartbeat timeout.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """A job finished a unit of work."""
+    """Event: a job completed a unit of work and produced a record."""
 
     job: Job
     record: Record
@@ -53,7 +53,7 @@ class Recorded:
 
 @dataclass(frozen=True, slots=True)
 class Progressed:
-    """A job says how far it is."""
+    """Event: a job reported its progress."""
 
     job: Job
     values: Record
@@ -61,19 +61,19 @@ class Progressed:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """A job is complete."""
+    """Event: a job ran to completion."""
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The worker of a job died; the job goes on in another one after its last record.
+    """Event: a job's worker died. The job resumes in a new worker after its last record.
 
     Attributes:
-        job: The job.
-        attempt: Which of the job's workers died, counted from 1.
-        reason: How it died, in words.
+        job: The affected job.
+        attempt: One-based number of the attempt that died.
+        reason: How the worker died, e.g. "was killed by SIGKILL".
     """
 
     job: Job
@@ -83,13 +83,12 @@ class Lost:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """A job was given up; the other jobs go on.
+    """Event: a job failed permanently. The other jobs continue.
 
     Attributes:
-        job: The job.
-        error: What to tell the user.
-        traceback: Where the job raised, formatted, when the error or its cause was not meant
-            for the user; empty otherwise.
+        job: The failed job.
+        error: The error to show to the user.
+        traceback: Formatted traceback if the error or its cause was unexpected, otherwise empty.
     """
 
     job: Job
@@ -101,22 +100,22 @@ Event = Recorded | Progressed | Finished | Lost | Failed
 
 
 class Engine(Protocol):
-    """Runs jobs and reports on them in one stream of events."""
+    """Interface of an execution engine, which runs jobs and reports a single stream of events."""
 
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
     ) -> Generator[Event]:
-        """Run every job and yield what happens, until each job is `Finished` or `Failed`.
+        """Run all jobs and yield events until every job has finished or failed.
 
-        The records of a job arrive in its order and once each. Closing the iterator stops all
-        jobs, so hold it in `contextlib.closing` where an exception may leave the loop.
+        Each job's records arrive in order and exactly once. Closing the generator stops all jobs,
+        so wrap it in `contextlib.closing` if an exception may exit the loop.
 
         Args:
-            work: The `Work` function, as "module:function".
-            jobs: The jobs; their keys must differ.
-            finished: The records that exist already, by the key of their job.
+            work: The work function, as "module:function".
+            jobs: Jobs to run. Their keys must be unique.
+            finished: Existing records, by job key.
 
         Raises:
-            UserError: The engine cannot be used here.
+            UserError: The engine is not available in this environment.
         """
         ...

@@ -1,4 +1,4 @@
-"""Jobs as processes on this machine, one process for each attempt of a job."""
+"""The local engine, which runs each attempt of a job in its own process."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from multiprocessing.connection import wait
 from typing import TYPE_CHECKING
 
 from mlscale.core.engine.process import Worker, prepare_fork_server
-from mlscale.core.engine.tries import Tries, tick_s, tries_of
+from mlscale.core.engine.tries import JobAttempts, get_poll_interval_s, tries_of
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
@@ -24,11 +24,11 @@ class LocalEngine:
     """Runs jobs in processes on this machine.
 
     Attributes:
-        num_workers: Jobs that run at one time.
-        threads_per_worker: Threads that numerical libraries may use in each.
-        max_attempts: Workers that may die over one job before it is given up.
-        silence_limit_s: Seconds without a sign of life after which a job is killed.
-        preload: Modules to import once for all jobs, besides the one that holds the work.
+        num_workers: Number of jobs to run in parallel.
+        threads_per_worker: Number of threads that numerical libraries may use in each worker.
+        max_attempts: Number of worker deaths after which a job fails.
+        silence_limit_s: Heartbeat timeout in seconds, after which a job is killed.
+        preload: Modules to import once for all jobs, in addition to the work function's module.
     """
 
     num_workers: int
@@ -40,72 +40,78 @@ class LocalEngine:
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
     ) -> Generator[Event]:
-        """Run the jobs; see `Engine.run`."""
+        """Run the jobs in local processes and yield their events. See `Engine.run`."""
         waiting = deque(tries_of(jobs, finished, self.max_attempts))
         running: list[Worker] = []
-        # An iterator that nobody closed must not keep its caller from exiting.
-        stop = functools.partial(_stop, running)
+        # An unclosed generator must not prevent the interpreter from exiting.
+        stop = functools.partial(_stop_workers, running)
         atexit.register(stop)
         try:
             while waiting or running:
                 while waiting and len(running) < self.num_workers:
                     yield from self._start(work, waiting, running)
-                ready, listened_s = self._listen(running)
+                ready, waited_s = self._wait_for_workers(running)
                 for worker in tuple(running):
-                    yield from self._attend(worker, ready, listened_s)
+                    yield from self._poll_worker(worker, ready, waited_s)
                     if worker.sentinel in ready:
                         running.remove(worker)
-                        yield from _bury(worker, waiting)
+                        yield from _reap_worker(worker, waiting)
         finally:
             atexit.unregister(stop)
             stop()
 
-    def _start(self, work: str, waiting: deque[Tries], running: list[Worker]) -> Iterator[Event]:
-        tries = waiting.popleft()
-        tries.begin()
+    def _start(
+        self, work: str, waiting: deque[JobAttempts], running: list[Worker]
+    ) -> Iterator[Event]:
+        attempts = waiting.popleft()
+        attempts.start_attempt()
         prepare_fork_server([work.partition(":")[0], *self.preload], self.threads_per_worker)
         try:
-            running.append(Worker(work, tries, self.threads_per_worker))
-        except (OSError, EOFError) as error:  # no memory, no handles, the fork server was killed
-            time.sleep(tick_s(self.silence_limit_s))  # trying at once would waste the attempts
-            yield from _lose(tries, f"did not start: {error!r}", waiting)
+            running.append(Worker(work, attempts, self.threads_per_worker))
+        except (OSError, EOFError) as error:  # Out of memory or handles, or no fork server.
+            time.sleep(
+                get_poll_interval_s(self.silence_limit_s)
+            )  # Back off to preserve the attempts.
+            yield from _handle_lost_worker(attempts, f"failed to start: {error!r}", waiting)
 
-    def _listen(self, running: Sequence[Worker]) -> tuple[set[object], float]:
-        """Wait for a message, a death or the next tick; return what is ready and the seconds."""
-        timeout_s = tick_s(self.silence_limit_s)
+    def _wait_for_workers(self, running: Sequence[Worker]) -> tuple[set[object], float]:
+        """Wait for a message, an exit or a timeout. Return the ready handles and seconds waited."""
+        timeout_s = get_poll_interval_s(self.silence_limit_s)
         handles = [handle for worker in running for handle in worker.handles]
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         ready: set[object] = set(wait(handles, timeout_s))
-        return ready, min(time.monotonic() - began_s, timeout_s)
+        return ready, min(time.monotonic() - start_s, timeout_s)
 
-    def _attend(self, worker: Worker, ready: set[object], listened_s: float) -> Iterator[Event]:
-        tries = worker.tries
+    def _poll_worker(self, worker: Worker, ready: set[object], waited_s: float) -> Iterator[Event]:
+        attempts = worker.attempts
         if not ready.isdisjoint(worker.handles):
             for message in worker.receive():
-                if (event := tries.take(message)) is not None:
+                if (event := attempts.handle_message(message)) is not None:
                     yield event
             return
-        tries.silent_s += listened_s
-        if tries.silent_s >= self.silence_limit_s:
+        attempts.silent_s += waited_s
+        if attempts.silent_s >= self.silence_limit_s:
             worker.kill()
-            if not tries.over:
-                yield tries.give_up_silent(self.silence_limit_s)
+            if not attempts.is_done:
+                yield attempts.fail_on_timeout(self.silence_limit_s)
 
 
-def _bury(worker: Worker, waiting: deque[Tries]) -> Iterator[Event]:
-    how = worker.close()
-    if not worker.tries.over:
-        yield from _lose(worker.tries, how, waiting)
+def _reap_worker(worker: Worker, waiting: deque[JobAttempts]) -> Iterator[Event]:
+    reason = worker.close()
+    if not worker.attempts.is_done:
+        yield from _handle_lost_worker(worker.attempts, reason, waiting)
 
 
-def _lose(tries: Tries, reason: str, waiting: deque[Tries]) -> Iterator[Event]:
-    event = tries.lose(reason)
-    if not tries.over:
-        waiting.appendleft(tries)
+def _handle_lost_worker(
+    attempts: JobAttempts, reason: str, waiting: deque[JobAttempts]
+) -> Iterator[Event]:
+    event = attempts.handle_worker_loss(reason)
+    if not attempts.is_done:
+        waiting.appendleft(attempts)
     yield event
 
 
-def _stop(running: list[Worker]) -> None:
+def _stop_workers(running: list[Worker]) -> None:
     for worker in running:
         worker.kill()
     while running:

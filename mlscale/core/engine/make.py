@@ -1,4 +1,4 @@
-"""Names of engines, as the command line writes them."""
+"""Creation of an execution engine from its command-line name."""
 
 from __future__ import annotations
 
@@ -13,19 +13,18 @@ if TYPE_CHECKING:
     from mlscale.core.engine.config import JobSettings
     from mlscale.core.engine.jobs import Engine
 
-NAMES = ("local", "ray")
+ENGINE_NAMES = ("local", "ray")
 
 
 def engine_for(
     settings: JobSettings, devices: Sequence[str], preload: tuple[str, ...] = ()
 ) -> Engine:
-    """Return the engine that settings ask for, with a thread a job.
+    """Create the engine that a command's settings request, with one thread per job.
 
     Args:
-        settings: Where they set no number of workers, there is one for each GPU, or as many as the
-            processor cores hold.
-        devices: Of `devices_for_jobs`.
-        preload: As for `make_engine`.
+        settings: Job settings. The default worker count is one per GPU, or one per CPU core.
+        devices: Devices returned by `list_job_devices`.
+        preload: Modules that the local engine imports once for all jobs.
     """
     return make_engine(
         settings.engine,
@@ -45,20 +44,20 @@ def make_engine(
     preload: tuple[str, ...] = (),
     address: str | None = None,
 ) -> Engine:
-    """Return the engine of that name.
+    """Create an execution engine by name.
 
     Args:
-        name: One of `NAMES`.
-        num_workers: Jobs that run at one time; as many as the processor cores hold when None
-            (on a Ray cluster: as many as the cluster holds).
-        threads_per_worker: Threads, and with Ray processor cores, that each job may use.
-        max_attempts: Workers that may die over one job before it is given up.
-        silence_limit_s: Seconds without a sign of life after which a job is killed.
+        name: "local" or "ray".
+        num_workers: Number of jobs to run in parallel. Default: as many as fit on the CPU cores,
+            or on the Ray cluster.
+        threads_per_worker: Number of threads, and of Ray CPUs, that each job may use.
+        max_attempts: Number of worker deaths after which a job fails.
+        silence_limit_s: Heartbeat timeout in seconds, after which a job is killed.
         preload: Modules that the local engine imports once for all jobs.
-        address: The Ray cluster to use; RAY_ADDRESS, or else a new one on this machine, when None.
+        address: Ray cluster address. Default: RAY_ADDRESS, or a new local cluster if it is unset.
 
     Raises:
-        UserError: There is no engine of that name.
+        UserError: The engine name is unknown.
     """
     if name == "local":
         from mlscale.core.engine.local import LocalEngine
@@ -80,4 +79,6 @@ def make_engine(
             max_attempts=max_attempts,
             silence_limit_s=silence_limit_s,
         )
-    raise unknown_name("engine", name, NAMES, listing=f"the engines are {', '.join(NAMES)}")
+    raise unknown_name(
+        "engine", name, ENGINE_NAMES, listing=f"available engines: {', '.join(ENGINE_NAMES)}"
+    )

@@ -1,7 +1,7 @@
-"""Imported once by the fork server: imports what `VARIABLE` names, so that each job finds it.
+"""Fork server hook that imports the modules listed in MLSCALE_PRELOAD once for all jobs.
 
-multiprocessing can preload modules by itself, but a module whose import fails would take the
-whole fork server down. Here the failure is left to the job, which reports it properly.
+multiprocessing has its own preloading, but a failing import would crash the fork server. Here the
+failure is ignored, so that it recurs in the job and is reported properly.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import gc
 import importlib
 import os
 
-VARIABLE = "MLSCALE_PRELOAD"
+PRELOAD_ENV_VAR = "MLSCALE_PRELOAD"
 
-if _names := os.environ.get(VARIABLE):
-    # What libraries make stays. Looking for garbage in it would slow their import and the server's
-    # exit, and make each job copy the pages that it looks at.
+if _names := os.environ.get(PRELOAD_ENV_VAR):
+    # Objects created at import time are long-lived. Collecting them would slow the imports and the
+    # server's exit, and would trigger copy-on-write of their pages in every job.
     gc.disable()
     for _name in _names.split(","):
         with contextlib.suppress(Exception):

@@ -1,4 +1,4 @@
-"""One attempt of one job in a process of its own, on this machine."""
+"""The local worker process that runs one attempt of one job."""
 
 from __future__ import annotations
 
@@ -13,47 +13,47 @@ from multiprocessing import forkserver, resource_tracker
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine import preload
-from mlscale.core.engine.work import perform, thread_environment
+from mlscale.core.engine.work import get_thread_env_vars, perform
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from multiprocessing.connection import Connection
 
     from mlscale.core.engine.jobs import Record
-    from mlscale.core.engine.tries import Tries
-    from mlscale.core.engine.work import Message
+    from mlscale.core.engine.tries import JobAttempts
+    from mlscale.core.engine.work import WorkerMessage
 
 
-# A fork server imports torch once and forks each job from there, in milliseconds. Elsewhere than
-# on Linux system libraries may break in forked processes, so Python does not fork there either.
+# The fork server imports torch once and then forks each job in milliseconds. Outside Linux, system
+# libraries are not fork-safe, so processes are spawned, as Python does by default.
 if sys.platform == "linux":
-    CONTEXT = multiprocessing.get_context("forkserver")
+    MULTIPROCESSING_CONTEXT = multiprocessing.get_context("forkserver")
 else:
-    CONTEXT = multiprocessing.get_context("spawn")
+    MULTIPROCESSING_CONTEXT = multiprocessing.get_context("spawn")
 
 
 class Worker:
-    """The caller's handle on the process of one attempt."""
+    """The driver's handle to the worker process that runs one attempt of a job."""
 
-    def __init__(self, work: str, tries: Tries, num_threads: int) -> None:
-        self.tries = tries
-        self._messages, sender = CONTEXT.Pipe(duplex=False)
-        alive, self._lifeline = CONTEXT.Pipe(duplex=False)
-        self._process = CONTEXT.Process(
+    def __init__(self, work: str, attempts: JobAttempts, num_threads: int) -> None:
+        self.attempts = attempts
+        self._messages, sender = MULTIPROCESSING_CONTEXT.Pipe(duplex=False)
+        alive, self._lifeline = MULTIPROCESSING_CONTEXT.Pipe(duplex=False)
+        self._process = MULTIPROCESSING_CONTEXT.Process(
             target=_main,
             args=(
                 sender,
                 alive,
                 dict(os.environ),
                 work,
-                tries.job.payload,
-                tries.records,
+                attempts.job.payload,
+                attempts.records,
                 num_threads,
             ),
-            name=tries.job.key,
+            name=attempts.job.key,
         )
         try:
-            with _hidden_main(), _sigint_held(not _forks()):
+            with _hide_main_module(), _block_sigint(not _uses_fork_server()):
                 self._process.start()
         except BaseException:
             self._messages.close()
@@ -65,32 +65,32 @@ class Worker:
 
     @property
     def sentinel(self) -> int:
-        """A handle that becomes ready when the process has ended."""
+        """A handle that becomes ready when the worker process exits."""
         return self._process.sentinel
 
     @property
     def handles(self) -> list[Connection | int]:
-        """What becomes ready when the process has something to say or has ended."""
+        """The handles that become ready when the worker sends a message or exits."""
         return [self.sentinel] if self._messages.closed else [self.sentinel, self._messages]
 
-    def receive(self) -> Iterator[Message]:
-        """Yield one waiting message, or all that a dead process has left behind."""
+    def receive(self) -> Iterator[WorkerMessage]:
+        """Yield one pending message, or all remaining messages if the worker has exited."""
         while not self._messages.closed and self._messages.poll():
             try:
                 message = self._messages.recv()
-            except (EOFError, OSError):  # it closed its end, or died within a message
+            except (EOFError, OSError):  # The worker closed the pipe or died mid-message.
                 self._messages.close()
                 return
             yield message
-            if self._process.is_alive():  # the other jobs have a turn
+            if self._process.is_alive():  # Let the other jobs have a turn.
                 return
 
     def kill(self) -> None:
-        """Kill the process; nothing in it can refuse."""
+        """Kill the worker process with a signal that it cannot catch."""
         self._process.kill()
 
     def close(self) -> str:
-        """Wait for the end of a process that is ending, and say how it ended."""
+        """Wait for the worker to exit, release its resources and describe how it exited."""
         self._process.join()
         exitcode = self._process.exitcode
         self._process.close()
@@ -100,7 +100,7 @@ class Worker:
 
 
 def describe_exit(exitcode: int | None) -> str:
-    """Return how a process ended, as in "was killed by SIGKILL"."""
+    """Describe a process exit code, e.g. "was killed by SIGKILL"."""
     if exitcode is None or exitcode >= 0:
         return f"exited with code {exitcode}"
     try:
@@ -112,25 +112,26 @@ def describe_exit(exitcode: int | None) -> str:
 
 
 def prepare_fork_server(modules: Sequence[str], num_threads: int) -> None:
-    """Start this process's fork server, if it is not running yet.
+    """Start this process's fork server unless it is already running.
 
-    There is one for the whole life of a process: modules that a later call adds are imported
-    by each job instead.
+    A process has a single fork server for its lifetime, so modules requested by later calls are
+    imported by each job instead.
 
     Args:
-        modules: What it imports for all jobs to come.
-        num_threads: Threads that the libraries it imports may use.
+        modules: Modules to import once for all future jobs.
+        num_threads: Number of threads that the imported libraries may use.
     """
-    if not _forks():
+    if not _uses_fork_server():
         return
     forkserver.set_forkserver_preload([__name__, preload.__name__])
     environment = {
-        **thread_environment(num_threads),
-        preload.VARIABLE: ",".join(modules),
-        "PYTHONPATH": os.pathsep.join(sys.path),  # before 3.12 nothing else tells it
-        "PYTHONSAFEPATH": "1",  # else it looks first in the working directory, as for its queue.py
+        **get_thread_env_vars(num_threads),
+        preload.PRELOAD_ENV_VAR: ",".join(modules),
+        "PYTHONPATH": os.pathsep.join(sys.path),  # Not inherited before Python 3.12.
+        # Keep a queue.py in the working directory from shadowing the stdlib.
+        "PYTHONSAFEPATH": "1",
     }
-    with _environment(environment), _sigint_held(True):
+    with _override_environment(environment), _block_sigint(True):
         forkserver.ensure_running()
 
 
@@ -143,22 +144,22 @@ def _main(
     finished: Sequence[Record],
     num_threads: int,
 ) -> None:
-    end_with(alive)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all; the caller decides
-    os.dup2(2, 1)  # stdout is for the command's result
-    os.environ.clear()  # the fork server's is as old as the fork server
+    exit_when_pipe_closes(alive)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Only the driver handles Ctrl-C.
+    os.dup2(2, 1)  # stdout is reserved for the command's result.
+    os.environ.clear()  # The fork server's environment is stale.
     os.environ.update(environment)
-    with contextlib.suppress(BrokenPipeError):  # the caller has lost interest
+    with contextlib.suppress(BrokenPipeError):  # The driver has stopped listening.
         for message in perform(work, payload, finished, num_threads):
             sender.send(message)
 
 
-def _forks() -> bool:
-    return CONTEXT.get_start_method() == "forkserver"
+def _uses_fork_server() -> bool:
+    return MULTIPROCESSING_CONTEXT.get_start_method() == "forkserver"
 
 
 @contextlib.contextmanager
-def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+def _override_environment(variables: Mapping[str, str]) -> Iterator[None]:
     before = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
@@ -172,11 +173,11 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _hidden_main() -> Iterator[None]:
-    """Hide the main module, which multiprocessing would run again in every job.
+def _hide_main_module() -> Iterator[None]:
+    """Temporarily hide `__main__`, which multiprocessing would re-execute in every job.
 
-    That costs the import of the whole command line, and a script without a main guard would
-    start its jobs again. No job needs it: work is named by its module.
+    Re-executing it would import the whole CLI, and a script without a main guard would launch its
+    jobs again. Jobs do not need it, because work functions are referenced by module name.
     """
     main = sys.modules["__main__"]
     sys.modules["__main__"] = types.ModuleType("__main__")
@@ -187,12 +188,15 @@ def _hidden_main() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _sigint_held(wanted: bool) -> Iterator[None]:
-    """Hold Ctrl-C back, in the processes started here for good: they are too young to ignore it."""
-    if not wanted or not hasattr(signal, "pthread_sigmask"):
+def _block_sigint(enabled: bool) -> Iterator[None]:
+    """Block SIGINT, so that processes started in the block inherit the mask.
+
+    A starting process has not yet installed its handler, so Ctrl-C would kill it.
+    """
+    if not enabled or not hasattr(signal, "pthread_sigmask"):
         yield
         return
-    resource_tracker.ensure_running()  # starting it ends with SIGINT let through
+    resource_tracker.ensure_running()  # Starting the tracker unblocks SIGINT.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
@@ -200,7 +204,7 @@ def _sigint_held(wanted: bool) -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def end_with(lifeline: Connection) -> None:
+def exit_when_pipe_closes(lifeline: Connection) -> None:
     """Kill this process as soon as the other end of `lifeline` is closed."""
     if sys.platform == "linux":
         import fcntl
@@ -209,12 +213,12 @@ def end_with(lifeline: Connection) -> None:
         fcntl.fcntl(fd, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGKILL)
         fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_ASYNC)
-        if lifeline.poll():  # closed before the signal was armed
+        if lifeline.poll():  # The pipe closed before the signal was armed.
             os._exit(1)
     else:
-        threading.Thread(target=_exit_after, args=(lifeline,), daemon=True).start()
+        threading.Thread(target=_wait_and_exit, args=(lifeline,), daemon=True).start()
 
 
-def _exit_after(lifeline: Connection) -> None:
+def _wait_and_exit(lifeline: Connection) -> None:
     lifeline.poll(None)
     os._exit(1)

@@ -1,4 +1,4 @@
-"""Jobs as tasks on a Ray cluster, one streaming task for each attempt of a job."""
+"""The Ray engine, which runs each attempt of a job as a streaming task on a Ray cluster."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.engine.jobs import Failed, Lost
 from mlscale.core.engine.ray_isolation import isolate_ray, override_attribute, override_environment
-from mlscale.core.engine.ray_worker import Started, driver_context, perform_in_context
-from mlscale.core.engine.tries import Tries, tick_s, tries_of
-from mlscale.core.engine.work import describe
+from mlscale.core.engine.ray_worker import WorkerStarted, create_driver_context, run_job_in_context
+from mlscale.core.engine.tries import JobAttempts, get_poll_interval_s, tries_of
+from mlscale.core.engine.work import make_failure_message
 from mlscale.core.environment import default_workers
 from mlscale.core.errors import UserError, WorkFailed, one_line
 
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import Event, Job, Record
 
-# Records are small and travel beside the object store, so a local cluster needs the least of it.
+# Records are small and bypass the object store, so a local cluster needs only a minimal one.
 _LOCAL_STORE_BYTES = 100_000_000
 
 _HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _CONNECT_TIMEOUT_S = 20.0
-_MIN_START_TIMEOUT_S = 60.0  # a worker takes a while to start, however short the silence limit
+_MIN_START_TIMEOUT_S = 60.0  # Startup is slow regardless of the heartbeat timeout.
 
 _DEFAULT_ENV = {
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",  # jobs that request no GPU still see all GPUs
@@ -40,37 +40,37 @@ _DEFAULT_ENV = {
 
 
 @dataclass(slots=True)
-class _Tasks:
-    """The state of one call of `RayEngine.run`.
+class _TaskQueue:
+    """Driver-side state of one call to `RayEngine.run`.
 
     Attributes:
-        waiting: Jobs that are not submitted yet, the next one last.
-        running: Submitted jobs by their stream.
-        workers: The worker of each started stream.
-        idle_s: How long the driver has listened while the cluster ran none of its jobs.
+        waiting: Jobs that have not been submitted. The last one is submitted next.
+        running: Submitted jobs, by result stream.
+        workers: The worker of each stream that has started.
+        idle_s: Seconds that the driver has waited while the cluster ran none of its jobs.
     """
 
-    waiting: list[Tries]
-    running: dict[Any, Tries] = field(default_factory=dict)
-    workers: dict[Any, Started] = field(default_factory=dict)
+    waiting: list[JobAttempts]
+    running: dict[Any, JobAttempts] = field(default_factory=dict)
+    workers: dict[Any, WorkerStarted] = field(default_factory=dict)
     idle_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RayEngine:
-    """Runs jobs on a Ray cluster, in the driver's working directory and with its import path.
+    """Engine that runs jobs on a Ray cluster with the driver's working directory and import path.
 
-    A job fails if its worker has another mlscale, or does not share the job's output folder (the
-    key "folder" of its payload) with the driver.
+    A job fails if its worker has a different mlscale installation, or does not share the job's
+    output directory (the payload key "folder") with the driver.
 
     Attributes:
         address: Cluster address. Default: RAY_ADDRESS, or a new instance that is confined to this
             machine (see `isolate_ray`).
-        num_workers: Jobs given to the cluster at one time; all of them when None.
-        threads_per_worker: Processor cores taken by each job, and threads it may use.
-        max_attempts: Workers that may die over one job before it is given up.
-        silence_limit_s: Seconds without a sign of life, from its start, after which a job
-            is killed. Also the time that the cluster may leave all jobs pending.
+        num_workers: Maximum number of jobs submitted at a time. Default: all jobs.
+        threads_per_worker: Number of CPUs reserved for each job, and of threads that it may use.
+        max_attempts: Number of worker deaths after which a job fails.
+        silence_limit_s: Heartbeat timeout in seconds, counted once a job has started. It also
+            limits how long the cluster may leave all jobs pending.
     """
 
     address: str | None = None
@@ -82,63 +82,69 @@ class RayEngine:
     def run(
         self, work: str, jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]]
     ) -> Generator[Event]:
-        """Run the jobs; see `Engine.run`."""
+        """Run the jobs on the Ray cluster and yield their events. See `Engine.run`."""
         waiting = tries_of(jobs, finished, self.max_attempts)[::-1]
-        most = self.num_workers or len(waiting)
-        with self._cluster() as ray, driver_context(jobs) as context:
+        max_running = self.num_workers or len(waiting)
+        with self._open_cluster() as ray, create_driver_context(jobs) as context:
             remote = ray.remote(
                 num_cpus=self.threads_per_worker,
                 num_returns="streaming",
-                max_retries=0,  # Ray's own retry would not know the finished records
-            )(perform_in_context)
-            tasks = _Tasks(waiting)
+                max_retries=0,  # A retry by Ray would repeat the finished records.
+            )(run_job_in_context)
+            tasks = _TaskQueue(waiting)
             running = tasks.running
             try:
                 while waiting or running:
-                    while waiting and len(running) < most:
-                        tries = waiting.pop()
-                        tries.begin()
+                    while waiting and len(running) < max_running:
+                        attempts = waiting.pop()
+                        attempts.start_attempt()
                         stream = remote.remote(
-                            context, work, tries.job.payload, tries.records, self.threads_per_worker
+                            context,
+                            work,
+                            attempts.job.payload,
+                            attempts.records,
+                            self.threads_per_worker,
                         )
-                        running[stream] = tries
-                    yield from self._listen(ray, tasks)
+                        running[stream] = attempts
+                    yield from self._poll_tasks(ray, tasks)
             finally:
-                for stream in reversed(running):  # none begins on the core of one before it
+                for stream in reversed(
+                    running
+                ):  # Newest first, so no pending task takes a freed CPU.
                     ray.cancel(stream, force=True)
 
-    def _listen(self, ray: Any, tasks: _Tasks) -> Iterator[Event]:
-        """Wait for the next messages or the next tick, and yield what they mean."""
+    def _poll_tasks(self, ray: Any, tasks: _TaskQueue) -> Iterator[Event]:
+        """Wait for worker messages or the poll interval, and yield the resulting events."""
         running = tasks.running
-        timeout_s = tick_s(self.silence_limit_s)
-        began_s = time.monotonic()
+        timeout_s = get_poll_interval_s(self.silence_limit_s)
+        start_s = time.monotonic()
         streams = list(running)
         ray.wait(streams, timeout=timeout_s, fetch_local=False)
-        listened_s = min(time.monotonic() - began_s, timeout_s)
-        # The first wait ends with one stream; the others must not have to wait for it.
+        waited_s = min(time.monotonic() - start_s, timeout_s)
+        # The first wait returns a single stream. Collect all ready streams so that none starves.
         ready, silent = ray.wait(streams, num_returns=len(streams), timeout=0, fetch_local=False)
         for stream in ready:
-            tries = running[stream]
+            attempts = running[stream]
             event, ended = _next_event(ray, stream, tasks, self.silence_limit_s)
             if ended:
                 del running[stream]
-                if not tries.over:
-                    tasks.waiting.append(tries)
+                if not attempts.is_done:
+                    tasks.waiting.append(attempts)
             if event is not None:
                 yield _name_host(event, tasks.workers.get(stream))
         for stream in silent:
-            tries = running[stream]
-            if not tries.heard:  # it is pending, possibly behind the other jobs
+            attempts = running[stream]
+            if not attempts.has_started:  # Still pending, possibly behind other jobs.
                 continue
-            tries.silent_s += listened_s
-            if tries.silent_s >= self.silence_limit_s:
+            attempts.silent_s += waited_s
+            if attempts.silent_s >= self.silence_limit_s:
                 ray.cancel(stream, force=True)
                 del running[stream]
-                if not tries.over:
-                    event = tries.give_up_silent(self.silence_limit_s)
+                if not attempts.is_done:
+                    event = attempts.fail_on_timeout(self.silence_limit_s)
                     yield _name_host(event, tasks.workers.get(stream))
-        is_idle = not ready and not any(tries.heard for tries in running.values())
-        tasks.idle_s = tasks.idle_s + listened_s if is_idle else 0.0
+        is_idle = not ready and not any(attempts.has_started for attempts in running.values())
+        tasks.idle_s = tasks.idle_s + waited_s if is_idle else 0.0
         start_timeout_s = max(self.silence_limit_s, _MIN_START_TIMEOUT_S)
         if tasks.idle_s >= start_timeout_s:
             raise WorkFailed(
@@ -148,10 +154,10 @@ class RayEngine:
             )
 
     @contextlib.contextmanager
-    def _cluster(self) -> Iterator[Any]:
-        """Connect to the cluster, or start one, for the time of the context."""
+    def _open_cluster(self) -> Iterator[Any]:
+        """Connect to the Ray cluster, or start a local one, for the duration of the context."""
         ray = _import_ray()
-        if ray.is_initialized() and not self.address:  # the caller's own connection
+        if ray.is_initialized() and not self.address:  # Reuse the caller's connection.
             yield ray
             return
         quiet = {"log_to_driver": False, "logging_level": logging.ERROR}
@@ -160,7 +166,7 @@ class RayEngine:
         on_sigterm = signal.getsignal(signal.SIGTERM)
         with contextlib.ExitStack() as stack:
             stack.enter_context(override_environment(variables))
-            if address and address != "local":  # Ray's own name for a new instance
+            if address and address != "local":  # Ray uses "local" for a new instance.
                 _connect(ray, address, quiet, self.silence_limit_s)
             else:
                 stack.enter_context(isolate_ray(ray))
@@ -176,36 +182,40 @@ class RayEngine:
             if on_sigterm is not None and threading.current_thread() is threading.main_thread():
                 # `ray.init` installs its own, which exits without marking the run as interrupted.
                 signal.signal(signal.SIGTERM, on_sigterm)
-            stack.enter_context(_cluster_errors_on_stderr(ray))
+            stack.enter_context(_redirect_cluster_errors(ray))
             yield ray
 
 
 def _next_event(
-    ray: Any, stream: Any, tasks: _Tasks, timeout_s: float
+    ray: Any, stream: Any, tasks: _TaskQueue, timeout_s: float
 ) -> tuple[Event | None, bool]:
-    """Take the next message of a stream that has one; return its event and whether it ended."""
-    tries = tasks.running[stream]
+    """Read the next message of a ready stream. Return its event and whether the stream ended."""
+    attempts = tasks.running[stream]
     try:
         message = ray.get(next(stream), timeout=timeout_s)
     except StopIteration:
-        return (None if tries.over else tries.lose("ended without a word")), True
-    except ray.exceptions.RayTaskError as error:  # before or around the job, such as an import
-        failure = describe(error)
+        return (
+            None
+            if attempts.is_done
+            else attempts.handle_worker_loss("exited without reporting a result")
+        ), True
+    except ray.exceptions.RayTaskError as error:  # Raised outside the job, e.g. on import.
+        failure = make_failure_message(error)
         if stream not in tasks.workers:
             message = f"the worker on {error.ip} cannot run mlscale: {one_line(error.cause)}"
-            hint = "install the same mlscale on every machine, then restart the cluster"
+            hint = "install the same mlscale version on every machine, then restart the cluster"
             failure = replace(failure, error=UserError(message, hint))
-        return tries.take(failure), True
+        return attempts.handle_message(failure), True
     except ray.exceptions.RayError as error:
-        # Also when only one message is lost: those after it would come out of order.
+        # Cancel even if only one message was lost, because later records would be out of order.
         ray.cancel(stream, force=True)
-        return tries.lose(f"was lost: {type(error).__name__}"), True
-    if isinstance(message, Started):
+        return attempts.handle_worker_loss(f"was lost: {type(error).__name__}"), True
+    if isinstance(message, WorkerStarted):
         tasks.workers[stream], message = message, None
-    return tries.take(message), False
+    return attempts.handle_message(message), False
 
 
-def _name_host(event: Event, worker: Started | None) -> Event:
+def _name_host(event: Event, worker: WorkerStarted | None) -> Event:
     """Add the worker's host to a failure, unless the worker is on the driver's machine."""
     if worker is None or not isinstance(event, Failed | Lost):
         return event
@@ -231,8 +241,8 @@ def _connect(ray: Any, address: str, options: Mapping[str, Any], timeout_s: floa
         ray.init(address=address, **options)
     except OSError as error:
         raise UserError(
-            f"there is no Ray cluster at {address}",
-            "start one with `ray start --head`, or leave the address out for a local one",
+            f"no Ray cluster found at {address}",
+            "start one with `ray start --head`, or omit the address to use a local instance",
         ) from error
 
 
@@ -255,15 +265,15 @@ def _import_ray() -> Any:
         import ray
     except ModuleNotFoundError as error:
         raise UserError(
-            "engine 'ray' needs the extra 'ray'", "pip install 'mlscale[ray]'"
+            "--engine ray requires the 'ray' extra", "pip install 'mlscale[ray]'"
         ) from error
     return ray
 
 
-def _cluster_errors_on_stderr(ray: Any) -> contextlib.AbstractContextManager[None]:
-    """Send to stderr what Ray prints of a cluster's errors; it has no setting for that.
+def _redirect_cluster_errors(ray: Any) -> contextlib.AbstractContextManager[None]:
+    """Redirect the cluster errors that Ray prints to stderr. Ray has no setting for this.
 
-    They say what an event cannot, such as that no machine has the cores a job asks for.
+    These messages explain problems that produce no event, such as no node having enough CPUs.
     """
     module = ray._private.worker
     show = module.print_to_stdstream

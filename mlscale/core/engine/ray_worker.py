@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.engine.work import describe, perform
+from mlscale.core.engine.work import make_failure_message, perform
 from mlscale.core.errors import UserError
 from mlscale.core.installation import describe_installation, find_installation_mismatch
 from mlscale.core.shared_directory import is_token_visible, shared_directory_token
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from mlscale.core.engine.jobs import Job
-    from mlscale.core.engine.work import Message
+    from mlscale.core.engine.work import WorkerMessage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +32,7 @@ class DriverContext:
         installation: The driver's `describe_installation`.
         cwd: The driver's working directory.
         import_paths: The entries of the driver's `sys.path` outside its Python installation.
-        token_file: A new file above the jobs' output folders, or None if they have none.
+        token_file: A marker file in the common parent of the jobs' output directories, if any.
     """
 
     installation: Mapping[str, str]
@@ -42,8 +42,8 @@ class DriverContext:
 
 
 @dataclass(frozen=True, slots=True)
-class Started:
-    """A worker's first message.
+class WorkerStarted:
+    """The first message of a Ray worker, which identifies its host.
 
     Attributes:
         host: The worker's host name.
@@ -55,8 +55,8 @@ class Started:
 
 
 @contextlib.contextmanager
-def driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
-    """Yield this process's context, whose token file exists until the block ends."""
+def create_driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
+    """Yield the driver's context for Ray workers. Its token file exists until the block ends."""
     parents = [folder.absolute().parent for job in jobs for folder in _find_folders(job.payload)]
     directory = Path(os.path.commonpath(parents)) if parents else None
     while directory is not None and not directory.is_dir():
@@ -71,14 +71,16 @@ def driver_context(jobs: Sequence[Job]) -> Iterator[DriverContext]:
         )
 
 
-def perform_in_context(context: DriverContext, *arguments: Any) -> Iterator[Message | Started]:
-    """Yield `Started`, then the messages of `perform(*arguments)` in the driver's context."""
+def run_job_in_context(
+    context: DriverContext, *arguments: Any
+) -> Iterator[WorkerMessage | WorkerStarted]:
+    """Yield `WorkerStarted`, then run the job in the driver's context and yield its messages."""
     has_cwd = os.access(context.cwd, os.X_OK)
-    yield Started(socket.gethostname(), has_cwd)
+    yield WorkerStarted(socket.gethostname(), has_cwd)
     try:
         _check_worker(context)
     except UserError as error:
-        yield describe(error)
+        yield make_failure_message(error)
         return
     with contextlib.ExitStack() as stack:
         # In an empty directory, a relative path cannot name an unrelated file of this machine.
@@ -93,11 +95,11 @@ def perform_in_context(context: DriverContext, *arguments: Any) -> Iterator[Mess
 
 
 def _check_worker(context: DriverContext) -> None:
-    """Raise `UserError` unless this worker has the driver's code and sees its output folders."""
+    """Raise `UserError` unless this worker has the driver's code and output directories."""
     if mismatch := find_installation_mismatch(describe_installation(), context.installation):
         raise UserError(
-            f"the worker differs from the driver: {mismatch}",
-            "install the same mlscale on every machine, then restart the cluster",
+            f"the worker's installation differs from the driver's: {mismatch}",
+            "install the same mlscale version on every machine, then restart the cluster",
         )
     if context.token_file is not None and not is_token_visible(context.token_file):
         raise UserError(
@@ -107,7 +109,7 @@ def _check_worker(context: DriverContext) -> None:
 
 
 def _find_folders(value: object) -> Iterator[Path]:
-    """Yield the output folders in a payload: the values of the key "folder", at any depth."""
+    """Yield a payload's output directories: the values of the key "folder", at any depth."""
     if isinstance(value, Mapping):
         if isinstance(folder := value.get("folder"), str | Path):
             yield Path(folder)
@@ -118,6 +120,6 @@ def _find_folders(value: object) -> Iterator[Path]:
 
 
 def _is_installed(path: Path) -> bool:
-    """Return whether an import path belongs to the interpreter, of which a worker has its own."""
+    """Return whether an import path is part of the Python installation, which workers provide."""
     is_stdlib = path.is_relative_to(Path(os.__file__).parent)
     return is_stdlib or bool({"site-packages", "dist-packages"}.intersection(path.parts))

@@ -1,4 +1,4 @@
-"""What the caller's side knows of one job: its attempts, its records, its silence."""
+"""Driver-side state of a job: its attempts, its records and the time since its last heartbeat."""
 
 from __future__ import annotations
 
@@ -12,68 +12,68 @@ from mlscale.core.engine.jobs import (
     Progressed,
     Recorded,
 )
-from mlscale.core.engine.work import Done, Failure
+from mlscale.core.engine.work import DoneMessage, FailureMessage
 from mlscale.core.errors import MlscaleError, WorkFailed
-from mlscale.core.inputs.recorder import InputReport, active_recorder
+from mlscale.core.inputs.recorder import InputReport, get_active_recorder
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.engine.jobs import Event, Job, Record
-    from mlscale.core.engine.work import Message
+    from mlscale.core.engine.work import WorkerMessage
 
 
-def tick_s(silence_limit_s: float) -> float:
-    """Return the seconds an engine may listen before it looks at the silence of its jobs.
+def get_poll_interval_s(silence_limit_s: float) -> float:
+    """Return how many seconds an engine waits for messages between heartbeat checks.
 
-    Silence is counted in ticks spent listening, not read off the clock: a caller that was
-    suspended (Ctrl-Z) or busy must not take its own absence for the job's.
+    Time without a heartbeat is summed over these waits rather than read from the clock, so that a
+    suspended (Ctrl-Z) or busy driver does not time out healthy jobs.
     """
     return min(1.0, silence_limit_s / 4)
 
 
-class Tries:
-    """One job on its way through one or more workers.
+class JobAttempts:
+    """Tracks one job across its attempts and converts worker messages into events.
 
     Attributes:
-        job: The job.
-        records: All its records so far, those of earlier runs first.
-        over: Whether the job's last event (`Finished` or `Failed`) was made.
-        heard: Whether the present attempt has said anything yet.
-        silent_s: How long the engine has listened to the present attempt in vain.
+        job: The tracked job.
+        records: All records so far, starting with those of earlier runs.
+        is_done: Whether the job has finished or failed.
+        has_started: Whether the current attempt has sent any message.
+        silent_s: Seconds that the engine has waited since the current attempt's last message.
     """
 
     def __init__(self, job: Job, records: Sequence[Record], max_attempts: int) -> None:
         self.job = job
         self.records = list(records)
-        self.over = False
-        self.heard = False
+        self.is_done = False
+        self.has_started = False
         self.silent_s = 0.0
         self._attempt = 0
         self._max_attempts = max_attempts
-        self._inputs = active_recorder()
+        self._inputs = get_active_recorder()
 
-    def begin(self) -> None:
-        """Note that a worker was given the job."""
+    def start_attempt(self) -> None:
+        """Start a new attempt and reset its heartbeat timer."""
         self._attempt += 1
-        self.heard = False
+        self.has_started = False
         self.silent_s = 0.0
 
-    def take(self, message: Message) -> Event | None:
-        """Turn a worker's message into an event, if it makes one."""
-        self.heard = True
+    def handle_message(self, message: WorkerMessage) -> Event | None:
+        """Process a worker's message and return the corresponding event, if any."""
+        self.has_started = True
         self.silent_s = 0.0
-        if self.over or message is None:
+        if self.is_done or message is None:
             return None
         if isinstance(message, InputReport):
             return self._check_inputs(message)
         if isinstance(message, Progress):
             return Progressed(self.job, message.values)
-        if isinstance(message, Done):
-            self.over = True
+        if isinstance(message, DoneMessage):
+            self.is_done = True
             return Finished(self.job)
-        if isinstance(message, Failure):
-            self.over = True
+        if isinstance(message, FailureMessage):
+            self.is_done = True
             return Failed(self.job, message.error, message.traceback)
         self.records.append(message)
         return Recorded(self.job, message)
@@ -84,39 +84,40 @@ class Tries:
             if self._inputs is not None:
                 self._inputs.merge(report)
         except MlscaleError as error:
-            self.over = True
+            self.is_done = True
             return Failed(self.job, error)
         return None
 
-    def lose(self, reason: str) -> Lost | Failed:
-        """Note that the worker died: the job is tried again, or given up after too many."""
+    def handle_worker_loss(self, reason: str) -> Lost | Failed:
+        """Handle a worker's death: retry the job, or fail it once its attempts are exhausted."""
         if self._attempt < self._max_attempts:
             return Lost(self.job, self._attempt, reason)
-        self.over = True
-        times = self._attempt
-        how = ": it" if times == 1 else f" {times} times, at last because it"
-        return Failed(self.job, WorkFailed(f"its worker died{how} {reason}"))
+        self.is_done = True
+        if self._attempt == 1:
+            return Failed(self.job, WorkFailed(f"the job's worker {reason}"))
+        message = f"the job's worker died {self._attempt} times; the last one {reason}"
+        return Failed(self.job, WorkFailed(message))
 
-    def give_up_silent(self, limit_s: float) -> Failed:
-        """Note that the worker gave no sign of life within the limit."""
-        self.over = True
+    def fail_on_timeout(self, limit_s: float) -> Failed:
+        """Fail the job because its worker sent no heartbeat within `limit_s` seconds."""
+        self.is_done = True
         return Failed(
             self.job,
             WorkFailed(
-                f"no sign of life for {limit_s:g} s",
-                "it hangs, or one step of it takes longer than the limit",
+                f"the job sent no heartbeat for {limit_s:g} s",
+                "the job is hung or a step is too slow; raise silence_limit_s in a --config file",
             ),
         )
 
 
 def tries_of(
     jobs: Sequence[Job], finished: Mapping[str, Sequence[Record]], max_attempts: int
-) -> list[Tries]:
-    """Return a fresh `Tries` for each job.
+) -> list[JobAttempts]:
+    """Create a `JobAttempts` tracker for each job.
 
     Raises:
-        ValueError: Two jobs have the same key.
+        ValueError: The job keys are not unique.
     """
     if len({job.key for job in jobs}) != len(jobs):
-        raise ValueError("two jobs have the same key")
-    return [Tries(job, finished.get(job.key, ()), max_attempts) for job in jobs]
+        raise ValueError("job keys must be unique, but two jobs have the same key")
+    return [JobAttempts(job, finished.get(job.key, ()), max_attempts) for job in jobs]

@@ -1,4 +1,4 @@
-"""What a worker does with one job, whichever engine started it."""
+"""Worker-side execution of a job, shared by all engines."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mlscale.core.inputs.recorder import InputReport, recording
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.core.engine.jobs import Work
+    from mlscale.core.engine.jobs import WorkFunction
 
 THREAD_VARIABLES = (
     "OMP_NUM_THREADS",
@@ -29,89 +29,91 @@ THREAD_VARIABLES = (
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
-    """The job's last word: it is complete."""
+class DoneMessage:
+    """A worker's final message when its job completed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
-    """The job's last word: it raised an error."""
+class FailureMessage:
+    """A worker's final message when its job raised an error."""
 
     error: MlscaleError
     traceback: str = ""
 
 
-Message = Record | Progress | None | Done | Failure | InputReport
+WorkerMessage = Record | Progress | None | DoneMessage | FailureMessage | InputReport
 
 
 def perform(
     work: str, payload: Mapping[str, Any], finished: Sequence[Record], num_threads: int
-) -> Iterator[Message]:
-    """Run one job and yield what it yields, then `Done` or `Failure`; never raise.
+) -> Iterator[WorkerMessage]:
+    """Run one job and yield its items, then `DoneMessage` or `FailureMessage`. Never raises.
 
     Each item is preceded by a report of the inputs that the job has read since the last one.
 
     Args:
-        work: The `Work` function, as "module:function".
+        work: The work function, as "module:function".
         payload: The job's payload.
-        finished: The records that the job must not redo.
-        num_threads: Threads that numerical libraries may use.
+        finished: Existing records, which the job must not repeat.
+        num_threads: Number of threads that numerical libraries may use.
     """
-    yield None  # the worker is up; what follows may be a slow import
+    yield None  # Send a heartbeat before a potentially slow import.
     try:
         limit_threads(num_threads)
         with recording() as inputs:
             for item in load_work(work)(payload, finished):
-                _check(item)
+                _validate_item(item)
                 if report := inputs.take_report():
                     yield report
                 yield item
-        yield Done()
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - whatever it is, the caller reports it
-        yield describe(error)
+        yield DoneMessage()
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - the driver reports every error
+        yield make_failure_message(error)
 
 
-def load_work(work: str) -> Work:
-    """Import the function that "module:function" names."""
+def load_work(work: str) -> WorkFunction:
+    """Import the work function named by a "module:function" string."""
     module, _, function = work.partition(":")
-    return cast("Work", getattr(importlib.import_module(module), function))
+    return cast("WorkFunction", getattr(importlib.import_module(module), function))
 
 
-def thread_environment(num_threads: int) -> dict[str, str]:
-    """Return the environment variables that limit numerical libraries loaded later."""
+def get_thread_env_vars(num_threads: int) -> dict[str, str]:
+    """Return environment variables that limit the threads of numerical libraries loaded later."""
     return dict.fromkeys(THREAD_VARIABLES, str(num_threads))
 
 
 def limit_threads(num_threads: int) -> None:
-    """Limit the threads of numerical libraries, torch even when it is loaded already."""
-    os.environ.update(thread_environment(num_threads))
+    """Limit the thread count of numerical libraries, including an already imported torch."""
+    os.environ.update(get_thread_env_vars(num_threads))
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(num_threads)
 
 
-def describe(error: BaseException) -> Failure:
-    """Return what the caller is told of an error, with its traceback where it was a surprise."""
+def make_failure_message(error: BaseException) -> FailureMessage:
+    """Convert an exception to a failure message, with a traceback if it was unexpected."""
     trace = "".join(traceback.format_exception(error))
     if isinstance(error, MlscaleError) and _survives_pickling(error):
-        return Failure(error, trace if error.__cause__ else "")
-    return Failure(WorkFailed(one_line(error)), trace)
+        return FailureMessage(error, trace if error.__cause__ else "")
+    return FailureMessage(WorkFailed(one_line(error)), trace)
 
 
 def _survives_pickling(error: MlscaleError) -> bool:
     try:
-        pickle.loads(pickle.dumps(error))  # noqa: S301 - our own bytes, made on this line
+        pickle.loads(pickle.dumps(error))  # noqa: S301 - the bytes are created on this line
     except Exception:  # noqa: BLE001 - a subclass may break it in any way
         return False
     return True
 
 
-def _check(item: object) -> None:
-    """Reject here what the caller could not write as JSON, so that only this job fails."""
+def _validate_item(item: object) -> None:
+    """Reject yielded items that are not JSON records in the worker, so that only this job fails."""
     if item is None:
         return
     values = item.values if isinstance(item, Progress) else item
     if not isinstance(values, dict):
-        raise TypeError(f"a job must yield a record, Progress or None, not {item!r}")
+        raise TypeError(f"a job must yield a record, Progress or None, got {item!r}")
     for key, value in values.items():
         if not isinstance(key, str) or not isinstance(value, str | int | float | None):
-            raise TypeError(f"{key!r}: {value!r} in a record is not a JSON scalar")
+            raise TypeError(
+                f"record values must be JSON scalars with string keys, got {key!r}: {value!r}"
+            )

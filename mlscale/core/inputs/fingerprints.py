@@ -14,9 +14,9 @@ MAX_HASHED_BYTES = 2 << 30
 """Larger files are identified by their size, modification time and sampled blocks."""
 MAX_HASHED_FILES = 20_000
 """Directories with more files are identified by file names, sizes and modification times."""
-BLOCK_BYTES = 1 << 20
+HASH_BLOCK_BYTES = 1 << 20
 NUM_SAMPLED_BLOCKS = 16
-RUN_FILES = ("config.json", "result.json", "metrics.jsonl", "run_manifest.json")
+RUN_METADATA_FILES = ("config.json", "result.json", "metrics.jsonl", "run_manifest.json")
 """The bookkeeping files of a run directory, which every rerun rewrites."""
 
 
@@ -46,7 +46,7 @@ class Fingerprint:
     is_observed: bool = False
 
 
-def input_name(path: Path) -> str:
+def get_input_name(path: Path) -> str:
     """Return the name under which a path is recorded. It survives moving the whole project."""
     absolute, cwd = path.absolute(), Path.cwd()
     return str(absolute.relative_to(cwd) if absolute.is_relative_to(cwd) else absolute)
@@ -70,10 +70,10 @@ def compute_fingerprint(
     try:
         if path.is_file():
             digest, mtime = _hash_file(path)
-            return Fingerprint(name=input_name(path), kind="file", digest=digest, mtimes=mtime)
+            return Fingerprint(name=get_input_name(path), kind="file", digest=digest, mtimes=mtime)
         if path.is_dir():
             return _fingerprint_directory(path, tuple(sorted(suffixes)), recursive, exclude)
-    except (OSError, ValueError):  # the code that reads the path reports why it cannot
+    except (OSError, ValueError):  # The code that reads the path reports the error.
         pass
     return None
 
@@ -111,7 +111,7 @@ def _fingerprint_directory(
         if mtime:
             mtimes.append(mtime)
     return Fingerprint(
-        name=input_name(folder),
+        name=get_input_name(folder),
         kind="directory",
         digest=_hash_lines([f"{name}\0{digest}" for name, digest in digests.items()]),
         mtimes=_hash_lines(mtimes) if mtimes else "",
@@ -136,7 +136,7 @@ def _list_files(
             name for name in subfolders if recursive and not name.startswith((".", "__pycache__"))
         )
         is_run = "result.json" in files and "metrics.jsonl" in files
-        for name in set(files).difference(RUN_FILES if is_run else ()):
+        for name in set(files).difference(RUN_METADATA_FILES if is_run else ()):
             path = directory / name
             is_wanted = not suffixes or any(end.lower() in suffixes for end in path.suffixes[-2:])
             if is_wanted and not name.startswith(".") and path.is_file():
@@ -156,14 +156,14 @@ def _hash_file(path: Path) -> tuple[str, str]:
     with path.open("rb", buffering=0) as file:
         status = os.fstat(file.fileno())
         if status.st_size <= MAX_HASHED_BYTES:
-            for _ in range(0, status.st_size, BLOCK_BYTES):
-                digest.update(file.read(BLOCK_BYTES))
+            for _ in range(0, status.st_size, HASH_BLOCK_BYTES):
+                digest.update(file.read(HASH_BLOCK_BYTES))
             return digest.hexdigest(), ""
         digest.update(str(status.st_size).encode())
-        last_offset = max(status.st_size - BLOCK_BYTES, 0)
+        last_offset = max(status.st_size - HASH_BLOCK_BYTES, 0)
         for index in range(NUM_SAMPLED_BLOCKS):
             file.seek(last_offset * index // (NUM_SAMPLED_BLOCKS - 1))
-            digest.update(file.read(BLOCK_BYTES))
+            digest.update(file.read(HASH_BLOCK_BYTES))
     return digest.hexdigest(), str(status.st_mtime_ns)
 
 

@@ -15,13 +15,13 @@ from mlscale.core.inputs.fingerprints import (
     Fingerprint,
     compute_fingerprint,
     describe_change,
-    input_name,
+    get_input_name,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-RESTART_HINT = "restore it, or start again with --overwrite or another --out DIR"
+RESTART_HINT = "restore the original input, or restart with --overwrite or another --out DIR"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class InputRecorder:
 
     def track(self, path: Path, suffixes: Iterable[str] = (), *, recursive: bool = True) -> None:
         """Record a file or directory that mlscale reads."""
-        name = input_name(path)
+        name = get_input_name(path)
         if name in self.tracked or self._is_output(path):
             return
         fingerprint = self.fingerprints.get(name) or compute_fingerprint(
@@ -95,7 +95,7 @@ class InputRecorder:
 
     def observe_read(self, path: Path) -> None:
         """Record a file that the user's code reads, unless the run itself produced it."""
-        name = input_name(path)
+        name = get_input_name(path)
         if name in self.fingerprints or name in self._written or self._is_produced(path):
             return
         if path.is_file() and (fingerprint := compute_fingerprint(path)):
@@ -118,7 +118,7 @@ class InputRecorder:
             self._save()
 
     def take_report(self) -> InputReport | None:
-        """In a worker, return what the driver has not been told yet."""
+        """In a worker, return the inputs that have not yet been reported to the driver."""
         if not self._unsaved:
             return None
         names, self._unsaved = sorted(self._unsaved), set()
@@ -136,33 +136,33 @@ class InputRecorder:
         """
         for name in report.written:
             self.observe_write(name)
-        for theirs in report.fingerprints:
-            ours = self.fingerprints.get(theirs.name) or self._recompute(theirs)
-            if ours is None:
+        for remote in report.fingerprints:
+            local = self.fingerprints.get(remote.name) or self._recompute(remote)
+            if local is None:
                 continue
-            if ours.digest != theirs.digest:
+            if local.digest != remote.digest:
                 raise UserError(
                     f"the worker on {report.host} read different input than the driver: "
-                    f"{describe_change(ours, theirs)}",
+                    f"{describe_change(local, remote)}",
                     "every host needs the same files, and they must not change during the run",
                 )
-            self.add(ours)
+            self.add(local)
         self.flush()
 
-    def _recompute(self, theirs: Fingerprint) -> Fingerprint | None:
+    def _recompute(self, remote: Fingerprint) -> Fingerprint | None:
         """Return the driver's view of a worker's input, or None if it is not an input."""
-        if theirs.kind == "digest":
-            return theirs
-        path = Path(theirs.name)
-        is_produced = theirs.name in self._written or self._is_produced(path)
-        if self._is_output(path) or (theirs.is_observed and is_produced):
+        if remote.kind == "digest":
+            return remote
+        path = Path(remote.name)
+        is_produced = remote.name in self._written or self._is_produced(path)
+        if self._is_output(path) or (remote.is_observed and is_produced):
             return None
-        ours = compute_fingerprint(
-            path, suffixes=theirs.suffixes, recursive=theirs.recursive, exclude=self._run_path
+        local = compute_fingerprint(
+            path, suffixes=remote.suffixes, recursive=remote.recursive, exclude=self._run_path
         )
-        if ours is None:  # it exists only on the workers, which must agree with one another
-            return Fingerprint(name=theirs.name, kind="digest", digest=theirs.digest)
-        return dataclasses.replace(ours, is_observed=theirs.is_observed)
+        if local is None:  # The input exists only on the workers, which must agree.
+            return Fingerprint(name=remote.name, kind="digest", digest=remote.digest)
+        return dataclasses.replace(local, is_observed=remote.is_observed)
 
     def _is_output(self, path: Path) -> bool:
         return self._run_path is not None and path.resolve().is_relative_to(self._run_path)
@@ -181,8 +181,8 @@ class InputRecorder:
 _recorders: list[InputRecorder] = []
 
 
-def active_recorder() -> InputRecorder | None:
-    """Return the recorder of the innermost `recording` block, if any."""
+def get_active_recorder() -> InputRecorder | None:
+    """Return the recorder of the innermost `record_inputs` block, if any."""
     return _recorders[-1] if _recorders else None
 
 
@@ -208,7 +208,7 @@ def track_inputs(
         suffixes: In directories, count only files with one of these suffixes. Default: all files.
         recursive: Whether subdirectories count.
     """
-    if recorder := active_recorder():
+    if recorder := get_active_recorder():
         for path in paths:
             if path:
                 recorder.track(Path(path), suffixes, recursive=recursive)
@@ -218,7 +218,7 @@ def track_inputs(
 def track_input(
     path: Path | str | None, suffixes: Iterable[str] = (), *, recursive: bool = True
 ) -> None:
-    """Record one file or directory; see `track_inputs`."""
+    """Record one file or directory as an input of the current run. See `track_inputs`."""
     track_inputs([path], suffixes, recursive=recursive)
 
 
@@ -228,12 +228,12 @@ def track_digest(label: str, digest: str) -> None:
     Raises:
         UserError: The resumed run recorded another digest under this label.
     """
-    if recorder := active_recorder():
+    if recorder := get_active_recorder():
         recorder.add(Fingerprint(name=label, kind="digest", digest=digest))
         recorder.flush()
 
 
 def current_fingerprints() -> list[Fingerprint]:
     """Return the inputs that this process has read so far, in the order of reading."""
-    recorder = active_recorder()
+    recorder = get_active_recorder()
     return list(recorder.tracked.values()) if recorder else []

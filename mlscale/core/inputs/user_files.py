@@ -18,22 +18,22 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.inputs.fingerprints import compute_fingerprint, input_name
-from mlscale.core.inputs.recorder import active_recorder, track_digest
+from mlscale.core.inputs.fingerprints import compute_fingerprint, get_input_name
+from mlscale.core.inputs.recorder import get_active_recorder, track_digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from mlscale.core.inputs.recorder import InputRecorder
 
-NATIVE_SUFFIXES = (
+NATIVE_FORMAT_SUFFIXES = (
     ".safetensors", ".onnx", ".gguf", ".pt", ".pt2", ".tflite", ".h5", ".hdf5", ".parquet",
     ".arrow", ".xml", ".urdf", ".json", ".model", ".png", ".so",
 )  # fmt: skip
 """Formats that are commonly opened from C++ or Rust."""
-SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc", "/usr/lib", "/usr/share", "/usr/local/share")
-INSTALL_FOLDERS = ("bin", "Scripts", "lib", "lib64", "Lib", "share", "etc", "ssl")
-CACHE_VARIABLES = (
+SYSTEM_DIRECTORIES = ("/proc", "/sys", "/dev", "/etc", "/usr/lib", "/usr/share", "/usr/local/share")
+PYTHON_INSTALL_SUBDIRECTORIES = ("bin", "Scripts", "lib", "lib64", "Lib", "share", "etc", "ssl")
+CACHE_DIR_ENV_VARS = (
     "XDG_CACHE_HOME",
     "HF_HOME",
     "HF_HUB_CACHE",
@@ -59,7 +59,7 @@ def watch_user_code(module_name: str = "") -> Iterator[None]:
     Raises:
         UserError: The name now resolves to other code than in the run that is resumed.
     """
-    recorder, package = active_recorder(), module_name.partition(".")[0]
+    recorder, package = get_active_recorder(), module_name.partition(".")[0]
     if recorder is None or package == "mlscale":
         yield
         return
@@ -77,14 +77,14 @@ def watch_user_code(module_name: str = "") -> Iterator[None]:
 
 
 def _track_package(recorder: InputRecorder, package: str) -> None:
-    """Record the loaded modules of a package, also if it is installed or was imported earlier."""
+    """Record the loaded modules of a package, even if it is installed or was imported earlier."""
     if package not in sys.modules:
         return
     folders = getattr(sys.modules[package], "__path__", ())
     _user_packages.update(f"{folder}{os.sep}" for folder in folders)
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] == package and (file := vars(module).get("__file__")):
-            with _paused():
+            with _pause_audit_hook():
                 _observe_read(recorder, Path(file))
 
 
@@ -98,11 +98,15 @@ def _install_hook() -> None:
 def _library_prefixes() -> tuple[str, ...]:
     """Return the path prefixes of installed libraries, caches and system files."""
     folders = (
-        *SYSTEM_FOLDERS,
+        *SYSTEM_DIRECTORIES,
         *site.getsitepackages(),
         site.getusersitepackages(),
-        *(Path(root, name) for root in (sys.prefix, sys.base_prefix) for name in INSTALL_FOLDERS),
-        *filter(None, map(os.environ.get, CACHE_VARIABLES)),
+        *(
+            Path(root, name)
+            for root in (sys.prefix, sys.base_prefix)
+            for name in PYTHON_INSTALL_SUBDIRECTORIES
+        ),
+        *filter(None, map(os.environ.get, CACHE_DIR_ENV_VARS)),
         Path(__file__).parents[2],
         *(Path.home() / name for name in (".cache", ".config", ".fonts", ".local/share/fonts")),
     )
@@ -110,7 +114,7 @@ def _library_prefixes() -> tuple[str, ...]:
 
 
 @contextlib.contextmanager
-def _paused() -> Iterator[None]:
+def _pause_audit_hook() -> Iterator[None]:
     """Ignore the files that fingerprinting itself opens."""
     _thread_state.is_paused = True
     try:
@@ -122,14 +126,14 @@ def _paused() -> Iterator[None]:
 def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event != "open":
         return
-    recorder = active_recorder()
+    recorder = get_active_recorder()
     if recorder is None or not recorder.watches_user_code:
         return
     file, _, flags = args
     if isinstance(file, int) or getattr(_thread_state, "is_paused", False):
         return
     # An exception here would surface in the caller's `open`.
-    with _paused(), contextlib.suppress(OSError, ValueError):
+    with _pause_audit_hook(), contextlib.suppress(OSError, ValueError):
         path = Path(os.fsdecode(file)).absolute()
         is_write = flags & (os.O_WRONLY | os.O_RDWR)
         if path.suffix == ".pyc" and not is_write:  # an import that does not open its source
@@ -137,7 +141,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         if not _is_user_file(path):
             return
         if is_write:
-            recorder.observe_write(input_name(path))
+            recorder.observe_write(get_input_name(path))
         else:
             _observe_read(recorder, path)
 
@@ -153,15 +157,15 @@ def _is_user_file(path: Path) -> bool:
 
 
 def _observe_read(recorder: InputRecorder, path: Path) -> None:
-    is_new = input_name(path) not in recorder.fingerprints
+    is_new = get_input_name(path) not in recorder.fingerprints
     recorder.observe_read(path)
     if is_new and path.suffix == ".py":
-        for literal in _file_literals(path):
+        for literal in _find_file_literals(path):
             recorder.observe_read(Path(literal))
             recorder.observe_read(path.parent / literal)
 
 
-def _file_literals(source: Path) -> list[str]:
+def _find_file_literals(source: Path) -> list[str]:
     """Return the string literals in a source file that look like names of native formats."""
     try:
         tree = ast.parse(source.read_bytes())
@@ -172,7 +176,7 @@ def _file_literals(source: Path) -> list[str]:
         text
         for text in strings
         if isinstance(text, str)
-        and text.endswith(NATIVE_SUFFIXES)
+        and text.endswith(NATIVE_FORMAT_SUFFIXES)
         and text.isprintable()
         and len(text) < 255
     ]

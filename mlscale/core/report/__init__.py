@@ -1,1 +1,1 @@
-"""One self-contained `report.html` per run, from building blocks that any study can use."""
+"""Building blocks for the self-contained `report.html` of a run."""

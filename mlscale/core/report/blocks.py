@@ -1,4 +1,4 @@
-"""What a report is made of. Plain data: `build.render` turns it into HTML."""
+"""The data classes that make up an HTML report. `build.render_html` converts them to HTML."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ Cell: TypeAlias = str | int | float | bool | None
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Card:
-    """A headline number, as text.
+    """A headline metric at the top of an HTML report, already formatted as text.
 
     Args:
-        name: What it is.
-        value: The number with its sign or percent.
-        interval: Its 95 % interval, or nothing.
-        n: Over what it is taken, as in "56 games".
-        unit: What it counts.
+        name: Metric name.
+        value: Formatted value, including any sign or percent symbol.
+        interval: Formatted 95% confidence interval, or "".
+        n: Sample size, e.g. "56 games".
+        unit: Unit of the value.
     """
 
     name: str
@@ -33,18 +33,18 @@ class Card:
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column of a table.
+    """Header and formatting of a table column.
 
     Args:
-        name: Its header, with the unit.
-        kind: How cells are shown and sorted; "percent" cells are ratios shown times 100, without
-            a sign since the header has it; "magnitude" cells may be of any size; "mixed" ones are
-            measures of different kinds, counts shown whole; "long" text may break into lines, at
-            dots too.
-        digits: Digits after the point of numbers, or those of a magnitude that count.
-        help: What the column is, on hovering and to screen readers.
-        short: Its header in a terminal, which has room for few columns; a column without one is
-            shown in pages and files alone.
+        name: Column header, including the unit.
+        kind: How cells are formatted and sorted. "percent" multiplies ratios by 100 and leaves the
+            percent symbol to the header. "magnitude" uses significant digits for values of any
+            scale. "mixed" is for different metrics in one column, and shows counts as integers.
+            "long" is text that may wrap, including at periods.
+        digits: Number of decimal places, or of significant digits for "magnitude".
+        help: Description shown as a tooltip and to screen readers.
+        short: Header for terminal output, which has room for few columns. A column without one
+            appears only in HTML reports and exported files.
     """
 
     name: str
@@ -55,11 +55,11 @@ class Column:
 
     @property
     def is_numeric(self) -> bool:
-        """Whether cells are numbers, to sort by size and align right."""
+        """Whether the column holds numbers, which are sorted numerically and right-aligned."""
         return self.kind in ("number", "percent", "magnitude", "mixed")
 
     def show(self, cell: Cell) -> str:
-        """Return a cell as it is read."""
+        """Format a cell of this column for display."""
         if cell is None:
             return numbers.MISSING
         if self.kind == "yes_no":
@@ -73,7 +73,7 @@ class Column:
         return numbers.fixed(100 * cell if self.kind == "percent" else cell, self.digits)
 
     def sort_key(self, cell: Cell) -> str:
-        """Return what a cell is sorted by: its full value, or nothing where it is missing."""
+        """Return a cell's sort key: its unrounded value, or "" if it is missing."""
         if cell is None:
             return ""
         return repr(cell) if self.is_numeric else self.show(cell)
@@ -81,13 +81,13 @@ class Column:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SortableTable:
-    """A table that sorts by a click on a header; long ones get a box to filter by.
+    """A report table that sorts when a header is clicked. Long tables also get a filter box.
 
     Args:
-        caption: What the table holds.
-        columns: Its columns.
-        rows: One cell per column each; None is a missing value.
-        filter_from: Rows from which on there is a filter box.
+        caption: Description of the table.
+        columns: Column definitions.
+        rows: Rows with one cell per column. None is a missing value.
+        filter_from: Minimum number of rows for which the filter box is shown.
     """
 
     caption: str
@@ -96,25 +96,25 @@ class SortableTable:
     filter_from: int = 12
 
     def __post_init__(self) -> None:
-        """Check that the rows fit the columns."""
+        """Check that every row has one cell per column."""
         for row in self.rows:
             if len(row) != len(self.columns):
-                raise ValueError(f"{len(row)} cells for {len(self.columns)} columns: {row}")
+                raise ValueError(f"row has {len(row)} cells for {len(self.columns)} columns: {row}")
 
     @property
-    def name_letters(self) -> int:
-        """Letters of the longest cell of the first column, which names the rows."""
+    def max_row_name_chars(self) -> int:
+        """Length in characters of the longest cell in the first column, which names the rows."""
         return max((len(self.columns[0].show(row[0])) for row in self.rows), default=0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FigureBlock:
-    """A figure.
+    """An SVG figure in an HTML report.
 
     Args:
-        svg: A whole SVG document.
-        caption: What it shows and how to read it.
-        alt: The same in a few words, for those who cannot see it.
+        svg: A complete SVG document.
+        caption: What the figure shows and how to read it.
+        alt: Short alternative text for screen readers.
     """
 
     svg: str
@@ -124,11 +124,11 @@ class FigureBlock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snippet:
-    """Text to copy as it is: one click marks all of it.
+    """Preformatted text in an HTML report, such as a command. One click selects all of it.
 
     Args:
-        caption: What it is and where it goes.
-        text: The text.
+        caption: What the text is and how to use it.
+        text: The text to copy.
     """
 
     caption: str
@@ -137,13 +137,13 @@ class Snippet:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Widget:
-    """A part of the page that a study's own script draws.
+    """An interactive report element that a study's own script renders.
 
     Args:
-        name: The id of the element to draw in. The script finds its data as JSON in `NAME-data`.
-        data: Plain values.
-        script: A JavaScript module; it runs once the page is there.
-        style: CSS.
+        name: ID of the container element. The script reads its JSON data from `NAME-data`.
+        data: JSON-serializable data for the script.
+        script: Source of a JavaScript module that runs after the document has loaded.
+        style: CSS for the widget.
     """
 
     name: str
@@ -154,15 +154,17 @@ class Widget:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """Names and their values, in words."""
+    """A list of labeled text values in an HTML report."""
 
     entries: Mapping[str, str]
 
     @classmethod
     def of(cls, values: Mapping[str, Any]) -> Facts:
-        """Return plain values in words, such as the protocol of a result."""
-        known = {name: numbers.in_words(one) for name, one in values.items() if one is not None}
-        return cls({name.replace("_", " "): text for name, text in known.items()})
+        """Create a key-value list from JSON values, such as a result's protocol, skipping None."""
+        formatted = {
+            name: numbers.in_words(value) for name, value in values.items() if value is not None
+        }
+        return cls({name.replace("_", " "): text for name, text in formatted.items()})
 
 
 Block: TypeAlias = SortableTable | FigureBlock | HeatMap | Snippet | Widget | Facts
@@ -186,16 +188,16 @@ class Section:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """A whole report.
+    """The complete content of an HTML report.
 
     Args:
-        title: The heading.
-        status: "complete", or what went wrong.
-        facts: The lines below the heading: study, seed, date, versions, command.
-        notes: What was skipped, defaulted or approximated on the user's behalf.
-        cards: Headline numbers.
-        sections: The rest, in order.
-        details: Documents of plain values by name, shown as JSON when opened.
+        title: Report heading.
+        status: Run status, e.g. "complete" or "interrupted".
+        facts: Metadata below the heading: study, seed, date, versions and command.
+        notes: Notes on anything that was skipped, defaulted or approximated.
+        cards: Headline metrics.
+        sections: Report body, in display order.
+        details: Named JSON documents, shown in collapsible sections.
     """
 
     title: str
@@ -208,6 +210,6 @@ class Report:
 
     @property
     def widgets(self) -> tuple[Widget, ...]:
-        """The parts that bring a script of their own."""
+        """The interactive widgets in all sections of the report."""
         blocks = (block for section in self.sections for block in section.blocks)
         return tuple(block for block in blocks if isinstance(block, Widget))

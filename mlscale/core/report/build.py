@@ -1,4 +1,4 @@
-"""From a report's blocks to one HTML file that needs nothing but a browser."""
+"""Rendering of report blocks into a single self-contained HTML file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mlscale.core.config import to_dict
 from mlscale.core.files import to_json
 from mlscale.core.report.assets import read_asset
 from mlscale.core.report.blocks import Block, Card, Facts, Report, Section, SortableTable
-from mlscale.core.report.exports import export
+from mlscale.core.report.exports import export_table
 from mlscale.core.results import clean
 from mlscale.core.safe_text import visible
 
@@ -36,15 +36,15 @@ def report_on(
     cards: tuple[Card, ...] = (),
     sections: tuple[Section, ...] = (),
 ) -> Report:
-    """Return the report of a run: the study's own blocks between what every run can tell."""
+    """Build a report from a study's cards and sections plus the run's metadata and notes."""
     config = to_dict(run.config)
-    made_with = environment.describe(str(config.get("device", "cpu")))
+    env_info = environment.describe(str(config.get("device", "cpu")))
     facts = {
         "study": result.study,
         "seed": str(config.get("seed", "")),
         "date": datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC"),
-        "versions": _versions(made_with),
-        "command": str(made_with["command"]),
+        "versions": _format_versions(env_info),
+        "command": str(env_info["command"]),
     }
     return Report(
         title=title,
@@ -53,38 +53,38 @@ def report_on(
         notes=tuple(dict.fromkeys((*run.notes, *result.notes))),
         cards=cards,
         sections=sections,
-        details={"config": config, "protocol": result.protocol, "environment": made_with},
+        details={"config": config, "protocol": result.protocol, "environment": env_info},
     )
 
 
 def write_page(run: Run, report: Report) -> None:
-    """Write `report.html`, and its tables as CSV, Markdown and LaTeX to the folder `tables`."""
-    run.write("report.html", render(report))
-    numbers: Counter[str] = Counter()
+    """Write `report.html`, and export its tables to `tables/` as CSV, Markdown and LaTeX."""
+    run.write("report.html", render_html(report))
+    name_counts: Counter[str] = Counter()
     for section in report.sections:
         for block in section.blocks:
             if isinstance(block, SortableTable):
                 slug = re.sub(r"[^a-z0-9]+", "_", section.title.lower()).strip("_")
                 name = section.export_name or slug or "table"
-                numbers[name] += 1
-                name += f"_{numbers[name]}" if numbers[name] > 1 else ""
-                for ending, text in export(block).items():
-                    run.write(f"tables/{name}.{ending}", text)
+                name_counts[name] += 1
+                name += f"_{name_counts[name]}" if name_counts[name] > 1 else ""
+                for extension, text in export_table(block).items():
+                    run.write(f"tables/{name}.{extension}", text)
 
 
-def render(report: Report) -> str:
-    """Return the report as one HTML document: no network, no other files."""
+def render_html(report: Report) -> str:
+    """Render a report as one HTML document that needs no network access or other files."""
     script = read_asset(__package__, "report.js")
     template = jinja2.Environment(
         autoescape=True,
         undefined=jinja2.StrictUndefined,
-        finalize=_shown,
+        finalize=_escape_template_value,
         trim_blocks=True,
         lstrip_blocks=True,
     ).from_string(read_asset(__package__, "report.html.jinja"))
     template.globals.update(
         data_uri=_data_uri,
-        kind_of=_kind_of,
+        kind_of=_get_block_type,
         json=lambda document: to_json(clean(document)),
         script_data=_script_data,
     )
@@ -92,39 +92,39 @@ def render(report: Report) -> str:
     styles = [read_asset(__package__, "report.css"), *(widget.style for widget in report.widgets)]
     return template.render(
         report=report,
-        style=Markup("\n".join(styles)),  # noqa: S704 - our own files
-        scripts=[Markup(one) for one in scripts],  # noqa: S704 - our own files
-        script_hashes=" ".join(f"'{_hash(one)}'" for one in scripts),
+        style=Markup("\n".join(styles)),  # noqa: S704 - bundled files
+        scripts=[Markup(source) for source in scripts],  # noqa: S704 - bundled files
+        script_hashes=" ".join(f"'{_compute_csp_hash(source)}'" for source in scripts),
     )
 
 
-def _shown(value: Any) -> Any:
-    """Return what the page shows of a value: text with its control characters escaped."""
+def _escape_template_value(value: Any) -> Any:
+    """Escape control characters in a template value, unless it is trusted markup."""
     is_text = isinstance(value, str) and not isinstance(value, Markup)
     return visible(value, keep="\n\t") if is_text else value
 
 
-def _kind_of(block: Block) -> str:
+def _get_block_type(block: Block) -> str:
     return type(block).__name__
 
 
 def _data_uri(svg: str) -> str:
-    """Return an SVG as an image's address: as an image it can neither run scripts nor fetch."""
+    """Encode an SVG as a data URI. As an image, it cannot run scripts or fetch resources."""
     return f"data:image/svg+xml;base64,{base64.b64encode(svg.encode()).decode()}"
 
 
 def _script_data(values: Mapping[str, Any]) -> Markup:
-    """Return JSON for a script element, which nothing in it can close."""
+    """Serialize values as JSON that cannot close the enclosing script element."""
     return Markup(to_json(clean(values), indent=None).replace("<", "\\u003c"))  # noqa: S704
 
 
-def _hash(script: str) -> str:
-    """Return the hash by which the page allows its own scripts and no others."""
+def _compute_csp_hash(script: str) -> str:
+    """Return the Content Security Policy hash that allows a script to run."""
     return "sha256-" + base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
 
 
-def _versions(made_with: dict[str, object]) -> str:
-    commit = str(made_with["git"])[:10]
-    changed = " with changes" if made_with["dirty"] else ""
-    own = f"mlscale {made_with['mlscale']}" + (f" ({commit}{changed})" if commit else "")
-    return f"{own}, Python {made_with['python']}"
+def _format_versions(env_info: dict[str, object]) -> str:
+    commit = str(env_info["git"])[:10]
+    changed = " with uncommitted changes" if env_info["dirty"] else ""
+    version = f"mlscale {env_info['mlscale']}" + (f" ({commit}{changed})" if commit else "")
+    return f"{version}, Python {env_info['python']}"

@@ -1,14 +1,14 @@
-"""`mlscale runs compare`: the curves of several runs in one figure, and how the runs differ."""
+"""`mlscale runs compare`: overlaid curves, differing settings and metrics of several runs."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from mlscale.core.errors import UserError
 from mlscale.core.metrics_log import read_records
 from mlscale.core.report.blocks import Column, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.curves import axis_of, curves_block, curves_of
+from mlscale.core.report.curves import choose_x_axis, curves_block, curves_of
 from mlscale.core.results import Result
 from mlscale.core.stored_runs import read_run
 
@@ -21,103 +21,123 @@ if TYPE_CHECKING:
     from mlscale.core.stored_runs import StoredRun
 
 PARTS = {"settings": "Settings that differ", "metrics": "Results"}
-"""What is compared, by its key in the table `runs`."""
+"""Section title for each compared key of the `runs` table."""
+
+
+class ComparedRunRow(TypedDict):
+    """A row of the `runs` table. `settings` has only the settings that differ between the runs."""
+
+    run: str
+    path: str
+    study: str
+    status: str
+    settings: dict[str, Any]
+    metrics: dict[str, float | None]
 
 
 def compare_runs(run: Run, paths: Sequence[Path], over: str | None) -> Result:
-    """Return several runs side by side, and write `report.html` with their curves.
+    """Compare the settings and metrics of several runs, and write a report with their curves.
 
     Args:
-        run: Takes the report and notes.
-        paths: Run directories, of one study or of several.
-        over: What curves are drawn over; the first of `curves.AXES` that the runs have when None.
+        run: The run that receives the report and notes.
+        paths: Directories of the runs to compare, which may belong to different studies.
+        over: Logged key to use as the x-axis. Default: the first of `X_AXIS_KEYS` that was logged.
 
     Returns:
-        With the table `runs`: run, study, status, the settings that differ and the metrics of each.
+        A result whose `runs` table has each run's study, status, differing settings and metrics.
 
     Raises:
-        UserError: One is no run, or nothing was logged over that.
+        UserError: A path is not a run directory, or no run logged the x-axis key.
     """
     stored = [read_run(path) for path in paths]
-    labels = _labels(paths)
+    labels = _make_run_labels(paths)
     records = [read_records(path / "metrics.jsonl") for path in paths]
-    axis = axis_of([record for own in records for record in own], over)
+    axis = choose_x_axis([record for run_records in records for record in run_records], over)
     if axis is None and over is not None:
-        logged = dict.fromkeys(name for own in records for record in own for name in record)
-        raise UserError(f"these runs log no {over!r}", f"they log {', '.join(logged) or 'nothing'}")
+        logged = dict.fromkeys(
+            name for run_records in records for record in run_records for name in record
+        )
+        raise UserError(
+            f"cannot plot over {over!r}: these runs did not log it",
+            f"logged keys: {', '.join(logged) or 'none'}",
+        )
     curves: dict[str, list[Curve]] = {}
     if axis is None:
-        run.note("these runs logged nothing over steps or epochs: there are no curves")
+        run.note("no curves to plot: these runs logged no steps, epochs or episodes")
     else:
-        for label, own in zip(labels, records, strict=True):
-            for name, lines in curves_of(own, axis, label=label).items():
-                curves.setdefault(name, []).extend(lines)
-        shared = {name: lines for name, lines in curves.items() if _num_runs(lines, labels) > 1}
+        for label, run_records in zip(labels, records, strict=True):
+            for name, key_curves in curves_of(run_records, axis, label=label).items():
+                curves.setdefault(name, []).extend(key_curves)
+        shared = {
+            name: key_curves
+            for name, key_curves in curves.items()
+            if _count_runs(key_curves, labels) > 1
+        }
         curves = shared or curves
-    rows = _rows(stored, labels)
+    rows = _build_rows(stored, labels)
     result = Result(study=run.study, protocol={"over": axis}, tables={"runs": rows})
     _write_report(run, result, curves, axis or "")
     return result
 
 
-def _num_runs(lines: Sequence[Curve], labels: Sequence[str]) -> int:
-    """Return how many runs have a line; lines of a grid have more words after the run's name."""
+def _count_runs(curves: Sequence[Curve], labels: Sequence[str]) -> int:
+    """Count the runs that have a curve. A sweep's curve labels extend the run's label."""
     return sum(
-        any(f"{line.label}, ".startswith(f"{label}, ") for line in lines) for label in labels
+        any(f"{curve.label}, ".startswith(f"{label}, ") for curve in curves) for label in labels
     )
 
 
-def _labels(paths: Sequence[Path]) -> list[str]:
-    """Return the names of the directories, or their paths where two have one name."""
+def _make_run_labels(paths: Sequence[Path]) -> list[str]:
+    """Label runs by directory name, or by full path if the names are not unique."""
     names = [path.resolve().name for path in paths]
     return names if len(set(names)) == len(names) else [str(path) for path in paths]
 
 
-def _rows(stored: Sequence[StoredRun], labels: Sequence[str]) -> list[dict[str, Any]]:
-    configs = [_flat(one.config) for one in stored]
-    common = [name for name in configs[0] if all(name in one for one in configs)]
-    differing = [name for name in common if len({repr(one[name]) for one in configs}) > 1]
+def _build_rows(stored: Sequence[StoredRun], labels: Sequence[str]) -> list[ComparedRunRow]:
+    configs = [_flatten_config(run.config) for run in stored]
+    common = [name for name in configs[0] if all(name in config for config in configs)]
+    differing = [name for name in common if len({repr(config[name]) for config in configs}) > 1]
     return [
         {
             "run": label,
-            "path": str(one.path),
-            "study": one.study,
-            "status": one.status,
+            "path": str(run.path),
+            "study": run.study,
+            "status": run.status,
             "settings": {name: config[name] for name in differing},
-            "metrics": {name: metric["value"] for name, metric in one.result["metrics"].items()},
+            "metrics": {name: metric["value"] for name, metric in run.result["metrics"].items()},
         }
-        for one, label, config in zip(stored, labels, configs, strict=True)
+        for run, label, config in zip(stored, labels, configs, strict=True)
     ]
 
 
-def _flat(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return settings by name, those of a nested configuration with dots, as flags have them."""
-    found: dict[str, Any] = {}
+def _flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Flatten a nested config into dotted keys, as used by command-line flags."""
+    flat: dict[str, Any] = {}
     for name, value in config.items():
         if isinstance(value, dict):
-            found |= _flat(value, f"{prefix}{name}.")
+            flat |= _flatten_config(value, f"{prefix}{name}.")
         else:
-            found[f"{prefix}{name}"] = value
-    return found
+            flat[f"{prefix}{name}"] = value
+    return flat
 
 
 def _write_report(run: Run, result: Result, curves: Mapping[str, list[Curve]], axis: str) -> None:
     sections = []
     if curves:
-        sections.append(Section("Curves", (curves_block(run, curves, axis),)))
+        sections.append(Section("Training curves", (curves_block(run, curves, axis),)))
     rows = result.tables["runs"]
     for part, title in PARTS.items():
         table = table_by_run(rows, part)
         if table.rows:
             sections.append(Section(title, (table,)))
-    title = f"{len(rows)} runs compared"
+    title = f"Comparison of {len(rows)} runs"
     write_page(run, report_on(run, result, title=title, sections=tuple(sections)))
 
 
 def table_by_run(rows: Sequence[Mapping[str, Any]], part: str) -> SortableTable:
-    """Return what runs have of settings or results: a row for each, a column for each run."""
+    """Build a table of the runs' "settings" or "metrics", with one column per run."""
     kind: Any = "text" if part == "settings" else "mixed"
-    show = _in_words if part == "settings" else lambda number: number
+    show = _format_setting if part == "settings" else lambda number: number
     names = dict.fromkeys(name for row in rows for name in row[part])
     return SortableTable(
         caption=f"{PARTS[part]}, by run",
@@ -132,8 +152,8 @@ def table_by_run(rows: Sequence[Mapping[str, Any]], part: str) -> SortableTable:
     )
 
 
-def _in_words(value: Any) -> str | None:
-    """Return a setting as text: a learning rate keeps all its digits."""
+def _format_setting(value: Any) -> str | None:
+    """Format a setting as text without rounding, so that a learning rate keeps all digits."""
     if isinstance(value, list):
         return ", ".join(map(str, value))
     return value if value is None else str(value)

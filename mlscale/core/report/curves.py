@@ -50,7 +50,7 @@ class Curve:
     y: list[float]
 
 
-def axis_of(records: Records, requested: str | None = None) -> str | None:
+def choose_x_axis(records: Records, requested: str | None = None) -> str | None:
     """Return the key to use as the x-axis, or None if no record has a suitable key."""
     for key in (requested,) if requested else X_AXIS_KEYS:
         if any(_is_number(record.get(key)) for record in records):
@@ -112,7 +112,7 @@ def _downsample(label: str, points: Sequence[tuple[float, float]]) -> Curve:
     return Curve(label, x, y)
 
 
-def height_in(num_panels: int) -> float:
+def compute_curves_height_in(num_panels: int) -> float:
     """Return the height in inches of a figure with `num_panels` panels."""
     return 0.3 + PANEL_HEIGHT_IN * -(-num_panels // NUM_PANEL_COLUMNS)
 
@@ -125,15 +125,15 @@ def curves_block(
     svg = draw(
         run,
         "curves",
-        lambda figure: paint_curves(figure, curves, axis, panels=panels),
-        height_in=height_in(len(resolved)),
+        lambda figure: plot_training_curves(figure, curves, axis, panels=panels),
+        height_in=compute_curves_height_in(len(resolved)),
     )
     titles = ", ".join(panel.title for panel in resolved)
     caption = "Logged metrics. Long curves are smoothed by averaging consecutive records."
     return FigureBlock(svg=svg, caption=caption, alt=f"Curves over {axis}: {titles}")
 
 
-def paint_curves(
+def plot_training_curves(
     figure: Figure,
     curves: Mapping[str, Sequence[Curve]],
     axis: str,

@@ -1,4 +1,4 @@
-"""Tables as CSV, Markdown and LaTeX: those of a page, and others."""
+"""Export of tables as CSV, Markdown and LaTeX."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ _LATEX_ESCAPES = {
     "\N{NO-BREAK SPACE}": "~",
 }
 
-# An underscore within a word, and an ampersand that begins no entity, mark nothing.
-_MARKDOWN_MARKS = re.compile(r"[\\|*`<\[~$]|(?<!\w)_|_(?!\w)|&(?=#?\w+;)")
+# An underscore inside a word, or an ampersand that starts no entity, needs no escaping.
+_MARKDOWN_SPECIAL = re.compile(r"[\\|*`<\[~$]|(?<!\w)_|_(?!\w)|&(?=#?\w+;)")
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table of results.
+    """A results table for export as CSV, Markdown or LaTeX.
 
     Attributes:
-        columns: Names of the columns.
-        rows: Cells, one row per game; None is a missing value.
-        footer: Cells of the aggregates, below a rule where the format has one.
-        numeric: Of each column whether it is aligned as numbers are; by its cells when empty.
+        columns: Column names.
+        rows: Data rows. None is a missing value.
+        footer: Aggregate rows, separated by a rule in formats that support one.
+        numeric: Whether each column is right-aligned as numeric. Default: inferred from the cells.
     """
 
     columns: tuple[str, ...]
@@ -61,33 +61,33 @@ class Table:
     def __post_init__(self) -> None:
         for row in self.rows + self.footer:
             if len(row) != len(self.columns):
-                raise ValueError(f"{len(row)} cells for {len(self.columns)} columns: {row}")
+                raise ValueError(f"row has {len(row)} cells for {len(self.columns)} columns: {row}")
 
     @classmethod
     def from_records(
         cls, records: Sequence[Mapping[str, Cell]], footer: Sequence[Mapping[str, Cell]] = ()
     ) -> Table:
-        """Return the table of `records`, with a column for every key in order of appearance."""
+        """Build a table from records, with one column per key in order of first appearance."""
         columns = tuple(dict.fromkeys(key for record in (*records, *footer) for key in record))
 
-        def cells(some: Sequence[Mapping[str, Cell]]) -> tuple[tuple[Cell, ...], ...]:
-            return tuple(tuple(record.get(name) for name in columns) for record in some)
+        def cells(group: Sequence[Mapping[str, Cell]]) -> tuple[tuple[Cell, ...], ...]:
+            return tuple(tuple(record.get(name) for name in columns) for record in group)
 
         return cls(columns, cells(records), cells(footer))
 
     def numeric_columns(self) -> tuple[bool, ...]:
-        """Return for each column whether it holds numbers and no text."""
+        """Return, for each column, whether it contains numbers and no text."""
         return self.numeric or tuple(
             any(cell is not None for cell in cells) and not any(isinstance(c, str) for c in cells)
             for cells in (
-                [row[place] for row in self.rows + self.footer]
-                for place in range(len(self.columns))
+                [row[index] for row in self.rows + self.footer]
+                for index in range(len(self.columns))
             )
         )
 
 
-def export(table: SortableTable) -> dict[str, str]:
-    """Return a table of a page by the ending of its file; CSV has all digits of its numbers."""
+def export_table(table: SortableTable) -> dict[str, str]:
+    """Export a report table in every format, keyed by file extension. CSV is not rounded."""
     names = tuple(column.name for column in table.columns)
     exact = tuple(
         tuple(
@@ -96,29 +96,31 @@ def export(table: SortableTable) -> dict[str, str]:
         )
         for row in table.rows
     )
-    shown = tuple(
+    formatted = tuple(
         tuple(column.show(cell) for column, cell in zip(table.columns, row, strict=True))
         for row in table.rows
     )
-    printed = Table(names, shown, numeric=tuple(column.is_numeric for column in table.columns))
+    display_table = Table(
+        names, formatted, numeric=tuple(column.is_numeric for column in table.columns)
+    )
     return {
         "csv": to_csv(Table(names, exact)),
-        "md": to_markdown(printed),
-        "tex": to_latex(printed),
+        "md": to_markdown(display_table),
+        "tex": to_latex(display_table),
     }
 
 
 def to_csv(table: Table) -> str:
-    """Return the table as CSV: floats at full precision, missing values blank, no formulas."""
+    """Format a table as CSV, with unrounded floats, blank missing values and escaped formulas."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     for row in (table.columns, *table.rows, *table.footer):
-        writer.writerow([csv_cell(_one_line(c) if isinstance(c, str) else c) for c in row])
+        writer.writerow([csv_cell(_join_lines(c) if isinstance(c, str) else c) for c in row])
     return text.getvalue()
 
 
 def to_markdown(table: Table, *, num_digits: int = 2) -> str:
-    """Return the table as GitHub Markdown."""
+    """Format a table as GitHub-flavored Markdown."""
 
     def line(cells: Sequence[str]) -> str:
         return f"| {' | '.join(cells)} |\n"
@@ -132,7 +134,7 @@ def to_markdown(table: Table, *, num_digits: int = 2) -> str:
 
 
 def to_latex(table: Table, *, num_digits: int = 2) -> str:
-    """Return the table as a LaTeX tabular with rules of the booktabs package."""
+    """Format a table as a LaTeX tabular with booktabs rules."""
 
     def line(cells: Sequence[str]) -> str:
         return " & ".join(cells) + r" \\"
@@ -155,39 +157,39 @@ def to_latex(table: Table, *, num_digits: int = 2) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _format(cell: Cell, num_digits: int, style: _Style) -> str:
+def _format(cell: Cell, num_digits: int, style: _CellStyle) -> str:
     if cell is None:
         return style.missing
     if isinstance(cell, str):
         return style.escape(cell)
     text = f"{abs(cell):,}" if isinstance(cell, int) else f"{abs(cell):,.{num_digits}f}"
-    # A number that rounds to zero from below is no negative number.
+    # Omit the minus sign if the value rounds to zero.
     negative = cell < 0 and re.search("[1-9a-z]", text)
     return style.minus + text if negative else text
 
 
-def _one_line(text: str) -> str:
+def _join_lines(text: str) -> str:
     return re.sub(r"[\r\n]+", " ", text)
 
 
 def _escape_markdown(text: str) -> str:
-    return _MARKDOWN_MARKS.sub(r"\\\g<0>", visible(_one_line(text)))
+    return _MARKDOWN_SPECIAL.sub(r"\\\g<0>", visible(_join_lines(text)))
 
 
 def _escape_latex(text: str) -> str:
-    escaped = "".join(_LATEX_ESCAPES.get(letter, letter) for letter in visible(_one_line(text)))
-    # The end of the row above would take these for its own arguments.
+    escaped = "".join(_LATEX_ESCAPES.get(char, char) for char in visible(_join_lines(text)))
+    # The previous row's line break would parse a leading [ or * as its argument.
     return f"{{{escaped[0]}}}{escaped[1:]}" if escaped.startswith(("[", "*")) else escaped
 
 
 @dataclass(frozen=True, slots=True)
-class _Style:
-    """How a format writes cells."""
+class _CellStyle:
+    """How an export format writes missing values, minus signs and text cells."""
 
     missing: str
     minus: str
     escape: Callable[[str], str]
 
 
-_MARKDOWN = _Style(missing="-", minus="-", escape=_escape_markdown)
-_LATEX = _Style(missing="--", minus="$-$", escape=_escape_latex)
+_MARKDOWN = _CellStyle(missing="-", minus="-", escape=_escape_markdown)
+_LATEX = _CellStyle(missing="--", minus="$-$", escape=_escape_latex)

@@ -1,4 +1,4 @@
-"""A heat map as a table of colored cells: each shows its number, and more on hovering."""
+"""A heat map rendered as an HTML table of colored cells with tooltips."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from dataclasses import dataclass
 
 from mlscale.core import colors
 
-GRADIENT_STOPS = 21
+NUM_GRADIENT_STOPS = 21
 
 
 @dataclass(frozen=True, slots=True)
 class HeatCell:
-    """A cell.
+    """One cell of a heat map.
 
     Args:
-        text: Its number, short.
-        level: How dark it is, 0 to 1; None where there is no number to color it by.
-        details: What is shown on hovering or touching it, in lines.
+        text: Short formatted value.
+        level: Color level from 0 (light) to 1 (dark), or None for an uncolored cell.
+        details: Multi-line tooltip shown on hover or touch.
     """
 
     text: str
@@ -25,7 +25,7 @@ class HeatCell:
 
     @property
     def style(self) -> str:
-        """CSS of its colors."""
+        """Inline CSS for the cell's background and text colors."""
         if self.level is None:
             return ""
         background = colors.colour(self.level)
@@ -34,15 +34,15 @@ class HeatCell:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeatMap:
-    """A heat map.
+    """A heat map in an HTML report.
 
     Args:
-        caption: What it shows and how to read it.
-        corner: The heading of the rows.
-        columns: Names of columns.
-        rows: Of each row its name, and a cell for each column; None where there is none.
-        scale: What the legend shows: levels, pale to dark, and their texts.
-        scale_title: What colors stand for, with the unit.
+        caption: What the heat map shows and how to read it.
+        corner: Header of the row-name column.
+        columns: Column names.
+        rows: The name of each row and one cell per column. None is an empty cell.
+        scale: Color bar ticks as (level, label) pairs, from light to dark.
+        scale_title: Color bar title, including the unit.
     """
 
     caption: str
@@ -53,19 +53,21 @@ class HeatMap:
     scale_title: str
 
     def __post_init__(self) -> None:
-        """Check that the rows fit the columns."""
+        """Check that every row has one cell per column."""
         for name, cells in self.rows:
             if len(cells) != len(self.columns):
-                raise ValueError(f"{len(cells)} cells for {len(self.columns)} columns: {name}")
+                raise ValueError(
+                    f"row {name} has {len(cells)} cells for {len(self.columns)} columns"
+                )
 
     @property
-    def name_letters(self) -> int:
-        """Letters of the longest name of a row."""
+    def max_row_name_chars(self) -> int:
+        """Length in characters of the longest row name."""
         return max((len(name) for name, _ in self.rows), default=0)
 
     @property
     def gradient(self) -> str:
-        """CSS of the legend's bar."""
-        last = GRADIENT_STOPS - 1
-        stops = ",".join(colors.colour(k / last) for k in range(GRADIENT_STOPS))
+        """Inline CSS for the color bar's gradient."""
+        last = NUM_GRADIENT_STOPS - 1
+        stops = ",".join(colors.colour(k / last) for k in range(NUM_GRADIENT_STOPS))
         return f"background:linear-gradient(to right,{stops})"

@@ -1,4 +1,4 @@
-"""Numbers as people read them: thousands apart, a true minus, percent from ratios."""
+"""Number formatting for reports: thousands separators, Unicode minus signs and percentages."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ if TYPE_CHECKING:
 
 MISSING = "\N{EN DASH}"
 MINUS = "\N{MINUS SIGN}"
-_SPACE = "\N{NO-BREAK SPACE}"
+_NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 
 
 def fixed(value: float | None, digits: int = 2) -> str:
-    """Return `value` with `digits` digits after the point; a missing or NaN one as a dash."""
+    """Format a number with `digits` decimal places. None and non-finite values give a dash."""
     if value is None or not math.isfinite(value):
         return MISSING
     text = f"{abs(value):,.{digits}f}"
-    # A number that rounds to zero from below is no negative number.
+    # Omit the minus sign if the value rounds to zero.
     return MINUS + text if value < 0 and re.search("[1-9]", text) else text
 
 
 def significant(value: float | None, digits: int = 3) -> str:
-    """Return `value` with `digits` significant digits, or all of its whole ones."""
+    """Format a number with `digits` significant digits, without rounding its integer part."""
     if value is None or not math.isfinite(value) or value == 0:
         return fixed(value, 0)
     leading = math.floor(math.log10(abs(value)))
@@ -32,7 +32,7 @@ def significant(value: float | None, digits: int = 3) -> str:
 
 
 def magnitude(value: float | None, digits: int = 3) -> str:
-    """Return `value` with `digits` significant digits, small and vast ones by powers of ten."""
+    """Format a number with `digits` significant digits, in scientific notation if it is extreme."""
     if value is None or not math.isfinite(value) or value == 0 or 1e-3 <= abs(value) < 1e7:
         return significant(value, digits)
     mantissa, _, exponent = f"{abs(value):.{digits - 1}e}".partition("e")
@@ -41,72 +41,74 @@ def magnitude(value: float | None, digits: int = 3) -> str:
 
 
 def headline(value: float | None) -> str:
-    """Return a measured number for a card: counts whole, others with four digits that count."""
+    """Format a headline metric: integers exactly, other values with four significant digits."""
     if value is not None and math.isfinite(value) and value == int(value) and abs(value) < 1e9:
         return fixed(value, 0)
     return magnitude(value, 4)
 
 
 def percent(ratio: float | None, digits: int = 3) -> str:
-    """Return a ratio as percent with `digits` significant digits: 0.0465 gives "4.65 %"."""
+    """Format a ratio as a percentage with `digits` significant digits: 0.0465 gives "4.65 %"."""
     if ratio is None or not math.isfinite(ratio):
         return MISSING
-    return f"{significant(100 * ratio, digits)}{_SPACE}%"
+    return f"{significant(100 * ratio, digits)}{_NO_BREAK_SPACE}%"
 
 
 def points(ratio: float, digits: int = 1) -> str:
-    """Return a difference of ratios in percentage points, with its sign: 0.012 gives "+1.2"."""
+    """Format a difference of ratios as signed percentage points: 0.012 gives "+1.2"."""
     text = fixed(100 * ratio, digits)
     return f"+{text}" if ratio > 0 and re.search("[1-9]", text) else text
 
 
-def interval(ends: Sequence[float] | None, show: Callable[[float], str] = fixed) -> str:
-    """Return an interval as in "0.12 to 0.34", or nothing without one."""
-    return " to ".join(map(show, ends)) if ends else ""
+def interval(bounds: Sequence[float] | None, show: Callable[[float], str] = fixed) -> str:
+    """Format an interval as e.g. "0.12 to 0.34", or return "" if there is none."""
+    return " to ".join(map(show, bounds)) if bounds else ""
 
 
-def mean_of(found: Mapping[str, Any] | None, factor: float = 1.0) -> float | None:
-    """Return the mean of a measure over seeds, multiplied by `factor`; None without one."""
-    return None if found is None else factor * float(found["mean"])
+def mean_of(summary: Mapping[str, Any] | None, factor: float = 1.0) -> float | None:
+    """Return the mean of a summary over seeds multiplied by `factor`, or None without a summary."""
+    return None if summary is None else factor * float(summary["mean"])
 
 
-def interval_of(found: Mapping[str, Any] | None, digits: int = 2, factor: float = 1.0) -> str:
-    """Return the interval of a measure over seeds, multiplied by `factor`."""
-    ends = found["ci95"] if found else None
-    return interval(ends, lambda end: fixed(factor * end, digits))
+def interval_of(summary: Mapping[str, Any] | None, digits: int = 2, factor: float = 1.0) -> str:
+    """Format the 95% CI of a summary over seeds, with its bounds multiplied by `factor`."""
+    bounds = summary["ci95"] if summary else None
+    return interval(bounds, lambda bound: fixed(factor * bound, digits))
 
 
-def estimate(found: Mapping[str, Any], show: Callable[[float], str] = fixed, unit: str = "") -> str:
-    """Return a measure over seeds in a sentence: "0.23 [0.12, 0.34]" or "0.23 (no interval)"."""
-    ends = f"[{', '.join(map(show, found['ci95']))}]" if found["ci95"] else "(no interval)"
-    return f"{show(found['mean'])}{unit} {ends}"
+def estimate(
+    summary: Mapping[str, Any], show: Callable[[float], str] = fixed, unit: str = ""
+) -> str:
+    """Format a summary over seeds as "0.23 [0.12, 0.34]", or as "0.23 (no interval)"."""
+    bounds = f"[{', '.join(map(show, summary['ci95']))}]" if summary["ci95"] else "(no interval)"
+    return f"{show(summary['mean'])}{unit} {bounds}"
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:
-    """Return "1 tensor", "2 tensors"; `plural` where it has no s alone."""
+    """Format a count with its noun, e.g. "1 tensor" or "2 tensors". `plural` is for irregulars."""
     return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
 
 
 def in_words(value: object) -> str:
-    """Return a plain value as text, what is empty in a dictionary left out."""
+    """Format a JSON value as readable text, omitting the empty entries of dicts."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, dict):
-        known = {name: in_words(one) for name, one in value.items() if one not in (None, "")}
-        return "; ".join(f"{name.replace('_', ' ')}: {text}" for name, text in known.items())
+        formatted = {name: in_words(item) for name, item in value.items() if item not in (None, "")}
+        return "; ".join(f"{name.replace('_', ' ')}: {text}" for name, text in formatted.items())
     if isinstance(value, list | tuple):
         return ", ".join(map(in_words, value))
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
 def tick(ratio: float) -> str:
-    """Return a ratio as percent without idle zeros, for axes: 0.001 gives "0.1 %"."""
+    """Format a ratio as a percentage tick label without trailing zeros: 0.001 gives "0.1 %"."""
     text = f"{abs(100 * ratio):,.10f}".rstrip("0").rstrip(".")
-    return f"{MINUS if ratio < 0 and text != '0' else ''}{text}{_SPACE}%"
+    return f"{MINUS if ratio < 0 and text != '0' else ''}{text}{_NO_BREAK_SPACE}%"
 
 
 def compact(count: float | None) -> str:
-    """Return a large count in thousands, millions, ...: 200,000,000 gives "200M"."""
+    """Format a large count with a k, M, B or T suffix: 200,000,000 gives "200M"."""
     if count is None or not math.isfinite(count):
         return MISSING
     for size, suffix in ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k")):

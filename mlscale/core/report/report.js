@@ -1,6 +1,6 @@
 "use strict";
-// Sorts a table by the clicked header, filters its rows, and shows what is behind a heat map's
-// cells; without it the tables still read.
+// Adds column sorting and row filtering to tables, and shows the details of heat map cells.
+// The report remains readable without this script.
 const collator = new Intl.Collator("en", { numeric: true, sensitivity: "base" });
 
 function compareCells(a, b, isNumber) {
@@ -8,18 +8,18 @@ function compareCells(a, b, isNumber) {
 }
 
 function sortBy(table, header) {
-  const place = header.cellIndex;
+  const columnIndex = header.cellIndex;
   const isNumber = header.dataset.kind === "number";
-  // Numbers start with the largest, text with A.
+  // The first click sorts numbers in descending order and text in ascending order.
   const first = isNumber ? "descending" : "ascending";
   const second = isNumber ? "ascending" : "descending";
   const order = header.getAttribute("aria-sort") === first ? second : first;
   const sign = order === "ascending" ? 1 : -1;
   for (const other of header.parentElement.cells) other.removeAttribute("aria-sort");
   header.setAttribute("aria-sort", order);
-  const key = (row) => row.cells[place].dataset.sort;
+  const key = (row) => row.cells[columnIndex].dataset.sort;
   const rows = Array.from(table.tBodies[0].rows);
-  // Missing values stay last either way.
+  // Missing values sort last in both directions.
   rows.sort((x, y) => {
     const [a, b] = [key(x), key(y)];
     if (a === "" || b === "") return (a === "") - (b === "");
@@ -59,5 +59,5 @@ for (const map of document.querySelectorAll("[data-heat]")) {
     if (cell) output.textContent = cell.title;
   };
   map.addEventListener("pointerover", show);
-  map.addEventListener("click", show); // a touch has no hovering
+  map.addEventListener("click", show); // Touch screens have no hover.
 }

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from mlscale.core.config import to_dict
 from mlscale.core.report.blocks import Card, Facts, Section, Snippet
 from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.curves import axis_of, curves_block, curves_of
+from mlscale.core.report.curves import choose_x_axis, curves_block, curves_of
 from mlscale.core.report.numbers import headline
 from mlscale.core.report.panels import format_metric_title
 from mlscale.core.safe_text import command_line
@@ -33,8 +33,6 @@ def write_training_page(
     panels: Sequence[Panel] = (),
     next_commands: Sequence[str] = (),
     extra_sections: Sequence[Section] = (),
-    first: Sequence[str] = (),
-    then: Sequence[str] = (),
 ) -> None:
     """Write `report.html` and its figure to the run directory, if the run has one.
 
@@ -46,14 +44,12 @@ def write_training_page(
         next_commands: Commands to suggest after a complete run, in shell syntax. The argument `RUN`
             is replaced by the run directory.
         extra_sections: Sections to insert directly after the curves.
-        first: Keys to plot first.
-        then: Same as `next_commands`.
     """
     if run.path is None:
         return
     sections = []
-    axis = axis_of(run.records)
-    if axis and (curves := curves_of(run.records, axis, first=first, panels=panels)):
+    axis = choose_x_axis(run.records)
+    if axis and (curves := curves_of(run.records, axis, panels=panels)):
         figure = curves_block(run, curves, axis, panels=panels)
         sections.append(Section("Training curves", (figure,)))
     sections.extend(extra_sections)
@@ -61,7 +57,7 @@ def write_training_page(
         command = resume_command(run.path, to_dict(run.config))
         sections.append(Section("Next steps", (Snippet(caption="Resume the run:", text=command),)))
     else:
-        snippet = _build_next_commands(run.path, (*next_commands, *then))
+        snippet = _build_next_commands(run.path, next_commands)
         sections.append(Section("Next steps", (snippet,)))
     if result.protocol:
         sections.append(Section("Protocol", (Facts.of(result.protocol),)))

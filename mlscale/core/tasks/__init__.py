@@ -1,3 +1,3 @@
-"""What models learn: training and test examples, a model and a loss, under one name."""
+"""Named training tasks, each of which bundles training and test data, a model and a loss."""
 
 from __future__ import annotations

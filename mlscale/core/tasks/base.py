@@ -1,7 +1,7 @@
-"""A task: examples, a model and a loss, for one process per rank or for n simulated replicas.
+"""The task interface, used both by one process per rank and by simulated replicas.
 
-Shape letters: N examples; B examples of a batch; C classes, or values a token may take. `...`
-stands for what one example looks like; its targets are one class, or one token per position.
+Shape letters: N examples; B batch size; C classes or vocabulary size. `...` is the shape of one
+example. Its target is a single class, or one token per position.
 """
 
 from __future__ import annotations
@@ -21,90 +21,85 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     Augment = Callable[[Tensor, torch.Generator], Tensor]
-    """Changes inputs (*leading, ...) at random, each by draws of its own; targets stay right."""
+    """Randomly augments inputs (*leading, ...), independently per example, preserving targets."""
     Build = Callable[[], nn.Module]
-    """Makes a model on the CPU with weights drawn from torch's global CPU generator."""
+    """Builds a model on the CPU, initializing its weights from torch's global CPU generator."""
     Derive = Callable[[float], dict[str, float]]
-    """Returns numbers that follow from a mean loss, by name."""
+    """Computes named metrics, such as perplexity, from a mean loss."""
 
-TEST_BATCH = 500
-TEST_OUTPUTS = 1 << 25
-"""Outputs computed at a time at most: one for each word at each position soon fills memory."""
+MAX_EVAL_BATCH_SIZE = 500
+MAX_EVAL_LOGITS = 1 << 25
+"""Maximum number of logits per evaluation batch, which bounds memory for large vocabularies."""
 
 
-class Examples(Protocol):
-    """Examples that are asked for by number.
-
-    Attributes:
-        labels: (N,) by what a split may be skewed: classes, or for text the file; None where
-            there is nothing of the kind.
-    """
+class IndexedDataset(Protocol):
+    """A dataset whose examples are fetched in batches by index."""
 
     @property
     def labels(self) -> NDArray[np.int64] | None:
-        """(N,) by what a split may be skewed."""
+        """(N,) labels for non-IID partitioning (the class, or a text's file), or None."""
 
     def __len__(self) -> int:
-        """Return N."""
+        """Return the number of examples."""
 
     def take(self, index: NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return inputs and targets.
+        """Fetch the inputs and targets of the examples at `index`.
 
         Args:
-            index: Numbers of examples, of any shape, as (B,) or (num_ranks, B).
+            index: Example indices of any shape, e.g. (B,) or (num_ranks, B).
 
         Returns:
-            Inputs, float32 or int64, (*index.shape, ...), and targets, int64, beginning with the
-            same shape. Both on the CPU.
+            float32 or int64 inputs of shape (*index.shape, ...), and int64 targets with the same
+            leading dimensions. Both are on the CPU.
         """
 
 
-def unchanged(x_B: Tensor, rng: torch.Generator) -> Tensor:
-    """Return inputs as they are; draws nothing."""
+def no_augmentation(x_B: Tensor, rng: torch.Generator) -> Tensor:
+    """Return the inputs unchanged, without consuming random numbers."""
     return x_B
 
 
-def nothing_more(mean_loss: float) -> dict[str, float]:
-    """Return no further numbers."""
+def no_derived_metrics(mean_loss: float) -> dict[str, float]:
+    """Return an empty dict, for tasks that derive no metrics from the loss."""
     return {}
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Task:
-    """What models learn.
+    """A supervised training task: datasets, a model factory and a loss.
 
     Args:
-        name: As the user names it.
-        train: Examples to learn from.
-        test: Examples to measure on.
-        num_classes: C.
-        source: Where the data came from.
-        build: Makes a model; `make_model` is what callers use.
-        vmap_safe: Whether `torch.func.vmap` runs many replicas of the model as one: no batch
-            norm, whose averages vmap would have to write to, and no operation it does one by one.
-        augment: Changes training inputs at random.
-        derived: Further numbers that follow from the mean loss, by name, as in bits per byte.
+        name: Task name, as passed to `--task`.
+        train: Training split.
+        test: Test split.
+        num_classes: Number of classes, or the vocabulary size (C).
+        source: Provenance of the data.
+        build: Model factory. Callers should use `make_model`, which seeds it.
+        vmap_safe: Whether `torch.func.vmap` can vectorize the model over replicas. This excludes
+            batch norm, which updates running statistics, and operations without a batching rule.
+        augment: Random data augmentation for training inputs.
+        derived: Computes additional metrics from the mean loss, e.g. bits per byte.
     """
 
     name: str
-    train: Examples
-    test: Examples
+    train: IndexedDataset
+    test: IndexedDataset
     num_classes: int
     source: Source
     build: Build
     vmap_safe: bool
-    augment: Augment = unchanged
-    derived: Derive = nothing_more
+    augment: Augment = no_augmentation
+    derived: Derive = no_derived_metrics
 
     def make_model(self, seed: int) -> nn.Module:
-        """Return a new model on the CPU; the same seed gives the same weights.
+        """Build a model on the CPU with weights initialized from `seed`.
 
-        Random streams of the caller go on as if nothing had been drawn.
+        The caller's global RNG state is left unchanged.
         """
         import torch
 
         with torch.random.fork_rng(devices=[]):
-            # Not torch.manual_seed, which would also seed GPUs, whose state is not put back.
+            # torch.manual_seed would also seed the GPUs, whose RNG state is not restored here.
             torch.default_generator.manual_seed(derive_seed(seed, "model", bits=63))
             return self.build()
 
@@ -120,7 +115,7 @@ class Task:
         return F.cross_entropy(outputs_BC.flatten(0, -2), y_B.flatten())
 
     def correct(self, outputs_BC: Tensor, y_B: Tensor) -> Tensor:
-        """Return how many targets have the largest logit, a scalar tensor; `y_B.numel()` is all.
+        """Count the correct top-1 predictions among the `y_B.numel()` targets, as a scalar tensor.
 
         Args:
             outputs_BC: (B, C) or (B, positions, C) logits.
@@ -129,50 +124,50 @@ class Task:
         return (outputs_BC.argmax(-1) == y_B).sum()
 
 
-def some(num_examples: int, max_examples: int | None, seed: int) -> NDArray[np.int64]:
-    """Return which examples to keep, ascending: all, or `max_examples` drawn without replacement.
-
-    Args:
-        num_examples: N.
-        max_examples: None for all.
-        seed: Draws them.
-    """
+def sample_subset_indices(
+    num_examples: int, max_examples: int | None, seed: int
+) -> NDArray[np.int64]:
+    """Sample at most `max_examples` sorted indices without replacement. None keeps all examples."""
     import numpy as np
 
     if max_examples is None or max_examples >= num_examples:
         return np.arange(num_examples)
-    drawn = generator(seed, "max_train").choice(num_examples, max_examples, replace=False)
-    return np.sort(drawn)
+    sampled = generator(seed, "max_train").choice(num_examples, max_examples, replace=False)
+    return np.sort(sampled)
 
 
 def evaluate(
     task: Task,
-    examples: Examples,
+    examples: IndexedDataset,
     outputs: Callable[[Tensor], Iterator[Tensor]],
     num_models: int = 1,
     device: str = "cpu",
 ) -> tuple[list[float], list[float]]:
-    """Return each model's mean loss and share of right targets on the same examples.
+    """Compute the mean loss and the accuracy of several models on the same examples.
 
     Args:
-        task: Whose loss.
-        examples: Measured on.
-        outputs: From inputs (B, ...) to each model's outputs.
-        num_models: How many that gives; with none nothing is computed.
-        device: Where it computes.
+        task: The task that defines the loss.
+        examples: Evaluation data.
+        outputs: Maps a batch of inputs (B, ...) to the logits of each model.
+        num_models: Number of models. With 0, nothing is computed.
+        device: Device to evaluate on.
     """
     import numpy as np
 
-    losses, rights, count = [0.0] * num_models, [0.0] * num_models, 0
+    losses, num_correct, num_targets = [0.0] * num_models, [0.0] * num_models, 0
     if not num_models:
-        return losses, rights
-    targets = examples.take(np.zeros(1, np.int64))[1].numel()
-    batch = max(1, min(TEST_BATCH, TEST_OUTPUTS // (task.num_classes * targets)))
-    for first in range(0, len(examples), batch):
-        x_B, y_B = examples.take(np.arange(first, min(first + batch, len(examples))))
+        return losses, num_correct
+    targets_per_example = examples.take(np.zeros(1, np.int64))[1].numel()
+    batch_size = max(
+        1, min(MAX_EVAL_BATCH_SIZE, MAX_EVAL_LOGITS // (task.num_classes * targets_per_example))
+    )
+    for start in range(0, len(examples), batch_size):
+        x_B, y_B = examples.take(np.arange(start, min(start + batch_size, len(examples))))
         x_B, y_B = x_B.to(device), y_B.to(device)
-        count += y_B.numel()
+        num_targets += y_B.numel()
         for model, output in enumerate(outputs(x_B)):
             losses[model] += float(task.loss(output, y_B)) * y_B.numel()
-            rights[model] += float(task.correct(output, y_B))
-    return [loss / count for loss in losses], [right / count for right in rights]
+            num_correct[model] += float(task.correct(output, y_B))
+    return [loss / num_targets for loss in losses], [
+        correct / num_targets for correct in num_correct
+    ]

@@ -1,10 +1,10 @@
-"""Networks for images: a perceptron, small convolutional ones and residual ones.
+"""Image classifiers: an MLP, a small CNN and ResNets.
 
-`torch.func.vmap` runs the first two, which have no batch norm.
+The MLP and the CNN have no batch norm, so they work with `torch.func.vmap`.
 
 Shape letters: B images; C channels; H, W height and width; K classes.
 
-Source: residual networks are of He et al. 2016 (arXiv 1512.03385), sections 3.3 and 4.2.
+Source: the ResNets follow He et al. 2016 (arXiv 1512.03385), sections 3.3 and 4.2.
 """
 
 from __future__ import annotations
@@ -17,18 +17,12 @@ from torch.nn import functional as F
 if TYPE_CHECKING:
     from torch import Tensor
 
-EXPANSION = 4
-"""Channels out of a bottleneck for each within."""
+BOTTLENECK_EXPANSION = 4
+"""Ratio of a bottleneck block's output channels to its inner channels."""
 
 
 def make_mlp(num_values: int, num_hidden: int, num_classes: int) -> nn.Module:
-    """Return a perceptron of one hidden ReLU layer from images of any shape to logits.
-
-    Args:
-        num_values: Values of an image, all channels together.
-        num_hidden: Hidden units.
-        num_classes: Logits.
-    """
+    """Build an MLP with one hidden ReLU layer for images flattened to `num_values` inputs."""
     return nn.Sequential(
         nn.Flatten(),
         nn.Linear(num_values, num_hidden),
@@ -38,14 +32,10 @@ def make_mlp(num_values: int, num_hidden: int, num_classes: int) -> nn.Module:
 
 
 def make_cnn(num_channels: int, size: int, num_classes: int) -> nn.Module:
-    """Return two 3 x 3 convolutions of 16 and 32 channels and a linear layer.
+    """Build a CNN with two 3 x 3 convolutions (16 and 32 channels) and a linear classifier.
 
-    Each convolution is followed by ReLU and 2 x 2 pooling.
-
-    Args:
-        num_channels: Channels of an image.
-        size: Its height and width in pixels, a multiple of 4.
-        num_classes: Logits.
+    Each convolution is followed by ReLU and 2 x 2 max pooling, so the image `size` must be a
+    multiple of 4.
     """
     return nn.Sequential(
         nn.Conv2d(num_channels, 16, 3, padding=1),
@@ -60,35 +50,28 @@ def make_cnn(num_channels: int, size: int, num_classes: int) -> nn.Module:
 
 
 def make_cifar_resnet(num_blocks: int, num_channels: int, num_classes: int) -> nn.Module:
-    """Return a network of 6n + 2 layers from images (B, C, H, W) to logits (B, K).
+    """Build a CIFAR ResNet with 6n + 2 layers that maps images (B, C, H, W) to logits (B, K).
 
-    Stages of 16, 32 and 64 channels, shortcuts without parameters (option A).
-
-    Args:
-        num_blocks: n, blocks of each stage: 1 makes ResNet-8, 3 ResNet-20.
-        num_channels: C.
-        num_classes: K.
+    The stages have 16, 32 and 64 channels and parameter-free shortcuts (option A). `num_blocks` is
+    n, the number of blocks per stage: 1 gives ResNet-8 and 3 gives ResNet-20.
     """
-    layers: list[nn.Module] = [ConvNorm(num_channels, 16, 3), nn.ReLU()]
+    layers: list[nn.Module] = [ConvBatchNorm(num_channels, 16, 3), nn.ReLU()]
     width_in = 16
     for width in (16, 32, 64):
         for _ in range(num_blocks):
             layers.append(PlainBlock(width_in, width))
             width_in = width
-    return _with_first_weights(nn.Sequential(*layers, *_head(64, num_classes)))
+    return _init_weights(nn.Sequential(*layers, *_make_classifier_head(64, num_classes)))
 
 
 def make_resnet50(num_classes: int) -> nn.Module:
-    """Return ResNet-50 from images (B, 3, H, W) to logits (B, K).
+    """Build a ResNet-50 that maps images (B, 3, H, W) to logits (B, K).
 
-    The stride of a stage is in the 3 x 3 convolution, not in the 1 x 1 before it as in the paper:
-    that is the network most libraries mean by the name.
-
-    Args:
-        num_classes: K.
+    As in most libraries (ResNet v1.5), the stride is in the 3 x 3 convolution. The paper puts it in
+    the preceding 1 x 1 convolution.
     """
     layers: list[nn.Module] = [
-        ConvNorm(3, 64, 7, stride=2),
+        ConvBatchNorm(3, 64, 7, stride=2),
         nn.ReLU(),
         nn.MaxPool2d(3, stride=2, padding=1),
     ]
@@ -96,45 +79,46 @@ def make_resnet50(num_classes: int) -> nn.Module:
     for width, num_blocks, first_stride in ((64, 3, 1), (128, 4, 2), (256, 6, 2), (512, 3, 2)):
         for block in range(num_blocks):
             layers.append(Bottleneck(width_in, width, first_stride if block == 0 else 1))
-            width_in = EXPANSION * width
-    return _with_first_weights(nn.Sequential(*layers, *_head(width_in, num_classes)))
+            width_in = BOTTLENECK_EXPANSION * width
+    return _init_weights(nn.Sequential(*layers, *_make_classifier_head(width_in, num_classes)))
 
 
-class ConvNorm(nn.Sequential):
-    """A convolution without bias that keeps the size but for its stride, and batch norm.
+class ConvBatchNorm(nn.Sequential):
+    """A bias-free convolution with "same" padding and an odd kernel, followed by batch norm."""
 
-    Args:
-        num_in: Channels in.
-        num_out: Channels out.
-        size: Height and width of the kernel, odd.
-        stride: Pixels.
-    """
-
-    def __init__(self, num_in: int, num_out: int, size: int, stride: int = 1) -> None:
+    def __init__(
+        self, in_channels: int, out_channels: int, kernel_size: int, stride: int = 1
+    ) -> None:
         super().__init__(
-            nn.Conv2d(num_in, num_out, size, stride=stride, padding=size // 2, bias=False),
-            nn.BatchNorm2d(num_out),
+            nn.Conv2d(
+                in_channels,
+                out_channels,
+                kernel_size,
+                stride=stride,
+                padding=kernel_size // 2,
+                bias=False,
+            ),
+            nn.BatchNorm2d(out_channels),
         )
 
 
 class PlainBlock(nn.Module):
-    """Two 3 x 3 convolutions; where channels double the size halves.
+    """A ResNet basic block of two 3 x 3 convolutions, with stride 2 if the channels increase.
 
-    The shortcut is the input, every second row and column of it and zeros in new channels.
-
-    Args:
-        num_in: Channels in.
-        num_out: Channels out, as many or more.
+    The shortcut has no parameters: it subsamples the input and zero-pads the new channels.
     """
 
-    def __init__(self, num_in: int, num_out: int) -> None:
+    def __init__(self, in_channels: int, out_channels: int) -> None:
         super().__init__()
-        self.stride, self.num_new = 1 if num_in == num_out else 2, num_out - num_in
-        self.first = ConvNorm(num_in, num_out, 3, self.stride)
-        self.second = ConvNorm(num_out, num_out, 3)
+        self.stride, self.num_new = (
+            1 if in_channels == out_channels else 2,
+            out_channels - in_channels,
+        )
+        self.first = ConvBatchNorm(in_channels, out_channels, 3, self.stride)
+        self.second = ConvBatchNorm(out_channels, out_channels, 3)
 
     def forward(self, x_BCHW: Tensor) -> Tensor:
-        """Return what the next block takes."""
+        """Apply the residual block to feature maps of shape (B, C, H, W)."""
         shortcut = F.pad(
             x_BCHW[:, :, :: self.stride, :: self.stride], (0, 0, 0, 0, 0, self.num_new)
         )
@@ -142,38 +126,37 @@ class PlainBlock(nn.Module):
 
 
 class Bottleneck(nn.Module):
-    """Convolutions of 1 x 1, 3 x 3 and 1 x 1; the shortcut is a 1 x 1 one where shapes change.
+    """A ResNet bottleneck block: 1 x 1, strided 3 x 3 and 1 x 1 convolutions.
 
-    Args:
-        num_in: Channels in.
-        num_within: Channels of the 3 x 3 convolution.
-        stride: Of the 3 x 3 convolution, in pixels.
+    The shortcut is a 1 x 1 projection if the shape changes, and the identity otherwise.
     """
 
-    def __init__(self, num_in: int, num_within: int, stride: int) -> None:
+    def __init__(self, in_channels: int, inner_channels: int, stride: int) -> None:
         super().__init__()
-        num_out = EXPANSION * num_within
-        changes = stride != 1 or num_in != num_out
-        self.shortcut = ConvNorm(num_in, num_out, 1, stride) if changes else nn.Identity()
+        out_channels = BOTTLENECK_EXPANSION * inner_channels
+        changes_shape = stride != 1 or in_channels != out_channels
+        self.shortcut = (
+            ConvBatchNorm(in_channels, out_channels, 1, stride) if changes_shape else nn.Identity()
+        )
         self.layers = nn.Sequential(
-            ConvNorm(num_in, num_within, 1),
+            ConvBatchNorm(in_channels, inner_channels, 1),
             nn.ReLU(),
-            ConvNorm(num_within, num_within, 3, stride),
+            ConvBatchNorm(inner_channels, inner_channels, 3, stride),
             nn.ReLU(),
-            ConvNorm(num_within, num_out, 1),
+            ConvBatchNorm(inner_channels, out_channels, 1),
         )
 
     def forward(self, x_BCHW: Tensor) -> Tensor:
-        """Return what the next block takes."""
+        """Apply the bottleneck block to feature maps of shape (B, C, H, W)."""
         return F.relu(self.layers(x_BCHW) + self.shortcut(x_BCHW))
 
 
-def _head(num_in: int, num_classes: int) -> list[nn.Module]:
+def _make_classifier_head(num_in: int, num_classes: int) -> list[nn.Module]:
     return [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(num_in, num_classes)]
 
 
-def _with_first_weights(network: nn.Sequential) -> nn.Sequential:
-    """Draw convolutions so that ReLU keeps the variance of gradients, as He et al. 2015 do."""
+def _init_weights(network: nn.Sequential) -> nn.Sequential:
+    """Apply Kaiming initialization in fan-out mode to all convolutions (He et al. 2015)."""
     for module in network.modules():
         if isinstance(module, nn.Conv2d):
             nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")

@@ -1,4 +1,4 @@
-"""ImageNet from the hub, or any folder of images in the same layout, with ResNet-50.
+"""ResNet-50 classification of ImageNet from the Hub, or of a directory with the same layout.
 
 Shape letters: N images.
 """
@@ -15,8 +15,8 @@ from mlscale.core.data.image_folder import list_images
 from mlscale.core.data.source import Source, hash_arrays, hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_inputs
-from mlscale.core.tasks.base import Task, some
-from mlscale.core.tasks.image_examples import ResizedCrop, Scale
+from mlscale.core.tasks.base import Task, sample_subset_indices
+from mlscale.core.tasks.image_examples import PixelNormalizer, RandomResizedCrop
 from mlscale.core.tasks.image_models import make_resnet50
 
 if TYPE_CHECKING:
@@ -31,113 +31,131 @@ if TYPE_CHECKING:
     LabelledImages = ImageFolder | HubImages
 
 
-TRAIN_SIZE = 256
-"""Height and width a training image is held at, of which its random part is cut, in pixels."""
+TRAIN_DECODE_SIZE = 256
+"""Height and width in pixels at which training images are decoded, before random cropping."""
 
-SIZE = 224
-"""Height and width that the network sees, in pixels."""
+MODEL_INPUT_SIZE = 224
+"""Height and width of the network's input, in pixels."""
 
-MEAN = (0.485, 0.456, 0.406)
-DEVIATION = (0.229, 0.224, 0.225)
-"""Of ImageNet's colors on a scale of 0 to 1, as most libraries have them."""
+IMAGENET_MEAN = (0.485, 0.456, 0.406)
+IMAGENET_STD = (0.229, 0.224, 0.225)
+"""The standard ImageNet channel statistics, for pixel values in [0, 1]."""
 
-HUB = "ILSVRC/imagenet-1k"
+HUB_DATASET_ID = "ILSVRC/imagenet-1k"
 
 
-class Squares:
-    """Images decoded whenever they are asked for.
+class LazyImages:
+    """A dataset of center-cropped images that are decoded on access.
 
     Args:
-        images: All images and their classes.
-        kept: (N,) those that are examples, by number.
-        size: Height and width, in pixels.
-        share: Of the shorter side, what the square in the middle takes.
+        images: All images and their labels.
+        kept: (N,) indices of the images to include.
+        size: Output height and width in pixels.
+        share: Side of the center crop as a fraction of the image's shorter side.
     """
 
     def __init__(
-        self, images: LabelledImages, kept: NDArray[np.int64], size: int, share: float
+        self, images: LabelledImages, indices: NDArray[np.int64], size: int, crop_fraction: float
     ) -> None:
-        self._images, self._kept, self._size, self._share = images, kept, size, share
-        self._labels_N = images.labels_N[kept]
-        self._scale = Scale(*(255 * np.array(v, np.float32) for v in (MEAN, DEVIATION)))
+        self._images, self._indices, self._size, self._crop_fraction = (
+            images,
+            indices,
+            size,
+            crop_fraction,
+        )
+        self._labels_N = images.labels_N[indices]
+        self._scale = PixelNormalizer(
+            *(255 * np.array(v, np.float32) for v in (IMAGENET_MEAN, IMAGENET_STD))
+        )
 
     @property
     def labels(self) -> NDArray[np.int64]:
-        """(N,) classes."""
+        """(N,) class indices."""
         return self._labels_N
 
     def __len__(self) -> int:
-        """Return N."""
-        return len(self._kept)
+        """Return the number of images."""
+        return len(self._indices)
 
     def take(self, index: NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return images (*index.shape, 3, size, size) as floats and classes (*index.shape).
+        """Decode normalized images (*index.shape, 3, size, size) and return them with labels.
 
         Raises:
-            UserError: A file is no image.
+            UserError: A file is not a valid image.
         """
         import torch
 
         pixels = np.empty((index.size, 3, self._size, self._size), np.uint8)
-        for place, number in enumerate(self._kept[index.ravel()].tolist()):
-            pixels[place] = self._images.square(number, self._size, self._share)
+        for position, image_index in enumerate(self._indices[index.ravel()].tolist()):
+            pixels[position] = self._images.square(image_index, self._size, self._crop_fraction)
         shaped = torch.from_numpy(pixels.reshape(*index.shape, *pixels.shape[1:]))
         return self._scale(shaped), torch.from_numpy(self.labels[index])
 
 
-def make_imagenet(name: str, *, data_dir: Path | None, max_train: int | None, seed: int) -> Task:
-    """Return the task of classifying ImageNet, or the images in train/CLASS and val/CLASS.
+def make_imagenet_task(
+    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+) -> Task:
+    """Create the classification task for ImageNet, or for images in train/CLASS and val/CLASS.
 
-    Images are read file by file, so memory does not limit their number. A training image is the
-    square in its middle at 256 pixels, of which a random part is cut and brought to 224; the
-    usual recipe cuts that part of the whole image. A test image is the middle at 224 of 256.
-    Without a folder, ImageNet's validation images are the test. Arguments: see `make_task`.
+    Images are read on demand, so the dataset may be larger than memory. A training image is
+    center-cropped to 256 pixels and then randomly cropped and resized to 224, whereas the standard
+    recipe takes the random crop from the whole image. A test image is the central 224 of 256
+    pixels. ImageNet's validation split is the test split. See `make_task` for the arguments.
 
     Raises:
-        UserError: The images cannot be had, or both parts do not have the same classes.
+        UserError: The images are unavailable, or the splits have different classes.
     """
-    train, test, source = _from_hub() if data_dir is None else _from_folder(data_dir)
+    train, test, source = _load_from_hub() if data_dir is None else _load_from_directory(data_dir)
     num_classes = len(train.classes)
-    kept = some(len(train.labels_N), max_train, seed)
+    indices = sample_subset_indices(len(train.labels_N), max_train, seed)
     return Task(
         name=name,
-        train=Squares(train, kept, TRAIN_SIZE, 1.0),
-        test=Squares(test, np.arange(len(test.labels_N)), SIZE, SIZE / TRAIN_SIZE),
+        train=LazyImages(train, indices, TRAIN_DECODE_SIZE, 1.0),
+        test=LazyImages(
+            test,
+            np.arange(len(test.labels_N)),
+            MODEL_INPUT_SIZE,
+            MODEL_INPUT_SIZE / TRAIN_DECODE_SIZE,
+        ),
         num_classes=num_classes,
         source=source,
         build=partial(make_resnet50, num_classes),
         vmap_safe=False,
-        augment=ResizedCrop(SIZE),
+        augment=RandomResizedCrop(MODEL_INPUT_SIZE),
     )
 
 
-def _from_folder(folder: Path) -> tuple[LabelledImages, LabelledImages, Source]:
+def _load_from_directory(folder: Path) -> tuple[LabelledImages, LabelledImages, Source]:
     track_inputs([folder / "train", folder / "val"])
     train, test = list_images(folder / "train"), list_images(folder / "val")
-    odd = sorted({*train.classes} ^ {*test.classes})
-    if odd:
-        raise UserError(f"train and val in {folder} differ in class {odd[0]!r}")
+    unmatched = sorted({*train.classes} ^ {*test.classes})
+    if unmatched:
+        raise UserError(
+            f"class {unmatched[0]!r} is in only one of the train and val directories of {folder}"
+        )
     source = Source(
         name="image folder",
         origin=f"folder {folder}",
         version="",
         licence="",
-        sha256=hash_texts(_names_and_sizes(folder, (*train.paths, *test.paths))),
+        sha256=hash_texts(_list_names_and_sizes(folder, (*train.paths, *test.paths))),
         hashed="names and sizes of all files",
     )
     return train, test, source
 
 
-def _from_hub() -> tuple[LabelledImages, LabelledImages, Source]:
+def _load_from_hub() -> tuple[LabelledImages, LabelledImages, Source]:
     train, test = (
-        load_hub_images(HUB, split, image="image", label="label")
+        load_hub_images(HUB_DATASET_ID, split, image="image", label="label")
         for split in ("train", "validation")
     )
     if train.classes != test.classes:
-        raise UserError(f"train and validation of {HUB} do not have the same classes")
+        raise UserError(
+            f"the train and validation splits of {HUB_DATASET_ID} have different classes"
+        )
     source = Source(
         name="ImageNet",
-        origin=f"hub {HUB}",
+        origin=f"hub {HUB_DATASET_ID}",
         version=train.version,
         licence="ImageNet terms of access: research and education, not commercial",
         sha256=hash_arrays([train.labels_N, test.labels_N]),
@@ -146,5 +164,5 @@ def _from_hub() -> tuple[LabelledImages, LabelledImages, Source]:
     return train, test, source
 
 
-def _names_and_sizes(folder: Path, paths: tuple[Path, ...]) -> list[str]:
+def _list_names_and_sizes(folder: Path, paths: tuple[Path, ...]) -> list[str]:
     return [f"{path.relative_to(folder).as_posix()} {path.stat().st_size}" for path in paths]

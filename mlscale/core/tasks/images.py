@@ -1,6 +1,6 @@
-"""Small images: scikit-learn's digits, Fashion-MNIST and CIFAR-10, with networks of their size.
+"""Small image classification tasks: scikit-learn's digits, Fashion-MNIST and CIFAR-10.
 
-Arguments of the functions are those of `make_task`.
+The task factories take the same arguments as `make_task`.
 """
 
 from __future__ import annotations
@@ -9,34 +9,39 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.cifar10 import load_cifar10
-from mlscale.core.data.digits import LARGEST, load_digits
+from mlscale.core.data.digits import MAX_PIXEL_VALUE, load_digits
 from mlscale.core.data.fashion_mnist import load_fashion_mnist
-from mlscale.core.data.images import Images
+from mlscale.core.data.images import LabeledImages
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.base import Task, some, unchanged
-from mlscale.core.tasks.image_examples import CropAndFlip, InMemory, standardised, up_to
+from mlscale.core.tasks.base import Task, no_augmentation, sample_subset_indices
+from mlscale.core.tasks.image_examples import (
+    InMemoryImages,
+    RandomCropAndFlip,
+    fit_standard_normalizer,
+    make_unit_range_normalizer,
+)
 from mlscale.core.tasks.image_models import make_cifar_resnet, make_cnn, make_mlp
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.core.data.images import ImageSet
+    from mlscale.core.data.images import ImageDataset
     from mlscale.core.tasks.base import Augment, Build
 
-PADDING = 4
-"""Pixels by which CIFAR's training images are shifted at most."""
+CIFAR_CROP_PADDING = 4
+"""Padding in pixels for the random crops of CIFAR-10 training images."""
 
 
-def make_digits(name: str, *, data_dir: Path | None, max_train: int | None, seed: int) -> Task:
-    """Return the task of telling digits (1, 8, 8) apart, pixels scaled to 0..1.
+def make_digits_task(name: str, *, data_dir: Path | None, max_train: int | None, seed: int) -> Task:
+    """Create the classification task for (1, 8, 8) digit images with pixels scaled to [0, 1].
 
     Raises:
-        UserError: A folder is given.
+        UserError: A data directory is given, although the data is bundled.
     """
     if data_dir is not None:
         raise UserError(
-            f"task {name!r} reads no folder: its images come with scikit-learn",
-            "leave --data-dir out",
+            f"task {name!r} does not use --data-dir: its images are bundled with scikit-learn",
+            "remove --data-dir",
         )
     networks: dict[str, Build] = {
         "digits": partial(make_mlp, 64, 64, 10),
@@ -44,12 +49,12 @@ def make_digits(name: str, *, data_dir: Path | None, max_train: int | None, seed
         "digits-resnet8": partial(make_cifar_resnet, 1, 1, 10),
     }
     loaded = load_digits()
-    keep = some(len(loaded.train), max_train, seed)
-    train = Images(loaded.train.pixels_NCHW[keep], loaded.train.labels_N[keep])
+    keep = sample_subset_indices(len(loaded.train), max_train, seed)
+    train = LabeledImages(loaded.train.pixels_NCHW[keep], loaded.train.labels_N[keep])
     return Task(
         name=name,
-        train=InMemory(train, up_to(LARGEST)),
-        test=InMemory(loaded.test, up_to(LARGEST)),
+        train=InMemoryImages(train, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
+        test=InMemoryImages(loaded.test, make_unit_range_normalizer(MAX_PIXEL_VALUE)),
         num_classes=len(loaded.classes),
         source=loaded.source,
         build=networks[name],
@@ -57,60 +62,64 @@ def make_digits(name: str, *, data_dir: Path | None, max_train: int | None, seed
     )
 
 
-def make_fashion_mnist(
+def make_fashion_mnist_task(
     name: str, *, data_dir: Path | None, max_train: int | None, seed: int
 ) -> Task:
-    """Return the task of telling clothes (1, 28, 28) apart.
+    """Create the Fashion-MNIST classification task, with images of shape (1, 28, 28).
 
     Raises:
-        UserError: The data cannot be had.
+        UserError: The dataset is unavailable.
     """
     resnet = name.endswith("resnet8")
     build: Build = partial(make_cifar_resnet, 1, 1, 10) if resnet else partial(make_cnn, 1, 28, 10)
     keep = max_train, seed
-    return _task(name, load_fashion_mnist(data_dir), build, keep=keep, vmap_safe=not resnet)
+    return _make_image_task(
+        name, load_fashion_mnist(data_dir), build, keep=keep, vmap_safe=not resnet
+    )
 
 
-def make_cifar10(name: str, *, data_dir: Path | None, max_train: int | None, seed: int) -> Task:
-    """Return the task of telling animals and vehicles (3, 32, 32) apart.
+def make_cifar10_task(
+    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+) -> Task:
+    """Create the CIFAR-10 classification task, with images of shape (3, 32, 32).
 
-    Training images are shifted by up to four pixels, what comes in being the mean color, and
-    half of them mirrored.
+    Training images are randomly shifted by up to four pixels, padded with the mean color, and
+    flipped horizontally with probability 0.5.
 
     Raises:
-        UserError: The data cannot be had.
+        UserError: The dataset is unavailable.
     """
     small = name.endswith("cnn")
     build: Build = partial(make_cnn, 3, 32, 10) if small else partial(make_cifar_resnet, 3, 3, 10)
-    return _task(
+    return _make_image_task(
         name,
         load_cifar10(data_dir),
         build,
         keep=(max_train, seed),
         vmap_safe=small,
-        augment=CropAndFlip(PADDING),
+        augment=RandomCropAndFlip(CIFAR_CROP_PADDING),
     )
 
 
-def _task(
+def _make_image_task(
     name: str,
-    loaded: ImageSet,
+    loaded: ImageDataset,
     build: Build,
     *,
     keep: tuple[int | None, int],
     vmap_safe: bool,
-    augment: Augment = unchanged,
+    augment: Augment = no_augmentation,
 ) -> Task:
-    # Every channel by the mean and deviation of all training images, few as may be kept.
-    scale = standardised(loaded.train.pixels_NCHW)
-    kept = some(len(loaded.train), *keep)
+    # Use the channel statistics of the full training split, even if only a subset is kept.
+    scale = fit_standard_normalizer(loaded.train.pixels_NCHW)
+    indices = sample_subset_indices(len(loaded.train), *keep)
     train = loaded.train
-    if len(kept) < len(train):
-        train = Images(train.pixels_NCHW[kept], train.labels_N[kept])
+    if len(indices) < len(train):
+        train = LabeledImages(train.pixels_NCHW[indices], train.labels_N[indices])
     return Task(
         name=name,
-        train=InMemory(train, scale),
-        test=InMemory(loaded.test, scale),
+        train=InMemoryImages(train, scale),
+        test=InMemoryImages(loaded.test, scale),
         num_classes=len(loaded.classes),
         source=loaded.source,
         build=build,

@@ -1,6 +1,6 @@
-"""Text cut into blocks of bytes or words, whose next one a small LSTM or GPT predicts.
+"""Byte-level and word-level language modeling tasks for small LSTMs and GPTs.
 
-Shape letters: N blocks; P tokens of all texts; T positions of a block.
+Shape letters: N blocks; P tokens of all texts; T sequence length.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import numpy as np
 
 from mlscale.core.data.texts import load_text, load_wikitext2, load_wikitext2_words
 from mlscale.core.errors import UserError
-from mlscale.core.tasks.base import Task, some
-from mlscale.core.tasks.text_models import VOCABULARY, ByteGPT, ByteLSTM, WordLSTM
+from mlscale.core.tasks.base import Task, sample_subset_indices
+from mlscale.core.tasks.text_models import BYTE_VOCAB_SIZE, ByteGPT, ByteLSTM, WordLSTM
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,135 +28,137 @@ if TYPE_CHECKING:
     Text = NDArray[np.integer[Any]]
     from pathlib import Path
 
-BYTES = 128
-"""T, bytes that an example predicts."""
-WORDS = 35
-"""T, words that an example predicts."""
+BYTE_SEQ_LEN = 128
+"""Sequence length (T) of the byte-level tasks."""
+WORD_SEQ_LEN = 35
+"""Sequence length (T) of the word-level task."""
 
 
-class Blocks:
-    """Texts one after another, cut into blocks; each token but the first is predicted once.
+class TokenBlocks:
+    """Concatenated texts split into fixed-length blocks for next-token prediction.
 
-    What is left at the end is dropped. A block knows nothing of the one before it.
+    Every token except the first is a target exactly once, and an incomplete last block is dropped.
+    No context is carried between blocks.
 
     Args:
-        texts: The texts, tokens of one dtype.
-        positions: T.
+        texts: Token arrays with the same dtype.
+        positions: Sequence length (T).
     """
 
-    def __init__(self, texts: Sequence[Text], positions: int) -> None:
+    def __init__(self, texts: Sequence[Text], seq_len: int) -> None:
         self._tokens_P = np.concatenate(texts) if texts else np.empty(0, np.uint8)
-        self._positions = positions
-        self._kept = np.arange(max(0, len(self._tokens_P) - 1) // positions)
+        self._seq_len = seq_len
+        self._block_indices = np.arange(max(0, len(self._tokens_P) - 1) // seq_len)
         self._ends = np.cumsum([len(text) for text in texts])
 
     @property
     def labels(self) -> NDArray[np.int64]:
-        """(N,) the text that each block begins in, by number."""
-        return np.searchsorted(self._ends, self._kept * self._positions, "right").astype(np.int64)
+        """(N,) index of the text in which each block starts."""
+        return np.searchsorted(self._ends, self._block_indices * self._seq_len, "right").astype(
+            np.int64
+        )
 
     def __len__(self) -> int:
-        """Return N."""
-        return len(self._kept)
+        """Return the number of blocks."""
+        return len(self._block_indices)
 
-    def keep(self, chosen: NDArray[np.int64]) -> None:
-        """Leave only some blocks, by number."""
-        self._kept = self._kept[chosen]
+    def keep(self, indices: NDArray[np.int64]) -> None:
+        """Restrict the dataset to the blocks at the given indices."""
+        self._block_indices = self._block_indices[indices]
 
     def take(self, index: NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return tokens (*index.shape, T) and those after each of them, the same shape."""
+        """Return input tokens and next-token targets, both of shape (*index.shape, T)."""
         import torch
 
-        begins = self._kept[index] * self._positions
-        places = begins[..., None] + np.arange(self._positions + 1)
-        block = torch.from_numpy(self._tokens_P[places].astype(np.int64))
+        starts = self._block_indices[index] * self._seq_len
+        offsets = starts[..., None] + np.arange(self._seq_len + 1)
+        block = torch.from_numpy(self._tokens_P[offsets].astype(np.int64))
         return block[..., :-1], block[..., 1:]
 
 
-def blocks_of(
-    texts: Sequence[Text], positions: int, *, part: str, unit: str, source: Source
-) -> Blocks:
-    """Return the blocks of one part of a text set.
+def make_token_blocks(
+    texts: Sequence[Text], seq_len: int, *, split: str, unit: str, source: Source
+) -> TokenBlocks:
+    """Split the texts of one dataset split into blocks of `seq_len` tokens.
 
-    Args:
-        texts: As of `Blocks`.
-        positions: As of `Blocks`.
-        part: What an error calls the part.
-        unit: What an error calls the tokens.
-        source: Where it was read from.
+    `split`, `unit` and `source` are used only in the error message.
 
     Raises:
-        UserError: The part is shorter than one block.
+        UserError: The split is shorter than one block.
     """
-    blocks = Blocks(texts, positions)
+    blocks = TokenBlocks(texts, seq_len)
     if not len(blocks):
         raise UserError(
-            f"{sum(map(len, texts))} {unit} of {part} text are too few for one block of "
-            f"{positions + 1}",
+            f"the {split} text is too short: it has {sum(map(len, texts))} {unit}, but one block "
+            f"needs {seq_len + 1}",
             f"the text was read from the {source.origin}",
         )
     return blocks
 
 
-def bits_per_byte(mean_loss: float) -> dict[str, float]:
-    """Return the cross entropy of a byte in bits for one in nats."""
+def compute_bits_per_byte(mean_loss: float) -> dict[str, float]:
+    """Convert a mean per-byte cross-entropy in nats to the `compute_bits_per_byte` metric."""
     return {"bits_per_byte": mean_loss / math.log(2)}
 
 
-def make_text(name: str, *, data_dir: Path | None, max_train: int | None, seed: int) -> Task:
-    """Return the task of predicting the next byte of text; arguments as for `make_task`.
+def make_byte_lm_task(
+    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+) -> Task:
+    """Create a next-byte prediction task. See `make_task` for the arguments.
 
-    Without a folder the text is NumPy's documentation, or WikiText-2 of the hub.
+    The default text is NumPy's docstrings, or WikiText-2 from the Hub for the wikitext2 tasks.
 
     Raises:
-        UserError: The text cannot be had, or is shorter than one block.
+        UserError: The text is unavailable or shorter than one block.
     """
     load = load_wikitext2 if name.startswith("wikitext2") else load_text
-    build: Build = ByteLSTM if name.endswith("lstm") else partial(ByteGPT, BYTES)
+    build: Build = ByteLSTM if name.endswith("lstm") else partial(ByteGPT, BYTE_SEQ_LEN)
     loaded = load(data_dir)
     train, test = (
-        blocks_of(
+        make_token_blocks(
             [np.frombuffer(text, np.uint8) for text in texts],
-            BYTES,
-            part=part,
+            BYTE_SEQ_LEN,
+            split=part,
             unit="bytes",
             source=loaded.source,
         )
         for part, texts in (("training", loaded.train), ("test", loaded.test))
     )
-    train.keep(some(len(train), max_train, seed))
+    train.keep(sample_subset_indices(len(train), max_train, seed))
     return Task(
         name=name,
         train=train,
         test=test,
-        num_classes=VOCABULARY,
+        num_classes=BYTE_VOCAB_SIZE,
         source=loaded.source,
         build=build,
-        vmap_safe=False,  # vmap does LSTMs and fused attention one replica at a time, and warns
-        derived=bits_per_byte,
+        vmap_safe=False,  # vmap has no batching rule for LSTMs or fused attention.
+        derived=compute_bits_per_byte,
     )
 
 
-def perplexity(mean_loss: float) -> dict[str, float]:
-    """Return the exponential of the cross entropy of a word in nats."""
+def compute_perplexity(mean_loss: float) -> dict[str, float]:
+    """Convert a mean per-word cross-entropy in nats to the `compute_perplexity` metric."""
     try:
         return {"perplexity": math.exp(mean_loss)}
     except OverflowError:
         return {"perplexity": math.inf}
 
 
-def make_words(name: str, *, data_dir: Path | None, max_train: int | None, seed: int) -> Task:
-    """Return the task of predicting the next word of WikiText-2; arguments as for `make_task`.
+def make_word_lm_task(
+    name: str, *, data_dir: Path | None, max_train: int | None, seed: int
+) -> Task:
+    """Create the WikiText-2 next-word prediction task. See `make_task` for the arguments.
 
     Raises:
-        UserError: The text cannot be had, or is shorter than one block.
+        UserError: The text is unavailable or shorter than one block.
     """
     loaded = load_wikitext2_words(data_dir)
     train, test = (
-        blocks_of([text_P], WORDS, part=part, unit="words", source=loaded.source)
+        make_token_blocks([text_P], WORD_SEQ_LEN, split=part, unit="words", source=loaded.source)
         for part, text_P in (("training", loaded.train_P), ("test", loaded.test_P))
     )
-    train.keep(some(len(train), max_train, seed))
+    train.keep(sample_subset_indices(len(train), max_train, seed))
     num_words = len(loaded.vocabulary)
     return Task(
         name=name,
@@ -165,6 +167,6 @@ def make_words(name: str, *, data_dir: Path | None, max_train: int | None, seed:
         num_classes=num_words,
         source=loaded.source,
         build=partial(WordLSTM, num_words),
-        vmap_safe=False,  # vmap does LSTMs one replica at a time, and warns
-        derived=perplexity,
+        vmap_safe=False,  # vmap has no batching rule for LSTMs.
+        derived=compute_perplexity,
     )

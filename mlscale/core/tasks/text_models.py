@@ -1,6 +1,6 @@
-"""Small models of the next byte or word: LSTMs and a decoder-only transformer.
+"""Small byte-level and word-level language models: LSTMs and a decoder-only transformer.
 
-Shape letters: B texts; T positions; V values of a byte, or words known; D width; H heads.
+Shape letters: B batch size; T sequence length; V vocabulary size; D width; H attention heads.
 """
 
 from __future__ import annotations
@@ -15,54 +15,54 @@ from torch.nn import functional as F
 if TYPE_CHECKING:
     from torch import Tensor
 
-VOCABULARY = 256
-FIRST_WEIGHTS = 0.1
-"""Embeddings are drawn evenly between minus this and this."""
+BYTE_VOCAB_SIZE = 256
+EMBEDDING_INIT_RANGE = 0.1
+"""Word embeddings are initialized uniformly between plus and minus this value."""
 
 
 class ByteLSTM(nn.Module):
-    """One LSTM layer over embedded bytes; every text starts from a state of zeros.
+    """A single-layer byte-level LSTM language model. Each sequence starts from a zero state.
 
     Args:
-        width: D, of the embedding.
-        num_hidden: Units of the LSTM.
+        width: Embedding dimension (D).
+        num_hidden: Hidden size of the LSTM.
     """
 
     def __init__(self, width: int = 64, num_hidden: int = 256) -> None:
         super().__init__()
-        self.embed = nn.Embedding(VOCABULARY, width)
+        self.embed = nn.Embedding(BYTE_VOCAB_SIZE, width)
         self.lstm = nn.LSTM(width, num_hidden, batch_first=True)
-        self.head = nn.Linear(num_hidden, VOCABULARY)
+        self.head = nn.Linear(num_hidden, BYTE_VOCAB_SIZE)
 
     def forward(self, x_BT: Tensor) -> Tensor:
-        """Return logits (B, T, V) of the byte after each."""
+        """Compute next-byte logits of shape (B, T, V)."""
         hidden_BTD, _ = self.lstm(self.embed(x_BT))
         logits_BTV: Tensor = self.head(hidden_BTD)
         return logits_BTV
 
 
 class ByteGPT(nn.Module):
-    """Pre-norm transformer blocks with learned positions.
+    """A byte-level GPT with pre-norm transformer blocks and learned position embeddings.
 
     Args:
-        max_positions: The longest text.
-        num_layers: Blocks.
-        width: D.
-        num_heads: H, a divisor of D.
+        max_positions: Maximum sequence length.
+        num_layers: Number of transformer blocks.
+        width: Hidden size (D).
+        num_heads: Number of attention heads (H). Must divide the hidden size.
 
-    Source: Radford et al. 2019 (GPT-2), section 2.3: norms before each part, a last one, and
-    weights into the residual stream divided by the root of the number of such parts.
+    Source: Radford et al. 2019 (GPT-2), section 2.3: layer norm before each sublayer and at the
+    end, and residual projections scaled by 1/sqrt(number of sublayers).
     """
 
     def __init__(
         self, max_positions: int, *, num_layers: int = 3, width: int = 96, num_heads: int = 4
     ) -> None:
         super().__init__()
-        self.embed = nn.Embedding(VOCABULARY, width)
+        self.embed = nn.Embedding(BYTE_VOCAB_SIZE, width)
         self.position = nn.Embedding(max_positions, width)
         self.blocks = nn.Sequential(*(Block(width, num_heads) for _ in range(num_layers)))
         self.norm = nn.LayerNorm(width)
-        self.head = nn.Linear(width, VOCABULARY, bias=False)
+        self.head = nn.Linear(width, BYTE_VOCAB_SIZE, bias=False)
         for name, parameter in self.named_parameters():
             if parameter.ndim == 2:
                 is_residual = name.endswith(("mix.weight", "narrow.weight"))
@@ -70,7 +70,7 @@ class ByteGPT(nn.Module):
                 nn.init.normal_(parameter, std=0.02 * scale)
 
     def forward(self, x_BT: Tensor) -> Tensor:
-        """Return logits (B, T, V) of the byte after each."""
+        """Compute next-byte logits of shape (B, T, V)."""
         positions_T = torch.arange(x_BT.shape[1], device=x_BT.device)
         hidden_BTD = self.blocks(self.embed(x_BT) + self.position(positions_T))
         logits_BTV: Tensor = self.head(self.norm(hidden_BTD))
@@ -78,12 +78,7 @@ class ByteGPT(nn.Module):
 
 
 class Block(nn.Module):
-    """Causal attention, then a perceptron of four times the width, each added to its input.
-
-    Args:
-        width: D.
-        num_heads: H.
-    """
+    """A pre-norm transformer block: causal self-attention, then an MLP with 4x expansion."""
 
     def __init__(self, width: int, num_heads: int) -> None:
         super().__init__()
@@ -93,7 +88,7 @@ class Block(nn.Module):
         self.widen, self.narrow = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
 
     def forward(self, x_BTD: Tensor) -> Tensor:
-        """Return what the next block takes, (B, T, D)."""
+        """Apply the block to hidden states of shape (B, T, D)."""
         x_BTD = x_BTD + self.mix(self._attention(self.norm_before_attention(x_BTD)))
         mlp_BTD: Tensor = self.narrow(F.gelu(self.widen(self.norm_before_mlp(x_BTD))))
         return x_BTD + mlp_BTD
@@ -109,15 +104,15 @@ class Block(nn.Module):
 
 
 class WordLSTM(nn.Module):
-    """LSTM layers over embedded words; every text starts from a state of zeros.
+    """A word-level LSTM language model. Each sequence starts from a zero state.
 
-    The output weights are the embedding: most parameters of a model of words are there. There is
-    no dropout. Sizes and both of these are our own choice.
+    The output weights are tied to the embedding, which holds most of the parameters. There is no
+    dropout. These choices and the sizes do not follow a particular paper.
 
     Args:
-        num_words: V.
-        width: D, of the embedding and of each layer.
-        num_layers: LSTM layers.
+        num_words: Vocabulary size (V).
+        width: Embedding dimension and hidden size (D).
+        num_layers: Number of LSTM layers.
     """
 
     def __init__(self, num_words: int, width: int = 200, num_layers: int = 2) -> None:
@@ -125,9 +120,9 @@ class WordLSTM(nn.Module):
         self.embed = nn.Embedding(num_words, width)
         self.lstm = nn.LSTM(width, width, num_layers, batch_first=True)
         self.bias = nn.Parameter(torch.zeros(num_words))
-        nn.init.uniform_(self.embed.weight, -FIRST_WEIGHTS, FIRST_WEIGHTS)
+        nn.init.uniform_(self.embed.weight, -EMBEDDING_INIT_RANGE, EMBEDDING_INIT_RANGE)
 
     def forward(self, x_BT: Tensor) -> Tensor:
-        """Return logits (B, T, V) of the word after each."""
+        """Compute next-word logits of shape (B, T, V)."""
         hidden_BTD, _ = self.lstm(self.embed(x_BT))
         return F.linear(hidden_BTD, self.embed.weight, self.bias)

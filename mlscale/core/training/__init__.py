@@ -1,1 +1,1 @@
-"""What every training needs: the loop with its checkpoints, optimizer state, learning rates."""
+"""Shared training utilities: the checkpointing loop, optimizer state and LR schedules."""

@@ -1,8 +1,8 @@
-"""torch's optimizers for steps that are never compiled, without importing the compiler.
+"""PyTorch optimizers for eager-only training that avoid importing `torch._dynamo`.
 
-Their methods are wrapped in hints for `torch.compile`, and the first call of one imports
-`torch._dynamo`, which takes about as long as importing torch. These classes call what is inside the
-wrappers: the same arithmetic and the same state.
+Optimizer methods are wrapped for `torch.compile`, and the first call imports `torch._dynamo`, which
+is about as slow as importing torch. These subclasses call the unwrapped methods, with identical
+arithmetic and state.
 """
 
 from __future__ import annotations
@@ -12,28 +12,28 @@ from typing import TypeVar
 
 import torch
 
-Kind = TypeVar("Kind", bound=type[torch.optim.Optimizer])
+OptimizerClass = TypeVar("OptimizerClass", bound=type[torch.optim.Optimizer])
 
 
-def _unwrapped(kind: Kind) -> Kind:
-    """Give a class the methods that it inherits, without their wrappers."""
+def _unwrap_methods(cls: OptimizerClass) -> OptimizerClass:
+    """Override an optimizer class's inherited methods with their unwrapped versions."""
     for name in ("add_param_group", "zero_grad", "state_dict", "load_state_dict", "step"):
-        method = inspect.unwrap(getattr(kind, name))
-        # The wrapper of a step also turns gradients off
-        setattr(kind, name, torch.no_grad()(method) if name == "step" else method)
-    return kind
+        method = inspect.unwrap(getattr(cls, name))
+        # The wrapper of `step` also disables gradient tracking.
+        setattr(cls, name, torch.no_grad()(method) if name == "step" else method)
+    return cls
 
 
-@_unwrapped
+@_unwrap_methods
 class SGD(torch.optim.SGD):
-    """`torch.optim.SGD`, not `differentiable`."""
+    """`torch.optim.SGD` without the `torch.compile` wrappers or `differentiable` support."""
 
 
-@_unwrapped
+@_unwrap_methods
 class Adam(torch.optim.Adam):
-    """`torch.optim.Adam`, not `differentiable`."""
+    """`torch.optim.Adam` without the `torch.compile` wrappers or `differentiable` support."""
 
 
-@_unwrapped
+@_unwrap_methods
 class AdamW(torch.optim.AdamW):
-    """`torch.optim.AdamW`, not `differentiable`."""
+    """`torch.optim.AdamW` without the `torch.compile` wrappers or `differentiable` support."""

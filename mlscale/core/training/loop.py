@@ -1,7 +1,7 @@
-"""The loop around a training: resume, take steps, save now and then, stop on Ctrl-C.
+"""The generic training loop, with resuming, periodic checkpoints and graceful Ctrl-C handling.
 
-A study brings a `Trainee`, which takes steps and knows its state. The loop keeps checkpoints
-and the run's log in step, so that a resumed run equals an unbroken one.
+A study provides a `Trainable`, which performs steps and exposes its state. The loop keeps the
+checkpoints consistent with the run's log, so that a resumed run equals an uninterrupted one.
 """
 
 from __future__ import annotations
@@ -21,33 +21,33 @@ if TYPE_CHECKING:
 CHECKPOINTS = "checkpoints"
 
 
-class Trainee(Protocol):
-    """What is trained."""
+class Trainable(Protocol):
+    """Interface of an object that the training loop can step, checkpoint and restore."""
 
     @property
     def step(self) -> int:
-        """Steps taken so far."""
+        """Number of training steps completed so far."""
 
     def advance(self) -> None:
-        """Take a step; log and report what is due.
+        """Perform one training step, and log and report progress if due.
 
         Raises:
-            WorkFailed: It cannot go on, as when a loss is no number.
+            WorkFailed: Training cannot continue, e.g. because the loss is NaN.
         """
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return everything that going on from here needs: tensors, and plain values."""
+        """Return the full state needed to resume, as tensors and JSON-serializable values."""
 
     def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+        """Restore the training state from the tensors and values of a checkpoint."""
 
 
 class Checkpoints:
-    """A run's checkpoints, each with the length that the log had.
+    """Saves and restores a run's checkpoints, together with the length of its metrics log.
 
     Args:
-        run: Without a directory nothing is saved.
-        unit: What steps are, in a word.
+        run: The run to checkpoint. Nothing is saved if it has no directory.
+        unit: What messages call a step, e.g. "epoch".
     """
 
     def __init__(self, run: Run, unit: str = "step") -> None:
@@ -55,33 +55,33 @@ class Checkpoints:
         self._saved_at = 0
 
     def steps(self) -> list[int]:
-        """Return the steps of the checkpoints that are there, smallest first."""
+        """Return the steps of the existing checkpoints, in ascending order."""
         return [] if self._run.path is None else checkpoint_steps(self._run.path / CHECKPOINTS)
 
-    def resume(self, trainee: Trainee) -> None:
-        """Put a training where the newest checkpoint was, and the log back to it."""
+    def resume(self, trainable: Trainable) -> None:
+        """Restore the latest checkpoint, if any, and roll the metrics log back to it."""
         run, steps = self._run, self.steps()
         if run.path is None or not steps:
             run.rewind(0)
             return
         tensors, state = load_checkpoint(run.path / CHECKPOINTS, steps[-1])
-        trainee.load(tensors, state)
+        trainable.load(tensors, state)
         run.rewind(int(state["num_records"]))
-        run.note(f"resumes from the checkpoint of {self._unit} {steps[-1]:,}")
+        run.note(f"resuming from the checkpoint at {self._unit} {steps[-1]:,}")
         self._saved_at = steps[-1]
 
-    def save(self, trainee: Trainee) -> None:
-        """Write a checkpoint, unless there is one of this step."""
-        if self._run.path is None or trainee.step == self._saved_at:
+    def save(self, trainable: Trainable) -> None:
+        """Save a checkpoint, unless the current step has already been saved."""
+        if self._run.path is None or trainable.step == self._saved_at:
             return
-        tensors, state = trainee.saved()
+        tensors, state = trainable.saved()
         state = {**state, "num_records": len(self._run.records)}
-        save_checkpoint(self._run.path / CHECKPOINTS, trainee.step, tensors, state)
-        self._saved_at = trainee.step
+        save_checkpoint(self._run.path / CHECKPOINTS, trainable.step, tensors, state)
+        self._saved_at = trainable.step
 
 
 def train(
-    trainee: Trainee,
+    trainable: Trainable,
     run: Run,
     last_step: int,
     *,
@@ -89,44 +89,49 @@ def train(
     every_s: float | None = None,
     unit: str = "step",
 ) -> None:
-    """Train up to a step, from the run's newest checkpoint where there is one.
+    """Train until `last_step`, resuming from the run's latest checkpoint if there is one.
 
     Args:
-        trainee: At its start.
-        run: Where records and checkpoints go.
-        last_step: Where training ends.
-        every_steps: Steps between checkpoints; None for none by steps.
-        every_s: Seconds between checkpoints; None for none by time.
-        unit: What steps are, in a word.
+        trainable: The object to train, in its initial state.
+        run: The run that receives records and checkpoints.
+        last_step: Step at which training ends.
+        every_steps: Checkpoint interval in steps, or None to disable it.
+        every_s: Checkpoint interval in seconds, or None to disable it.
+        unit: What messages call a step, e.g. "epoch".
 
     Raises:
-        WorkFailed: The training cannot go on; the checkpoints before that are kept.
-        KeyboardInterrupt: Ctrl-C or SIGTERM; the state of that moment is saved.
+        WorkFailed: Training cannot continue. Earlier checkpoints are kept.
+        KeyboardInterrupt: Ctrl-C or SIGTERM was received. The current state is saved first.
     """
     checkpoints = Checkpoints(run, unit)
-    checkpoints.resume(trainee)
-    saved_at, saved_s = trainee.step, time.monotonic()
+    checkpoints.resume(trainable)
+    saved_at, saved_s = trainable.step, time.monotonic()
     with deferred_interrupts() as interrupts:
-        while trainee.step < last_step and not interrupts.pending:
+        while trainable.step < last_step and not interrupts.pending:
             try:
-                trainee.advance()
+                trainable.advance()
             except WorkFailed as error:
-                raise at_step(error, trainee.step, checkpoints, unit) from error
-            by_steps = every_steps is not None and trainee.step - saved_at >= every_steps
+                raise at_step(error, trainable.step, checkpoints, unit) from error
+            by_steps = every_steps is not None and trainable.step - saved_at >= every_steps
             if by_steps or (every_s is not None and time.monotonic() - saved_s >= every_s):
-                checkpoints.save(trainee)
-                saved_at, saved_s = trainee.step, time.monotonic()
+                checkpoints.save(trainable)
+                saved_at, saved_s = trainable.step, time.monotonic()
         if interrupts.pending:
             run.reporter.note(
-                f"interrupted at {unit} {trainee.step:,}: saving; Ctrl-C again stops without it"
+                f"interrupted at {unit} {trainable.step:,}: saving a checkpoint (press Ctrl-C "
+                "again to exit without saving)"
             )
-        checkpoints.save(trainee)
+        checkpoints.save(trainable)
 
 
 def at_step(
     error: WorkFailed, step: int, checkpoints: Checkpoints, unit: str = "step"
 ) -> WorkFailed:
-    """Return an error that also says when it came and what is kept."""
-    kept = checkpoints.steps()
-    where = f"the last checkpoint is that of {unit} {kept[-1]:,}" if kept else "no checkpoint yet"
-    return WorkFailed(f"{unit} {step:,}: {error.message}; {where}", error.hint)
+    """Return a copy of a training error that also names the step and the last checkpoint."""
+    saved_steps = checkpoints.steps()
+    status = (
+        f"the last checkpoint is at {unit} {saved_steps[-1]:,}"
+        if saved_steps
+        else "no checkpoint yet"
+    )
+    return WorkFailed(f"{unit} {step:,}: {error.message}; {status}", error.hint)

@@ -1,4 +1,4 @@
-"""Parameters and their optimizer: which ones decay, and how both are stored in a checkpoint."""
+"""Optimizer helpers: weight decay groups, and checkpointing of parameters and optimizer state."""
 
 from __future__ import annotations
 
@@ -15,40 +15,43 @@ PARAMETER = "parameter"
 
 
 def decay_groups(parameters: Collection[Parameter], weight_decay: float) -> list[dict[str, Any]]:
-    """Return an optimizer's groups: matrices, which decay, and gains and biases, which do not."""
+    """Build optimizer parameter groups that apply weight decay to matrices but not to vectors."""
     return [
-        {"params": [one for one in parameters if one.dim() >= 2], "weight_decay": weight_decay},
-        {"params": [one for one in parameters if one.dim() < 2], "weight_decay": 0.0},
+        {
+            "params": [param for param in parameters if param.dim() >= 2],
+            "weight_decay": weight_decay,
+        },
+        {"params": [param for param in parameters if param.dim() < 2], "weight_decay": 0.0},
     ]
 
 
 def stored(
     parameters: Mapping[str, Tensor],
     optimizer: Optimizer,
-    whole: Callable[[Tensor], Tensor] = lambda tensor: tensor,
+    gather: Callable[[Tensor], Tensor] = lambda tensor: tensor,
 ) -> dict[str, Tensor]:
-    """Return parameters and the optimizer's state for a checkpoint.
+    """Collect parameters and their optimizer state as a flat dict of checkpoint tensors.
 
     Args:
-        parameters: By name.
-        optimizer: Theirs.
-        whole: Makes the whole tensor of a part, where processes share them out.
+        parameters: Parameters by name.
+        optimizer: The optimizer of these parameters.
+        gather: Gathers the full tensor from a shard, for sharded training.
 
     Returns:
-        `parameter/NAME`, and `exp_avg/NAME` and the like for whatever the optimizer keeps.
+        `parameter/NAME` for each parameter, and e.g. `exp_avg/NAME` for each optimizer state.
     """
     tensors = {}
     for name, parameter in parameters.items():
-        tensors[f"{PARAMETER}/{name}"] = whole(parameter.detach())
+        tensors[f"{PARAMETER}/{name}"] = gather(parameter.detach())
         for key, value in optimizer.state[parameter].items():
-            tensors[f"{key}/{name}"] = whole(value)
+            tensors[f"{key}/{name}"] = gather(value)
     return tensors
 
 
 def restore(
     parameters: Mapping[str, Tensor], optimizer: Optimizer, tensors: Mapping[str, Tensor]
 ) -> None:
-    """Put back what `stored` gave; other tensors may be among them."""
+    """Load parameters and optimizer state from checkpoint tensors, ignoring unrelated keys."""
     import torch
 
     states: dict[str, dict[str, Tensor]] = {name: {} for name in parameters}

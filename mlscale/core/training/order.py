@@ -1,4 +1,4 @@
-"""The order in which a training run takes its examples: a function of place and seed alone."""
+"""Deterministic shuffling of training examples, as a function of the seed and position only."""
 
 from __future__ import annotations
 
@@ -13,25 +13,20 @@ if TYPE_CHECKING:
 
 
 class Order:
-    """The order in which examples are learned from: all of them once, shuffled, then again.
-
-    Args:
-        num_examples: N.
-        seed: Shuffles them.
-    """
+    """An endless stream of example indices that is reshuffled every epoch."""
 
     def __init__(self, num_examples: int, seed: int) -> None:
-        self._num, self._seed = num_examples, seed
+        self._num_examples, self._seed = num_examples, seed
         self._shuffled: tuple[int, NDArray[np.int64]] = (-1, np.empty(0, np.int64))
 
     def take(self, begin: int, size: int) -> NDArray[np.int64]:
-        """Return the numbers of the examples from a place on; a batch may lie in two passes."""
-        found: list[NDArray[np.int64]] = []
+        """Return `size` example indices from stream position `begin`, possibly spanning epochs."""
+        chunks: list[NDArray[np.int64]] = []
         while size:
-            epoch, place = divmod(begin, self._num)
+            epoch, offset = divmod(begin, self._num_examples)
             if self._shuffled[0] != epoch:
-                order = generator(self._seed, "order", epoch).permutation(self._num)
+                order = generator(self._seed, "order", epoch).permutation(self._num_examples)
                 self._shuffled = epoch, order
-            found.append(self._shuffled[1][place : place + size])
-            begin, size = begin + len(found[-1]), size - len(found[-1])
-        return np.concatenate(found)
+            chunks.append(self._shuffled[1][offset : offset + size])
+            begin, size = begin + len(chunks[-1]), size - len(chunks[-1])
+        return np.concatenate(chunks)

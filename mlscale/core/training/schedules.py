@@ -1,32 +1,32 @@
-"""The learning rate over a training, as a share of its largest value. Standard library only."""
+"""Learning rate schedules, as a fraction of the peak learning rate. Standard library only."""
 
 from __future__ import annotations
 
 import math
 from typing import Literal
 
-Fall = Literal["linear", "cosine", "constant"]
+DecayShape = Literal["linear", "cosine", "constant"]
 
 
-def rise_and_fall(done: float, *, warmup: float, fall: Fall, last: float = 0.0) -> float:
-    """Return a linear rise from 0 to 1, then a fall.
+def rise_and_fall(progress: float, *, warmup: float, fall: DecayShape, last: float = 0.0) -> float:
+    """Compute the learning rate multiplier for linear warmup from 0 to 1 followed by decay.
 
     Args:
-        done: Share of the training that is done, in [0, 1].
-        warmup: Share of the training that the rise takes.
-        fall: Its shape.
-        last: What it ends at.
+        progress: Fraction of training completed, in [0, 1].
+        warmup: Fraction of training spent in warmup.
+        fall: Shape of the decay.
+        last: Multiplier at the end of training.
     """
-    if done < warmup:
-        return done / warmup
-    return fallen((done - warmup) / max(1e-12, 1 - warmup), fall, last)
+    if progress < warmup:
+        return progress / warmup
+    return fallen((progress - warmup) / max(1e-12, 1 - warmup), fall, last)
 
 
-def fallen(done: float, fall: Fall, last: float = 0.0) -> float:
-    """Return what is left after a share of the fall from 1 to `last`."""
-    left = {
-        "linear": 1 - done,
-        "cosine": 0.5 * (1 + math.cos(math.pi * done)),
+def fallen(progress: float, decay: DecayShape, final_factor: float = 0.0) -> float:
+    """Compute the learning rate multiplier partway through a decay from 1 to `final_factor`."""
+    remaining = {
+        "linear": 1 - progress,
+        "cosine": 0.5 * (1 + math.cos(math.pi * progress)),
         "constant": 1.0,
-    }[fall]
-    return last + (1 - last) * left
+    }[decay]
+    return final_factor + (1 - final_factor) * remaining

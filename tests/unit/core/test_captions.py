@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import ImageFont
 
-from mlscale.core.video import BACKGROUND, fit, with_caption
+from mlscale.core.video import CAPTION_BACKGROUND, truncate_to_width, with_caption
 
 
 def picture(height: int, width: int) -> np.ndarray:
@@ -38,7 +38,7 @@ def test_each_row_of_text_takes_a_line() -> None:
 def test_left_stands_left_and_right_stands_right() -> None:
     for row, half in ((("text", ""), slice(0, 240)), (("", "text"), slice(240, 480))):
         strip = strip_of(with_caption(picture(10, 480), [row]), 10)
-        written = (strip != BACKGROUND).any(axis=2)
+        written = (strip != CAPTION_BACKGROUND).any(axis=2)
         assert written[:, half].any()
         assert written.sum() == written[:, half].sum()
 
@@ -51,7 +51,7 @@ def test_other_text_is_another_strip() -> None:
 def test_a_long_left_half_leaves_the_right_one_whole() -> None:
     free = strip_of(with_caption(picture(4, 480), [("", "score 1,234")]), 4)
     crowded = strip_of(with_caption(picture(4, 480), [("W" * 200, "score 1,234")]), 4)
-    right_side = np.flatnonzero((free != BACKGROUND).any(axis=(0, 2)))[0]
+    right_side = np.flatnonzero((free != CAPTION_BACKGROUND).any(axis=(0, 2)))[0]
     assert (free[:, right_side:] == crowded[:, right_side:]).all()
     assert not (free == crowded).all()
 
@@ -59,8 +59,8 @@ def test_a_long_left_half_leaves_the_right_one_whole() -> None:
 def test_fit_cuts_as_little_as_it_must() -> None:
     font = ImageFont.load_default(18)
     text = "module_of_mine:make_the_agent"
-    assert fit(text, font.getlength(text), font) == text
-    cut = fit(text, 100, font)
+    assert truncate_to_width(text, font.getlength(text), font) == text
+    cut = truncate_to_width(text, 100, font)
     assert cut.endswith("...")
     assert text.startswith(cut[:-3])
     assert font.getlength(cut) <= 100 < font.getlength(text[: len(cut) - 2] + "...")

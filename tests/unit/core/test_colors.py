@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from mlscale.core.colors import ANCHORS, BLACK, MIN_CONTRAST, WHITE, colour, contrast, ink
+from mlscale.core.colors import (
+    ANCHORS,
+    BLACK,
+    MIN_CONTRAST_RATIO,
+    WHITE,
+    colour,
+    contrast_ratio,
+    ink,
+)
 
 LEVELS = [k / 200 for k in range(201)]
 
@@ -25,18 +33,20 @@ def test_beyond_the_ends_is_cut_off(level: float, expected: str) -> None:
 
 
 def test_it_grows_darker_all_the_way() -> None:
-    lightness = [contrast(colour(level), BLACK) for level in LEVELS]
+    lightness = [contrast_ratio(colour(level), BLACK) for level in LEVELS]
     assert lightness == sorted(lightness, reverse=True)
 
 
 def test_text_can_be_read_on_every_color() -> None:
-    assert all(contrast(colour(level), ink(colour(level))) >= MIN_CONTRAST for level in LEVELS)
+    assert all(
+        contrast_ratio(colour(level), ink(colour(level))) >= MIN_CONTRAST_RATIO for level in LEVELS
+    )
     assert ink(ANCHORS[0]) == BLACK
     assert ink(ANCHORS[-1]) == WHITE
 
 
 def test_contrast_is_that_of_the_guidelines() -> None:
-    assert contrast(BLACK, WHITE) == pytest.approx(21)
-    assert contrast(WHITE, WHITE) == 1
+    assert contrast_ratio(BLACK, WHITE) == pytest.approx(21)
+    assert contrast_ratio(WHITE, WHITE) == 1
     # A published example: #767676 is the lightest gray that passes 4.5 on white.
-    assert contrast("#767676", WHITE) >= 4.5 > contrast("#777777", WHITE)
+    assert contrast_ratio("#767676", WHITE) >= 4.5 > contrast_ratio("#777777", WHITE)

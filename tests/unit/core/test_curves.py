@@ -6,18 +6,18 @@ from matplotlib.figure import Figure
 from mlscale.core.report.curves import (
     MAX_CURVE_POINTS,
     MAX_PANELS,
-    axis_of,
+    choose_x_axis,
     curves_of,
-    paint_curves,
+    plot_training_curves,
 )
 from mlscale.core.report.panels import Panel, format_metric_title
 
 
 def test_curves_are_over_steps_where_there_are_any() -> None:
-    assert axis_of([{"outcome": "trained"}, {"epoch": 1, "step": 5}]) == "step"
-    assert axis_of([{"epoch": 1, "loss": 2.0}]) == "epoch"
-    assert axis_of([{"loss": 2.0}]) is None
-    assert axis_of([{"epoch": 1, "step": 5}], "chars") is None
+    assert choose_x_axis([{"outcome": "trained"}, {"epoch": 1, "step": 5}]) == "step"
+    assert choose_x_axis([{"epoch": 1, "loss": 2.0}]) == "epoch"
+    assert choose_x_axis([{"loss": 2.0}]) is None
+    assert choose_x_axis([{"epoch": 1, "step": 5}], "chars") is None
 
 
 def test_numbers_that_never_vary_or_only_count_have_no_curve() -> None:
@@ -62,7 +62,7 @@ def test_the_first_numbers_have_panels_and_the_lowest_name_the_axis() -> None:
     curves = curves_of(records, "step")
     assert list(curves) == names[:MAX_PANELS]
     figure = Figure()
-    paint_curves(figure, {name: curves[name] for name in names[:3]}, "step")
+    plot_training_curves(figure, {name: curves[name] for name in names[:3]}, "step")
     assert [axes.get_xlabel() for axes in figure.axes] == ["", "step", "step"]
 
 
@@ -75,7 +75,7 @@ def test_declared_panels_come_first_and_skip_unlogged_keys() -> None:
         Panel("Loss", {"train_loss": "training", "missing": "missing", "test_loss": "test"}),
     ]
     figure = Figure()
-    paint_curves(figure, curves_of(records, "step", panels=panels), "step", panels=panels)
+    plot_training_curves(figure, curves_of(records, "step", panels=panels), "step", panels=panels)
     loss, lr = figure.axes
     assert (loss.get_title(), lr.get_title()) == ("Loss", "Learning rate")
     assert len({line.get_color() for line in loss.lines}) == 2
@@ -93,7 +93,7 @@ def test_shared_panel_uses_color_for_runs_and_dashes_for_keys() -> None:
     ]
     panels = [Panel("Range", {"low": "low", "high": "high"})]
     figure = Figure()
-    paint_curves(figure, curves_of(records, "step", panels=panels), "step", panels=panels)
+    plot_training_curves(figure, curves_of(records, "step", panels=panels), "step", panels=panels)
     low_a, low_b, high_a, _ = figure.axes[0].lines
     assert low_a.get_color() == high_a.get_color() != low_b.get_color()
     assert low_a.get_linestyle() == low_b.get_linestyle() != high_a.get_linestyle()

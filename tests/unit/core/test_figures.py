@@ -9,7 +9,16 @@ from xml.etree import ElementTree
 
 import pytest
 
-from mlscale.core.figures import MARKERS, PALETTE, STYLE, _legend_columns, draw, look, short, styled
+from mlscale.core.figures import (
+    MATPLOTLIB_RC_PARAMS,
+    PALETTE,
+    SERIES_MARKERS,
+    _count_legend_columns,
+    draw,
+    look,
+    short,
+    styled,
+)
 from mlscale.core.runs import Run
 
 if TYPE_CHECKING:
@@ -62,13 +71,13 @@ def test_the_users_style_neither_shows_nor_is_lost() -> None:
         assert draw(Run("test", Config()), "curve", paint, height_in=2) == plain
         assert mpl.rcParams["font.size"] == 30
     with styled():
-        assert mpl.rcParams["svg.hashsalt"] == STYLE["svg.hashsalt"]
+        assert mpl.rcParams["svg.hashsalt"] == MATPLOTLIB_RC_PARAMS["svg.hashsalt"]
     assert ("matplotlib.pyplot" in sys.modules) is had_pyplot
 
 
 def test_looks_differ_and_stay_apart_when_colors_repeat() -> None:
     assert look(3) == look(3)
-    looks = [look(k) for k in range(len(PALETTE) * len(MARKERS))]
+    looks = [look(k) for k in range(len(PALETTE) * len(SERIES_MARKERS))]
     assert len({(one.color, one.marker) for one in looks}) == len(looks)
 
 
@@ -86,6 +95,6 @@ def test_short(name: str, label: str) -> None:
 
 
 def test_legend_columns_are_as_many_as_fit() -> None:
-    assert _legend_columns([5, 5, 5], 7.2) == 3
-    assert _legend_columns([30, 30, 30], 7.2) == 2
-    assert _legend_columns([90, 90], 7.2) == 1
+    assert _count_legend_columns([5, 5, 5], 7.2) == 3
+    assert _count_legend_columns([30, 30, 30], 7.2) == 2
+    assert _count_legend_columns([90, 90], 7.2) == 1

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from mlscale.core import health
-from mlscale.core.health import EXTRAS, REQUIRED_PACKAGES, Check, check_all
+from mlscale.core.health import OPTIONAL_EXTRAS, REQUIRED_PACKAGES, Check, check_all
 
 
 def by_name(checks: list[Check]) -> dict[str, Check]:
@@ -23,7 +23,7 @@ def test_every_required_package_extra_and_part_is_looked_at() -> None:
         "Atari ROMs",
         "instructions",
         "chosen",
-        *(f"extra {extra}" for extra in EXTRAS),
+        *(f"extra {extra}" for extra in OPTIONAL_EXTRAS),
     }
     assert all(checks[name].state == "ok" for name in REQUIRED_PACKAGES)
     for check in checks.values():
@@ -40,7 +40,9 @@ def test_a_missing_package_is_broken_and_mended_by_pip(monkeypatch: pytest.Monke
 
 
 def test_a_missing_extra_is_absent_not_broken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(health.EXTRAS, "video", ("no_such_module_here", "films of episodes"))
+    monkeypatch.setitem(
+        health.OPTIONAL_EXTRAS, "video", ("no_such_module_here", "films of episodes")
+    )
     found = by_name(check_all())["extra video"]
     assert found == Check(
         "extra video", "absent", "films of episodes", "pip install 'mlscale[video]'"

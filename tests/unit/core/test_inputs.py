@@ -21,7 +21,7 @@ def in_tmp_path(tmp_path, monkeypatch):
 @pytest.mark.parametrize("limit", [None, "MAX_HASHED_BYTES", "MAX_HASHED_FILES"])
 @pytest.mark.parametrize("name", ["data", "data/a.txt"])
 def test_fingerprint_detects_edit_of_one_byte(monkeypatch, limit, name):
-    monkeypatch.setattr(fingerprints, "BLOCK_BYTES", 4)
+    monkeypatch.setattr(fingerprints, "HASH_BLOCK_BYTES", 4)
     if limit:
         monkeypatch.setattr(fingerprints, limit, 0)
     os.utime("data/a.txt", (1, 1))

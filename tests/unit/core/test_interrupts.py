@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from mlscale.core import interrupts
-from mlscale.core.interrupts import ONE_PRESS_S, SIGNALS, deferred_interrupts
+from mlscale.core.interrupts import INTERRUPT_SIGNALS, ONE_PRESS_S, deferred_interrupts
 
 
 class Terminated(Exception):
@@ -23,7 +23,7 @@ def handlers() -> Iterator[None]:
     def terminate(number: int, frame: object) -> None:
         raise Terminated
 
-    before = {number: signal.getsignal(number) for number in SIGNALS}
+    before = {number: signal.getsignal(number) for number in INTERRUPT_SIGNALS}
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, terminate)
     yield
@@ -50,7 +50,7 @@ def send(number: int) -> Callable[[], None]:
     return lambda: signal.raise_signal(number)
 
 
-@pytest.mark.parametrize("number", SIGNALS)
+@pytest.mark.parametrize("number", INTERRUPT_SIGNALS)
 def test_an_interrupt_waits_for_the_end_of_the_block(number: int) -> None:
     done: list[str] = []
     with pytest.raises(KeyboardInterrupt):

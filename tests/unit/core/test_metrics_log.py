@@ -17,7 +17,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.core.metrics_log import MetricsLog, drop_torn_line, read_records, unlink_log
+from mlscale.core.metrics_log import (
+    MetricsLog,
+    drop_incomplete_line,
+    read_records,
+    replace_linked_log,
+)
 
 scalars = st.none() | st.booleans() | st.integers() | st.text(st.characters(exclude_categories=()))
 records = st.dictionaries(st.text(), scalars | st.floats(allow_nan=False, allow_infinity=False))
@@ -54,8 +59,8 @@ def test_a_file_cut_anywhere_keeps_every_whole_line(
         whole = lines[: content[:cut].count(b"\n")]
         assert read_records(path) == whole
         was_torn = cut > 0 and content[cut - 1 : cut] != b"\n"
-        assert drop_torn_line(path) is was_torn
-        assert drop_torn_line(path) is False
+        assert drop_incomplete_line(path) is was_torn
+        assert drop_incomplete_line(path) is False
         write(path, lines)
         assert read_records(path) == whole + lines
 
@@ -81,21 +86,21 @@ def test_a_last_line_that_is_no_record_is_not_cut(tmp_path: Path) -> None:
     for content in (b"notes of mine", b'{"step": 1}\nmine'):
         path.write_bytes(content)
         with pytest.raises(UserError, match="is not a JSON object, the file is damaged"):
-            drop_torn_line(path)
+            drop_incomplete_line(path)
         assert path.read_bytes() == content
     path.write_bytes(b'{"step": 1}\n\0\0\0')
-    assert drop_torn_line(path) is True
+    assert drop_incomplete_line(path) is True
 
 
 def test_a_log_that_is_a_link_becomes_a_copy(tmp_path: Path) -> None:
     other, path, name = tmp_path / "other", tmp_path / "link", tmp_path / "name"
     other.write_text('{"step": 1}\n{"st')
-    assert (unlink_log(tmp_path / "none"), unlink_log(other)) == (False, False)
+    assert (replace_linked_log(tmp_path / "none"), replace_linked_log(other)) == (False, False)
     path.symlink_to(other)
     name.hardlink_to(other)
     for log in (path, name):
-        assert unlink_log(log) is True
-        assert drop_torn_line(log) is True
+        assert replace_linked_log(log) is True
+        assert drop_incomplete_line(log) is True
         write(log, [{"step": 2}])
         assert read_records(log) == [{"step": 1}, {"step": 2}]
     assert other.read_text() == '{"step": 1}\n{"st'
@@ -103,14 +108,14 @@ def test_a_log_that_is_a_link_becomes_a_copy(tmp_path: Path) -> None:
     path.symlink_to(other)
     other.write_text("notes of mine")
     with pytest.raises(UserError, match="line 1 is not a JSON object"):
-        unlink_log(path)
+        replace_linked_log(path)
     assert path.is_symlink()
 
 
 def test_no_file_is_no_records_and_a_folder_in_its_place_is_an_error(tmp_path: Path) -> None:
     assert read_records(tmp_path / "none") == []
-    assert drop_torn_line(tmp_path / "none") is False
-    for refused in (lambda: read_records(tmp_path), lambda: drop_torn_line(tmp_path)):
+    assert drop_incomplete_line(tmp_path / "none") is False
+    for refused in (lambda: read_records(tmp_path), lambda: drop_incomplete_line(tmp_path)):
         with pytest.raises(UserError, match=f"^cannot read {tmp_path}: Is a directory$"):
             refused()
     with pytest.raises(UserError, match=f"^cannot write {tmp_path}: Is a directory$"):

@@ -24,7 +24,7 @@ from mlscale.core.report.blocks import (
     SortableTable,
     Widget,
 )
-from mlscale.core.report.build import render, report_on
+from mlscale.core.report.build import render_html, report_on
 from mlscale.core.report.heat_map import HeatCell, HeatMap
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
@@ -108,7 +108,7 @@ class Page(HTMLParser):
 
 @pytest.fixture(scope="module")
 def page() -> str:
-    return render(REPORT)
+    return render_html(REPORT)
 
 
 def test_hostile_names_stay_text(page: str) -> None:
@@ -191,7 +191,9 @@ def test_heat_map_rows_must_fit_the_columns() -> None:
 
 def test_a_snippet_keeps_its_lines() -> None:
     text = '{\n  "a": [1]\n}'
-    page = render(Report(title="t", sections=(Section("s", (Snippet(caption="c", text=text),)),)))
+    page = render_html(
+        Report(title="t", sections=(Section("s", (Snippet(caption="c", text=text),)),))
+    )
     assert "<code>{\n  &#34;a&#34;: [1]\n}</code>" in page
 
 
@@ -201,7 +203,7 @@ def test_names_break_at_dots_and_their_column_is_as_wide() -> None:
         columns=(Column("a"), Column("b", "long"), Column("c")),
         rows=(("model.layer", "x.y", "x.y"),),
     )
-    page = render(Report(title="t", sections=(Section("s", (table,)),)))
+    page = render_html(Report(title="t", sections=(Section("s", (table,)),)))
     assert "--name:11ch" in page
     assert "model<wbr>.layer</th>" in page
     assert 'class="long" data-sort="x.y">x<wbr>.y</td>' in page
@@ -224,12 +226,12 @@ def test_headers_are_buttons_and_long_tables_have_a_filter(page: str) -> None:
         title="t",
         sections=(Section("s", (SortableTable(caption="c", columns=(Column("a"),), rows=()),)),),
     )
-    assert "<input" not in render(short)
+    assert "<input" not in render_html(short)
 
 
 def test_a_widget_brings_its_script_and_data_that_cannot_close_it() -> None:
     widget = Widget(name="w", data={"a": HOSTILE}, script="draw(1 < 2)", style="#w { color: red }")
-    page = render(Report(title="t", sections=(Section("s", (widget,)),)))
+    page = render_html(Report(title="t", sections=(Section("s", (widget,)),)))
     data, _, script = Page(page).scripts
     assert json.loads(data) == {"a": HOSTILE}
     assert script == widget.script
@@ -240,7 +242,7 @@ def test_a_widget_brings_its_script_and_data_that_cannot_close_it() -> None:
 
 
 def test_what_is_empty_leaves_no_trace() -> None:
-    page = render(Report(title="only a title"))
+    page = render_html(Report(title="only a title"))
     assert [tag for tag, _ in Page(page).tags if tag in ("h2", "details", "ul", "table")] == []
     assert "Status: " not in page
 
@@ -271,7 +273,7 @@ def test_report_on_tells_of_the_run() -> None:
     assert report.details["config"] == {"seed": 7, "device": "cpu"}
     assert report.details["protocol"] == {"ties": "count"}
     assert report.details["environment"]["device"] == "cpu"
-    Page(render(report))
+    Page(render_html(report))
 
 
 @pytest.mark.parametrize(

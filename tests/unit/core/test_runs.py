@@ -16,7 +16,7 @@ from mlscale.core import runs
 from mlscale.core.config import Seeded, opt, to_dict
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
-from mlscale.core.runs import changed_fields, open_run
+from mlscale.core.runs import find_changed_fields, open_run
 from mlscale.core.stored_runs import read_run
 
 
@@ -161,10 +161,10 @@ def test_budgets_may_change_also_below_a_nested_configuration(tmp_path: Path) ->
 
 def test_changed_fields_names_what_differs() -> None:
     earlier = to_dict(Config())
-    assert changed_fields(Config(), earlier) == []
-    assert changed_fields(Config(), json.loads(json.dumps(earlier))) == []
-    assert changed_fields(Config(), {**earlier, "width": None, "steps": 9}) == ["width"]
-    assert changed_fields(Config(), {**earlier, "optim": 3}) == ["optim"]
+    assert find_changed_fields(Config(), earlier) == []
+    assert find_changed_fields(Config(), json.loads(json.dumps(earlier))) == []
+    assert find_changed_fields(Config(), {**earlier, "width": None, "steps": 9}) == ["width"]
+    assert find_changed_fields(Config(), {**earlier, "optim": 3}) == ["optim"]
 
 
 def test_a_setting_that_an_older_version_did_not_store_had_its_default(tmp_path: Path) -> None:
@@ -173,7 +173,7 @@ def test_a_setting_that_an_older_version_did_not_store_had_its_default(tmp_path:
     del stored["width"], stored["optim"]["lr"]
     (path / "config.json").write_text(json.dumps(stored))
     other = Config(width=9, optim=Optim(lr=0.5))
-    assert changed_fields(other, stored) == ["width", "optim.lr"]
+    assert find_changed_fields(other, stored) == ["width", "optim.lr"]
     with pytest.raises(UserError, match=r"other settings: width, optim\.lr$"):
         open_run("t.study", other, out=path)
     open_run("t.study", Config(), out=path)

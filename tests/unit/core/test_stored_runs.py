@@ -73,7 +73,7 @@ def test_an_editor_may_save_a_run_in_its_encoding(tmp_path: Path, encoding: str)
 
 def test_a_list_of_runs_reads_no_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It needs memory for the lines that it shows, not for results of gigabytes."""
-    monkeypatch.setattr(stored_runs, "PART_BYTES", 3000)
+    monkeypatch.setattr(stored_runs, "RESULT_PEEK_BYTES", 3000)
     path = tmp_path / "run"
     run = open_run("t.study", Seeded(seed=7), out=path)
     run.finish(Result(study="t.study", tables={"status": [{"study": "x" * 9000, "seed": 1}]}))

@@ -10,7 +10,7 @@ from mlscale.core.config import Seeded
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.core.tensorboard import FOLDER, TensorBoard, check_tensorboard
+from mlscale.core.tensorboard import TENSORBOARD_DIR, TensorBoard, check_tensorboard
 
 
 def open_shown(path: Path) -> Run:
@@ -23,7 +23,7 @@ def read(path: Path) -> dict[str, list[tuple[int, float]]]:
     """Return every curve as TensorBoard reads it, (step, value) each."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    events = EventAccumulator(str(path / FOLDER), size_guidance={"scalars": 0})
+    events = EventAccumulator(str(path / TENSORBOARD_DIR), size_guidance={"scalars": 0})
     events.Reload()
     return {
         tag: [(event.step, event.value) for event in events.Scalars(tag)]
@@ -99,7 +99,7 @@ def test_asked_for_late_it_holds_the_records_of_before_too(tmp_path: Path) -> No
     plain.log(record(10, 1.0))
     plain.log(record(20, 2.0))
     plain.finish(Result(study="test", status="interrupted"))
-    assert not (path / FOLDER).exists()
+    assert not (path / TENSORBOARD_DIR).exists()
     resumed = open_shown(path)
     resumed.rewind(2)
     resumed.log(record(30, 3.0))
@@ -118,7 +118,7 @@ def test_left_out_for_a_while_it_holds_the_records_between_too(tmp_path: Path) -
 
 def test_a_run_that_logs_nothing_leaves_no_folder(tmp_path: Path) -> None:
     open_shown(tmp_path / "run").finish(Result(study="test"))
-    assert not (tmp_path / "run" / FOLDER).exists()
+    assert not (tmp_path / "run" / TENSORBOARD_DIR).exists()
 
 
 def test_an_absent_extra_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,14 @@ from mlscale.core import video
 from mlscale.core.config import Seeded
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
-from mlscale.core.video import Film, add_film, check_format, gif_durations, to_even, write_film
+from mlscale.core.video import (
+    Film,
+    add_film,
+    check_format,
+    compute_gif_durations,
+    pad_to_even_size,
+    write_film,
+)
 
 
 def pictures(num: int, height: int = 20, width: int = 30) -> Iterator[np.ndarray]:
@@ -49,7 +56,7 @@ def test_a_gif_holds_every_picture_as_it_was(tmp_path: Path) -> None:
 def test_a_gif_ends_where_memory_does_and_the_rest_is_drawn_all_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(video, "MAX_GIF_PICTURES", 4)
+    monkeypatch.setattr(video, "MAX_GIF_FRAMES", 4)
     source = pictures(7)
     run = Run("test", Seeded())
     assert add_film(run, source, "gif", 10) == Film(4, 3)
@@ -66,7 +73,7 @@ def test_a_still_gif_lasts_as_long(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("pictures_per_s", [15, 30, 50, 29.97])
 def test_gif_durations_keep_the_time(pictures_per_s: float) -> None:
-    durations = gif_durations(300, pictures_per_s)
+    durations = compute_gif_durations(300, pictures_per_s)
     assert all(duration % 10 == 0 for duration in durations)
     for num in (1, 7, 300):
         assert abs(sum(durations[:num]) - 1000 * num / pictures_per_s) <= 5
@@ -89,9 +96,9 @@ def test_an_mp4_holds_every_picture(height: int, width: int, tmp_path: Path) -> 
 
 def test_even_pictures_are_left_alone_and_odd_ones_get_a_black_edge() -> None:
     (even,) = pictures(1)
-    assert to_even(even) is even
+    assert pad_to_even_size(even) is even
     odd = np.full((3, 5, 3), 9, np.uint8)
-    padded = to_even(odd)
+    padded = pad_to_even_size(odd)
     assert padded.shape == (4, 6, 3)
     assert (padded[:3, :5] == 9).all()
     assert padded.sum() == odd.sum()

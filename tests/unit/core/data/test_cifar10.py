@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from mlscale.core.data.cifar10 import (
-    TEST,
-    TRAIN,
+    TEST_BATCH_FILE,
+    TRAIN_BATCH_FILES,
     load_cifar10,
     parse_binary_batch,
     parse_python_batch,
@@ -98,7 +98,9 @@ def test_a_folder_is_read_whichever_format_it_has(tmp_path: Path, kind: str) -> 
     folder = tmp_path / ("cifar-10-batches-py" if kind == "python" else "cifar-10-batches-bin")
     folder.mkdir()
     everything = [examples(3, seed) for seed in range(6)]
-    for name, (pixels, labels) in zip((*TRAIN, TEST), everything, strict=True):
+    for name, (pixels, labels) in zip(
+        (*TRAIN_BATCH_FILES, TEST_BATCH_FILE), everything, strict=True
+    ):
         if kind == "python":
             (folder / name).write_bytes(as_python2(as_batch(pixels, labels)))
         else:
@@ -200,9 +202,9 @@ def test_errors_name_the_file_and_the_folder(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="has no batches of CIFAR-10") as caught:
         load_cifar10(tmp_path)
     assert "cifar-10-batches-py" in caught.value.hint
-    (tmp_path / TRAIN[0]).write_bytes(b"no pickle")
+    (tmp_path / TRAIN_BATCH_FILES[0]).write_bytes(b"no pickle")
     with pytest.raises(UserError, match="data_batch_1 is not a batch of CIFAR-10: "):
         load_cifar10(tmp_path)
-    (tmp_path / TRAIN[0]).write_bytes(as_python2(as_batch(*examples(2))))
+    (tmp_path / TRAIN_BATCH_FILES[0]).write_bytes(as_python2(as_batch(*examples(2))))
     with pytest.raises(UserError, match=r"cannot read .*data_batch_2: No such file"):
         load_cifar10(tmp_path)

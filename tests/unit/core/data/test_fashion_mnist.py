@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from mlscale.core.data import fashion_mnist
-from mlscale.core.data.fashion_mnist import CLASSES, load_fashion_mnist
+from mlscale.core.data.fashion_mnist import CLASS_NAMES, load_fashion_mnist
 from mlscale.core.errors import UserError
 
 
@@ -51,11 +51,11 @@ def test_the_hub_comes_last_and_gives_the_same_hash(tmp_path, hub, monkeypatch) 
             {"image": Image.fromarray(pixels), "label": int(label)}
             for pixels, label in zip(*written[part], strict=True)
         ]
-    monkeypatch.setattr(fashion_mnist, "PACKAGE", tmp_path)
+    monkeypatch.setattr(fashion_mnist, "DEBIAN_DATA_DIR", tmp_path)
     of_package = load_fashion_mnist(None)
     assert of_package.source.origin.startswith("package dataset-fashion-mnist")
     assert not hub.asked
-    monkeypatch.setattr(fashion_mnist, "PACKAGE", tmp_path / "nothing")
+    monkeypatch.setattr(fashion_mnist, "DEBIAN_DATA_DIR", tmp_path / "nothing")
     of_hub = load_fashion_mnist(None)
     assert of_hub.source.origin == "hub zalando-datasets/fashion_mnist"
     assert of_hub.source.sha256 == of_package.source.sha256
@@ -63,7 +63,7 @@ def test_the_hub_comes_last_and_gives_the_same_hash(tmp_path, hub, monkeypatch) 
 
 
 def test_a_hub_that_cannot_be_reached_is_a_line(hub, monkeypatch, tmp_path) -> None:
-    monkeypatch.setattr(fashion_mnist, "PACKAGE", tmp_path / "nothing")
+    monkeypatch.setattr(fashion_mnist, "DEBIAN_DATA_DIR", tmp_path / "nothing")
     text = "cannot be had from the hub: ConnectionError: no route to"
     with pytest.raises(UserError, match=text) as caught:
         load_fashion_mnist(None)
@@ -89,8 +89,10 @@ def test_wrong_folders_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not fashion_mnist.PACKAGE.is_dir(), reason="no dataset-fashion-mnist here")
+@pytest.mark.skipif(
+    not fashion_mnist.DEBIAN_DATA_DIR.is_dir(), reason="no dataset-fashion-mnist here"
+)
 def test_the_whole_set_has_7000_images_of_each_class() -> None:
     loaded = load_fashion_mnist(None)
-    assert np.bincount(loaded.train.labels_N).tolist() == [6000] * len(CLASSES)
-    assert np.bincount(loaded.test.labels_N).tolist() == [1000] * len(CLASSES)
+    assert np.bincount(loaded.train.labels_N).tolist() == [6000] * len(CLASS_NAMES)
+    assert np.bincount(loaded.test.labels_N).tolist() == [1000] * len(CLASS_NAMES)

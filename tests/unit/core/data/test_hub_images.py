@@ -13,7 +13,7 @@ from PIL import Image
 
 from mlscale.core.data import hub_images
 from mlscale.core.data.hub_images import HubImages, load_hub_images
-from mlscale.core.data.image_folder import read_square
+from mlscale.core.data.image_folder import read_center_crop
 from mlscale.core.errors import UserError
 
 FEATURES = {"image": datasets.Image(), "label": datasets.ClassLabel(names=["ant", "wolf"])}
@@ -51,7 +51,7 @@ def test_images_are_those_of_the_same_files(load, tmp_path: Path) -> None:
     for number, content in enumerate(files):
         path = tmp_path / str(number)
         path.write_bytes(content)
-        assert (images.square(number, 8, 0.9) == read_square(path, 8, 0.9)).all()
+        assert (images.square(number, 8, 0.9) == read_center_crop(path, 8, 0.9)).all()
     assert (images.square(2, 8, 0.9) == images.square(1, 8, 0.9)).all()
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from mlscale.core.data.image_folder import list_images, read_square
+from mlscale.core.data.image_folder import list_images, read_center_crop
 from mlscale.core.errors import UserError
 
 
@@ -31,31 +31,31 @@ def test_the_square_is_the_middle_of_the_image(tmp_path: Path) -> None:
     pixels = np.zeros((8, 16, 3), np.uint8)
     pixels[:, 4:12] = [200, 100, 50]  # the middle 8 x 8
     save(tmp_path / "wide.png", pixels)
-    whole = read_square(tmp_path / "wide.png", 8, 1.0)
+    whole = read_center_crop(tmp_path / "wide.png", 8, 1.0)
     assert whole.shape == (3, 8, 8)
     assert (whole == np.array([200, 100, 50])[:, None, None]).all()
     pixels = np.zeros((8, 8, 3), np.uint8)
     pixels[2:6, 2:6] = 9
     save(tmp_path / "inner.png", pixels)
-    assert (read_square(tmp_path / "inner.png", 4, 0.5) == 9).all()
+    assert (read_center_crop(tmp_path / "inner.png", 4, 0.5) == 9).all()
 
 
 def test_a_square_of_an_opened_file_or_image_is_that_of_its_path(tmp_path: Path) -> None:
     path = tmp_path / "image.png"
     save(path, np.random.default_rng(0).integers(0, 256, (9, 14, 3)).astype(np.uint8))
-    square = read_square(path, 6, 0.8)
+    square = read_center_crop(path, 6, 0.8)
     with path.open("rb") as file:
-        assert (read_square(file, 6, 0.8) == square).all()
+        assert (read_center_crop(file, 6, 0.8) == square).all()
     with Image.open(path) as image:
-        assert (read_square(image, 6, 0.8) == square).all()
-        assert (read_square(image, 6, 0.8) == square).all()  # it is left open
+        assert (read_center_crop(image, 6, 0.8) == square).all()
+        assert (read_center_crop(image, 6, 0.8) == square).all()  # it is left open
 
 
 @pytest.mark.parametrize("mode", ["L", "RGBA", "P", "1", "CMYK"])
 def test_every_mode_becomes_three_colors(tmp_path: Path, mode: str) -> None:
     path = tmp_path / ("image.jpg" if mode == "CMYK" else "image.png")
     Image.new(mode, (6, 5)).save(path)
-    assert read_square(path, 4, 1.0).shape == (3, 4, 4)
+    assert read_center_crop(path, 4, 1.0).shape == (3, 4, 4)
 
 
 def test_errors_name_the_folder_or_file(tmp_path: Path) -> None:
@@ -69,10 +69,10 @@ def test_errors_name_the_folder_or_file(tmp_path: Path) -> None:
     broken = tmp_path / "broken.png"
     broken.write_bytes(b"not an image")
     with pytest.raises(UserError, match=r"broken.png cannot be read as an image"):
-        read_square(broken, 4, 1.0)
+        read_center_crop(broken, 4, 1.0)
     with broken.open("rb") as file, pytest.raises(UserError, match=r"^image 3 cannot be read"):
-        read_square(file, 4, 1.0, name="image 3")
+        read_center_crop(file, 4, 1.0, name="image 3")
     save(broken, np.random.default_rng(0).integers(0, 256, (40, 40, 3)).astype(np.uint8))
     broken.write_bytes(broken.read_bytes()[:600])
     with pytest.raises(UserError, match=r"broken.png cannot be read as an image"):
-        read_square(broken, 4, 1.0)
+        read_center_crop(broken, 4, 1.0)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.data import texts
-from mlscale.core.data.texts import docstrings, load_text, load_wikitext2, numpy_docstrings
+from mlscale.core.data.texts import collect_numpy_docstrings, docstrings, load_text, load_wikitext2
 from mlscale.core.errors import UserError
 
 
@@ -44,7 +44,7 @@ def test_without_a_folder_numpy_s_documentation_is_read(tmp_path: Path, monkeypa
     (tmp_path / "bare.py").write_text("x = 1\n")
     (tmp_path / "tests" / "test_a.py").write_text('"""Left out."""\n')
     monkeypatch.setattr(np, "__file__", str(tmp_path / "__init__.py"))
-    assert numpy_docstrings() == [b"First.\n\nSecond."]
+    assert collect_numpy_docstrings() == [b"First.\n\nSecond."]
     source = load_text(None).source
     assert source.origin == "package numpy"
     assert source.version == np.__version__
@@ -52,7 +52,7 @@ def test_without_a_folder_numpy_s_documentation_is_read(tmp_path: Path, monkeypa
 
 @pytest.mark.slow
 def test_numpy_s_documentation_is_a_megabyte() -> None:
-    assert sum(map(len, numpy_docstrings())) > 1_000_000
+    assert sum(map(len, collect_numpy_docstrings())) > 1_000_000
 
 
 @pytest.mark.parametrize("form", ["raw", "tokens"])
@@ -93,4 +93,4 @@ def test_wikitext_of_the_hub_is_that_of_its_files(hub, tmp_path: Path) -> None:
 def test_a_folder_without_text_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="has no text files") as caught:
         load_text(tmp_path)
-    assert all(suffix in caught.value.hint for suffix in texts.SUFFIXES)
+    assert all(suffix in caught.value.hint for suffix in texts.TEXT_SUFFIXES)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.core.data.texts import load_wikitext2_words, most_frequent, numbered, words_of
+from mlscale.core.data.texts import build_vocabulary, encode_words, iter_words, load_wikitext2_words
 from mlscale.core.errors import UserError
 
 TRAIN = " \n = A <unk> = \n \n the cat and the dog \n"
@@ -21,19 +21,19 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_every_line_ends_with_a_word_of_its_own() -> None:
-    assert " ".join(words_of(TRAIN)) == "<eos> = A <unk> = <eos> <eos> the cat and the dog <eos>"
-    assert list(words_of("a\tb  c\r\n\n")) == ["a", "b", "c", "<eos>", "<eos>"]
-    assert list(words_of("a\nb")) == ["a", "<eos>", "b", "<eos>"]
-    assert list(words_of("a\n ")) == ["a", "<eos>"]
-    assert list(words_of("")) == []
+    assert " ".join(iter_words(TRAIN)) == "<eos> = A <unk> = <eos> <eos> the cat and the dog <eos>"
+    assert list(iter_words("a\tb  c\r\n\n")) == ["a", "b", "c", "<eos>", "<eos>"]
+    assert list(iter_words("a\nb")) == ["a", "<eos>", "b", "<eos>"]
+    assert list(iter_words("a\n ")) == ["a", "<eos>"]
+    assert list(iter_words("")) == []
     # What str.splitlines takes for a line's end is a word's end alone.
-    assert list(words_of("a\x0bb\u2028c\n")) == ["a", "b", "c", "<eos>"]
+    assert list(iter_words("a\x0bb\u2028c\n")) == ["a", "b", "c", "<eos>"]
 
 
 @given(st.lists(st.lists(st.sampled_from(["a", "b", "<unk>", "ü@"]))))
 def test_lines_are_found_again(lines: list[list[str]]) -> None:
     text = "".join(f" {' '.join(line)} \n" for line in lines)
-    assert list(words_of(text)) == [word for line in lines for word in (*line, "<eos>")]
+    assert list(iter_words(text)) == [word for line in lines for word in (*line, "<eos>")]
 
 
 def test_numbers_by_hand(folder: Path) -> None:
@@ -46,15 +46,15 @@ def test_numbers_by_hand(folder: Path) -> None:
 
 
 def test_words_beyond_the_most_are_unknown(folder: Path) -> None:
-    loaded = load_wikitext2_words(folder, most=5)
+    loaded = load_wikitext2_words(folder, max_vocab_size=5)
     assert loaded.vocabulary == ("<unk>", "<eos>", "=", "the", "A")
     assert loaded.train_P.tolist() == [1, 2, 4, 0, 2, 1, 1, 3, 0, 0, 3, 0, 1]
-    assert most_frequent(words_of("b a b"), 2) == ("<unk>", "<eos>")
-    assert most_frequent(iter([]), 9) == ("<unk>", "<eos>")
+    assert build_vocabulary(iter_words("b a b"), 2) == ("<unk>", "<eos>")
+    assert build_vocabulary(iter([]), 9) == ("<unk>", "<eos>")
 
 
 def test_words_are_numbered_in_order() -> None:
-    assert numbered(iter("abca"), ("<unk>", "<eos>", "c", "a")).tolist() == [3, 0, 2, 3]
+    assert encode_words(iter("abca"), ("<unk>", "<eos>", "c", "a")).tolist() == [3, 0, 2, 3]
 
 
 def test_raw_files_are_split_in_the_same_way(folder: Path) -> None:

@@ -165,7 +165,7 @@ def test_a_process_that_cannot_start_costs_an_attempt(run, monkeypatch):
     def refuse(self):
         raise BlockingIOError(11, "Resource temporarily unavailable")
 
-    monkeypatch.setattr(process.CONTEXT.Process, "start", refuse)
+    monkeypatch.setattr(process.MULTIPROCESSING_CONTEXT.Process, "start", refuse)
     events = list(run("count", {"num": 1}, {"num": 1}, silence_limit_s=0.1))
     assert kinds(events) == kinds(events, "job1") == [Lost, Lost, Failed]
     assert events[0].reason.startswith("did not start: BlockingIOError(11")
@@ -198,7 +198,7 @@ def test_a_job_that_is_done_but_does_not_exit_is_finished(run):
 def test_spawn_where_there_is_no_fork_server(run, monkeypatch):
     import multiprocessing
 
-    monkeypatch.setattr(process, "CONTEXT", multiprocessing.get_context("spawn"))
+    monkeypatch.setattr(process, "MULTIPROCESSING_CONTEXT", multiprocessing.get_context("spawn"))
     events = list(run("die", {"num": 2, "lives": 1, "how": "SIGKILL"}))
     assert numbers(events) == [0, 1]
     assert kinds(events) == [Recorded, Lost, Recorded, Finished]

@@ -200,7 +200,7 @@ def test_a_job_has_the_callers_environment_and_its_own_threads(run, monkeypatch)
 def test_jobs_import_nothing_from_the_working_directory(monkeypatch):
     """A run goes on where it was started, which may be a folder of others, with a queue.py."""
     seen = {}
-    monkeypatch.setattr(process, "_forks", lambda: True)
+    monkeypatch.setattr(process, "_uses_fork_server", lambda: True)
     monkeypatch.setattr(process.forkserver, "set_forkserver_preload", lambda modules: None)
     monkeypatch.setattr(process.forkserver, "ensure_running", lambda: seen.update(os.environ))
     process.prepare_fork_server(["torch"], 1)

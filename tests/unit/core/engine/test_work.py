@@ -5,8 +5,8 @@ import os
 import sys
 
 from mlscale.core.engine.jobs import Finished, Job, Recorded
-from mlscale.core.engine.tries import Tries
-from mlscale.core.engine.work import Done, limit_threads, perform
+from mlscale.core.engine.tries import JobAttempts
+from mlscale.core.engine.work import DoneMessage, limit_threads, perform
 
 
 def test_torch_obeys_the_thread_limit_when_it_is_loaded_already(monkeypatch):
@@ -30,9 +30,11 @@ def test_a_worker_says_its_last_word_and_nothing_after_it(works_dir, monkeypatch
     monkeypatch.setattr("mlscale.core.engine.work.limit_threads", lambda num_threads: None)
     assert importlib.util.find_spec("mlscale_test_works") is not None
     messages = list(perform("mlscale_test_works:count", {"num": 2}, [{"i": 0}], 1))
-    assert messages == [None, {"i": 1}, Done()]
-    tries = Tries(Job("a", {}), [], 3)
-    assert [type(tries.take(message)) for message in [*messages, {"late": 1}, Done()]] == [
+    assert messages == [None, {"i": 1}, DoneMessage()]
+    tries = JobAttempts(Job("a", {}), [], 3)
+    assert [
+        type(tries.handle_message(message)) for message in [*messages, {"late": 1}, DoneMessage()]
+    ] == [
         type(None),
         Recorded,
         Finished,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from mlscale.core.config import Seeded
 from mlscale.core.report.blocks import Column, Report, Section, SortableTable
-from mlscale.core.report.build import render, report_on, write_page
+from mlscale.core.report.build import render_html, report_on, write_page
 from mlscale.core.report.heat_map import HeatMap
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
@@ -46,7 +46,7 @@ def test_the_column_of_names_is_as_wide_as_the_longest() -> None:
         scale=(),
         scale_title="",
     )
-    assert "--name:5ch" in render(Report(title="t", sections=(Section("s", (heat_map,)),)))
+    assert "--name:5ch" in render_html(Report(title="t", sections=(Section("s", (heat_map,)),)))
 
 
 def test_what_a_run_does_not_have_is_no_fact() -> None:

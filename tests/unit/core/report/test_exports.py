@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.report.blocks import Column, SortableTable
-from mlscale.core.report.exports import Table, export, to_csv, to_latex, to_markdown
+from mlscale.core.report.exports import Table, export_table, to_csv, to_latex, to_markdown
 from mlscale.core.safe_text import csv_cell
 
 TABLE = Table(
@@ -116,7 +116,7 @@ def test_a_table_of_a_page_is_exported_as_it_is_read() -> None:
         columns=(Column("graph"), Column("accuracy, %", "percent", 1), Column("95 %")),
         rows=(("ring_2", 0.87654321, "\N{MINUS SIGN}0.1 to 2.0"), ("ada", None, "")),
     )
-    files = export(table)
+    files = export_table(table)
     assert files["csv"] == (
         f'graph,"accuracy, %",95 %\nring_2,{100 * 0.87654321},\N{MINUS SIGN}0.1 to 2.0\nada,,\n'
     )

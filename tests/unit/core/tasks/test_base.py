@@ -20,7 +20,7 @@ def test_evaluation_is_over_all_examples_batch_by_batch(monkeypatch: pytest.Monk
         output = model(x_B)
         loss, other = (float(F.cross_entropy(sign * output, y_B)) for sign in (1, -1))
         right = float((output.argmax(1) == y_B).float().mean())
-        monkeypatch.setattr("mlscale.core.tasks.base.TEST_BATCH", 100)
+        monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_BATCH_SIZE", 100)
         losses, rights = evaluate(task, task.test, lambda x: iter([model(x), -model(x)]), 2)
     assert losses == pytest.approx([loss, other], rel=1e-6)
     assert rights[0] == pytest.approx(right)
@@ -35,7 +35,7 @@ def test_evaluation_computes_few_outputs_at_a_time(monkeypatch: pytest.MonkeyPat
         yield torch.zeros(len(x_B), 10)
 
     for most, size in ((10 * 70, 70), (10 * 71 - 1, 70), (3, 1)):
-        monkeypatch.setattr("mlscale.core.tasks.base.TEST_OUTPUTS", most)
+        monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_LOGITS", most)
         losses, _ = evaluate(task, task.test, outputs, 1)
         assert losses == pytest.approx([math.log(10)])
         assert (max(sizes), sum(sizes)) == (size, len(task.test))

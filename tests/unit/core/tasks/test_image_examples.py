@@ -4,26 +4,26 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.core.data.images import Images
+from mlscale.core.data.images import LabeledImages
 from mlscale.core.tasks import image_examples
-from mlscale.core.tasks.base import some, unchanged
+from mlscale.core.tasks.base import no_augmentation, sample_subset_indices
 from mlscale.core.tasks.image_examples import (
-    CropAndFlip,
-    InMemory,
-    ResizedCrop,
-    standardised,
-    up_to,
+    InMemoryImages,
+    RandomCropAndFlip,
+    RandomResizedCrop,
+    fit_standard_normalizer,
+    make_unit_range_normalizer,
 )
 
 
 def test_standardized_channels_have_mean_0_and_deviation_1(monkeypatch) -> None:
-    monkeypatch.setattr(image_examples, "CHUNK", 7)
+    monkeypatch.setattr(image_examples, "HISTOGRAM_CHUNK_IMAGES", 7)
     pixels = np.random.default_rng(0).integers(0, 256, (20, 3, 5, 4)).astype(np.uint8)
     pixels[:, 1] //= 3
-    scale = standardised(pixels)
+    scale = fit_standard_normalizer(pixels)
     assert scale.shift_C == pytest.approx(pixels.mean(axis=(0, 2, 3)))
     assert scale.scale_C == pytest.approx(pixels.std(axis=(0, 2, 3)))
-    images = InMemory(Images(pixels, np.zeros(20, np.int64)), scale)
+    images = InMemoryImages(LabeledImages(pixels, np.zeros(20, np.int64)), scale)
     x, _ = images.take(np.arange(20))
     assert x.mean(dim=(0, 2, 3)).numpy() == pytest.approx(0, abs=1e-5)
     assert x.std(dim=(0, 2, 3), correction=0).numpy() == pytest.approx(1, abs=1e-5)
@@ -31,24 +31,32 @@ def test_standardized_channels_have_mean_0_and_deviation_1(monkeypatch) -> None:
 
 def test_a_channel_that_never_varies_stays_finite() -> None:
     pixels = np.full((3, 1, 2, 2), 8, np.uint8)
-    x, _ = InMemory(Images(pixels, np.zeros(3, np.int64)), standardised(pixels)).take(np.arange(3))
+    x, _ = InMemoryImages(
+        LabeledImages(pixels, np.zeros(3, np.int64)), fit_standard_normalizer(pixels)
+    ).take(np.arange(3))
     assert (x == 0).all()
 
 
 def test_pixels_are_scaled_to_one() -> None:
     pixels = np.array([0, 4, 16], np.uint8).reshape(3, 1, 1, 1)
-    x, y = InMemory(Images(pixels, np.array([2, 1, 0])), up_to(16)).take(np.array([2, 1]))
+    x, y = InMemoryImages(
+        LabeledImages(pixels, np.array([2, 1, 0])), make_unit_range_normalizer(16)
+    ).take(np.array([2, 1]))
     assert x.flatten().tolist() == [1.0, 0.25]
     assert y.tolist() == [0, 1]
 
 
 def test_some_examples_are_drawn_once_each() -> None:
-    assert some(5, None, 0).tolist() == some(5, 9, 0).tolist() == [0, 1, 2, 3, 4]
-    drawn = some(100, 30, 0)
+    assert (
+        sample_subset_indices(5, None, 0).tolist()
+        == sample_subset_indices(5, 9, 0).tolist()
+        == [0, 1, 2, 3, 4]
+    )
+    drawn = sample_subset_indices(100, 30, 0)
     assert len(set(drawn.tolist())) == 30
     assert (np.diff(drawn) > 0).all()
-    assert (drawn == some(100, 30, 0)).all()
-    assert (drawn != some(100, 30, 1)).any()
+    assert (drawn == sample_subset_indices(100, 30, 0)).all()
+    assert (drawn != sample_subset_indices(100, 30, 1)).any()
 
 
 def rng(seed: int = 0) -> torch.Generator:
@@ -74,12 +82,12 @@ def test_every_crop_is_one_of_the_possible_ones_and_all_come() -> None:
         for right in (-1, 0, 1)
         for mirrored in (False, True)
     ]
-    cropped = CropAndFlip(1)(image.expand(300, 3, 4, 5), rng())
+    cropped = RandomCropAndFlip(1)(image.expand(300, 3, 4, 5), rng())
     seen = {next(i for i, each in enumerate(choices) if torch.equal(each, one)) for one in cropped}
     assert seen == set(range(18))
 
 
-@pytest.mark.parametrize("augment", [CropAndFlip(2), ResizedCrop(6)])
+@pytest.mark.parametrize("augment", [RandomCropAndFlip(2), RandomResizedCrop(6)])
 def test_the_generator_alone_decides_and_leading_axes_make_no_difference(augment) -> None:
     x = torch.rand(2, 4, 3, 8, 8)
     first = augment(x, rng())
@@ -93,7 +101,7 @@ def test_a_part_of_a_ramp_is_a_ramp_within_it() -> None:
     size = 32
     places = torch.arange(size).float()
     x = torch.stack([places.expand(size, size), places[:, None].expand(size, size)])  # column, row
-    cut = ResizedCrop(16)(x.expand(200, 2, size, size), rng())
+    cut = RandomResizedCrop(16)(x.expand(200, 2, size, size), rng())
     assert cut.shape == (200, 2, 16, 16)
     assert cut.min() >= 0
     assert cut.max() <= size - 1
@@ -120,12 +128,12 @@ def test_a_part_of_a_ramp_is_a_ramp_within_it() -> None:
 
 def test_a_part_is_as_bright_at_its_edges() -> None:
     ones = torch.ones(100, 1, 8, 8)
-    torch.testing.assert_close(ResizedCrop(8)(ones, rng()), ones)
+    torch.testing.assert_close(RandomResizedCrop(8)(ones, rng()), ones)
 
 
 def test_the_whole_of_an_image_is_the_image() -> None:
     x = torch.rand(5, 3, 8, 8)
-    whole = ResizedCrop(8, min_area=1.0, max_ratio=1.0)(x, rng())
+    whole = RandomResizedCrop(8, min_area=1.0, max_ratio=1.0)(x, rng())
     for before, after in zip(x, whole, strict=True):
         assert min((after - before).abs().max(), (after - before.flip(2)).abs().max()) < 1e-5
 
@@ -133,5 +141,5 @@ def test_the_whole_of_an_image_is_the_image() -> None:
 def test_no_change_draws_nothing() -> None:
     generator, x = rng(), torch.rand(2, 3)
     before = generator.get_state()
-    assert unchanged(x, generator) is x
+    assert no_augmentation(x, generator) is x
     assert torch.equal(generator.get_state(), before)

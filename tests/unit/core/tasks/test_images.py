@@ -13,11 +13,11 @@ from PIL import Image
 from torch.func import functional_call, grad, stack_module_state, vmap
 
 from mlscale.core.data import hub_images
-from mlscale.core.data.cifar10 import TEST, TRAIN
+from mlscale.core.data.cifar10 import TEST_BATCH_FILE, TRAIN_BATCH_FILES
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.base import Task
-from mlscale.core.tasks.image_examples import CropAndFlip
-from mlscale.core.tasks.imagenet import DEVIATION, MEAN
+from mlscale.core.tasks.image_examples import RandomCropAndFlip
+from mlscale.core.tasks.imagenet import IMAGENET_MEAN, IMAGENET_STD
 from mlscale.core.tasks.registry import TASKS, make_task
 
 
@@ -158,7 +158,7 @@ def clothes(tmp_path: Path) -> Path:
 @pytest.fixture
 def cifar(tmp_path: Path) -> Path:
     rng = np.random.default_rng(0)
-    for name in (*TRAIN, TEST):
+    for name in (*TRAIN_BATCH_FILES, TEST_BATCH_FILE):
         rows = rng.integers(0, 256, (3, 3073)).astype(np.uint8)
         rows[:, 0] %= 10
         (tmp_path / f"{name}.bin").write_bytes(rows.tobytes())
@@ -218,7 +218,7 @@ def test_cifar(cifar: Path, name: str, num_parameters: int) -> None:
     assert (len(task.train), len(task.test)) == (15, 3)
     x, _ = task.train.take(np.arange(15))
     assert x.mean(dim=(0, 2, 3)).abs().max() < 1e-5
-    assert task.augment == CropAndFlip(4)
+    assert task.augment == RandomCropAndFlip(4)
     assert sum(one.numel() for one in task.make_model(0).parameters()) == num_parameters
     assert task.vmap_safe == (name == "cifar10-cnn")
     takes_a_step(task)
@@ -253,7 +253,7 @@ def test_an_image_folder(folder: Path) -> None:
     assert task.augment(x, torch.Generator()).shape == (2, 2, 3, 224, 224)
     x_test, _ = task.test.take(np.array([1]))
     assert x_test.shape == (1, 3, 224, 224)
-    shift, scale = (torch.tensor(v)[:, None, None] for v in (MEAN, DEVIATION))
+    shift, scale = (torch.tensor(v)[:, None, None] for v in (IMAGENET_MEAN, IMAGENET_STD))
     colours = x_test[0] * scale + shift
     assert -1e-5 < colours.min() < colours.max() < 1 + 1e-5
     few = make_task("imagenet", data_dir=folder, max_train=3, seed=1)
@@ -270,7 +270,9 @@ def test_a_test_image_is_the_middle_of_its_square(folder: Path) -> None:
     for part in ("train", "val"):
         Image.fromarray(framed).save(folder / part / "cat" / "0.png")
     task = make_task("imagenet", data_dir=folder)
-    black = torch.tensor([-mean / one for mean, one in zip(MEAN, DEVIATION, strict=True)])
+    black = torch.tensor(
+        [-mean / one for mean, one in zip(IMAGENET_MEAN, IMAGENET_STD, strict=True)]
+    )
     x_test, x_train = (part.take(np.array([0]))[0][0] for part in (task.test, task.train))
     torch.testing.assert_close(x_test, black[:, None, None].expand(3, 224, 224))
     assert (x_train[:, 0] > 0).all()
@@ -285,8 +287,8 @@ def test_resnet50_learns_a_folder(folder: Path) -> None:
 def test_the_colors_of_imagenet_are_those_of_transformers() -> None:
     from transformers.image_utils import IMAGENET_DEFAULT_MEAN, IMAGENET_DEFAULT_STD
 
-    assert list(MEAN) == list(IMAGENET_DEFAULT_MEAN)
-    assert list(DEVIATION) == list(IMAGENET_DEFAULT_STD)
+    assert list(IMAGENET_MEAN) == list(IMAGENET_DEFAULT_MEAN)
+    assert list(IMAGENET_STD) == list(IMAGENET_DEFAULT_STD)
 
 
 @pytest.fixture

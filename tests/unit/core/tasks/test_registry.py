@@ -27,4 +27,4 @@ def test_every_task_has_a_description_of_one_line() -> None:
 
 
 def test_every_task_finds_what_makes_it() -> None:
-    assert all(callable(entry.find()) for entry in TASKS.values())
+    assert all(callable(entry.load_factory()) for entry in TASKS.values())

@@ -13,14 +13,21 @@ from mlscale.core.data.source import Source
 from mlscale.core.errors import UserError
 from mlscale.core.tasks.base import evaluate
 from mlscale.core.tasks.registry import make_task
-from mlscale.core.tasks.text import BYTES, WORDS, Blocks, bits_per_byte, blocks_of, perplexity
+from mlscale.core.tasks.text import (
+    BYTE_SEQ_LEN,
+    WORD_SEQ_LEN,
+    TokenBlocks,
+    compute_bits_per_byte,
+    compute_perplexity,
+    make_token_blocks,
+)
 from mlscale.core.tasks.text_models import Block, ByteGPT, ByteLSTM, WordLSTM
 
 SOURCE = Source(name="", origin="folder x", version="", licence="", sha256="", hashed="")
 
 
-def blocks(*texts: bytes, positions: int) -> Blocks:
-    return Blocks([np.frombuffer(text, np.uint8) for text in texts], positions)
+def blocks(*texts: bytes, positions: int) -> TokenBlocks:
+    return TokenBlocks([np.frombuffer(text, np.uint8) for text in texts], positions)
 
 
 def test_blocks_by_hand() -> None:
@@ -35,10 +42,10 @@ def test_blocks_by_hand() -> None:
 
 def test_every_token_but_the_first_is_predicted_once() -> None:
     text = np.arange(31, dtype=np.int32) + 100_000
-    _, y = Blocks([text], 5).take(np.arange(6))
+    _, y = TokenBlocks([text], 5).take(np.arange(6))
     assert y.flatten().tolist() == list(range(100_001, 100_031))
-    assert len(Blocks([text[:30]], 5)) == 5
-    assert len(Blocks([], 5)) == 0
+    assert len(TokenBlocks([text[:30]], 5)) == 5
+    assert len(TokenBlocks([], 5)) == 0
 
 
 def test_empty_texts_have_no_blocks() -> None:
@@ -49,9 +56,9 @@ def test_a_text_of_blocks_shorter_than_a_block_is_refused() -> None:
     texts = [np.arange(2), np.arange(1)]
     text = "^3 words of test text are too few for one block of 4$"
     with pytest.raises(UserError, match=text) as raised:
-        blocks_of(texts, 3, part="test", unit="words", source=SOURCE)
+        make_token_blocks(texts, 3, split="test", unit="words", source=SOURCE)
     assert raised.value.hint == "the text was read from the folder x"
-    assert len(blocks_of(texts, 2, part="test", unit="words", source=SOURCE)) == 1
+    assert len(make_token_blocks(texts, 2, split="test", unit="words", source=SOURCE)) == 1
 
 
 @pytest.mark.parametrize("make", [ByteLSTM, lambda: ByteGPT(12)], ids=["lstm", "gpt"])
@@ -108,7 +115,7 @@ def test_gpt_starts_from_nothing_known() -> None:
 
 
 def test_bits_per_byte_of_a_guess_are_eight() -> None:
-    assert bits_per_byte(math.log(256)) == {"bits_per_byte": pytest.approx(8.0)}
+    assert compute_bits_per_byte(math.log(256)) == {"bits_per_byte": pytest.approx(8.0)}
 
 
 @pytest.fixture
@@ -132,7 +139,7 @@ def texts(tmp_path: Path) -> Path:
 def test_a_text_is_learned(texts: Path, name: str, begin: bytes, kind: type[nn.Module]) -> None:
     task = make_task(name, data_dir=texts)
     x, y = task.train.take(np.arange(2))
-    assert x.shape == y.shape == (2, BYTES)
+    assert x.shape == y.shape == (2, BYTE_SEQ_LEN)
     assert bytes(x[0].tolist()).startswith(begin)
     model = task.make_model(0)
     assert isinstance(model, kind)
@@ -184,7 +191,7 @@ def folder(tmp_path: Path) -> Path:
 
 def test_blocks_are_of_35_words(folder: Path) -> None:
     task = make_task(NAME, data_dir=folder)
-    assert WORDS == 35
+    assert WORD_SEQ_LEN == 35
     assert (len(task.train), len(task.test)) == (319 // 35, 79 // 35)
     assert task.num_classes == 8  # with <unk>, which the training text does not have
     x, y = task.train.take(np.arange(len(task.train)).reshape(3, 3))
@@ -257,7 +264,7 @@ def test_evaluation_computes_few_outputs_at_a_time(
         yield torch.zeros(*x_BT.shape, task.num_classes)
 
     for most, size in ((2 * 35 * 8, 2), (2 * 35 * 8 - 1, 1)):
-        monkeypatch.setattr("mlscale.core.tasks.base.TEST_OUTPUTS", most)
+        monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_LOGITS", most)
         losses, rights = evaluate(task, task.test, outputs, 1)
         assert losses == pytest.approx([math.log(8)])
         assert rights == pytest.approx([share])
@@ -266,8 +273,8 @@ def test_evaluation_computes_few_outputs_at_a_time(
 
 
 def test_the_perplexity_of_a_guess_is_the_number_of_words() -> None:
-    assert perplexity(math.log(33_000)) == {"perplexity": pytest.approx(33_000)}
-    assert perplexity(1e4) == {"perplexity": math.inf}
+    assert compute_perplexity(math.log(33_000)) == {"perplexity": pytest.approx(33_000)}
+    assert compute_perplexity(1e4) == {"perplexity": math.inf}
 
 
 def test_a_text_of_words_shorter_than_a_block_is_refused(folder: Path) -> None:
