@@ -1,9 +1,9 @@
-"""How long the command line takes to answer, and a short training from start to end.
+"""Benchmark the startup time of the CLI and the total time of two short training runs.
 
-Run: python benchmarks/start.py [--rounds 5] [--beside OTHER_CHECKOUT]
+Usage: python benchmarks/start.py [--rounds 5] [--baseline OTHER_CHECKOUT]
 
-Wall time of whole commands, each in a new process, after one round that fills the caches of the
-disk and of Python. With `--beside`, another checkout of mlscale takes turns with this one.
+Reports the wall time of whole commands, each in a new process, after one warmup round. With
+`--baseline`, runs of another mlscale checkout are interleaved with runs of this one.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ COMMANDS = (
 )
 
 
-def seconds_of(command: str, checkout: Path, folder: Path) -> float:
-    """Return how long a command of a checkout takes in a folder."""
+def time_command(command: str, checkout: Path, folder: Path) -> float:
+    """Return the wall time in seconds of a command run with the given checkout."""
     environment = {**os.environ, "PYTHONPATH": str(checkout), "PYTHONDONTWRITEBYTECODE": ""}
     arguments = [sys.executable, "-m", "mlscale", *command.split()]
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     subprocess.run(arguments, cwd=folder, env=environment, capture_output=True, check=True)
-    return time.perf_counter() - began_s
+    return time.perf_counter() - start_s
 
 
 def make_runs(checkout: Path, folder: Path) -> None:
-    """Fill `many` with copies of a real training run; their files are links to its files."""
-    seconds_of("batch train --preset tiny --out one", checkout, folder)
+    """Fill the directory `many` with hard-linked copies of a real training run."""
+    time_command("batch train --preset tiny --out one", checkout, folder)
     for number in range(NUM_RUNS):
         shutil.copytree(folder / "one", folder / "many" / str(number), copy_function=os.link)
 
 
-def spread(values: list[float]) -> str:
-    """Return a median with the smallest and largest value."""
+def format_median_and_range(values: list[float]) -> str:
+    """Format the median, minimum and maximum of a sample."""
     return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
 
 
@@ -52,19 +52,26 @@ def main() -> None:
     """Print a row for each command."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--beside", type=Path)
+    parser.add_argument("--baseline", type=Path)
     arguments = parser.parse_args()
-    checkouts = [one.resolve() for one in (Path(__file__).parents[1], arguments.beside) if one]
-    print("| `mlscale` | seconds | of the other checkout's time |\n| --- | ---: | ---: |")
+    checkouts = [path.resolve() for path in (Path(__file__).parents[1], arguments.baseline) if path]
+    print("| `mlscale` | seconds | ratio to baseline |\n| --- | ---: | ---: |")
     with tempfile.TemporaryDirectory() as name:
         make_runs(checkouts[0], Path(name))
         for command in COMMANDS:
             _, *rounds = (
-                [seconds_of(command, checkout, Path(name)) for checkout in checkouts]
+                [time_command(command, checkout, Path(name)) for checkout in checkouts]
                 for _ in range(arguments.rounds + 1)
             )
-            ratio = spread([own / other for own, other in rounds]) if arguments.beside else ""
-            print(f"| `{command}` | {spread([times[0] for times in rounds])} | {ratio} |")
+            ratio = (
+                format_median_and_range([own / other for own, other in rounds])
+                if arguments.baseline
+                else ""
+            )
+            print(
+                f"| `{command}` | {format_median_and_range([times[0] for times in rounds])} | "
+                f"{ratio} |"
+            )
 
 
 if __name__ == "__main__":

@@ -15,12 +15,11 @@ for name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ.setdefault(name, "1")
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
-# A shell that starts pytest in the background has SIGINT ignored, which child processes inherit:
-# those that test Ctrl-C would never see it.
+# A shell that starts pytest in the background ignores SIGINT. Child processes would inherit that,
+# and the Ctrl-C tests would hang.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Other work on the machine may hold any example up. Every run has the same examples, so that none
-# fails by chance.
+# Disable deadlines, which depend on machine load, and use the same examples in every run.
 settings.register_profile(
     "steady",
     settings(),
@@ -32,7 +31,7 @@ settings.load_profile("steady")
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Return how many processes `-n auto` starts: each takes seconds to import torch."""
+    """Return the number of workers for `-n auto`. Each one takes seconds to import torch."""
     return min(4, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 2)
 
 

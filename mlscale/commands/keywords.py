@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.commands.resolution import get_tuple_item_type, parse_count
 from mlscale.core.config import field_types, to_dict, without_none
@@ -13,6 +13,12 @@ from mlscale.core.errors import UserError, unknown_name
 
 if TYPE_CHECKING:
     from mlscale.commands.base import Command
+
+
+class _Option(NamedTuple):
+    key: str
+    annotation: Any
+    is_argument: bool
 
 
 def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
@@ -30,23 +36,28 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
         if keyword not in known_options:
             listing = f"see `mlscale {command.name.replace('.', ' ')} --help`"
             raise unknown_name("option", keyword, known_options, listing=listing)
-        key, annotation = known_options[keyword]
+        key, annotation, is_argument = known_options[keyword]
         if key in options:
             raise UserError(f"{keyword_by_key[key]} and {keyword} set the same option")
+        if dataclasses.is_dataclass(annotation):
+            raise UserError(f"{keyword} must be a dictionary of options, got {value!r}")
+        if is_argument and isinstance(value, str) and get_tuple_item_type(annotation):
+            value = [value]  # As on the command line, positional arguments are not split at commas.
         keyword_by_key[key] = keyword
         options[key] = _convert_value(value, annotation, keyword)
     return options
 
 
-def _iter_options(config_type: Any, prefix: str = "") -> Iterator[tuple[str, tuple[str, Any]]]:
-    """Yield each accepted keyword with its config key and type annotation."""
+def _iter_options(config_type: Any, prefix: str = "") -> Iterator[tuple[str, _Option]]:
+    """Yield each accepted keyword with the option that it sets."""
     for field in dataclasses.fields(config_type):
         key, annotation = prefix + field.name, field_types(config_type)[field.name]
         if dataclasses.is_dataclass(without_none(annotation)):
             yield from _iter_options(without_none(annotation), f"{key}.")
-        yield key, (key, annotation)
+        option = _Option(key, annotation, bool(field.metadata.get("argument")))
+        yield key, option
         if cli_name := field.metadata.get("cli_name"):
-            yield cli_name.replace("-", "_"), (key, annotation)
+            yield cli_name.replace("-", "_"), option
 
 
 def _flatten(keywords: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.commands.base import ALWAYS_RECOMPUTE, Command, Invocation
 from mlscale.commands.registry import get_command
-from mlscale.core.config import Seeded, check_fields, field_types, from_dict, opt
+from mlscale.core.config import Seeded, check_fields, from_dict, opt
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import MISSING
 from mlscale.core.results import Result
@@ -165,7 +165,7 @@ def _restore_invocation(invocation: Invocation[ResumeConfig]) -> Invocation[Any]
     if not invocation.config.trust:
         check_run(stored.path, stored.config)
     values = dict(stored.config)
-    if TRUST in field_types(command.config_type):
+    if any(field.name == TRUST for field in dataclasses.fields(command.config_type)):
         values[TRUST] = invocation.config.trust
     config = from_dict(command.config_type, values, where=str(stored.path / "config.json"))
     if invocation.out is not None and invocation.out.resolve() != stored.path.resolve():

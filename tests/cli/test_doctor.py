@@ -1,4 +1,4 @@
-"""`mlscale doctor`: its table, its commands, its exit code."""
+"""Tests for the output and exit code of `mlscale doctor`."""
 
 import pytest
 
@@ -7,23 +7,23 @@ from mlscale.core import health
 from mlscale.core.health import Check
 
 GOOD = Check("torch", "ok", "2.13.0 [cpu]")
-LACKING = Check("extra ray", "absent", "many machines", "pip install 'mlscale[ray]'")
+ABSENT = Check("extra ray", "absent", "many machines", "pip install 'mlscale[ray]'")
 BROKEN = Check("numpy", "broken", "not installed", "pip install numpy")
 
 
 @pytest.mark.parametrize(
-    ("checks", "code", "shown"),
+    ("checks", "code", "expected_lines"),
     [
         ([GOOD], 0, ["check found", "ok torch 2.13.0 [cpu]"]),
         (
-            [GOOD, LACKING],
+            [GOOD, ABSENT],
             0,
             [
                 "check found",
                 "ok torch 2.13.0 [cpu]",
                 "-- extra ray many machines",
                 "",
-                "to add what is missing:",
+                "to install missing components:",
                 "extra ray: pip install 'mlscale[ray]'",
             ],
         ),
@@ -35,27 +35,27 @@ BROKEN = Check("numpy", "broken", "not installed", "pip install numpy")
                 "!! numpy not installed",
                 "ok torch 2.13.0 [cpu]",
                 "",
-                "to add what is missing:",
+                "to install missing components:",
                 "numpy: pip install numpy",
             ],
         ),
     ],
 )
-def test_what_is_shown_and_the_exit_code(
+def test_doctor_prints_checks_and_fails_if_broken(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     checks: list[Check],
     code: int,
-    shown: list[str],
+    expected_lines: list[str],
 ) -> None:
     monkeypatch.setattr(health, "check_all", lambda _: checks)
     assert main.run_command(["doctor"]) == code
     out, err = capsys.readouterr()
-    assert [" ".join(line.split()) for line in out.splitlines()] == shown
+    assert [" ".join(line.split()) for line in out.splitlines()] == expected_lines
     assert err == ""
 
 
-def test_this_machine_passes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_passes_in_test_environment(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run_command(["doctor"]) == 0
     out = capsys.readouterr().out
     assert "!!" not in out

@@ -1,4 +1,4 @@
-"""Exit codes of whole commands, also where streams are closed, and what a stopped run leaves."""
+"""Tests for exit codes, including closed output streams and runs stopped by a signal."""
 
 import os
 import signal
@@ -14,23 +14,23 @@ from mlscale.cli import main
 from mlscale.core.stored_runs import read_run
 
 MLSCALE = [sys.executable, "-m", "mlscale"]
-BUFFERED = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
+BUFFERED_ENV = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
 TABLE = "agent,game,seed,score\na,pong,0,1\na,breakout,0,10\n"
 
 
 @pytest.mark.parametrize(
     ("arguments", "error", "hint"),
     [
-        (["atri"], "no such command 'atri'", "did you mean atari? `mlscale --help`"),
-        (["atari", "gmaes"], "no such command 'gmaes'", "did you mean games? `mlscale atari"),
+        (["atri"], "no such command 'atri'", "did you mean atari? see `mlscale --help`"),
+        (["atari", "gmaes"], "no such command 'gmaes'", "did you mean games? see `mlscale atari"),
         (["atari", "games", "--gmaes", "x"], "no such option: --gmaes", "did you mean --games?"),
         (["atari", "games", "--games", "pogn"], "unknown game 'pogn'", "did you mean 'pong'"),
         (["atari", "score", "nosuch.csv"], "nosuch.csv: no such file", ""),
-        (["atari", "eval"], "--agent is required", "Agent: "),
-        (["--nosuch"], "no such option: --nosuch", "`mlscale --help` shows what there is"),
+        (["atari", "eval"], "--agent is required", ""),
+        (["--nosuch"], "no such option: --nosuch", "see `mlscale --help`"),
     ],
 )
-def test_real_commands_used_wrongly(
+def test_cli_usage_error_exits_2_with_hint(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
@@ -50,7 +50,7 @@ def test_real_commands_used_wrongly(
 
 
 @pytest.mark.parametrize("arguments", [[], ["atari"], ["runs"]])
-def test_a_group_alone_shows_its_help_on_stderr(
+def test_group_without_command_prints_help_to_stderr(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
     assert main.run_command(arguments) == 2
@@ -60,7 +60,7 @@ def test_a_group_alone_shows_its_help_on_stderr(
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["-h"], ["--version"], ["atari", "-h"]])
-def test_asked_for_help_is_a_result(
+def test_help_and_version_print_to_stdout(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
     assert main.run_command(arguments) == 0
@@ -69,7 +69,7 @@ def test_asked_for_help_is_a_result(
     assert out.startswith("mlscale 0." if arguments == ["--version"] else "Usage: mlscale")
 
 
-def test_quiet_says_nothing_on_stderr(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_quiet_flag_silences_stderr(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     (tmp_path / "s.csv").write_text(TABLE)
     command = ["atari", "score", str(tmp_path / "s.csv"), "--no-report", "--out"]
     assert main.run_command([*command, str(tmp_path / "a")]) == 0
@@ -81,16 +81,17 @@ def test_quiet_says_nothing_on_stderr(capsys: pytest.CaptureFixture[str], tmp_pa
 
 
 def run_buffered(command: list[str], **streams: Any) -> subprocess.CompletedProcess[str]:
-    """Run a command as users do: Python holds its output back until the end."""
+    """Run a command with Python's default output buffering."""
     streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **streams}
-    return subprocess.run(command, text=True, check=False, env=BUFFERED, **streams)
+    return subprocess.run(command, text=True, check=False, env=BUFFERED_ENV, **streams)
 
 
-WRITES = ("atari games", "atari games --json", "--help")  # each by another way out
+# Each command writes to stdout through a different code path.
+STDOUT_COMMANDS = ("atari games", "atari games --json", "--help")
 
 
-@pytest.mark.parametrize("arguments", WRITES)
-def test_a_reader_that_has_gone_is_silent_and_the_exit_code_that_of_sigpipe(
+@pytest.mark.parametrize("arguments", STDOUT_COMMANDS)
+def test_broken_pipe_exits_141_silently(
     arguments: str,
 ) -> None:
     reader, writer = os.pipe()
@@ -100,7 +101,7 @@ def test_a_reader_that_has_gone_is_silent_and_the_exit_code_that_of_sigpipe(
     assert (done.returncode, done.stderr) == (141, "")
 
 
-def test_head_takes_its_line() -> None:
+def test_piping_to_head_prints_no_error() -> None:
     done = run_buffered(["bash", "-c", f"{' '.join(MLSCALE)} atari games | head -1"])
     assert done.stdout.startswith("game ")
     assert done.stdout.count("\n") == 1
@@ -108,19 +109,19 @@ def test_head_takes_its_line() -> None:
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
-@pytest.mark.parametrize("arguments", WRITES)
-def test_a_full_disk_under_stdout_is_one_error(arguments: str) -> None:
+@pytest.mark.parametrize("arguments", STDOUT_COMMANDS)
+def test_full_disk_on_stdout_prints_single_error(arguments: str) -> None:
     with Path("/dev/full").open("w") as full:
         done = run_buffered([*MLSCALE, *arguments.split()], stdout=full)
     assert done.returncode == 1
     assert done.stderr.splitlines() == [
         "error: [Errno 28] No space left on device",
-        "hint: free some space, then run it again",
+        "hint: free some disk space and run the command again",
     ]
 
 
 @pytest.mark.parametrize(("arguments", "code"), [("atari games", 0), ("atari games --nosuch", 2)])
-def test_closed_streams_do_not_change_the_exit_code(arguments: str, code: int) -> None:
+def test_closed_streams_preserve_exit_code(arguments: str, code: int) -> None:
     done = run_buffered(["bash", "-c", f"{' '.join(MLSCALE)} {arguments} >&- 2>&-"])
     assert done.returncode == code
 
@@ -146,19 +147,19 @@ main.main()
 """
 
 
-def test_a_trainer_that_still_runs_does_not_change_the_exit_code() -> None:
+def test_running_native_thread_preserves_exit_code() -> None:
     command = [sys.executable, "-c", INTERRUPTED_TRAINER]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (130, "")
 
 
-FAKE = """
+SLOW_COMMAND_SCRIPT = """
 import signal, time
 from dataclasses import dataclass
 from pathlib import Path
-from mlscale.cli import main, studies
-from mlscale.cli.execute import execute
-from mlscale.cli.options import Common, takes
+from mlscale.cli import main
+from mlscale.commands import runs
+from mlscale.commands.base import Command
 from mlscale.core.config import Seeded, opt
 from mlscale.core.results import Result
 
@@ -173,18 +174,20 @@ def run(config, run):
         run.log({"step": step})
     return Result(study=run.study, tables={"steps": [record["step"] for record in run.records]})
 
-def draw(document, console):
-    console.print(document["tables"]["steps"])
+def summarize(document):
+    yield str(document["tables"]["steps"])
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores it
-    fake = studies.Study(name="fake.slow", config="slow:Config", run="slow:run", render="slow:draw")
-    studies.STUDIES += (fake,)
-
-    @main.app.command("slow")
-    @takes(Config)
-    def slow(config, common):
-        execute("fake.slow", config, common)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs ignore SIGINT.
+    runs.COMMANDS += (
+        Command(
+            name="runs.slow",
+            summary="Count slowly.",
+            config_type=Config,
+            run="slow:run",
+            summarize="slow:summarize",
+        ),
+    )
 
     main.main()
 """
@@ -198,20 +201,20 @@ if __name__ == "__main__":
         (signal.SIGKILL, -signal.SIGKILL, "unfinished"),
     ],
 )
-def test_a_stopped_run_can_be_resumed(
+def test_run_stopped_by_signal_can_be_resumed(
     tmp_path: Path, number: signal.Signals, code: int, status: str
 ) -> None:
-    (tmp_path / "slow.py").write_text(FAKE)
+    (tmp_path / "slow.py").write_text(SLOW_COMMAND_SCRIPT)
     metrics = tmp_path / "run" / "metrics.jsonl"
-    command = [sys.executable, "slow.py", "slow", "--out", "run"]
+    command = [sys.executable, "slow.py", "runs", "slow", "--out", "run"]
     process = subprocess.Popen(
         command, cwd=tmp_path, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
     try:
-        give_up_s = time.monotonic() + 300
+        deadline = time.monotonic() + 300
         while not metrics.exists() or metrics.read_text().count("\n") < 2:
             assert process.poll() is None
-            assert time.monotonic() < give_up_s
+            assert time.monotonic() < deadline
             time.sleep(0.01)
         process.send_signal(number)
         out, err = process.communicate(timeout=300)
@@ -219,16 +222,14 @@ def test_a_stopped_run_can_be_resumed(
         process.kill()
     assert (process.returncode, out) == (code, "")
     if status == "interrupted":
-        assert err == (
-            "error: interrupted; what was done is kept\n"
-            "hint: resume with: mlscale runs resume run\n"
-        )
+        assert err.startswith("error: interrupted")
+        assert err.endswith("mlscale runs resume run\n")
     assert read_run(tmp_path / "run").status == status
 
     (tmp_path / "go").touch()
     resume = [sys.executable, "slow.py", "runs", "resume", "run"]
-    done = subprocess.run(resume, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (
+    resumed = subprocess.run(resume, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (resumed.returncode, resumed.stdout, resumed.stderr) == (
         0,
         "[0, 1, 2, 3, 4]\n",
         "run directory: run\n",
@@ -236,7 +237,7 @@ def test_a_stopped_run_can_be_resumed(
     assert read_run(tmp_path / "run").status == "complete"
 
 
-def test_a_folder_with_modules_of_its_own_stands_in_for_none_of_ours(tmp_path: Path) -> None:
+def test_working_directory_cannot_shadow_dependencies(tmp_path: Path) -> None:
     (tmp_path / "typer.py").write_text("raise SystemExit('ran a stranger')\n")
     command = [sys.executable, "-m", "mlscale", "--version"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""Help stays light: no command's --help imports anything heavy."""
+"""Tests that `--help` imports no heavy dependencies."""
 
 import functools
 import json
@@ -11,7 +11,7 @@ import typer
 
 from mlscale.cli.main import app
 
-HEAVY = (
+HEAVY_MODULES = (
     "torch", "transformers", "tokenizers", "datasets", "gymnasium", "ale_py", "numpy", "pandas",
     "matplotlib", "sklearn", "ray", "pyarrow", "scipy", "jinja2", "safetensors",
 )  # fmt: skip
@@ -36,23 +36,23 @@ print(json.dumps(results))
 """
 
 
-def walk(command: Any, path: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
+def list_command_paths(command: Any, path: tuple[str, ...] = ()) -> list[tuple[str, ...]]:
     paths = [path]
     for name, child in getattr(command, "commands", {}).items():
-        paths += walk(child, (*path, name))
+        paths += list_command_paths(child, (*path, name))
     return paths
 
 
-PATHS = walk(typer.main.get_command(app))
+COMMAND_PATHS = list_command_paths(typer.main.get_command(app))
 
 
-def test_the_walk_finds_the_commands() -> None:
-    assert {(), ("doctor",), ("atari", "eval"), ("runs", "resume")} <= set(PATHS)
+def test_command_paths_include_groups_and_commands() -> None:
+    assert {(), ("doctor",), ("atari", "eval"), ("runs", "resume")} <= set(COMMAND_PATHS)
 
 
-def test_a_group_is_imported_when_it_is_used() -> None:
-    groups = ",".join(f"mlscale.cli.{name}" for name in ("atari", "quant", "runs"))
-    for arguments, imported in (["--help"], ""), (["quant", "--help"], "mlscale.cli.quant"):
+def test_command_groups_are_imported_lazily() -> None:
+    groups = ",".join(f"mlscale.commands.{name}" for name in ("atari", "quant", "runs"))
+    for arguments, imported in (["--help"], ""), (["quant", "--help"], "mlscale.commands.quant"):
         command = [sys.executable, "-c", CODE, groups, *arguments]
         done = subprocess.run(command, capture_output=True, text=True, check=True)
         assert done.stderr == imported
@@ -61,14 +61,14 @@ def test_a_group_is_imported_when_it_is_used() -> None:
 @functools.cache
 def run_group_help(group: tuple[str, ...]) -> dict[tuple[str, ...], list[Any]]:
     """Run `--help` for every command of a group, in one fresh interpreter."""
-    paths = [path for path in PATHS if path[:1] == group]
-    command = [sys.executable, "-c", HELP_CODE, json.dumps([HEAVY, paths])]
+    paths = [path for path in COMMAND_PATHS if path[:1] == group]
+    command = [sys.executable, "-c", HELP_CODE, json.dumps([HEAVY_MODULES, paths])]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     return dict(zip(paths, json.loads(done.stdout), strict=True))
 
 
-@pytest.mark.parametrize("path", PATHS, ids=" ".join)
+@pytest.mark.parametrize("path", COMMAND_PATHS, ids=" ".join)
 def test_help_imports_nothing_heavy(path: tuple[str, ...]) -> None:
     code, stdout, stderr, heavy_modules = run_group_help(path[:1])[path]
     assert (code, stderr, heavy_modules) == (0, "", [])

@@ -1,4 +1,4 @@
-"""--json: one document on stdout, the one in result.json, valid, and nothing else."""
+"""Tests for `--json` output and for progress and text on the console."""
 
 import json
 import os
@@ -22,17 +22,17 @@ TABLE = "agent,game,seed,score\na,pong,0,1\na,breakout,0,10\n"
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def working_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "s.csv").write_text(TABLE)
     return tmp_path
 
 
-def parse(text: str) -> dict[str, Any]:
-    def refuse(name: str) -> None:
+def parse_result(text: str) -> dict[str, Any]:
+    def reject_constant(name: str) -> None:
         raise AssertionError(f"{name} on stdout")
 
-    document: dict[str, Any] = json.loads(text, parse_constant=refuse)
+    document: dict[str, Any] = json.loads(text, parse_constant=reject_constant)
     jsonschema.validate(document, SCHEMA)
     return document
 
@@ -48,47 +48,47 @@ def parse(text: str) -> dict[str, Any]:
         (["doctor"], "doctor"),
     ],
 )
-def test_stdout_is_result_json_and_nothing_else(
+def test_json_flag_prints_exactly_result_json(
     capsys: pytest.CaptureFixture[str], arguments: list[str], study: str
 ) -> None:
     assert main.run_command([*arguments, "--json", "--out", "run", "--seed", "5"]) == 0
     out = capsys.readouterr().out
     assert out == Path("run/result.json").read_text()
-    document = parse(out)
+    document = parse_result(out)
     assert (document["study"], document["status"], document["seed"]) == (study, "complete", 5)
     assert document["config"] == json.loads(Path("run/config.json").read_text())
 
 
-def test_runs_show_prints_the_same_document_again(capsys: pytest.CaptureFixture[str]) -> None:
+def test_runs_show_json_prints_stored_result(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run_command(["atari", "score", "s.csv", "--no-report", "--out", "r", "-q"]) == 0
     capsys.readouterr()
     assert main.run_command(["runs", "show", "r", "--json"]) == 0
     assert capsys.readouterr() == (Path("r/result.json").read_text(), "")
 
 
-def test_without_out_a_listing_leaves_nothing_behind_and_a_study_a_run(
-    capsys: pytest.CaptureFixture[str], folder: Path
+def test_default_run_directory_is_created_only_for_studies(
+    capsys: pytest.CaptureFixture[str], working_dir: Path
 ) -> None:
     assert main.run_command(["atari", "games", "--json"]) == 0
-    assert sorted(path.name for path in folder.iterdir()) == ["s.csv"]
+    assert sorted(path.name for path in working_dir.iterdir()) == ["s.csv"]
     assert main.run_command(["atari", "score", "s.csv", "--no-report", "-q"]) == 0
-    (run,) = (folder / "runs" / "atari.score").iterdir()
+    (run,) = (working_dir / "runs" / "atari.score").iterdir()
     assert run.match("*Z-s-s0")
     capsys.readouterr()
 
 
-def test_a_user_error_leaves_stdout_empty(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_flag_prints_nothing_on_user_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run_command(["atari", "score", "nosuch.csv", "--json"]) == 2
     assert capsys.readouterr().out == ""
 
 
-def test_the_config_in_the_result_replays_the_run(capsys: pytest.CaptureFixture[str]) -> None:
+def test_stored_config_reproduces_run(capsys: pytest.CaptureFixture[str]) -> None:
     command = ["atari", "score", "s.csv", "--no-report", "--metric", "hns", "--resamples", "200"]
     assert main.run_command([*command, "--json", "--out", "a"]) == 0
-    first = parse(capsys.readouterr().out)
+    first = parse_result(capsys.readouterr().out)
     replay = ["atari", "score", "--config", "a/config.json", "--json", "--out", "b"]
     assert main.run_command(replay) == 0
-    second = parse(capsys.readouterr().out)
+    second = parse_result(capsys.readouterr().out)
     for key in ("config", "metrics", "tables", "protocol"):
         assert first[key] == second[key], key
     assert from_dict(ScoreConfig, first["config"], where="x").resamples == 200
@@ -105,7 +105,7 @@ def test_the_config_in_the_result_replays_the_run(capsys: pytest.CaptureFixture[
     ],
 )
 @pytest.mark.parametrize("json_out", [False, True])
-def test_no_control_codes_off_a_terminal(
+def test_piped_output_has_no_control_codes(
     capsys: pytest.CaptureFixture[str], arguments: list[str], json_out: bool
 ) -> None:
     assert main.run_command([*arguments, *(["--json"] if json_out else [])]) == 0
@@ -114,27 +114,27 @@ def test_no_control_codes_off_a_terminal(
     assert not {c for c in out + err if not c.isprintable()} - {"\n"}
 
 
-def run_with(encoding: str, *arguments: str | bytes) -> subprocess.CompletedProcess[bytes]:
+def run_with_encoding(encoding: str, *arguments: str | bytes) -> subprocess.CompletedProcess[bytes]:
     environment = {**os.environ, "PYTHONIOENCODING": encoding, "PYTHONUTF8": "0"}
     command = [sys.executable, "-m", "mlscale", *arguments]
     return subprocess.run(command, capture_output=True, check=False, env=environment)
 
 
-def test_a_file_name_that_is_not_unicode_and_a_stdout_that_is_ascii(folder: Path) -> None:
+def test_cli_handles_non_utf8_file_name_and_ascii_stdout(working_dir: Path) -> None:
     name = b"caf\xe9.csv"
-    Path(os.fsdecode(folder / "x")).with_name(os.fsdecode(name)).write_text(TABLE)
+    Path(os.fsdecode(working_dir / "x")).with_name(os.fsdecode(name)).write_text(TABLE)
     command = ["atari", "score", name, "--no-report", "--out", "run", "-q"]
-    done = run_with("ascii", *command)
+    done = run_with_encoding("ascii", *command)
     assert (done.returncode, done.stderr) == (0, b"")
     assert b"Pong" in done.stdout
-    done = run_with("ascii", *command, "--json")
+    done = run_with_encoding("ascii", *command, "--json")
     assert (done.returncode, done.stderr) == (0, b"")
-    document = parse(done.stdout.decode("ascii"))
+    document = parse_result(done.stdout.decode("ascii"))
     assert os.fsencode(document["config"]["file"]) == name
 
 
-class Terminal:
-    """A stderr that says it is a terminal and keeps what is written."""
+class FakeTerminal:
+    """A stream that reports itself as a TTY and records its output."""
 
     encoding = "utf-8"
 
@@ -151,10 +151,10 @@ class Terminal:
     def flush(self) -> None: ...
 
 
-def test_the_bar_takes_unknown_totals_and_names_with_brackets(
+def test_progress_bar_handles_unknown_total_and_brackets(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    terminal = Terminal()
+    terminal = FakeTerminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     monkeypatch.setenv("TERM", "xterm")
     with render.TerminalReporter(quiet=False, plain=False) as reporter:
@@ -168,9 +168,9 @@ def test_the_bar_takes_unknown_totals_and_names_with_brackets(
     assert "note: left out [b] :smile:\n" in terminal.text.replace("\r", "")
 
 
-def test_text_moves_no_cursor_and_turns_no_letters(capsys: pytest.CaptureFixture[str]) -> None:
+def test_console_escapes_control_and_bidi_characters(capsys: pytest.CaptureFixture[str]) -> None:
     name = "a\x1b[31m\x9b1m\u202egpj\x07"
-    shown = r"a\x1b[31m\x9b1m\u202egpj\x07"
+    escaped = r"a\x1b[31m\x9b1m\u202egpj\x07"
     console = render.make_console()
     table = Table(name, box=None)
     table.add_row(name)
@@ -180,12 +180,12 @@ def test_text_moves_no_cursor_and_turns_no_letters(capsys: pytest.CaptureFixture
     with render.TerminalReporter(quiet=False, plain=False) as reporter:
         reporter.note(f"{name}\nerror: x")
     out, err = capsys.readouterr()
-    assert [line.strip() for line in out.splitlines()] == [shown, shown, shown[:-4], shown]
-    assert err == f"error: no {shown} error: x\nhint: {shown}\nnote: {shown} error: x\n"
+    assert [line.strip() for line in out.splitlines()] == [escaped, escaped, escaped[:-4], escaped]
+    assert err == f"error: no {escaped} error: x\nhint: {escaped}\nnote: {escaped} error: x\n"
 
 
-def test_large_counts_leave_room_for_words(monkeypatch: pytest.MonkeyPatch) -> None:
-    terminal = Terminal()
+def test_progress_bar_abbreviates_large_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = FakeTerminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     monkeypatch.setenv("TERM", "xterm")
     with render.TerminalReporter(quiet=False, plain=False) as reporter:
@@ -194,20 +194,20 @@ def test_large_counts_leave_room_for_words(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize(("quiet", "plain"), [(True, False), (False, True)])
-def test_no_bar_under_quiet_or_json(
+def test_progress_bar_is_disabled_by_quiet_and_json(
     monkeypatch: pytest.MonkeyPatch, quiet: bool, plain: bool
 ) -> None:
-    terminal = Terminal()
+    terminal = FakeTerminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     with render.TerminalReporter(quiet=quiet, plain=plain) as reporter:
         reporter.progress(1, 2, "playing")
     assert terminal.text == ""
 
 
-def test_off_a_terminal_a_line_comes_now_and_then(
+def test_reporter_prints_periodic_lines_when_piped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("FORCE_COLOR", "1")  # as CI sets it: still no bar
+    monkeypatch.setenv("FORCE_COLOR", "1")  # CI systems set this, but it must not enable the bar.
     clock = [100.0]
     monkeypatch.setattr(render.time, "monotonic", lambda: clock[0])
     with render.TerminalReporter(quiet=False, plain=False) as reporter:

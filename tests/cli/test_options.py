@@ -1,4 +1,4 @@
-"""From dataclass to flags: precedence, types, near misses, help, and limits on every command."""
+"""Tests for flags generated from configs: precedence, types, aliases, errors and help."""
 
 import dataclasses
 import json
@@ -6,13 +6,16 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Literal
 
 import pytest
 import typer
 
-from mlscale.cli import main
-from mlscale.cli.options import Common, read_count, takes
+from mlscale.cli import execute, main
+from mlscale.cli.groups import add_command
+from mlscale.commands.base import Command
+from mlscale.commands.resolution import parse_count
 from mlscale.core.config import Seeded, check_fields, opt, to_dict
 from mlscale.core.files import to_json
 
@@ -25,12 +28,13 @@ class Optim:
     milestones: tuple[int, ...] = opt((), help="When to slow down.")
     rule: Literal["sgd", "adam"] = opt("sgd", help="Rule.")
     slack: float = opt(0.0, help="Slack.", flag=False)
+    batch: int = opt(8, help="Batch size.", ge=1, cli_name="batch-size")
 
     def __post_init__(self) -> None:
         check_fields(self)
 
 
-SURROUNDINGS: dict[str, int] = {}
+DETECTED_VALUES: dict[str, int] = {}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,11 +47,12 @@ class Config(Seeded):
     fast: bool = opt(False, help="Hurry.")
     kind: Literal["saber", "nature"] = opt("saber", help="A kind.")
     power: Literal[1, 2] = opt(1, help="A power.")
-    num_ranks: int = opt(1, help="Ranks.", found=lambda: SURROUNDINGS.get("num_ranks"))
+    num_ranks: int = opt(1, help="Ranks.", found=lambda: DETECTED_VALUES.get("num_ranks"))
     widths: tuple[int, ...] = opt((8, 16), help="Widths.", ge=1)
     names: tuple[str, ...] | None = opt(None, help="Names.")
     where: Path = opt(Path("here"), help="A path.")
     optim: Optim = opt(Optim(lr=0.2, weight_decay=0.3), help="The optimizer.")
+    normalise: bool = opt(True, help="Normalize.", cli_name="normalize", section="Data")
 
 
 PRESETS = {
@@ -58,20 +63,31 @@ PRESETS = {
 
 Call = Callable[..., tuple[int, Any, str]]
 
+DEFAULT_OUTPUT = SimpleNamespace(out=None, overwrite=False, as_json=False, quiet=False)
+
+
+def install_command(monkeypatch, config_type, **fields):
+    """Replace the CLI with one command, and return a list that records its invocations."""
+    calls = []
+
+    def record(invocation, **output):
+        output = SimpleNamespace(out=invocation.out, overwrite=invocation.overwrite, **output)
+        calls.append((invocation.config, output))
+
+    app = typer.Typer(rich_markup_mode=None)
+    add_command(app, Command(name="test", summary="Test.", config_type=config_type, **fields))
+    monkeypatch.setattr(main, "app", app)
+    monkeypatch.setattr(execute, "run_and_print", record)
+    return calls
+
 
 @pytest.fixture
 def call(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Call:
-    """Return a function that runs a command of `Config`: exit code, what it got, stderr."""
-    got: list[tuple[Config, Common]] = []
-    app = typer.Typer(rich_markup_mode=None)
+    """Return a function that parses flags for `Config`.
 
-    @app.command()
-    @takes(Config, PRESETS)
-    def command(config: Config, common: Common) -> None:
-        """Do it."""
-        got.append((config, common))
-
-    monkeypatch.setattr(main, "app", app)
+    It returns the exit code, the config and output options (or stdout), and stderr.
+    """
+    got = install_command(monkeypatch, Config, presets=PRESETS)
 
     def run(*arguments: str) -> tuple[int, Any, str]:
         got.clear()
@@ -84,11 +100,11 @@ def call(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) ->
 
 
 BASE = Config(file=Path("a.csv"), name="x")
-GIVEN = ("a.csv", "--name", "x")
+REQUIRED_ARGS = ("a.csv", "--name", "x")
 
 
-def test_what_is_not_given_is_what_the_dataclass_says(call: Call) -> None:
-    assert call(*GIVEN) == (0, (BASE, Common()), "")
+def test_omitted_flags_use_dataclass_defaults(call: Call) -> None:
+    assert call(*REQUIRED_ARGS) == (0, (BASE, DEFAULT_OUTPUT), "")
 
 
 @pytest.mark.parametrize(
@@ -108,23 +124,25 @@ def test_what_is_not_given_is_what_the_dataclass_says(call: Call) -> None:
             ["--optim.weight-decay", "0", "--optim.no-nesterov"],
             {"optim": Optim(lr=0.2, weight_decay=0.0, nesterov=False)},
         ),
+        (["--batch-size", "2"], {"optim": Optim(lr=0.2, weight_decay=0.3, batch=2)}),
+        (["--optim.batch", "2"], {"optim": Optim(lr=0.2, weight_decay=0.3, batch=2)}),
+        (["--no-normalize"], {"normalise": False}),
+        (["--no-normalise"], {"normalise": False}),
     ],
 )
-def test_flags_change_their_field_alone(
-    call: Call, flags: list[str], changes: dict[str, Any]
-) -> None:
-    code, got, err = call(*GIVEN, *flags)
+def test_flag_changes_only_its_field(call: Call, flags: list[str], changes: dict[str, Any]) -> None:
+    code, got, err = call(*REQUIRED_ARGS, *flags)
     assert (code, err) == (0, "")
     assert got[0] == dataclasses.replace(BASE, **changes)
     assert type(got[0].power) is int
 
 
-def test_output_options_reach_the_command(call: Call) -> None:
-    _, got, _ = call(*GIVEN, "--json", "--out", "d", "-q", "--debug")
-    assert got[1] == Common(json=True, out=Path("d"), quiet=True, debug=True)
+def test_output_options_reach_invocation(call: Call) -> None:
+    _, got, _ = call(*REQUIRED_ARGS, "--json", "--out", "d", "-q", "--debug", "--overwrite")
+    assert got[1] == SimpleNamespace(out=Path("d"), overwrite=True, as_json=True, quiet=True)
 
 
-def test_precedence_is_defaults_preset_file_flags(call: Call, tmp_path: Path) -> None:
+def test_config_precedence_is_defaults_preset_file_flags(call: Call, tmp_path: Path) -> None:
     file = tmp_path / "c.json"
     file.write_text(json.dumps({"num_steps": 3, "rate": 0.25, "optim": {"weight_decay": 0.9}}))
     _, (preset, _), _ = call("--preset", "tiny")
@@ -136,17 +154,17 @@ def test_precedence_is_defaults_preset_file_flags(call: Call, tmp_path: Path) ->
         file=Path("tiny.csv"),  # preset
         name="tiny",
         widths=(4,),
-        num_steps=3,  # the file, over the preset
-        rate=1.0,  # a flag, over the file
-        optim=Optim(lr=0.7, weight_decay=0.9, nesterov=False),  # each from another
+        num_steps=3,  # the file overrides the preset
+        rate=1.0,  # a flag overrides the file
+        optim=Optim(lr=0.7, weight_decay=0.9, nesterov=False),  # preset, file and flag
         cap=None,  # default
     )
 
 
-def test_surroundings_come_between_presets_and_what_the_user_sets(
+def test_detected_value_overrides_preset_but_not_user_options(
     call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(SURROUNDINGS, "num_ranks", 4)
+    monkeypatch.setitem(DETECTED_VALUES, "num_ranks", 4)
     _, (config, _), _ = call("--preset", "tiny")
     assert config == dataclasses.replace(PRESETS["tiny"](), num_ranks=4)
     (tmp_path / "c.json").write_text('{"num_ranks": 3}')
@@ -156,25 +174,25 @@ def test_surroundings_come_between_presets_and_what_the_user_sets(
     assert config.num_ranks == 2
 
 
-def test_a_run_replays_from_its_config_alone(call: Call, tmp_path: Path) -> None:
-    _, (config, _), _ = call(*GIVEN, "--widths", "1", "--names", "p,q", "--optim.lr", "0.3")
+def test_config_file_alone_reproduces_config(call: Call, tmp_path: Path) -> None:
+    _, (config, _), _ = call(*REQUIRED_ARGS, "--widths", "1", "--names", "p,q", "--optim.lr", "0.3")
     (tmp_path / "config.json").write_text(to_json(to_dict(config)))
     code, got, _ = call("--config", str(tmp_path / "config.json"))
     assert (code, got[0]) == (0, config)
 
 
-def test_a_flag_can_set_back_what_the_file_set(call: Call, tmp_path: Path) -> None:
+def test_flag_can_reset_config_file_value_to_default(call: Call, tmp_path: Path) -> None:
     (tmp_path / "c.json").write_text('{"fast": true, "num_steps": 5}')
     _, (config, _), _ = call(
-        *GIVEN, "--config", str(tmp_path / "c.json"), "--no-fast", "--num-steps", "10"
+        *REQUIRED_ARGS, "--config", str(tmp_path / "c.json"), "--no-fast", "--num-steps", "10"
     )
     assert config == BASE
 
 
-def test_what_has_no_flag_is_set_by_a_file(call: Call, tmp_path: Path) -> None:
+def test_field_without_flag_is_set_by_config_file(call: Call, tmp_path: Path) -> None:
     file = tmp_path / "c.json"
     file.write_text(json.dumps({"optim": {"slack": 0.5}}))
-    code, (config, _), _ = call(*GIVEN, "--config", str(file))
+    code, (config, _), _ = call(*REQUIRED_ARGS, "--config", str(file))
     assert (code, config.optim) == (0, Optim(lr=0.2, weight_decay=0.3, slack=0.5))
     assert "slack" not in call("--help")[1]
 
@@ -184,34 +202,67 @@ def test_what_has_no_flag_is_set_by_a_file(call: Call, tmp_path: Path) -> None:
     [
         (["a.csv"], "--name is required", "Who."),
         (["--name", "x"], "FILE is required", "A table."),
-        ([*GIVEN, "--nmae", "x"], "no such option: --nmae", "did you mean --name? "),
-        ([*GIVEN, "--optim.lrr", "1"], "no such option: --optim.lrr", "did you mean --optim.lr? "),
+        ([*REQUIRED_ARGS, "--nmae", "x"], "no such option: --nmae", "did you mean --name? "),
         (
-            [*GIVEN, "--optim.slack", "1"],
+            [*REQUIRED_ARGS, "--optim.lrr", "1"],
+            "no such option: --optim.lrr",
+            "did you mean --optim.lr? ",
+        ),
+        (
+            [*REQUIRED_ARGS, "--optim.slack", "1"],
             "no such option: --optim.slack",
             "set optim.slack in a --config file",
         ),
-        ([*GIVEN, "--zzzzzz"], "no such option: --zzzzzz", "`mlscale --help` shows what there is"),
-        ([*GIVEN, "--num-steps", "many"], "invalid value for '--num-steps': ", "`mlscale --help`"),
-        ([*GIVEN, "--num-steps", "1.5"], "invalid value for '--num-steps': ", "`mlscale --help`"),
-        ([*GIVEN, "--rate", "fast"], "invalid value for '--rate': ", "`mlscale --help`"),
-        ([*GIVEN, "--num-steps"], "option '--num-steps' requires an argument", "`mlscale --help`"),
-        ([*GIVEN, "--num-steps", "0"], "--num-steps must be at least 1, got 0", ""),
-        ([*GIVEN, "--rate", "nan"], "--rate must be a finite number, got nan", ""),
-        ([*GIVEN, "--rate", "1e999"], "--rate must be a finite number, got inf", ""),
-        ([*GIVEN, "--seed", "-1"], "--seed must be at least 0, got -1", ""),
-        ([*GIVEN, "--optim.lr", "0"], "--optim.lr must be more than 0, got 0.0", ""),
-        ([*GIVEN, "--optim.milestones", "1,x"], "--optim.milestones: 'x' is not int", ""),
-        ([*GIVEN, "--optim.rule", "adm"], "--optim.rule cannot be 'adm'", "did you mean 'adam'? "),
-        ([*GIVEN, "--widths", "1,two"], "--widths: 'two' is not int", ""),
-        ([*GIVEN, "--widths", "1,0"], "--widths must be at least 1, got 0", ""),
-        ([*GIVEN, "--kind", "sabre"], "--kind cannot be 'sabre'", "did you mean 'saber'? "),
-        ([*GIVEN, "--power", "3"], "--power cannot be '3'", "choices: 1, 2"),
-        ([*GIVEN, "--preset", "tinny"], "unknown preset 'tinny'", "did you mean 'tiny'? "),
-        ([*GIVEN, "b.csv"], "got unexpected extra argument", "`mlscale --help`"),
+        (
+            [*REQUIRED_ARGS, "--zzzzzz"],
+            "no such option: --zzzzzz",
+            "see `mlscale --help`",
+        ),
+        (
+            [*REQUIRED_ARGS, "--num-steps", "many"],
+            "invalid value for '--num-steps': ",
+            "see `mlscale --help`",
+        ),
+        (
+            [*REQUIRED_ARGS, "--num-steps", "1.5"],
+            "invalid value for '--num-steps': ",
+            "see `mlscale --help`",
+        ),
+        (
+            [*REQUIRED_ARGS, "--rate", "fast"],
+            "invalid value for '--rate': ",
+            "see `mlscale --help`",
+        ),
+        (
+            [*REQUIRED_ARGS, "--num-steps"],
+            "option '--num-steps' requires an argument",
+            "see `mlscale --help`",
+        ),
+        ([*REQUIRED_ARGS, "--num-steps", "0"], "--num-steps must be at least 1, got 0", ""),
+        ([*REQUIRED_ARGS, "--rate", "nan"], "--rate must be a finite number, got nan", ""),
+        ([*REQUIRED_ARGS, "--rate", "1e999"], "--rate must be a finite number, got inf", ""),
+        ([*REQUIRED_ARGS, "--seed", "-1"], "--seed must be at least 0, got -1", ""),
+        ([*REQUIRED_ARGS, "--optim.lr", "0"], "--optim.lr must be greater than 0, got 0.0", ""),
+        (
+            [*REQUIRED_ARGS, "--optim.milestones", "1,x"],
+            "--optim.milestones: expected int, got 'x'",
+            "",
+        ),
+        (
+            [*REQUIRED_ARGS, "--optim.rule", "adm"],
+            "--optim.rule cannot be 'adm'",
+            "did you mean 'adam'? ",
+        ),
+        ([*REQUIRED_ARGS, "--widths", "1,two"], "--widths: expected int, got 'two'", ""),
+        ([*REQUIRED_ARGS, "--widths", "1,0"], "--widths must be at least 1, got 0", ""),
+        ([*REQUIRED_ARGS, "--optim.batch", "0"], "--batch-size must be at least 1, got 0", ""),
+        ([*REQUIRED_ARGS, "--kind", "sabre"], "--kind cannot be 'sabre'", "did you mean 'saber'? "),
+        ([*REQUIRED_ARGS, "--power", "3"], "--power cannot be '3'", "choices: 1, 2"),
+        ([*REQUIRED_ARGS, "--preset", "tinny"], "unknown preset 'tinny'", "did you mean 'tiny'? "),
+        ([*REQUIRED_ARGS, "b.csv"], "got unexpected extra argument", "see `mlscale --help`"),
     ],
 )
-def test_wrong_usage_is_one_line_a_hint_and_exit_2(
+def test_invalid_flag_exits_2_with_error_and_hint(
     call: Call, arguments: list[str], error: str, hint: str
 ) -> None:
     code, _, err = call(*arguments)
@@ -232,20 +283,20 @@ def test_wrong_usage_is_one_line_a_hint_and_exit_2(
         ('{"widths": 3}', "{file}: widths must be a list, got 3", None),
         ('{"rate": NaN}', "--rate must be a finite number, got nan", None),
         ('{"kind": "natur"}', "--kind cannot be 'natur'", "did you mean 'nature'? "),
-        ("[1]", "{file} must hold a JSON object of settings", None),
-        ("{", "{file} is not JSON: ", None),
-        (b"\xff\xfe", "{file} is not JSON: ", None),
-        pytest.param("[" * 100_000, "{file} is nested too deep to be settings", None, id="deep"),
+        ("[1]", "{file} must contain a JSON object of settings", None),
+        ("{", "{file} is not valid JSON: ", None),
+        (b"\xff\xfe", "{file} is not valid JSON: ", None),
+        pytest.param("[" * 100_000, "the JSON in {file} is nested", None, id="deep"),
         (None, "cannot read {file}: No such file or directory", None),
     ],
 )
-def test_a_wrong_config_file_is_named(
+def test_invalid_config_file_error_names_file(
     call: Call, tmp_path: Path, content: str | bytes | None, error: str, hint: str | None
 ) -> None:
     file = tmp_path / "c.json"
     if content is not None:
         file.write_bytes(content if isinstance(content, bytes) else content.encode())
-    code, _, err = call(*GIVEN, "--config", str(file))
+    code, _, err = call(*REQUIRED_ARGS, "--config", str(file))
     lines = err.splitlines()
     assert code == 2
     assert lines[0].startswith(f"error: {error.format(file=file)}")
@@ -253,25 +304,23 @@ def test_a_wrong_config_file_is_named(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_config_file_is_read_as_editors_save_it(
-    call: Call, tmp_path: Path, encoding: str
-) -> None:
+def test_config_file_accepts_bom_and_utf16(call: Call, tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "c.json"
     file.write_text('{"num_steps": 7}', encoding=encoding)
-    assert call(*GIVEN, "--config", str(file))[1] == (
+    assert call(*REQUIRED_ARGS, "--config", str(file))[1] == (
         dataclasses.replace(BASE, num_steps=7),
-        Common(),
+        DEFAULT_OUTPUT,
     )
 
 
 @pytest.mark.parametrize("flags", [(), ("--optim.lr", "0.5")])
 @pytest.mark.parametrize(("content", "shown"), [('{"optim": 3}', "3"), ('{"optim": null}', "None")])
-def test_a_group_that_is_no_object_is_refused_whatever_the_flags(
+def test_nested_config_must_be_json_object(
     call: Call, tmp_path: Path, flags: tuple[str, ...], content: str, shown: str
 ) -> None:
     file = tmp_path / "c.json"
     file.write_text(content)
-    code, _, err = call(*GIVEN, "--config", str(file), *flags)
+    code, _, err = call(*REQUIRED_ARGS, "--config", str(file), *flags)
     expected = f"error: {file}: optim must be an object of settings, got {shown}\n"
     assert (code, err) == (2, expected)
 
@@ -294,48 +343,49 @@ def test_help_shows_flags_defaults_and_choices(call: Call) -> None:
         "Step size. [default: 0.2]",
         "--optim.nesterov / --optim.no-nesterov",
         "--preset",
-        "named set of settings: tiny.",
+        "to start from: tiny.",
+        "--batch-size INTEGER",
+        "Data: --normalize / --no-normalize",
     ):
         assert shown in words, shown
     assert "A cap. [default" not in words
+    assert "--optim.batch" not in words
+    assert "normalise" not in words
 
 
-def test_several_words_for_a_tuple_argument(
+def test_tuple_argument_accepts_multiple_values(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     @dataclass(frozen=True, slots=True, kw_only=True)
     class Many(Seeded):
         counts: tuple[int, ...] = opt(help="Counts.", argument=True, ge=1)
 
-    got: list[Any] = []
-    app = typer.Typer(rich_markup_mode=None)
-    app.command()(takes(Many)(lambda config, common: got.append(config.counts)))
-    monkeypatch.setattr(main, "app", app)
+    calls = install_command(monkeypatch, Many)
     assert main.run_command(["3", "4"]) == 0
-    assert got == [(3, 4)]
+    assert [config.counts for config, _ in calls] == [(3, 4)]
     assert main.run_command(["3", "x"]) == 2
     assert main.run_command(["0"]) == 2
     assert main.run_command([]) == 2
     assert capsys.readouterr().err.splitlines() == [
-        "error: --counts: 'x' is not int",
+        "error: COUNTS: expected int, got 'x'",
         "error: --counts must be at least 1, got 0",
         "error: COUNTS is required",
         "hint: Counts.",
     ]
 
 
-def commands() -> list[Any]:
+def collect_click_commands() -> list[Any]:
     def walk(command: Any, path: str) -> list[Any]:
-        found = [] if hasattr(command, "commands") else [pytest.param(command, id=path)]
+        params = [] if hasattr(command, "commands") else [pytest.param(command, id=path)]
         for name, child in getattr(command, "commands", {}).items():
-            found += walk(child, f"{path} {name}")
-        return found
+            params += walk(child, f"{path} {name}")
+        return params
 
     return walk(typer.main.get_command(main.app), "mlscale")
 
 
-@pytest.mark.parametrize("command", commands())
-def test_every_command_keeps_the_rules(command: Any) -> None:
+@pytest.mark.parametrize("command", collect_click_commands())
+def test_command_has_common_flags_and_complete_help(command: Any) -> None:
     options = [item for item in command.params if item.param_type_name == "option"]
     flags = {flag for item in options for flag in item.opts}
     common = {"--json", "--out", "--overwrite", "--seed", "--quiet", "--debug", "--config"}
@@ -351,11 +401,11 @@ def test_every_command_keeps_the_rules(command: Any) -> None:
     ("text", "number"),
     [("7", 7), ("400k", 400_000), ("2.5M", 2_500_000), ("1_000", 1_000), ("0.5k", 500), ("-3", -3)],
 )
-def test_counts_are_written_short_or_in_full(text: str, number: int) -> None:
-    assert read_count(text) == number
+def test_parse_count_accepts_suffixes_and_underscores(text: str, number: int) -> None:
+    assert parse_count(text) == number
 
 
 @pytest.mark.parametrize("text", ["", "k", "1.5", "1.0001k", "3g", "nan", "inf", "1e999999999"])
-def test_what_is_no_whole_number_is_refused(text: str) -> None:
-    with pytest.raises(typer.BadParameter, match="not a whole number"):
-        read_count(text)
+def test_parse_count_rejects_non_integers(text: str) -> None:
+    with pytest.raises(ValueError, match="expected an integer"):
+        parse_count(text)

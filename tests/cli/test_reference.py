@@ -1,4 +1,4 @@
-"""docs/cli.md is what the commands say themselves."""
+"""Tests that docs/cli.md matches the `--help` output."""
 
 from pathlib import Path
 
@@ -7,13 +7,13 @@ from mlscale.cli.reference import reference
 PAGE = Path(__file__).parents[2] / "docs" / "cli.md"
 
 
-def test_the_page_is_current() -> None:
+def test_cli_reference_is_up_to_date() -> None:
     assert PAGE.read_text(encoding="utf-8") == reference(), (
         "run: python -m mlscale.cli.reference > docs/cli.md"
     )
 
 
-def test_every_command_has_its_section() -> None:
+def test_cli_reference_has_section_per_command() -> None:
     text = reference()
     for path in ("mlscale", "mlscale doctor", "mlscale atari eval", "mlscale runs resume"):
         assert f"\n## {path}\n\n```\nUsage: {path} " in text

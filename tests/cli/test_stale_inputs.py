@@ -1,4 +1,4 @@
-"""A run is reused only if its inputs are unchanged, and --overwrite replaces only its own files."""
+"""Tests that runs are reused only with unchanged inputs, and for `--overwrite`."""
 
 import json
 import py_compile
@@ -36,7 +36,7 @@ WRITERS = {
 
 @pytest.fixture
 def mlscale(tmp_path, monkeypatch, capsys, blank_figures):
-    """Return a function that runs a command into `run`: its exit code, result and stderr."""
+    """Return a function that runs a command and returns its exit code, result and stderr."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
@@ -84,7 +84,7 @@ def test_rerun_accepts_same_content_in_moved_project(mlscale, tmp_path, monkeypa
     assert mlscale(SEARCH)[0] == 0
 
 
-def test_manifest_lists_only_files_of_the_user(mlscale):
+def test_manifest_lists_only_user_files(mlscale):
     for name in ("stale_fit.py", "stale_helper.py"):  # imports then read only the bytecode
         py_compile.compile(name)
     mlscale(SEARCH)
@@ -183,20 +183,24 @@ def test_rerun_rejects_changed_file_read_only_by_worker(mlscale):
     assert "action has changed" in stderr
 
 
-def test_overwrite_keeps_files_of_the_user(mlscale):
+def test_overwrite_keeps_user_files(mlscale):
     mlscale(SEARCH)
     checkpoint = next(Path("run/checkpoints").iterdir())
-    own = [Path("run/notes.txt"), Path("run/checkpoints/best/state.json"), Path("outside.txt")]
-    for path in own:
+    user_files = [
+        Path("run/notes.txt"),
+        Path("run/checkpoints/best/state.json"),
+        Path("outside.txt"),
+    ]
+    for path in user_files:
         path.parent.mkdir(exist_ok=True)
         path.write_text("mine")
     Path("run/link").symlink_to("..")
     manifest = json.loads(Path("run/run_manifest.json").read_text())
-    manifest["outputs"] += ["../outside.txt", "link/outside.txt", str(own[2].absolute())]
+    manifest["outputs"] += ["../outside.txt", "link/outside.txt", str(user_files[2].absolute())]
     Path("run/run_manifest.json").write_text(json.dumps(manifest))
 
     assert mlscale("atari games --overwrite")[1]["study"] == "atari.games"
-    assert [path.read_text() for path in own] == ["mine"] * 3
+    assert [path.read_text() for path in user_files] == ["mine"] * 3
     assert not checkpoint.exists()
     assert {path.name for path in Path("run").iterdir()} == {
         *("checkpoints", "link", "notes.txt"),

@@ -1,4 +1,4 @@
-"""What several tests of whole commands need."""
+"""Fixtures shared by the end-to-end tests."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +10,7 @@ from mlscale.cli import main
 
 
 class Done(NamedTuple):
-    """What came of a command, named as by `subprocess.run`."""
+    """The outcome of a command, with the field names of `subprocess.CompletedProcess`."""
 
     returncode: int
     stdout: str
@@ -19,7 +19,7 @@ class Done(NamedTuple):
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
-    """Run commands in this process, which imports torch and the like once, not every time."""
+    """Return a function that runs a command in this process, which avoids repeated imports."""
     monkeypatch.chdir(tmp_path)
 
     def run(*arguments: str) -> Done:
@@ -31,21 +31,21 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
 
 @pytest.fixture(scope="session")
 def pretrained() -> Callable[[str], Path]:
-    """Return the folder of a model that tests/models.txt names, from the hub's cache alone."""
+    """Return a function that finds a model from tests/models.txt in the local Hub cache."""
     tests = Path(__file__).parent.parent
 
-    def folder(repository: str) -> Path:
+    def find_model(repository: str) -> Path:
         from huggingface_hub import snapshot_download
         from huggingface_hub.errors import LocalEntryNotFoundError
 
-        listed = (tests / "models.txt").read_text().splitlines()
-        patterns = ["*.json", "*.txt", "*.model"]  # as download_models.sh has them
-        if f"{repository} weights" in listed:
+        model_list = (tests / "models.txt").read_text().splitlines()
+        patterns = ["*.json", "*.txt", "*.model"]  # Must match download_models.sh.
+        if f"{repository} weights" in model_list:
             patterns.append("model.safetensors")
         try:
-            found = snapshot_download(repository, allow_patterns=patterns, local_files_only=True)
-            return Path(found)
+            path = snapshot_download(repository, allow_patterns=patterns, local_files_only=True)
+            return Path(path)
         except LocalEntryNotFoundError:
             pytest.skip(f"{repository} is not in the cache: sh tests/download_models.sh")
 
-    return folder
+    return find_model

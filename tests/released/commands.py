@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 
 class Command(NamedTuple):
-    """One command line, run in the folder of all.
+    """One command line. All commands run in the same working directory.
 
     Args:
-        arguments: What follows `mlscale`, but for --out.
+        arguments: The arguments after `mlscale`, without --out.
         out: The run directory, which later commands may read.
-        after: The run directories that it reads.
-        is_quick: Whether it takes about a second.
-        has_run_dir: If false, the command runs without --out, and `out` only names it.
+        after: The run directories that the command reads.
+        is_quick: Whether the command takes about a second.
+        has_run_dir: If false, the command runs without --out, and `out` only identifies it.
     """
 
     arguments: str
@@ -209,7 +209,7 @@ INTERRUPTED = {
         "interlock-bench",
     ),
 }
-"""Runs that are stored a second time, under stopped/, as Ctrl-C left them halfway."""
+"""Runs that are also stored under stopped/, in the state left by an interrupt halfway through."""
 
 ONLY_RESUMED = ("atari-replay", "walk-study")
 """Slow commands whose result keys are checked after resuming, not in a run of their own."""
@@ -220,7 +220,7 @@ ENDS = ("again", "unhappily", "quickly", "rereading", "unreadable notes", "witho
 
 
 def write_inputs(folder: Path) -> None:
-    """Write what the commands read, but for the decoder: texts, labels, words and scores."""
+    """Write all inputs except the decoder: corpus, labels, segmentations, scores and configs."""
     lines = [" ".join(words) + ".\n" for words in itertools.product(SUBJECTS, VERBS, ENDS)]
     text = "".join(lines[number * 7 % len(lines)] for number in range(len(lines)))
     (folder / "text.txt").write_text(text * 8, encoding="utf-8")
@@ -228,7 +228,7 @@ def write_inputs(folder: Path) -> None:
     (folder / "texts" / "all.txt").write_text(text, encoding="utf-8")
     (folder / "labels.csv").write_text("text,label\n" + "a reader,1\na painter,0\n" * 20)
     parts = [(verb, f"{verb}er", "N", f"{verb}|er") for verb in VERBS if not verb.endswith("e")]
-    (folder / "parts.tsv").write_text("".join("\t".join(one) + "\n" for one in parts))
+    (folder / "parts.tsv").write_text("".join("\t".join(row) + "\n" for row in parts))
     rows = [
         f"{agent},{game},{seed},{seed * 9 + 3}"
         for agent in "ab"
@@ -250,7 +250,7 @@ def write_inputs(folder: Path) -> None:
 
 
 def write_decoder(folder: Path) -> None:
-    """Write a Llama of two small layers, with the same weights every time."""
+    """Write a two-layer Llama model with deterministic weights."""
     import torch
     from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -267,7 +267,7 @@ def get_arguments(command: Command) -> list[str]:
 
 
 def run(command: Command, folder: Path) -> dict[str, Any]:
-    """Run a command in a folder and return its result."""
+    """Run a command in the given working directory and return its result."""
     from mlscale.cli.main import run_command
 
     with contextlib.chdir(folder), contextlib.redirect_stdout(io.StringIO()) as stdout:
@@ -295,17 +295,17 @@ def read_records(path: Path) -> list[dict[str, Any]]:
 
 
 def run_all(commit: str, folder: Path) -> dict[str, dict[str, Any]]:
-    """Run every command in a folder, but for those done there before; return results by --out."""
+    """Run every command that has no complete run yet, and return all results by run directory."""
     if not (folder / "decoder").exists():
         folder.mkdir(exist_ok=True)
         write_inputs(folder)
         write_decoder(folder / "decoder")
-    found = {}
+    results = {}
     for command in COMMANDS[commit]:
         result = folder / command.out / "result.json"
         if result.exists() and '"status": "complete"' in (text := result.read_text()):
-            found[command.out] = json.loads(text)
+            results[command.out] = json.loads(text)
         else:
             print(f"mlscale {command.arguments}", flush=True)  # noqa: T201
-            found[command.out] = run(command, folder)
-    return found
+            results[command.out] = run(command, folder)
+    return results

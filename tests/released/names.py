@@ -1,4 +1,4 @@
-"""Tells whether a name leads to code, from the sources: importing all takes ten times as long."""
+"""Resolve dotted names by parsing the sources, which is ten times faster than importing them."""
 
 import ast
 import functools
@@ -6,51 +6,53 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-DOTTED = re.compile(r"\bmlscale(?:\.\w+)+(?![\w/])")  # no schema, as in mlscale.result/1
+DOTTED = re.compile(r"\bmlscale(?:\.\w+)+(?![\w/])")  # Excludes schemas: mlscale.result/1.
 IMPORTED = re.compile(r"\bfrom (mlscale[\w.]*) import (\w+(?:, \w+)*)")
 
 
 @functools.cache
-def parsed(path: Path) -> ast.Module:
+def parse_file(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
-def source_of(module: str) -> Path | None:
-    """Return the file of a module of this repository."""
+def find_module_file(module: str) -> Path | None:
+    """Return the source file of a module in this repository, or None."""
     path = ROOT.joinpath(*module.split("."))
     files = (path.with_suffix(".py"), path / "__init__.py")
     return next((file for file in files if file.is_file()), None)
 
 
-def names_of(body: list[ast.stmt]) -> dict[str, ast.stmt]:
-    """Return what a module or class defines or imports at run time, by name."""
+def collect_definitions(body: list[ast.stmt]) -> dict[str, ast.stmt]:
+    """Return the statement that defines or imports each name in a module or class body."""
     names: dict[str, ast.stmt] = {}
     for node in body:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             names[node.name] = node
         elif isinstance(node, ast.Import | ast.ImportFrom):
-            names |= {(one.asname or one.name): node for one in node.names}
+            names |= {(alias.asname or alias.name): node for alias in node.names}
         elif isinstance(node, ast.Assign | ast.AnnAssign):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            names |= {one.id: node for one in targets if isinstance(one, ast.Name)}
+            names |= {target.id: node for target in targets if isinstance(target, ast.Name)}
+        elif isinstance(node, ast.If) and node.orelse:  # Lazy exports: see core/lazy.py.
+            names |= collect_definitions(node.body)
     return names
 
 
-def is_there(name: str) -> bool:
-    """Tell whether "module:name" or "module.name" leads to code of this repository."""
+def name_exists(name: str) -> bool:
+    """Return whether "module:name" or "module.name" refers to code in this repository."""
     module, _, rest = name.partition(":")
     parts = rest.split(".") if rest else []
-    while source_of(module) is None:
+    while find_module_file(module) is None:
         module, dot, last = module.rpartition(".")
-        if not dot or rest:  # a colon leaves no doubt what the module is
+        if not dot or rest:  # With a colon, the module is unambiguous.
             return False
         parts.insert(0, last)
-    body = parsed(source_of(module)).body
-    for number, part in enumerate(parts):
-        found = names_of(body).get(part)
-        if isinstance(found, ast.ImportFrom) and (found.module or "").startswith("mlscale"):
-            return is_there(f"{found.module}.{'.'.join(parts[number:])}")
-        if found is None:
+    body = parse_file(find_module_file(module)).body
+    for index, part in enumerate(parts):
+        node = collect_definitions(body).get(part)
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("mlscale"):
+            return name_exists(f"{node.module}.{'.'.join(parts[index:])}")
+        if node is None:
             return False
-        body = found.body if isinstance(found, ast.ClassDef) else []
+        body = node.body if isinstance(node, ast.ClassDef) else []
     return True

@@ -13,7 +13,7 @@ QUANTIZED = ("ct-int8", "ct-gptq", "mlscale-int8")
 
 
 def call_documented(folder: Path) -> dict[str, Any]:
-    """Return what the functions that the pages name make of the runs in a folder."""
+    """Load the stored runs with the documented functions and return their outputs."""
     import torch
 
     from mlscale.pretrain.trained import load_trained
@@ -25,15 +25,15 @@ def call_documented(folder: Path) -> dict[str, Any]:
     trained = load_trained(folder / "encoder")
     inputs = trained.inputs(["the reader bakes again", "a painter"])
     with torch.no_grad():
-        filled = trained.model(**inputs).logits[0, 1]
-        answers = load_quantized(folder / "int8")(torch.arange(40)[None]).logits[0, -1]
+        encoder_logits = trained.model(**inputs).logits[0, 1]
+        int8_logits = load_quantized(folder / "int8")(torch.arange(40)[None]).logits[0, -1]
     return {
         "num_ids": len(ids),
         "window": [window.ids_W, window.document_W, window.word_W, window.in_word_W],
         "document": ids.document(0).ids_W[:20],
         "inputs": inputs["input_ids"],
-        "encoder_logits": filled[:20],
-        "int8_logits": answers[:20],
+        "encoder_logits": encoder_logits[:20],
+        "int8_logits": int8_logits[:20],
     }
 
 
@@ -111,10 +111,10 @@ LOADERS = {
 """For each released commit, the functions whose results are stored in expected.json."""
 
 
-def as_numbers(value: Any) -> Any:
-    """Return arrays and tensors within a value as lists."""
+def to_lists(value: Any) -> Any:
+    """Convert all arrays and tensors in a nested value to lists."""
     if isinstance(value, dict):
-        return {key: as_numbers(item) for key, item in value.items()}
+        return {key: to_lists(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [as_numbers(item) for item in value]
+        return [to_lists(item) for item in value]
     return value.tolist() if hasattr(value, "tolist") else value

@@ -1,4 +1,4 @@
-"""What the product offers: commands with their settings, names to import, entry points."""
+"""Describe the public interface: commands, config keys, importable names and entry points."""
 
 import dataclasses
 import inspect
@@ -11,113 +11,112 @@ from typing import Any
 
 from names import DOTTED, IMPORTED
 
-CALLED_OF = re.compile(r"`(\w+)\([^`]*` of `(mlscale[\w.]+)`")
+FUNCTION_OF_MODULE = re.compile(r"`(\w+)\([^`]*` of `(mlscale[\w.]+)`")
 FILES = re.compile(r"\bmlscale/[\w/.]+\.json\b")
 
 
-def offered_commands() -> dict[str, dict[str, Any]]:
+def describe_commands() -> dict[str, dict[str, Any]]:
     """Return each command by its path, with its arguments, flags, presets and settings."""
     import typer
 
     from mlscale.cli.main import app
 
-    found: dict[str, dict[str, Any]] = {}
+    commands: dict[str, dict[str, Any]] = {}
 
     def walk(command: Any, path: str) -> None:
         for name, child in getattr(command, "commands", {}).items():
             walk(child, f"{path} {name}".strip())
         if not hasattr(command, "commands"):
-            found[path] = describe(command)
+            commands[path] = describe_command(command)
 
     walk(typer.main.get_command(app), "")
-    return found
+    return commands
 
 
-def describe(command: Any) -> dict[str, Any]:
-    """Return what one command takes."""
-    options = [one for one in command.params if one.param_type_name == "option"]
-    presets = [one.help for one in options if "--preset" in one.opts]
-    settings, required = settings_of(command.callback.config_type)
+def describe_command(command: Any) -> dict[str, Any]:
+    """Return the arguments, flags, presets and config keys of a command."""
+    options = [param for param in command.params if param.param_type_name == "option"]
+    presets = [param.help for param in options if "--preset" in param.opts]
+    settings, required = describe_config(command.callback.config_type)
     return {
-        "arguments": [one.name for one in command.params if one not in options],
-        "flags": sorted(flag for one in options for flag in (*one.opts, *one.secondary_opts)),
+        "arguments": [param.name for param in command.params if param not in options],
+        "flags": sorted(flag for param in options for flag in (*param.opts, *param.secondary_opts)),
         "presets": re.findall(r"[\w-]+", presets[0].split(": ")[1]) if presets else [],
         "settings": settings,
         "required": required,
     }
 
 
-def settings_of(config_type: type) -> tuple[dict[str, list[str] | None], list[str]]:
-    """Return the keys that --config takes with their choices, and those without a default."""
+def describe_config(config_type: type) -> tuple[dict[str, list[str] | None], list[str]]:
+    """Return the config keys with their choices, and the list of required keys."""
     settings: dict[str, list[str] | None] = {}
     required = []
     hints = typing.get_type_hints(config_type)
     for field in dataclasses.fields(config_type):
         if field.default is field.default_factory is dataclasses.MISSING:
             required.append(field.name)
-        kinds = parts_of(hints[field.name])
+        kinds = flatten_annotation(hints[field.name])
         nested = [kind for kind in kinds if dataclasses.is_dataclass(kind)]
         choices = [str(kind) for kind in kinds if not isinstance(kind, type)]
         settings[field.name] = choices or None
         for kind in nested:
-            for key, value in settings_of(kind)[0].items():
+            for key, value in describe_config(kind)[0].items():
                 settings[f"{field.name}.{key}"] = value
     return settings, required
 
 
-def parts_of(annotation: Any) -> list[Any]:
-    """Return the types and the literal values that an annotation is made of."""
+def flatten_annotation(annotation: Any) -> list[Any]:
+    """Return the types and literal values that make up an annotation."""
     if typing.get_origin(annotation) is typing.Literal:
         return list(typing.get_args(annotation))
-    parts = [one for one in typing.get_args(annotation) if one not in (Ellipsis, type(None))]
-    return [kind for one in parts for kind in parts_of(one)] if parts else [annotation]
+    parts = [arg for arg in typing.get_args(annotation) if arg not in (Ellipsis, type(None))]
+    return [kind for arg in parts for kind in flatten_annotation(arg)] if parts else [annotation]
 
 
-def documented(root: Path) -> tuple[list[str], list[str]]:
-    """Return the names of code and the files of the package that the pages of a checkout name."""
+def find_documented_names(root: Path) -> tuple[list[str], list[str]]:
+    """Return the Python names and package files that the documentation of a checkout mentions."""
     names, files = set(), set()
-    groups = project(root)["entry_points"]
+    groups = describe_project(root)["entry_points"]
     for page in [root / "README.md", *(root / "docs").glob("*.md")]:
         text = page.read_text(encoding="utf-8")
         for module, imported in IMPORTED.findall(text):
             names |= {f"{module}.{name}" for name in imported.split(", ")}
-        names |= {f"{module}.{name}" for name, module in CALLED_OF.findall(text)}
+        names |= {f"{module}.{name}" for name, module in FUNCTION_OF_MODULE.findall(text)}
         names |= {name for name in DOTTED.findall(text) if name not in groups}
         files |= set(FILES.findall(text))
     return sorted(names), sorted(files)
 
 
-def members(name: str) -> dict[str, list[str]]:
-    """Return what can be called by a name that the pages give, with the parameters of each.
+def describe_signatures(name: str) -> dict[str, list[str]]:
+    """Return the parameter names of a function, or of a class and each of its public methods.
 
-    Args:
-        name: Of a module, function or class; of a class its public methods are given too.
-
-    Returns:
-        Names of parameters; those that are given by name alone end in "=".
+    Keyword-only parameters end in "=". A module has no signatures.
     """
-    found = pkgutil.resolve_name(name)
-    if inspect.ismodule(found):
+    target = pkgutil.resolve_name(name)
+    if inspect.ismodule(target):
         return {}
-    called = {"": found}
-    if inspect.isclass(found):
+    callables = {"": target}
+    if inspect.isclass(target):
         # Members inherited from other libraries follow those libraries' releases.
-        classes = [cls for cls in found.__mro__ if cls.__module__.startswith("mlscale.")]
+        classes = [cls for cls in target.__mro__ if cls.__module__.startswith("mlscale.")]
         keys = sorted({key for cls in classes for key in vars(cls) if not key.startswith("_")})
-        called |= {key: getattr(found, key) for key in keys}
-    return {key: parameters(one) if callable(one) else [] for key, one in called.items()}
+        callables |= {key: getattr(target, key) for key in keys}
+    return {
+        key: list_parameters(member) if callable(member) else []
+        for key, member in callables.items()
+    }
 
 
-def parameters(function: Any) -> list[str]:
+def list_parameters(function: Any) -> list[str]:
     """Return the names of a function's parameters."""
     return [
-        f"{one.name}=" if one.kind is inspect.Parameter.KEYWORD_ONLY else one.name
-        for one in inspect.signature(function).parameters.values()
+        f"{param.name}=" if param.kind is inspect.Parameter.KEYWORD_ONLY else param.name
+        for param in inspect.signature(function).parameters.values()
     ]
 
 
-def project(root: Path) -> dict[str, Any]:
-    """Return the extras and entry points that an installation has."""
+def describe_project(root: Path) -> dict[str, Any]:
+    """Return the extras and entry points declared in pyproject.toml."""
     table = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     groups = {"console_scripts": table["scripts"], **table["entry-points"]}
     return {
@@ -126,35 +125,35 @@ def project(root: Path) -> dict[str, Any]:
     }
 
 
-def shape(value: Any) -> Any:
-    """Return a document's keys alone: a list has the keys of all its items, other values none."""
+def key_structure(value: Any) -> Any:
+    """Return the nested keys of a document. A list has the union of the keys of its items."""
     if isinstance(value, dict):
-        return {key: shape(item) for key, item in sorted(value.items())}
+        return {key: key_structure(item) for key, item in sorted(value.items())}
     merged: dict[str, Any] = {}
     for item in value if isinstance(value, list) else []:
-        merged = merge(merged, shape(item))
+        merged = merge(merged, key_structure(item))
     return merged
 
 
 def merge(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
-    """Return the keys of both shapes."""
+    """Return the union of two key structures."""
     return {
         key: merge(first.get(key, {}), second.get(key, {})) for key in sorted({*first, *second})
     }
 
 
-def lost(before: dict[str, Any], now: dict[str, Any], path: str = "") -> list[str]:
-    """Return the paths of keys that only the first shape has."""
-    found = []
+def find_missing_keys(before: dict[str, Any], now: dict[str, Any], path: str = "") -> list[str]:
+    """Return the paths of the keys in `before` that are missing from `now`."""
+    missing = []
     for key, inner in before.items():
-        here = f"{path}/{key}"
-        found += lost(inner, now[key], here) if key in now else [here]
-    return found
+        key_path = f"{path}/{key}"
+        missing += find_missing_keys(inner, now[key], key_path) if key in now else [key_path]
+    return missing
 
 
 def result_keys(document: dict[str, Any]) -> dict[str, Any]:
-    """Return the keys of a result; those of its settings are known from the command."""
-    keys: dict[str, Any] = shape(
+    """Return the key structure of a result, without its config and package versions."""
+    keys: dict[str, Any] = key_structure(
         {name: item for name, item in document.items() if name != "config"}
     )
     keys["environment"]["packages"] = {}

@@ -18,16 +18,15 @@ import pytest
 from commands import COMMANDS, INTERRUPTED, Command, read_records, resume, run
 from stored_models import (
     LOADERS,
-    as_numbers,
     compute_onnx_actions,
     compute_quantized_logits,
     compute_transformers_logits,
+    to_lists,
 )
-from surface import lost, result_keys
+from surface import find_missing_keys, result_keys
 
 from mlscale.cli.main import run_command
-from mlscale.cli.run_policies import get_run_policy
-from mlscale.cli.studies import find_study, load
+from mlscale.commands.registry import get_command
 from mlscale.core.config import from_dict, to_dict, with_defaults
 from mlscale.core.run_files import find_run_files
 
@@ -103,14 +102,14 @@ def read_result(folder: Path) -> dict[str, Any]:
     return result
 
 
-def numbers(value: Any, path: str = "") -> dict[str, float]:
-    """Return every number in a document by its path."""
+def flatten_numbers(value: Any, path: str = "") -> dict[str, float]:
+    """Return every number in a nested document, keyed by its path."""
     if isinstance(value, dict | list):
         items = value.items() if isinstance(value, dict) else enumerate(value)
         return {
             name: number
             for key, item in items
-            for name, number in numbers(item, f"{path}/{key}").items()
+            for name, number in flatten_numbers(item, f"{path}/{key}").items()
         }
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     return {path: value} if is_number else {}
@@ -124,7 +123,7 @@ def is_zero_width_bound(path: str, released: dict[str, float]) -> bool:
 
 def differences(before: Any, now: Any, abs_tol: float = 1e-4) -> list[str]:
     """Describe each number that is missing or has changed, except for timings."""
-    released, today = numbers(before), numbers(now)
+    released, today = flatten_numbers(before), flatten_numbers(now)
     return [
         f"{path}: {number} -> {today.get(path)}"
         for path, number in released.items()
@@ -159,16 +158,16 @@ def test_runs_show_renders_stored_run(
 def test_overwrite_finds_all_files_of_stored_run(name: str, stored: Path) -> None:
     path = stored / name
     files = [file for file in path.rglob("*") if file.is_file() or file.is_symlink()]
-    assert find_run_files(path, get_run_policy(read_result(path)["study"])) == sorted(files)
+    assert find_run_files(path, get_command(read_result(path)["study"]).policy) == sorted(files)
 
 
 @pytest.mark.parametrize(("commit", "name"), get_cases(FINISHED))
 def test_stored_config_is_parsed(name: str, stored: Path) -> None:
     settings = json.loads((stored / name / "config.json").read_text(encoding="utf-8"))
-    config_type = load(find_study(read_result(stored / name)["study"]).config)
+    config_type = get_command(read_result(stored / name)["study"]).config_type
     today = to_dict(from_dict(config_type, settings, where="config.json"))
-    meant = with_defaults(config_type, settings)  # settings added later take their defaults
-    assert {key: today[key] for key in settings} == {key: meant[key] for key in settings}
+    expected = with_defaults(config_type, settings)  # settings added later take their defaults
+    assert {key: today[key] for key in settings} == {key: expected[key] for key in settings}
 
 
 @pytest.mark.parametrize("commit", COMMANDS)
@@ -208,17 +207,17 @@ def test_stored_model_reproduces_outputs(
     commit: str, compute: Callable[[Path], Any], stored: Path
 ) -> None:
     expected = EXPECTED[commit]["outputs"][compute.__name__]
-    assert numbers(expected)
+    assert flatten_numbers(expected)
     # On another CPU, an activation may round to the next int8 value. The logits are about 0.1.
     abs_tol = 2e-3 if compute in (compute_quantized_logits, compute_transformers_logits) else 1e-4
-    assert not differences(expected, as_numbers(compute(stored)), abs_tol)
+    assert not differences(expected, to_lists(compute(stored)), abs_tol)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", ["9c5f501"])
 def test_walk_export_keeps_onnx_interface(commit: str, stored: Path) -> None:
     run(Command("walk export walk-train", "exported-today"), stored)
-    today = as_numbers(compute_onnx_actions(stored, "exported-today"))
+    today = to_lists(compute_onnx_actions(stored, "exported-today"))
     expected = EXPECTED[commit]["outputs"]["compute_onnx_actions"]
     assert today["input"] == expected["input"]
     assert today["metadata"].items() >= expected["metadata"].items()
@@ -235,7 +234,7 @@ def test_runs_resume_completes_stored_run(
     assert result["status"] == "complete"
     assert any("no input fingerprints" in note for note in result["notes"])
     surface = json.loads((HERE / commit / "surface.json").read_bytes())
-    assert not lost(surface["results"][name], result_keys(result))
+    assert not find_missing_keys(surface["results"][name], result_keys(result))
     kept, records = read_records(stored / "stopped" / name), read_records(tmp_path / name)
     assert records[: len(kept)] == kept
     if (commit, name) in NOT_COMPARED:

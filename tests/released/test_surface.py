@@ -9,10 +9,16 @@ from typing import Any
 
 import pytest
 from commands import COMMANDS, ONLY_RESUMED, Command, run, write_decoder, write_inputs
-from names import ROOT, is_there
-from surface import lost, members, offered_commands, project, result_keys
+from names import ROOT, name_exists
+from surface import (
+    describe_commands,
+    describe_project,
+    describe_signatures,
+    find_missing_keys,
+    result_keys,
+)
 
-from mlscale.cli.run_policies import get_run_policy
+from mlscale.commands.registry import get_command
 from mlscale.core.run_files import find_run_files
 from mlscale.core.run_manifest import read_manifest
 
@@ -22,7 +28,7 @@ RELEASED = {
 }
 BY_OUT = {command.out: command for commands in COMMANDS.values() for command in commands}
 
-now = functools.cache(offered_commands)
+get_current_commands = functools.cache(describe_commands)
 
 
 def get_cases(section: str) -> list[tuple[str, str]]:
@@ -32,38 +38,40 @@ def get_cases(section: str) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize(("commit", "path"), get_cases("commands"))
 def test_command_accepts_released_options(commit: str, path: str) -> None:
-    before, today = RELEASED[commit]["commands"][path], now()[path]
+    before, today = RELEASED[commit]["commands"][path], get_current_commands()[path]
     assert today["arguments"][: len(before["arguments"])] == before["arguments"]
     for kind in ("flags", "presets", "settings"):
         assert not set(before[kind]) - set(today[kind]), kind
     for name, choices in before["settings"].items():
         allowed = today["settings"][name]
         assert allowed is None or set(choices or ["any text"]) <= set(allowed), name
-    assert not set(today["required"]) - set(before["required"]), "old calls lack these"
+    assert not set(today["required"]) - set(before["required"]), (
+        "new required options break released calls"
+    )
 
 
 @pytest.mark.parametrize("commit", RELEASED)
 def test_project_keeps_extras_and_entry_points(commit: str) -> None:
-    today = project(ROOT)
+    today = describe_project(ROOT)
     assert set(RELEASED[commit]["extras"]) <= set(today["extras"])
     for group, names in RELEASED[commit]["entry_points"].items():
         assert set(names) <= set(today["entry_points"][group]), group
 
 
 def test_released_names_exist() -> None:
-    assert not [name for _, name in get_cases("names") if not is_there(name)]
+    assert not [name for _, name in get_cases("names") if not name_exists(name)]
 
 
 @pytest.mark.slow  # imports torch and transformers
 @pytest.mark.parametrize(("commit", "name"), get_cases("names"))
 def test_released_name_keeps_signature(commit: str, name: str) -> None:
-    today = members(name)
+    today = describe_signatures(name)
     for member, parameters in RELEASED[commit]["names"][name].items():
-        by_place = [one for one in parameters if not one.endswith("=")]
+        released_positional = [param for param in parameters if not param.endswith("=")]
         positional = [param for param in today[member] if not param.endswith("=")]
-        assert positional[: len(by_place)] == by_place, f"{name}.{member}"
-        by_name = {one.rstrip("=") for one in today[member]}
-        assert {one.rstrip("=") for one in parameters} <= by_name, f"{name}.{member}"
+        assert positional[: len(released_positional)] == released_positional, f"{name}.{member}"
+        current_names = {param.rstrip("=") for param in today[member]}
+        assert {param.rstrip("=") for param in parameters} <= current_names, f"{name}.{member}"
 
 
 @pytest.mark.parametrize(("commit", "name"), get_cases("files"))
@@ -80,7 +88,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def result_of(folder: Path) -> Callable[[str], dict[str, Any]]:
-    """Return a command's result; what it reads of others is made first, once for all tests."""
+    """Return a cached function that runs a command, after the commands that it depends on."""
 
     @functools.cache
     def result(name: str) -> dict[str, Any]:
@@ -114,13 +122,13 @@ def test_result_keeps_released_keys(name: str, result_of: Callable[[str], dict[s
     }
     assert released
     for commit, keys in released.items():
-        assert not lost(keys, today), commit
+        assert not find_missing_keys(keys, today), commit
 
 
 @each_command
 def test_run_accounts_for_its_inputs_and_outputs(name, result_of, folder):
     """--overwrite finds every file of the run, and every path argument has a fingerprint."""
-    policy, command = get_run_policy(result_of(name)["study"]), BY_OUT[name]
+    policy, command = get_command(result_of(name)["study"]).policy, BY_OUT[name]
     files = [file for file in (folder / name).rglob("*") if file.is_file() or file.is_symlink()]
     assert find_run_files(folder / name, policy) == sorted(files)
     if policy.recomputes or name == "atari-parallel-eval":  # it compares the weights' own hashes

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from commands import COMMANDS, INTERRUPTED, Command, get_arguments, read_records, resume, run_all
-from stored_models import LOADERS, as_numbers
-from write_surface import as_text
+from stored_models import LOADERS, to_lists
+from write_surface import format_json
 
 import mlscale
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 HERE = Path(__file__).parent
-LEFT_OUT = ("report.html", "figures", "advice", "*.gif", "*.svg", "*.png")
+EXCLUDED_PATTERNS = ("report.html", "figures", "advice", "*.gif", "*.svg", "*.png")
 UNUSED = {
     "9b14b53": ("encoder/checkpoints", "encoders-study/models", "player/checkpoints/300"),
     "9c5f501": (
@@ -42,8 +42,8 @@ UNUSED = {
 }
 """Large directories that no test reads."""
 LARGE_BYTES = 100_000
-ELSEWHERE = "/data/study"
-"""The folder that the runs say they were started in."""
+PLACEHOLDER_DIR = "/data/study"
+"""Replaces the working directory recorded in the stored runs."""
 
 
 def stop_halfway(command: Command, num_records: int, folder: Path) -> None:
@@ -68,8 +68,8 @@ def stop_halfway(command: Command, num_records: int, folder: Path) -> None:
     assert code == 130, f"mlscale {command.arguments}: exit code {code}, not interrupted"
 
 
-def lighten(file: Path, one_in: int) -> None:
-    """Set all but a few numbers of a large file of tensors to zero, so that it can be packed."""
+def sparsify_tensors(file: Path, stride: int) -> None:
+    """Zero all but every `stride`-th value of the large tensors in a file, to shrink it."""
     from safetensors import safe_open
     from safetensors.numpy import load_file, save_file
 
@@ -79,28 +79,28 @@ def lighten(file: Path, one_in: int) -> None:
     for tensor in tensors.values():
         if tensor.dtype.kind == "f" and tensor.size > 2_000:
             flat = tensor.reshape(-1)
-            few = flat[::one_in].copy()
+            kept_values = flat[::stride].copy()
             flat[:] = 0
-            flat[::one_in] = few
+            flat[::stride] = kept_values
     save_file(tensors, file, metadata)
 
 
-def without_traces(file: Path, folder: Path) -> None:
-    """Take out of a file what tells of the machine it was written on."""
+def remove_machine_details(file: Path, folder: Path) -> None:
+    """Remove paths and platform details of this machine from a file."""
     if file.name == "result.json":
         document = json.loads(file.read_text(encoding="utf-8"))
-        own = {"folder": ELSEWHERE, "platform": "Linux", "command": "mlscale"}
-        document["environment"] |= own
+        replacements = {"folder": PLACEHOLDER_DIR, "platform": "Linux", "command": "mlscale"}
+        document["environment"] |= replacements
         text = json.dumps(document, indent=2, ensure_ascii=False) + "\n"
         file.write_text(text, encoding="utf-8")
-    content = file.read_bytes().replace(str(folder).encode(), ELSEWHERE.encode())
+    content = file.read_bytes().replace(str(folder).encode(), PLACEHOLDER_DIR.encode())
     file.write_bytes(content)
     for trace in (str(Path.home()), "/tmp/", "/work/"):
         assert trace.encode() not in content, f"{file} names {trace}"
 
 
 def pack(folder: Path, names: list[str], archive: Path) -> None:
-    """Write files of a folder as one archive, the same bytes every time."""
+    """Write a reproducible archive of the given entries of a directory."""
 
     def plain(item: tarfile.TarInfo) -> tarfile.TarInfo:
         item.mtime = item.uid = item.gid = 0
@@ -118,13 +118,13 @@ def write(commit: str, runs: Path) -> None:
     """Store the runs of all commands. Commands that read runs are repeated on the stored ones."""
     run_all(commit, runs)
     folder = Path(tempfile.mkdtemp()) / "runs"
-    shutil.copytree(runs, folder, ignore=shutil.ignore_patterns(*LEFT_OUT))
-    lighten_large_files(folder)
+    shutil.copytree(runs, folder, ignore=shutil.ignore_patterns(*EXCLUDED_PATTERNS))
+    sparsify_large_files(folder)
     for command in COMMANDS[commit]:
         if command.after and command.has_run_dir:
             shutil.rmtree(folder / command.out)
     run_all(commit, folder)
-    lighten_large_files(folder)
+    sparsify_large_files(folder)
     for command in COMMANDS[commit]:
         if command.out in INTERRUPTED[commit]:
             stop_halfway(command, len(read_records(folder / command.out)), folder)
@@ -132,40 +132,40 @@ def write(commit: str, runs: Path) -> None:
     write_expected(commit, folder)
 
 
-def lighten_large_files(folder: Path) -> None:
+def sparsify_large_files(folder: Path) -> None:
     """Make the large tensor files in a folder compressible."""
     for file in folder.rglob("*.safetensors"):
         if file.stat().st_size > LARGE_BYTES:
-            lighten(file, one_in=61)
+            sparsify_tensors(file, stride=61)
 
 
 def write_expected(commit: str, folder: Path) -> None:
-    """Write what the released code computes from the files as they were packed."""
+    """Write the outputs that the released code computes from the archived files."""
     os.chdir(folder)
     expected = {
-        "outputs": {load.__name__: as_numbers(load(folder)) for load in LOADERS[commit]},
+        "outputs": {load.__name__: to_lists(load(folder)) for load in LOADERS[commit]},
         "resumed": {},
     }
     for name in INTERRUPTED[commit]:
         path = Path("stopped", name)
         metrics = resume(path)["metrics"]
         expected["resumed"][name] = {"metrics": metrics, "records": read_records(path)}
-    (HERE / commit / "expected.json").write_text(as_text(expected) + "\n", encoding="utf-8")
+    (HERE / commit / "expected.json").write_text(format_json(expected) + "\n", encoding="utf-8")
 
 
 def finish(commit: str, folder: Path) -> None:
     """Make the stored runs small, remove details of this machine, and pack them."""
     for name in UNUSED[commit]:
         shutil.rmtree(folder / name)
-    for pattern in LEFT_OUT:
+    for pattern in EXCLUDED_PATTERNS:
         for path in list(folder.rglob(pattern)):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
     for file in (folder / "stopped").rglob("*.safetensors"):
         if file.stat().st_size > 10 * LARGE_BYTES:
-            lighten(file, one_in=1009)
+            sparsify_tensors(file, stride=1009)
     for file in folder.rglob("*"):
         if file.is_file():
-            without_traces(file, folder)
+            remove_machine_details(file, folder)
     (HERE / commit).mkdir(exist_ok=True)
     pack(folder, [path.name for path in folder.iterdir()], HERE / commit / "runs.tar.xz")
 

@@ -8,13 +8,20 @@ The last directory keeps the runs of all commands, which write_stored.py reuses.
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import sys
 from pathlib import Path
 from typing import Any
 
 from commands import run_all
-from surface import documented, members, offered_commands, project, result_keys
+from surface import (
+    describe_commands,
+    describe_project,
+    describe_signatures,
+    find_documented_names,
+    result_keys,
+)
 
 import mlscale
 
@@ -37,34 +44,39 @@ NAMES_IN_PROSE = (
 
 
 def get_command_names() -> set[str]:
-    """Return the config class and run function of every command, as docs/python.md uses them."""
-    from mlscale.cli.studies import STUDIES
+    """Return the dotted names of the config class and run function of every command."""
+    if importlib.util.find_spec("mlscale.cli.studies"):  # The registry up to 9c5f501.
+        studies = importlib.import_module("mlscale.cli.studies").STUDIES
+        return {name.replace(":", ".") for study in studies for name in (study.config, study.run)}
+    from mlscale.commands.registry import get_all_commands
 
-    return {name.replace(":", ".") for study in STUDIES for name in (study.config, study.run)}
+    commands = [command for command in get_all_commands() if command.run]
+    configs = {f"{cmd.config_type.__module__}.{cmd.config_type.__name__}" for cmd in commands}
+    return configs | {command.run.replace(":", ".") for command in commands}
 
 
 def write(commit: str, root: Path, runs: Path) -> None:
     """Write the interface of a checkout. Its commands run once, for the keys of their results."""
-    names, files = documented(root)
+    names, files = find_documented_names(root)
     if commit != "9b14b53":
         names = sorted({*names, *NAMES_IN_PROSE, *get_command_names()})
-    found = {
-        "commands": offered_commands(),
-        **project(root),
-        "names": {name: members(name) for name in names},
+    surface = {
+        "commands": describe_commands(),
+        **describe_project(root),
+        "names": {name: describe_signatures(name) for name in names},
         "files": files,
         "results": {out: result_keys(result) for out, result in run_all(commit, runs).items()},
     }
     (HERE / commit).mkdir(exist_ok=True)
-    (HERE / commit / "surface.json").write_text(as_text(found) + "\n", encoding="utf-8")
+    (HERE / commit / "surface.json").write_text(format_json(surface) + "\n", encoding="utf-8")
 
 
-def as_text(value: Any, depth: int = 3, indent: str = "") -> str:
-    """Return JSON with a line for each value of the outer objects, so that changes are seen."""
+def format_json(value: Any, depth: int = 3, indent: str = "") -> str:
+    """Format JSON with one line per value of the outer objects, for readable diffs."""
     if not depth or not isinstance(value, dict) or not value:
         return json.dumps(value, ensure_ascii=False)
     lines = [
-        f"{indent} {json.dumps(key)}: {as_text(item, depth - 1, indent + ' ')}"
+        f"{indent} {json.dumps(key)}: {format_json(item, depth - 1, indent + ' ')}"
         for key, item in value.items()
     ]
     return "{\n" + ",\n".join(lines) + f"\n{indent}}}"

@@ -8,8 +8,8 @@ import runpy
 from mlscale.core import figures
 
 REPLACEMENTS = {
-    "_lay_out": lambda figure: None,
-    "_saved": lambda figure, **options: b'<svg xmlns="http://www.w3.org/2000/svg"></svg>',
+    "_freeze_layout": lambda figure: None,
+    "_encode_figure": lambda figure, **options: b'<svg xmlns="http://www.w3.org/2000/svg"></svg>',
 }
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Configurations: strict reading, bounds, choices, and the round trip through JSON."""
+"""Tests for configuration validation and JSON round trips."""
 
 import json
 import math
@@ -27,8 +27,8 @@ class Optim:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Everything(Seeded):
-    """Every kind of field that a study may declare."""
+class AllFieldsConfig(Seeded):
+    """A configuration with every supported field type."""
 
     name: str = opt(help="Required text.")
     steps: int = opt(10, help="Steps.", ge=1, le=1000)
@@ -48,15 +48,15 @@ class Everything(Seeded):
     fixed: Optim = opt(Optim(lr=0.7), help="Another.", flag=False)
 
 
-def read(**values: Any) -> Everything:
-    return from_dict(Everything, {"name": "x", **values}, where="file.json")
+def read_config(**values: Any) -> AllFieldsConfig:
+    return from_dict(AllFieldsConfig, {"name": "x", **values}, where="file.json")
 
 
 floats = st.floats(allow_nan=False, allow_infinity=False)
 texts = st.text(st.characters(exclude_categories=()))  # with surrogates, as file names have them
 paths = st.text(st.characters(exclude_characters="\0", exclude_categories=()), min_size=1).map(Path)
-everything = st.builds(
-    Everything,
+configs = st.builds(
+    AllFieldsConfig,
     seed=st.integers(0, 2**70),
     name=texts,
     steps=st.integers(1, 1000),
@@ -80,16 +80,18 @@ everything = st.builds(
 )
 
 
-@given(everything)
-def test_a_config_survives_the_trip_through_json_bytes(config: Everything) -> None:
+@given(configs)
+def test_config_round_trips_through_json(config: AllFieldsConfig) -> None:
     text = to_json(to_dict(config)).encode()
-    assert from_dict(Everything, json.loads(text), where="file.json") == config
+    assert from_dict(AllFieldsConfig, json.loads(text), where="file.json") == config
 
 
-def test_defaults_come_in_where_a_file_says_nothing() -> None:
-    assert read() == Everything(name="x")
-    assert read(optim={"lr": 0.5}).optim == Optim(lr=0.5)
-    assert read(fixed={"slack": 2.0}).fixed == Optim(lr=0.7, slack=2.0)  # of that field
+def test_from_dict_uses_defaults_for_missing_keys() -> None:
+    assert read_config() == AllFieldsConfig(name="x")
+    assert read_config(optim={"lr": 0.5}).optim == Optim(lr=0.5)
+    assert read_config(fixed={"slack": 2.0}).fixed == Optim(
+        lr=0.7, slack=2.0
+    )  # The parent field's default applies.
 
 
 @pytest.mark.parametrize(
@@ -100,22 +102,22 @@ def test_defaults_come_in_where_a_file_says_nothing() -> None:
         ({"optim": {"lrr": 1}}, "file.json: optim: unknown key 'lrr'", "did you mean 'lr'?"),
     ],
 )
-def test_an_unknown_key_is_refused_with_the_nearest(
+def test_from_dict_rejects_unknown_key_with_suggestion(
     values: dict[str, Any], message: str, hint: str
 ) -> None:
     with pytest.raises(UserError) as caught:
-        read(**values)
+        read_config(**values)
     assert caught.value.message == message
     assert (caught.value.hint or "").startswith(hint)
 
 
-def test_a_missing_required_key_is_named() -> None:
+def test_from_dict_reports_missing_required_key() -> None:
     with pytest.raises(UserError, match=r"^f\.json: missing key 'name'$"):
-        from_dict(Everything, {}, where="f.json")
+        from_dict(AllFieldsConfig, {}, where="f.json")
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "wants"),
+    ("key", "value", "expected"),
     [
         ("steps", True, "must be int, got True"),
         ("steps", "5", "must be int, got '5'"),
@@ -136,14 +138,14 @@ def test_a_missing_required_key_is_named() -> None:
         ("optim", [0.1], "must be an object, got [0.1]"),
     ],
 )
-def test_a_value_of_another_type_is_refused(key: str, value: Any, wants: str) -> None:
+def test_from_dict_rejects_wrong_type(key: str, value: Any, expected: str) -> None:
     with pytest.raises(UserError) as caught:
-        read(**{key: value})
-    assert caught.value.message == f"file.json: {key} {wants}"
+        read_config(**{key: value})
+    assert caught.value.message == f"file.json: {key} {expected}"
 
 
-def test_an_int_is_a_float_and_a_json_list_is_a_tuple() -> None:
-    config = read(rate=2, widths=[4, 2])
+def test_from_dict_converts_int_to_float_and_list_to_tuple() -> None:
+    config = read_config(rate=2, widths=[4, 2])
     assert type(config.rate) is float
     assert config.widths == (4, 2)
 
@@ -158,21 +160,21 @@ def test_an_int_is_a_float_and_a_json_list_is_a_tuple() -> None:
         ("rate", math.nan, "--rate must be a finite number, got nan"),
         ("limit", -math.inf, "--limit must be a finite number, got -inf"),
         ("widths", [3, 0], "--widths must be at least 1, got 0"),
-        ("optim", {"lr": 0}, "--optim.lr must be more than 0, got 0.0"),
+        ("optim", {"lr": 0}, "--optim.lr must be greater than 0, got 0.0"),
         ("optim", {"slack": -1}, "optim.slack must be at least 0, got -1.0"),
-        ("fixed", {"lr": 0}, "fixed.lr must be more than 0, got 0.0"),
+        ("fixed", {"lr": 0}, "fixed.lr must be greater than 0, got 0.0"),
         ("optim", {"betas": [math.nan]}, "--optim.betas must be a finite number, got nan"),
     ],
 )
-def test_a_value_out_of_bounds_is_refused(key: str, value: Any, message: str) -> None:
+def test_config_rejects_out_of_bounds_value(key: str, value: Any, message: str) -> None:
     with pytest.raises(UserError) as caught:
-        read(**{key: value})
+        read_config(**{key: value})
     assert caught.value.message == message
 
 
 @pytest.mark.parametrize("steps", [1, 1000])
-def test_the_bounds_themselves_are_legal(steps: int) -> None:
-    assert read(steps=steps, cap=4, optim={"lr": 1, "betas": [0, 1]}).steps == steps
+def test_config_bounds_are_inclusive(steps: int) -> None:
+    assert read_config(steps=steps, cap=4, optim={"lr": 1, "betas": [0, 1]}).steps == steps
 
 
 @pytest.mark.parametrize(
@@ -188,29 +190,29 @@ def test_the_bounds_themselves_are_legal(steps: int) -> None:
         ("kinds", [None], "--kinds cannot be None", "choices: a, b"),
     ],
 )
-def test_a_value_that_is_no_choice_is_refused_with_the_nearest(
+def test_config_rejects_invalid_choice_with_suggestion(
     key: str, value: Any, message: str, hint: str
 ) -> None:
     with pytest.raises(UserError) as caught:
-        read(**{key: value})
+        read_config(**{key: value})
     assert caught.value.message == message
     assert (caught.value.hint or "").startswith(hint)
 
 
-def test_a_refused_value_pickles_with_its_hint() -> None:
+def test_invalid_value_error_pickles_with_hint() -> None:
     with pytest.raises(UserError) as caught:
-        read(kind="fsat")
-    again = pickle.loads(pickle.dumps(caught.value))
-    assert (again.message, again.hint) == (caught.value.message, caught.value.hint)
-    assert again.exit_code == 2
+        read_config(kind="fsat")
+    restored = pickle.loads(pickle.dumps(caught.value))
+    assert (restored.message, restored.hint) == (caught.value.message, caught.value.hint)
+    assert restored.exit_code == 2
 
 
-def test_every_command_checks_its_seed() -> None:
+def test_base_config_rejects_negative_seed() -> None:
     with pytest.raises(UserError, match="--seed must be at least 0, got -1"):
         Seeded(seed=-1)
 
 
-def test_choices_are_found_below_none_and_tuples() -> None:
+def test_choices_of_unwraps_optional_and_tuple() -> None:
     assert choices_of(Literal["a", "b"]) == ("a", "b")
     assert choices_of(Literal["a"] | None) == ("a",)
     assert choices_of(tuple[Literal[1, 2], ...] | None) == (1, 2)

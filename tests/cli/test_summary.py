@@ -1,4 +1,4 @@
-"""Tables with names that are too long for the terminal."""
+"""Tests for printing summary tables, including names that exceed the terminal width."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import io
 import pytest
 from rich.console import Console
 
-from mlscale.cli.tables import at_dots, named_table, short_table
+from mlscale.cli.summary import print_summary, wrap_at_dots
 from mlscale.core.report.blocks import Column, SortableTable
+from mlscale.core.summary import StyledText, metrics_table, named_table, short_table
 
 
 @pytest.mark.parametrize(
-    ("room", "lines"),
+    ("width", "lines"),
     [
         (40, ["model.layers.3.mlp.down_proj"]),
         (20, ["model.layers.3.mlp.", "down_proj"]),
@@ -20,17 +21,18 @@ from mlscale.core.report.blocks import Column, SortableTable
         (4, ["model.", "layers.", "3.", "mlp.", "down_proj"]),
     ],
 )
-def test_lines_end_at_dots(room: int, lines: list[str]) -> None:
-    assert at_dots("model.layers.3.mlp.down_proj", room).splitlines() == lines
+def test_wrap_at_dots_breaks_after_dots(width: int, lines: list[str]) -> None:
+    assert wrap_at_dots("model.layers.3.mlp.down_proj", width).splitlines() == lines
 
 
 @pytest.mark.parametrize("width", [40, 60, 120])
-def test_names_take_the_room_that_numbers_leave(width: int) -> None:
+def test_named_table_fits_names_into_remaining_width(width: int) -> None:
     name = "encoder.layer.10.attention.output.dense"
     stream = io.StringIO()
     console = Console(file=stream, width=width)
     rows = [[name, "12.5", "none"], ["short", "1,000.25", "keep"]]
-    console.print(named_table(console, ["matrix", "dB", "remedy"], rows, words=["remedy"]))
+    table = named_table(["matrix", "dB", "remedy"], rows, text_columns=["remedy"])
+    print_summary([table], console)
     lines = [line.rstrip() for line in stream.getvalue().splitlines()]
     assert max(map(len, lines)) <= width
     assert "".join(line.split()[0] for line in lines[1:-1]) == name
@@ -38,7 +40,7 @@ def test_names_take_the_room_that_numbers_leave(width: int) -> None:
     assert (len(lines) == 3) == (len(name) + len("  1,000.25  remedy") <= width)
 
 
-def test_a_terminal_shows_the_columns_with_short_headers() -> None:
+def test_short_table_keeps_columns_with_short_headers() -> None:
     table = SortableTable(
         caption="",
         columns=(
@@ -51,6 +53,26 @@ def test_a_terminal_shows_the_columns_with_short_headers() -> None:
     )
     stream = io.StringIO()
     console = Console(file=stream, width=80)
-    console.print(short_table(table, console, num_rows=2))
+    print_summary([short_table(table, num_rows=2)], console)
     lines = [line.split() for line in stream.getvalue().splitlines()]
     assert lines == [["worst", "dB", "change"], ["a", "12.3", "-50.0"], ["b", "-", "25.0"]]
+
+
+def test_metrics_table_shows_labels_and_intervals() -> None:
+    metrics = {
+        "test_loss": {"value": -1.5, "ci95": [-2.0, -1.0], "unit": "nats"},
+        "iod": {"value": None, "ci95": None, "unit": ""},
+    }
+    table = metrics_table(metrics, str, show_intervals=True, labels={"iod": "dispersion"})
+    assert table.rows == [
+        ("test loss", "-1.5", "-2.0 to -1.0", "nats"),
+        ("dispersion", "None", "", ""),
+    ]
+
+
+def test_print_summary_wraps_only_wrappable_text() -> None:
+    stream = io.StringIO()
+    blocks = ["pip install mlscale", StyledText("pip install mlscale", wrap=False)]
+    print_summary(blocks, Console(file=stream, width=12))
+    lines = [line.rstrip() for line in stream.getvalue().splitlines()]
+    assert lines == ["pip install", "mlscale", "pip install mlscale"]

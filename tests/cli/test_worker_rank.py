@@ -1,4 +1,4 @@
-"""Processes that rank 0 leads: no directory, no speech, but for an error of their own."""
+"""Tests for torchrun ranks other than 0, which write no files and print only their own errors."""
 
 import signal
 from pathlib import Path
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mlscale.cli import main
-from mlscale.cli.studies import Study
+from mlscale.commands.registry import get_command
 from mlscale.core import torchrun
 from mlscale.core.errors import WorkFailed
 from mlscale.core.results import Result
@@ -33,17 +33,17 @@ def train(monkeypatch: pytest.MonkeyPatch, run: Any, *arguments: str) -> int:
         assert reference == "mlscale.decentral.training.run:run"
         return run
 
-    monkeypatch.setattr("mlscale.cli.follow.load", load)
+    monkeypatch.setattr("mlscale.commands.execution.import_reference", load)
     return main.run_command(["decentral", "train", *arguments])
 
 
-def test_a_follower_works_in_silence(
+def test_worker_rank_writes_no_output(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture, tmp_path: Path
 ) -> None:
     def run(config: Any, run: Run) -> Result:
-        assert config.gpus == 2  # of torchrun, over the preset's
+        assert config.gpus == 2  # The world size overrides the preset.
         assert run.path is None
-        run.note("not to be heard")
+        run.note("this note must not be printed")
         return Result(study=run.study)
 
     assert train(monkeypatch, run, "--preset", "tiny", "--out", "here") == 0
@@ -51,7 +51,7 @@ def test_a_follower_works_in_silence(
     assert not any(tmp_path.iterdir())
 
 
-def test_what_the_user_sets_is_not_overruled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_gpus_flag_overrides_world_size(monkeypatch: pytest.MonkeyPatch) -> None:
     def run(config: Any, run: Run) -> Result:
         assert config.gpus == 3
         return Result(study=run.study)
@@ -59,16 +59,18 @@ def test_what_the_user_sets_is_not_overruled(monkeypatch: pytest.MonkeyPatch) ->
     assert train(monkeypatch, run, "--gpus", "3") == 0
 
 
-def test_an_error_of_its_own_is_heard(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_worker_rank_prints_its_own_error(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     def run(config: Any, run: Run) -> Result:
         raise WorkFailed("the disk is full", "free some space")
 
     assert train(monkeypatch, run) == 1
-    said = "error: rank 1: the disk is full\nhint: free some space\n"
-    assert tuple(capsys.readouterr()) == ("", said)
+    expected = "error: rank 1: the disk is full\nhint: free some space\n"
+    assert tuple(capsys.readouterr()) == ("", expected)
 
 
-def test_what_is_told_elsewhere_is_not(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_worker_rank_omits_error_reported_by_another_rank(
+    monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     def run(config: Any, run: Run) -> Result:
         raise ToldElsewhereError("it lost rank 0")
 
@@ -76,8 +78,9 @@ def test_what_is_told_elsewhere_is_not(monkeypatch: pytest.MonkeyPatch, capsys: 
     assert tuple(capsys.readouterr()) == ("", "")
 
 
-def test_rank_0_and_studies_for_one_process_are_as_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    fields = {"config": "", "run": "", "render": ""}
-    assert not Study(name="atari.games", **fields).leads
+def test_rank_0_and_non_distributed_commands_are_not_workers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert not get_command("atari.games").distributed
     monkeypatch.setenv("RANK", "0")
     assert torchrun.follows() == 0
