@@ -1,18 +1,20 @@
-"""Speed of a linear layer in int8: mlscale against float32, bfloat16, torch and torchao.
+"""Benchmark int8 linear layers: mlscale against float32, bfloat16, torch and torchao.
 
 Run: python benchmarks/quant_int8.py [--shapes 512x2048x2048,1x2048x2048] [--rounds 15]
-     python benchmarks/quant_int8.py --models openai-community/gpt2     # of 1, 8 and 512 tokens
+     python benchmarks/quant_int8.py --models openai-community/gpt2     # 1, 8 and 512 tokens
 
-One thread. Contenders take turns within each round, in a drawn order, after a call to warm up. Each
-has its fastest round, which other work on the machine disturbed least, and how many times as fast
-that is as float32's; and the median over rounds of the ratio within a round, with the quarter and
-three quarters of them. By default the clock is the processor time of this process, which does not
-count what other work takes, only what it does to caches; `--clock wall` is what a user waits.
+The benchmark uses one thread. After a warmup call, each round times every implementation in random
+order. Reported are the fastest round, which is least affected by other load, its speedup over
+float32, and the median and quartiles of the per-round speedup. The default clock is process CPU
+time,
+which other load affects only through the caches; `--clock wall` measures latency.
 
-All are given the same float32 tokens (bfloat16 its own) and give back values of that type; rounding
-the tokens is part of the time. `_int_mm alone` is the integer product without it, the bound of the
-others. SQNR says what each loses of the float32 result. torchao, eager, is tried where it is
-installed, in a folder of its own, since importing it prints warnings:
+All implementations take and return float32 (bfloat16 uses its own dtype), so activation
+quantization
+is included in the time. `_int_mm only` is the bare integer matmul, a bound for the others. SQNR is
+measured against the float32 result. Eager-mode torchao is included if it is installed. Use a
+separate
+directory for it, since importing it prints warnings:
 
     pip install --no-deps --target ao torchao==0.18.0
     PYTHONPATH=ao python benchmarks/quant_int8.py
@@ -22,6 +24,7 @@ from __future__ import annotations
 
 import argparse
 import copy
+import functools
 import random
 import statistics
 import time
@@ -37,132 +40,144 @@ from mlscale.core.data.hub_models import local_model
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import sqnr_db
-from mlscale.quant.runtime.convert import can_be_replaced, int8_linear, quantise_model
+from mlscale.quant.runtime.convert import can_be_replaced, make_quantized_linear, quantize_layer
 from mlscale.quant.schemes.quantizers import quantise_rows
 
 Layer: TypeAlias = Callable[[], Tensor]
-"""Multiplies the same tokens, each time it is called."""
+"""A callable that runs one implementation on fixed inputs."""
 
-SHAPES = "256x768x3072,512x2048x2048,512x4096x4096,1x2048x2048,1x384x384,1x768x768,8x2048x2048"
+DEFAULT_SHAPES = (
+    "256x768x3072,512x2048x2048,512x4096x4096,1x2048x2048,1x384x384,1x768x768,8x2048x2048"
+)
 CLOCKS = {"cpu": time.process_time, "wall": time.perf_counter}
-EXACT = "float32"
-LONG_S = 0.02
-SHORTEST_S = 0.002
-"""A contender that is faster is called several times a round."""
+BASELINE = "float32"
+SINGLE_CALL_THRESHOLD_S = 0.02
+MIN_TIMED_S = 0.002
+"""Faster implementations are called several times per round."""
 
 
-def contenders(num_tokens: int, num_in: int, num_out: int) -> dict[str, Layer]:
-    """Return everyone, by name, on the same tokens and weight."""
+def make_implementations(num_tokens: int, num_in: int, num_out: int) -> dict[str, Layer]:
+    """Build every implementation with the same inputs and weight, by name."""
     rng = torch.Generator().manual_seed(0)
     x = torch.randn(num_tokens, num_in, generator=rng)
-    exact = nn.Linear(num_in, num_out)
-    nn.init.normal_(exact.weight, std=num_in**-0.5)  # bell-shaped, as trained weights are
-    narrow = nn.Linear(num_in, num_out).bfloat16()
-    narrow.load_state_dict(exact.state_dict())
-    x_narrow, codes, w = x.bfloat16(), quantise_rows(x).codes, quantise_rows(exact.weight).codes
+    float_layer = nn.Linear(num_in, num_out)
+    nn.init.normal_(float_layer.weight, std=num_in**-0.5)  # roughly like trained weights
+    bf16_layer = nn.Linear(num_in, num_out).bfloat16()
+    bf16_layer.load_state_dict(float_layer.state_dict())
+    x_bf16, codes, w = x.bfloat16(), quantise_rows(x).codes, quantise_rows(float_layer.weight).codes
     layers: dict[str, Layer] = {
-        EXACT: lambda: exact(x),
-        "bfloat16": lambda: narrow(x_narrow),
-        "_int_mm alone": lambda: torch._int_mm(codes, w.T),
+        BASELINE: lambda: float_layer(x),
+        "bfloat16": lambda: bf16_layer(x_bf16),
+        "_int_mm only": lambda: torch._int_mm(codes, w.T),
     }
     maxima = x.abs().amax(dim=0)
     for scheme in ("w8a8", "llm-int8", "smoothquant"):
-        own = int8_linear(scheme, exact.weight.detach(), exact.bias.detach(), maxima_I=maxima)
-        layers[f"mlscale {scheme}"] = lambda own=own: own(x)
-    dynamic = torch.ao.quantization.quantize_dynamic(nn.Sequential(exact), {nn.Linear})
+        layer = make_quantized_linear(
+            scheme, float_layer.weight.detach(), float_layer.bias.detach(), maxima_I=maxima
+        )
+        layers[f"mlscale {scheme}"] = lambda layer=layer: layer(x)
+    dynamic = torch.ao.quantization.quantize_dynamic(nn.Sequential(float_layer), {nn.Linear})
     layers["quantize_dynamic"] = lambda: dynamic(x)
     if find_spec("torchao"):
-        layers["torchao, eager"] = torchao(exact, x)
+        layers["torchao, eager"] = make_torchao_layer(float_layer, x)
     return layers
 
 
-def torchao(exact: nn.Linear, x: Tensor) -> Layer:
-    """Return torchao's dynamic int8 by token and by output channel, not compiled."""
+def make_torchao_layer(float_layer: nn.Linear, x: Tensor) -> Layer:
+    """Build torchao's eager-mode W8A8 layer with per-token and per-channel scales."""
     from torchao.quantization import Int8DynamicActivationInt8WeightConfig, quantize_
 
-    other = nn.Sequential(nn.Linear(exact.in_features, exact.out_features))
-    other[0].load_state_dict(exact.state_dict())
-    quantize_(other, Int8DynamicActivationInt8WeightConfig(set_inductor_config=False))
-    return lambda: other(x)
+    quantized = nn.Sequential(nn.Linear(float_layer.in_features, float_layer.out_features))
+    quantized[0].load_state_dict(float_layer.state_dict())
+    quantize_(quantized, Int8DynamicActivationInt8WeightConfig(set_inductor_config=False))
+    return lambda: quantized(x)
 
 
-def models(name: str, num_tokens: int) -> dict[str, Layer]:
-    """Return a checkpoint's model in float32 and in integers, on the same tokens."""
-    exact: Any = load_checkpoint(local_model(name)).model
-    integers = copy.deepcopy(exact)
-    linears = [one for one in find_linears(integers).linears if can_be_replaced(one)]
-    quantise_model(integers, linears, "w8a8", maxima={}, divisors={})
+def make_model_implementations(name: str, num_tokens: int) -> dict[str, Layer]:
+    """Build float32 and W8A8 versions of a checkpoint's model that run on the same tokens."""
+    float_model: Any = load_checkpoint(local_model(name)).model
+    int8_model = copy.deepcopy(float_model)
+    for linear in filter(can_be_replaced, find_linears(int8_model).linears):
+        quantize_layer(int8_model, linear, functools.partial(make_quantized_linear, "w8a8"))
     ids = torch.arange(1000, 1000 + num_tokens)[None]
-    return {EXACT: lambda: exact(ids)[0], "mlscale w8a8": lambda: integers(ids)[0]}
+    return {BASELINE: lambda: float_model(ids)[0], "mlscale w8a8": lambda: int8_model(ids)[0]}
 
 
-def times_of(
+def time_interleaved(
     layers: dict[str, Layer], rounds: int, clock: Callable[[], float]
 ) -> dict[str, list[float]]:
-    """Return everyone's seconds a call in every round, taking turns."""
+    """Return each implementation's seconds per call in every round."""
     calls = {}
     for name, layer in layers.items():
         layer()
-        took_s = min(seconds_of(layer, 1, clock) for _ in range(3))
-        calls[name] = max(1, round(SHORTEST_S / max(took_s, 1e-6))) if took_s < LONG_S else 1
+        elapsed_s = min(time_calls(layer, 1, clock) for _ in range(3))
+        calls[name] = (
+            max(1, round(MIN_TIMED_S / max(elapsed_s, 1e-6)))
+            if elapsed_s < SINGLE_CALL_THRESHOLD_S
+            else 1
+        )
     times: dict[str, list[float]] = {name: [] for name in layers}
-    rng, order = random.Random(0), list(layers)  # noqa: S311 - no secret
+    rng, order = random.Random(0), list(layers)  # noqa: S311 - not used for security
     for _ in range(rounds):
-        rng.shuffle(order)  # each finds in the caches what the one before it left there
+        rng.shuffle(order)  # cache state depends on the previous implementation
         for name in order:
-            times[name].append(seconds_of(layers[name], calls[name], clock))
+            times[name].append(time_calls(layers[name], calls[name], clock))
     return times
 
 
-def seconds_of(layer: Layer, num_calls: int, clock: Callable[[], float]) -> float:
-    """Return the mean time of a few calls."""
-    began_s = clock()
+def time_calls(layer: Layer, num_calls: int, clock: Callable[[], float]) -> float:
+    """Return the mean time of `num_calls` calls, in seconds."""
+    start_s = clock()
     for _ in range(num_calls):
         layer()
-    return (clock() - began_s) / num_calls
+    return (clock() - start_s) / num_calls
 
 
-def show(layers: dict[str, Layer], times: dict[str, list[float]]) -> None:
-    """Print a row for everyone."""
-    print("| layer | fastest, ms | times as fast | median (quartiles) | SQNR, dB |")
+def print_table(layers: dict[str, Layer], times: dict[str, list[float]]) -> None:
+    """Print a Markdown table with one row per implementation."""
+    print("| layer | fastest, ms | speedup | median (quartiles) | SQNR, dB |")
     print("| --- | ---: | ---: | ---: | ---: |")
-    exact = layers[EXACT]()
+    reference = layers[BASELINE]()
     for name, values in times.items():
-        ratios = sorted(a / b for a, b in zip(times[EXACT], values, strict=True))
+        ratios = sorted(a / b for a, b in zip(times[BASELINE], values, strict=True))
         low, middle, high = statistics.quantiles(ratios, n=4)
         y = layers[name]().float()
-        lost = "" if "alone" in name or name == EXACT else f"{sqnr_db(exact, y):.1f}"
+        sqnr = (
+            "" if name.startswith("_int_mm") or name == BASELINE else f"{sqnr_db(reference, y):.1f}"
+        )
         print(
-            f"| {name} | {1e3 * min(values):.3f} | {min(times[EXACT]) / min(values):.2f}"
-            f" | {middle:.2f} ({low:.2f} to {high:.2f}) | {lost} |"
+            f"| {name} | {1e3 * min(values):.3f} | {min(times[BASELINE]) / min(values):.2f}"
+            f" | {middle:.2f} ({low:.2f} to {high:.2f}) | {sqnr} |"
         )
 
 
 @torch.inference_mode()
 def main() -> None:
-    """Time every contender in every shape."""
+    """Time every implementation for each shape or model."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--shapes", default=SHAPES, help="tokens x inputs x outputs, with commas")
-    parser.add_argument("--models", default="", help="checkpoints in place of shapes, with commas")
+    parser.add_argument(
+        "--shapes", default=DEFAULT_SHAPES, help="comma-separated TOKENSxINPUTSxOUTPUTS"
+    )
+    parser.add_argument("--models", default="", help="comma-separated checkpoints to time instead")
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--clock", choices=CLOCKS, default="cpu")
     arguments = parser.parse_args()
     if arguments.rounds < 2:
-        parser.error("--rounds must be 2 or more, to have quartiles")
+        parser.error("--rounds must be at least 2 to compute quartiles")
     warnings.simplefilter("ignore")  # quantize_dynamic is deprecated
     torch.set_num_threads(1)
     torch.manual_seed(0)
     print(f"torch {torch.__version__}, one thread, {arguments.clock} time")
     for name in filter(None, arguments.models.split(",")):
         for num_tokens in (1, 8, 512):
-            layers = models(name, num_tokens)
+            layers = make_model_implementations(name, num_tokens)
             print(f"\n{name}, tokens: {num_tokens}\n")
-            show(layers, times_of(layers, arguments.rounds, CLOCKS[arguments.clock]))
+            print_table(layers, time_interleaved(layers, arguments.rounds, CLOCKS[arguments.clock]))
     for shape in () if arguments.models else arguments.shapes.split(","):
         sizes = [int(size) for size in shape.split("x")]
-        layers = contenders(*sizes)
+        layers = make_implementations(*sizes)
         print(f"\n{shape}\n")
-        show(layers, times_of(layers, arguments.rounds, CLOCKS[arguments.clock]))
+        print_table(layers, time_interleaved(layers, arguments.rounds, CLOCKS[arguments.clock]))
 
 
 if __name__ == "__main__":

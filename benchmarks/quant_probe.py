@@ -1,14 +1,14 @@
-"""What a probe costs beside one plain run of the model.
+"""Measure the cost of `quant probe` relative to one forward pass.
 
 Run: python benchmarks/quant_probe.py CHECKPOINT ... [--rounds 3] [--sequences 8] [--length 256]
 
-For each checkpoint, in turns within each round: the model run once over the sequences, in the
-probe's batches; the default probe of the same sequences; and, with --full, that one. Reading the
-checkpoint and cutting the text are left out of all. Times are CPU seconds of one thread, which
-other work on the machine changes little; ratios are taken within a round.
+Each round times a plain forward pass over the sequences (with the probe's batching), the default
+probe and, with --full, the full probe. Checkpoint loading and tokenization are not timed. Times are
+single-thread CPU seconds, which other load barely affects, and ratios are computed within a round.
 
-Memory is the most that this process held, looked at all the while, beyond what it held with the
-checkpoint read and after a run of a few tokens. It is read from /proc.
+Memory is the peak resident size, sampled from /proc, minus the size after loading the checkpoint
+and
+running a few tokens.
 """
 
 from __future__ import annotations
@@ -38,12 +38,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 MIB = 1 << 20
-FEW_TOKENS = 32
-EVERY_S = 0.01
+WARMUP_TOKENS = 32
+MEMORY_POLL_INTERVAL_S = 0.01
 
 
-def measure(model: Path, sequences: int, length: int, rounds: int, *, with_full: bool) -> None:
-    """Measure one checkpoint and print its table."""
+def benchmark_checkpoint(
+    model: Path, sequences: int, length: int, rounds: int, *, with_full: bool
+) -> None:
+    """Time the probe on one checkpoint and print a Markdown table."""
     path = local_model(model)
     config = ProbeConfig(ckpt=path, sequences=sequences, length=length)
     full = ProbeConfig(ckpt=path, sequences=sequences, length=length, full=True)
@@ -57,51 +59,56 @@ def measure(model: Path, sequences: int, length: int, rounds: int, *, with_full:
             for batch in text.batches(config.batch_tokens):
                 forward(batch.inputs)
 
-    contenders: dict[str, Callable[[], object]] = {
+    workloads: dict[str, Callable[[], object]] = {
         "plain": plain,
         "probe": lambda: probe_model(config, Run("quant.probe", config), checkpoint, text),
         "probe --full": lambda: probe_model(full, Run("quant.probe", full), checkpoint, text),
     }
     if not with_full:
-        del contenders["probe --full"]
+        del workloads["probe --full"]
     with torch.inference_mode():
-        forward(shortened(text.inputs[0], FEW_TOKENS))
+        forward(shortened(text.inputs[0], WARMUP_TOKENS))
     return_freed_memory()
     before = resident_bytes()
     plain()  # the first run of a process is slower
-    seconds: dict[str, list[float]] = {name: [] for name in contenders}
-    most: dict[str, int] = {}
+    seconds: dict[str, list[float]] = {name: [] for name in workloads}
+    peak_bytes: dict[str, int] = {}
     for _ in range(rounds):
-        for name, work in contenders.items():
-            return_freed_memory()  # or what the one before has freed counts
-            with watched() as largest:
+        for name, work in workloads.items():
+            return_freed_memory()  # exclude memory freed by the previous workload
+            with track_peak_memory() as peak:
                 start_s = time.process_time()
                 work()
                 seconds[name].append(time.process_time() - start_s)
-            most.setdefault(name, largest[0] - before)  # later a process keeps what it had
-    size = sum(one.numel() * one.element_size() for one in checkpoint.model.parameters())
+            peak_bytes.setdefault(name, peak[0] - before)  # later rounds reuse allocated memory
+    size = sum(param.numel() * param.element_size() for param in checkpoint.model.parameters())
     print(f"\n{model.name}, {sequences} x {length} tokens, a model of {size / MIB:,.0f} MiB\n")
-    print("| run | CPU s, median (min to max) | plain runs, median (min to max) | MiB more |")
+    print("| run | CPU s, median (min to max) | forward passes, median (min to max) | extra MiB |")
     print("| --- | ---: | ---: | ---: |")
-    for name, own in seconds.items():
-        ratios = [one / plain for one, plain in zip(own, seconds["plain"], strict=True)]
-        row = (name, spread(own), spread(ratios), f"{most[name] / MIB:,.0f}")
+    for name, times in seconds.items():
+        ratios = [time_s / plain for time_s, plain in zip(times, seconds["plain"], strict=True)]
+        row = (
+            name,
+            format_median_and_range(times),
+            format_median_and_range(ratios),
+            f"{peak_bytes[name] / MIB:,.0f}",
+        )
         print(f"| {' | '.join(row)} |", flush=True)
 
 
 @contextlib.contextmanager
-def watched() -> Iterator[list[int]]:
-    """Give a list whose only item becomes the most bytes that the process held meanwhile."""
-    largest, done = [resident_bytes()], threading.Event()
+def track_peak_memory() -> Iterator[list[int]]:
+    """Yield a one-item list that tracks the peak resident memory in bytes."""
+    peak, done = [resident_bytes()], threading.Event()
 
     def watch() -> None:
-        while not done.wait(EVERY_S):
-            largest[0] = max(largest[0], resident_bytes())
+        while not done.wait(MEMORY_POLL_INTERVAL_S):
+            peak[0] = max(peak[0], resident_bytes())
 
     watcher = threading.Thread(target=watch)
     watcher.start()
     try:
-        yield largest
+        yield peak
     finally:
         done.set()
         watcher.join()
@@ -113,13 +120,13 @@ def resident_bytes() -> int:
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 
-def spread(values: list[float]) -> str:
-    """Return the median, with the smallest and largest."""
+def format_median_and_range(values: list[float]) -> str:
+    """Format the median, minimum and maximum of the values."""
     return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
 
 
 def main() -> None:
-    """Measure each checkpoint."""
+    """Benchmark each checkpoint on the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -128,10 +135,12 @@ def main() -> None:
     parser.add_argument("--sequences", type=int, default=8)
     parser.add_argument("--length", type=int, default=256)
     parser.add_argument("--full", action="store_true")
-    given = parser.parse_args()
+    args = parser.parse_args()
     torch.set_num_threads(1)
-    for checkpoint in given.checkpoints:
-        measure(checkpoint, given.sequences, given.length, given.rounds, with_full=given.full)
+    for checkpoint in args.checkpoints:
+        benchmark_checkpoint(
+            checkpoint, args.sequences, args.length, args.rounds, with_full=args.full
+        )
 
 
 if __name__ == "__main__":

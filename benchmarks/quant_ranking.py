@@ -1,27 +1,31 @@
-"""How well cheap scores rank matrices by the damage that int8 does to each alone.
+"""Evaluate how well cheap scores rank linear layers by their measured int8 sensitivity.
 
 Run: python benchmarks/quant_ranking.py CHECKPOINT[=TEXT] ... [--seen 8] [--unseen 8]
-     [--length 256] [--keep FOLDER] [--most-s SECONDS]
+     [--length 256] [--keep DIR] [--most-s SECONDS]
 
-Scores are computed on the first sequences of a text. On the sequences after them each matrix is
-quantized alone (w8a8), and the damage to the output is measured: the divergence in nats a position,
-or the squared error of hidden states over their squares. Printed is Spearman's rank correlation of
-each score with that, over all matrices that do any damage, and by how much it is better than that
-of output SQNR. The 95 % intervals are of a bootstrap that draws both matrices and unseen sequences
-anew, the same for all scores.
+Scores are computed on the first --seen sequences of a text. On the next --unseen sequences, each
+layer
+is quantized by itself (w8a8) and the output error is measured: KL divergence in nats per position,
+or
+the relative squared error of the hidden states. The table shows each score's Spearman correlation
+with
+that error, over all layers with nonzero error, and its improvement over output SQNR. The 95%
+confidence intervals come from a paired bootstrap over both layers and held-out sequences.
 
-g is the gradient of logits times random numbers of the Fisher information's covariance (of hidden
-states times independent ones), e the error that w8a8 makes, t a token, o an output feature:
+Below, g is the gradient of the logits times noise with the Fisher covariance (or of the hidden
+states
+times independent noise), e is the w8a8 error, t is a token and o an output feature:
 
   fisher diagonal     sum over o of mean_t g_to^2 times mean_t e_to^2
-  per token           sum over t of (g_t . e_t)^2, summed over calls before it is squared
+  per token           sum over t of (g_t . e_t)^2, summed over calls before squaring
   coherent            sum over sequences of (sum over t of g_t . e_t)^2
-  words drawn         per token, with g of the log-probability of words drawn from the model
-  the probe's         per token, on fewer and shorter sequences
+  sampled tokens      per token, with g from the log-probability of tokens sampled from the model
+  probe score         per token, on fewer and shorter sequences
 
-A text that ends in .npy holds token ids. One thread is used. With --keep all numbers are kept in a
-folder, and another run goes on from there. Matrices are taken in a drawn order, sequence after
-sequence: with --most-s, the sequences that were reached by then count, or a draw of the matrices.
+A TEXT that ends in .npy contains token IDs. The benchmark uses one thread. --keep caches all
+results in
+a directory, from which another run resumes. Layers are measured in random order, one sequence at a
+time, so --most-s yields either the completed sequences or a random sample of the layers.
 """
 
 from __future__ import annotations
@@ -59,25 +63,40 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import Examples
     from mlscale.quant.linears import Linear
 
-RESAMPLES = 2_000
-HIDDEN = "hidden states"
-SQNR = "output SQNR, negative"
-MEASURES = ("crest", "relative_rmse", "kurtosis", "max_abs", "token_std", "num_outlier_features")
+NUM_BOOTSTRAP_RESAMPLES = 2_000
+HIDDEN_STATES_KIND = "hidden states"
+SQNR_SCORE = "output SQNR, negative"
+INPUT_STATISTICS = (
+    "crest",
+    "relative_rmse",
+    "kurtosis",
+    "max_abs",
+    "token_std",
+    "num_outlier_features",
+)
 
 
-class Gradients:
-    """Sums of three scores over sequences that are run forwards and backwards.
+class GradientScores:
+    """Accumulates three gradient-based sensitivity scores over sequences.
 
     Args:
-        prober: Of the model.
-        rounded: Its weights (O, I) as w8a8 rounds them, by name.
-        draws_words: Whether gradients are those of words drawn from the model.
+        prober: Holds the model.
+        rounded: W8A8 fake-quantized weights (O, I) by layer name.
+        draws_words: Whether to use gradients of tokens sampled from the model.
     """
 
     def __init__(
-        self, prober: Prober, rounded: Mapping[str, Tensor], *, draws_words: bool = False
+        self,
+        prober: Prober,
+        quantized_weights: Mapping[str, Tensor],
+        *,
+        sample_tokens: bool = False,
     ) -> None:
-        self._prober, self._rounded, self._draws_words = prober, rounded, draws_words
+        self._prober, self._quantized_weights, self._sample_tokens = (
+            prober,
+            quantized_weights,
+            sample_tokens,
+        )
         self._rng = torch.Generator().manual_seed(0)
         names = list(prober.linears)
         self.per_token = dict.fromkeys(names, 0.0)
@@ -88,40 +107,40 @@ class Gradients:
         self._changes: dict[tuple[str, int], Tensor] = {}
 
     def add(self, ids_N: Tensor) -> None:
-        """Run a sequence."""
+        """Run a forward and backward pass on one sequence and update the scores."""
         prober = self._prober
         prober.model.requires_grad_(False)
         self._sums = dict.fromkeys(self._sums, 0.0)
-        with intercepted(prober.model, prober.coverage.linears, self._watch):
-            self._projected(prober.forward({"input_ids": ids_N[None]}).rows).backward()
+        with intercepted(prober.model, prober.coverage.linears, self._intercept_layer):
+            self._compute_objective(prober.forward({"input_ids": ids_N[None]}).rows).backward()
         for name, total in self._sums.items():
             self.coherent[name] += total**2
         for (name, _), changes_R in self._changes.items():
             self.per_token[name] += float(changes_R.square().sum())
         self._changes = {}
 
-    def _projected(self, values_RV: Tensor) -> Tensor:
-        exact_RV = values_RV.detach()
-        if self._draws_words and self._prober.kind != HIDDEN:
-            words_R = torch.multinomial(exact_RV.softmax(dim=1), 1, generator=self._rng)
-            return -F.cross_entropy(values_RV, words_R.flatten(), reduction="sum")
-        random_RV = torch.randn(exact_RV.shape, generator=self._rng)
-        if self._prober.kind != HIDDEN:
-            random_RV = fisher_draw(exact_RV, random_RV)
+    def _compute_objective(self, values_RV: Tensor) -> Tensor:
+        detached_RV = values_RV.detach()
+        if self._sample_tokens and self._prober.kind != HIDDEN_STATES_KIND:
+            tokens_R = torch.multinomial(detached_RV.softmax(dim=1), 1, generator=self._rng)
+            return -F.cross_entropy(values_RV, tokens_R.flatten(), reduction="sum")
+        random_RV = torch.randn(detached_RV.shape, generator=self._rng)
+        if self._prober.kind != HIDDEN_STATES_KIND:
+            random_RV = fisher_draw(detached_RV, random_RV)
         return (values_RV * random_RV).sum()
 
     def fisher_diagonal(self) -> dict[str, float]:
-        """Return the sum over output features of mean squares multiplied."""
+        """Return the diagonal Fisher score: squared gradients times squared errors, per feature."""
         return {name: float(self._gradients[name] @ self._errors[name]) for name in self._gradients}
 
-    def _watch(self, product: Product) -> Tensor:
+    def _intercept_layer(self, product: Product) -> Tensor:
         y, name = product.exact(), product.linear.name
         with torch.no_grad():
-            rounded = round_trip_rows(product.rows) @ self._rounded[name].T
+            rounded = round_trip_rows(product.rows) @ self._quantized_weights[name].T
             error_RO = (product.shaped(rounded) - y).flatten(0, -2)
             add_to(self._errors, name, error_RO.square().sum(dim=0))
 
-        def take(gradient: Tensor) -> None:
+        def accumulate(gradient: Tensor) -> None:
             gradient_RO = gradient.flatten(0, -2)
             add_to(self._gradients, name, gradient_RO.square().sum(dim=0))
             changes_R = (gradient_RO * error_RO).sum(dim=1)
@@ -130,108 +149,115 @@ class Gradients:
 
         if not y.requires_grad:
             y.requires_grad_(True)
-        y.register_hook(take)
+        y.register_hook(accumulate)
         return y
 
 
 def add_to(sums: dict[Any, Tensor], key: Any, value: Tensor) -> None:
-    """Add to what a key has, which may be nothing yet."""
+    """Add a value to `sums[key]`, creating the entry if it is missing."""
     sums[key] = sums[key] + value if key in sums else value
 
 
-def scores_of(prober: Prober, calibration: Calibration) -> dict[str, Mapping[str, float]]:
-    """Return all scores by name, each from the name of a matrix to a number."""
+def compute_scores(prober: Prober, calibration: Calibration) -> dict[str, Mapping[str, float]]:
+    """Compute every sensitivity score, as {score name: {layer name: value}}."""
     outputs, _ = prober.measure(calibration, schemes=(JUDGED,), whole=())
     weights = {name: round_trip_rows(linear.weight) for name, linear in prober.linears.items()}
-    gradients, of_words = Gradients(prober, weights), Gradients(prober, weights, draws_words=True)
+    gradients, sampled_gradients = (
+        GradientScores(prober, weights),
+        GradientScores(prober, weights, sample_tokens=True),
+    )
     for ids_N in prober.examples.ids:
         gradients.add(ids_N)
-        if prober.kind != HIDDEN:
-            of_words.add(ids_N)
-    rows = {name: one.row() for name, one in calibration.inputs.by_name.items()}
+        if prober.kind != HIDDEN_STATES_KIND:
+            sampled_gradients.add(ids_N)
+    rows = {name: stats.row() for name, stats in calibration.inputs.by_name.items()}
     scores: dict[str, Mapping[str, float]] = {
-        SQNR: {n: -one.db()[JUDGED] for n, one in outputs.by_name.items()},
+        SQNR_SCORE: {n: -stats.db()[JUDGED] for n, stats in outputs.by_name.items()},
         "fisher diagonal": gradients.fisher_diagonal(),
         "per token": gradients.per_token,
         "coherent": gradients.coherent,
-        "the probe's": prober.predict(),
+        "probe score": prober.predict(),
     }
-    if prober.kind != HIDDEN:
-        scores["words drawn"] = of_words.per_token
-    return scores | {key: {name: row[key] for name, row in rows.items()} for key in MEASURES}
+    if prober.kind != HIDDEN_STATES_KIND:
+        scores["sampled tokens"] = sampled_gradients.per_token
+    return scores | {
+        key: {name: row[key] for name, row in rows.items()} for key in INPUT_STATISTICS
+    }
 
 
-class Kept:
-    """Numbers by their names that outlive a run.
-
-    Args:
-        path: Of their file; None to keep them in memory alone.
-    """
+class ResultCache:
+    """A cache of named results in a JSON file, or in memory only if `path` is None."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
-        self._found: dict[str, Any] = json.loads(path.read_text()) if path and path.exists() else {}
+        self._results: dict[str, Any] = (
+            json.loads(path.read_text()) if path and path.exists() else {}
+        )
 
     def __contains__(self, name: str) -> bool:
-        """Return whether something has a name."""
-        return name in self._found
+        """Return whether a result is cached under this name."""
+        return name in self._results
 
     def get(self, name: str, make: Callable[..., Any], *arguments: Any) -> Any:
-        """Return what has a name, made of the arguments where it is missing."""
-        if name not in self._found:
-            self._found[name] = make(*arguments)
+        """Return the named result, computing it as `make(*arguments)` if it is not cached."""
+        if name not in self._results:
+            self._results[name] = make(*arguments)
             if self._path:
-                self._path.write_text(json.dumps(self._found))
-        return self._found[name]
+                self._path.write_text(json.dumps(self._results))
+        return self._results[name]
 
 
-def measured_damage(
-    prober: Prober, calibration: Calibration, unseen: Examples, kept: Kept, most_s: float
+def measure_layer_errors(
+    prober: Prober,
+    calibration: Calibration,
+    held_out: Examples,
+    cache: ResultCache,
+    time_limit_s: float,
 ) -> tuple[dict[str, list[float]], list[float]]:
-    """Return the damage of each matrix alone to each sequence, and that of all together."""
-    end_s = time.monotonic() + most_s
+    """Measure the output error per sequence for each layer alone, and for all layers together."""
+    end_s = time.monotonic() + time_limit_s
     handler = prober.swap(calibration, JUDGED)
     names = np.random.default_rng(0).permutation(list(prober.linears)).tolist()
-    alone: dict[str, list[float]] = {name: [] for name in names}
+    by_layer: dict[str, list[float]] = {name: [] for name in names}
     together: list[float] = []
 
-    def damage(one: Sweep, linears: Sequence[Linear]) -> float:
-        found = judge(prober.kind)
-        one.add_to(found, linears, handler)
-        return found.damage
+    def measure_error(sweep: Sweep, linears: Sequence[Linear]) -> float:
+        comparison = judge(prober.kind)
+        sweep.add_to(comparison, linears, handler)
+        return comparison.damage
 
-    for batch in sorted(unseen.batches(1), key=lambda batch: batch.numbers):
+    for batch in sorted(held_out.batches(1), key=lambda batch: batch.numbers):
         number = batch.numbers[0]
-        one = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
-        together.append(kept.get(f"all {number}", damage, one, prober.coverage.linears))
+        sweep = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
+        together.append(cache.get(f"all {number}", measure_error, sweep, prober.coverage.linears))
         for name in names:
             key = f"{name} {number}"
-            if key not in kept and time.monotonic() > end_s:
-                return complete(alone), together
-            value = kept.get(key, damage, one, [prober.linears[name]])
-            alone[name].append(value)
-    return alone, together
+            if key not in cache and time.monotonic() > end_s:
+                return trim_incomplete(by_layer), together
+            value = cache.get(key, measure_error, sweep, [prober.linears[name]])
+            by_layer[name].append(value)
+    return by_layer, together
 
 
-def complete(alone: dict[str, list[float]]) -> dict[str, list[float]]:
-    """Return the sequences that all matrices have, or the matrices that have the first."""
-    fewest = max(1, min(map(len, alone.values())))
-    return {name: values[:fewest] for name, values in alone.items() if values}
+def trim_incomplete(by_layer: dict[str, list[float]]) -> dict[str, list[float]]:
+    """Keep the sequences measured for all layers, or else the layers measured on the first one."""
+    num_sequences = max(1, min(map(len, by_layer.values())))
+    return {name: values[:num_sequences] for name, values in by_layer.items() if values}
 
 
-class Resampled(NamedTuple):
-    """A rank correlation, and what it would be on other matrices and sequences.
+class BootstrapCorrelation(NamedTuple):
+    """A rank correlation with its bootstrap distribution.
 
     Attributes:
-        value: Of all of them.
-        draws: (B,) of resamples.
+        value: Correlation on the full data.
+        draws: (B,) correlations of the bootstrap resamples.
     """
 
     value: float
     draws: FloatArray
 
-    def shown(self, other: Resampled | None = None) -> str:
-        """Return it with its 95 % interval, or by how much it is larger than another."""
+    def shown(self, other: BootstrapCorrelation | None = None) -> str:
+        """Format the value, or its paired difference from `other`, with a 95% CI."""
         value, draws = self
         if other is not None:
             value, draws = value - other.value, draws - other.draws
@@ -239,64 +265,70 @@ class Resampled(NamedTuple):
         return f"{value:.3f} ({low:.3f} to {high:.3f})"
 
 
-def correlation(score_M: FloatArray, damage_MS: FloatArray) -> Resampled:
-    """Return the correlation over matrices of a score and the mean damage to sequences."""
+def bootstrap_correlation(score_M: FloatArray, error_MS: FloatArray) -> BootstrapCorrelation:
+    """Correlate a score with the mean measured error across layers, with a bootstrap."""
 
-    def at(matrices: Any, sequences: Any) -> float:
-        found = spearman(score_M[matrices], damage_MS[matrices][:, sequences].mean(axis=1))
-        return np.nan if found is None else found
+    def correlate(layers: Any, sequences: Any) -> float:
+        rho = spearman(score_M[layers], error_MS[layers][:, sequences].mean(axis=1))
+        return np.nan if rho is None else rho
 
-    rng = np.random.default_rng(0)  # the same draws for all scores
-    num_matrices, num_sequences = damage_MS.shape
+    rng = np.random.default_rng(0)  # the same resamples for all scores
+    num_layers, num_sequences = error_MS.shape
     draws = [
-        at(
-            rng.integers(num_matrices, size=num_matrices),
+        correlate(
+            rng.integers(num_layers, size=num_layers),
             rng.integers(num_sequences, size=num_sequences),
         )
-        for _ in range(RESAMPLES)
+        for _ in range(NUM_BOOTSTRAP_RESAMPLES)
     ]
-    return Resampled(at(slice(None), slice(None)), np.array(draws))
+    return BootstrapCorrelation(correlate(slice(None), slice(None)), np.array(draws))
 
 
-def study(checkpoint: str, text: str, given: argparse.Namespace) -> None:
-    """Measure one checkpoint and print its table."""
+def evaluate_checkpoint(checkpoint: str, text: str, args: argparse.Namespace) -> None:
+    """Evaluate the scores on one checkpoint and print a Markdown table."""
     path, model = local_model(checkpoint), Path(checkpoint).name
     config = ProbeConfig(
-        ckpt=path, text=text, sequences=given.seen + given.unseen, length=given.length
+        ckpt=path, text=text, sequences=args.seen + args.unseen, length=args.length
     )
     loaded = load_checkpoint(path)
     if loaded.model is None:
         raise SystemExit(loaded.why_no_model)
-    seen, unseen = sequences_of(config, loaded).split(given.seen)
+    seen, unseen = sequences_of(config, loaded).split(args.seen)
     prober = Prober(loaded.model, seen)
     calibration = prober.calibrate()
-    name = f"{model}-{given.seen}-{given.length}.json"
-    kept = Kept(Path(given.keep) / name if given.keep else None)
-    scores = kept.get("scores", scores_of, prober, calibration)
-    damages, together = measured_damage(prober, calibration, unseen, kept, given.most_s)
-    names = [name for name, values in damages.items() if sum(values) > 0]
-    damage_MS = np.array([damages[name] for name in names])
-    num_sequences = damage_MS.shape[1]
-    print(f"\n{model}: {len(names)} matrices of {len(prober.linears)}, {prober.kind}")
-    print(f"seen {len(seen.ids)} sequences, unseen {num_sequences}, of {given.length} at most")
+    name = f"{model}-{args.seen}-{args.length}.json"
+    cache = ResultCache(Path(args.keep) / name if args.keep else None)
+    scores = cache.get("scores", compute_scores, prober, calibration)
+    errors, together = measure_layer_errors(prober, calibration, unseen, cache, args.most_s)
+    names = [name for name, values in errors.items() if sum(values) > 0]
+    error_MS = np.array([errors[name] for name in names])
+    num_sequences = error_MS.shape[1]
+    print(f"\n{model}: {len(names)} layers of {len(prober.linears)}, {prober.kind}")
     print(
-        f"damages: {damage_MS.mean(axis=1).sum():.4g} in sum, "
-        f"{np.mean(together[:num_sequences]):.4g} all together\n"
+        f"{len(seen.ids)} calibration and {num_sequences} held-out sequences of up to "
+        f"{args.length} tokens"
     )
-    print("| score | rank correlation (95 %) | better than output SQNR by (95 %) |")
+    print(
+        f"error: {error_MS.mean(axis=1).sum():.4g} summed over single layers, "
+        f"{np.mean(together[:num_sequences]):.4g} with all layers quantized\n"
+    )
+    print("| score | rank correlation (95% CI) | improvement over output SQNR (95% CI) |")
     print("| --- | ---: | ---: |")
-    found = {
-        title: correlation(np.array([score[name] for name in names]), damage_MS)
+    correlations = {
+        title: bootstrap_correlation(np.array([score[name] for name in names]), error_MS)
         for title, score in scores.items()
     }
-    for title, one in found.items():
-        print(f"| {title} | {one.shown()} | {one.shown(found[SQNR])} |", flush=True)
-    predicted = sum(scores["the probe's"][name] for name in names)
-    print(f"\nthe probe predicts {predicted:.4g} in sum")
+    for title, estimate in correlations.items():
+        print(
+            f"| {title} | {estimate.shown()} | {estimate.shown(correlations[SQNR_SCORE])} |",
+            flush=True,
+        )
+    predicted = sum(scores["probe score"][name] for name in names)
+    print(f"\nsum of the probe's predicted errors: {predicted:.4g}")
 
 
 def main() -> None:
-    """Study each checkpoint."""
+    """Evaluate each checkpoint on the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -306,11 +338,11 @@ def main() -> None:
     parser.add_argument("--length", type=int, default=256)
     parser.add_argument("--keep")
     parser.add_argument("--most-s", type=float, default=math.inf)
-    given = parser.parse_args()
+    args = parser.parse_args()
     torch.set_num_threads(1)
-    for one in given.checkpoints:
-        checkpoint, _, text = one.partition("=")
-        study(checkpoint, text, given)
+    for argument in args.checkpoints:
+        checkpoint, _, text = argument.partition("=")
+        evaluate_checkpoint(checkpoint, text, args)
 
 
 if __name__ == "__main__":

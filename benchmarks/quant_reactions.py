@@ -1,9 +1,9 @@
-"""Chemical reactions as token ids, for models of reactions that come without a usable tokenizer.
+"""Write chemical reactions as token IDs, for reaction models without a usable tokenizer.
 
 Run: python benchmarks/quant_reactions.py VOCABULARY.txt ids.npy
 
-Writes couplings of acids with alcohols and amines, as SMILES cut into the vocabulary's tokens, one
-reaction a row, rows filled up with -1.
+The reactions couple acids with alcohols and amines. Each row is one tokenized SMILES string, padded
+with -1.
 """
 
 from __future__ import annotations
@@ -26,36 +26,38 @@ PARTNERS = (
     ("C1COCCN1", "N1CCOCC1"), ("NC1CCCC1", "NC1CCCC1"), ("Nc1ccccn1", "Nc1ccccn1"),
 )  # fmt: skip
 CONDITIONS = ("CN(C)C=O", "ClCCl", "C1CCOC1.CCN(CC)CC", "ClCCl.CCN(C(C)C)C(C)C")
-TOKEN = re.compile(r">>|\[[^\]]*\]|Cl|Br|%\d\d|.")
+SMILES_TOKEN_PATTERN = re.compile(r">>|\[[^\]]*\]|Cl|Br|%\d\d|.")
 
 
-def reactions() -> list[str]:
-    """Return the reactions, mixed but always in the same order."""
-    found = []
+def make_reactions() -> list[str]:
+    """Return the reaction SMILES in a fixed shuffled order."""
+    smiles = []
     for number, (acid, partner) in enumerate(itertools.product(ACIDS, PARTNERS)):
         free, bound = partner
         solvent = CONDITIONS[number % len(CONDITIONS)]
-        found.append(f"{acid.format('O')}.{free}.{solvent}>>{acid.format(bound)}")
+        smiles.append(f"{acid.format('O')}.{free}.{solvent}>>{acid.format(bound)}")
     rng = np.random.default_rng(0)
-    return [found[index] for index in rng.permutation(len(found))]
+    return [smiles[index] for index in rng.permutation(len(smiles))]
 
 
-def encode(vocabulary: list[str]) -> np.ndarray:
-    """Return the ids of all reactions, between the tokens that begin and end a text."""
+def encode_reactions(vocabulary: list[str]) -> np.ndarray:
+    """Return the token IDs of all reactions, with [CLS] and [SEP], padded with -1."""
     ids = {token: number for number, token in enumerate(vocabulary)}
     rows = [
         [
             ids["[CLS]"],
-            *(ids.get(token, ids["[UNK]"]) for token in TOKEN.findall(text)),
+            *(ids.get(token, ids["[UNK]"]) for token in SMILES_TOKEN_PATTERN.findall(text)),
             ids["[SEP]"],
         ]
-        for text in reactions()
+        for text in make_reactions()
     ]
     table = np.full((len(rows), max(map(len, rows))), -1)
-    for row, own in zip(table, rows, strict=True):
-        row[: len(own)] = own
+    for row, token_ids in zip(table, rows, strict=True):
+        row[: len(token_ids)] = token_ids
     return table
 
 
 if __name__ == "__main__":
-    np.save(sys.argv[2], encode(Path(sys.argv[1]).read_text(encoding="utf-8").splitlines()))
+    np.save(
+        sys.argv[2], encode_reactions(Path(sys.argv[1]).read_text(encoding="utf-8").splitlines())
+    )

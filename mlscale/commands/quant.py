@@ -41,7 +41,10 @@ PROBE = Command(
 QUANTIZE = Command(
     name="quant.quantize",
     summary="Quantize a checkpoint, then export and verify the result.",
-    examples=("mlscale quant quantize --ckpt distilbert/distilgpt2 --out runs/int8",),
+    examples=(
+        "mlscale quant quantize --ckpt distilbert/distilgpt2 --out runs/int8",
+        "mlscale quant quantize --ckpt model.pt --scheme gptq --text calibration.txt",
+    ),
     config_type=QuantizeConfig,
     run="mlscale.quant.quantize.run:run",
     summarize="mlscale.quant.terminal:summarize_quantize",
@@ -51,7 +54,7 @@ QUANTIZE = Command(
 )
 DIFF = Command(
     name="quant.diff",
-    summary="Compare two checkpoints or two probe results.",
+    summary="Compare two checkpoints or two probe runs.",
     examples=("mlscale quant diff before.safetensors after.safetensors",),
     config_type=DiffConfig,
     run="mlscale.quant.diff.run:run",
@@ -62,7 +65,7 @@ DIFF = Command(
 RECIPE = Command(
     name="quant.recipe",
     summary="Measure how training hyperparameters affect quantization error.",
-    examples=("mlscale quant recipe --preset tiny",),
+    examples=("mlscale quant recipe --preset tiny", "mlscale quant recipe --preset 410m --plan"),
     config_type=RecipeConfig,
     run="mlscale.quant.recipe.run:run",
     summarize="mlscale.quant.recipe.terminal:summarize_recipe",

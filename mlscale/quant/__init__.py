@@ -1,21 +1,26 @@
-"""Outliers and int8 damage: probe a checkpoint, quantize it, study the training recipe behind it.
+"""Post-training quantization: sensitivity analysis, quantized exports and training recipe sweeps.
 
-Source work: Ahmadian et al. 2023, "Intriguing properties of quantization at scale" (arXiv
-2305.19268): whether a model breaks under int8 is decided by how it was trained. Beside it:
-Dettmers et al. 2022 (LLM.int8()), Xiao et al. 2022 (SmoothQuant), Sun et al. 2024 (massive
-activations) and Ashkboos et al. 2024 (rotations).
+Based on Ahmadian et al. 2023, "Intriguing properties of quantization at scale" (arXiv 2305.19268),
+which finds that the training recipe determines whether int8 degrades a model. Also used: Dettmers
+et
+al. 2022 (LLM.int8()), Xiao et al. 2022 (SmoothQuant), Sun et al. 2024 (massive activations) and
+Ashkboos et al. 2024 (Hadamard rotations).
 
-Reproduced: int8 of activations by token and of weights by output channel, four bits by column;
-the paper's four measures (error of the int8 round trip, spread of tokens, spread of gains,
-spectral norm); the rule that finds outlier features; LLM.int8() and SmoothQuant.
+Implemented from these papers: W8A8 with per-token and per-channel scales, per-channel 4-bit
+weights,
+LLM.int8(), SmoothQuant, the outlier feature criterion, and the four metrics of Ahmadian et al.
+(int8
+RMSE, activation standard deviation, norm gain standard deviation and spectral norm).
 
-Deviations: the scales of LLM.int8()'s weights are taken over all features, once, since which
-features are outliers is known only when tokens come. Outlier features are counted with the mean
-share over sites, as the papers do not say how positions are pooled. Rotations of sizes that have no
-Hadamard matrix here are random orthogonal ones.
+Differences from the papers:
 
-Not known: the papers' calibration texts and checkpoints were not available, so no table of theirs
-is recomputed.
+- LLM.int8() computes its weight scales once over all features, because outliers are only known at
+  inference time.
+- Outlier features are counted by their mean fraction of positions over layers, since the papers do
+  not say how positions are pooled.
+- Sizes without a supported Hadamard matrix use a random orthogonal rotation.
+
+The papers' calibration data and checkpoints were not available, so their tables are not reproduced.
 """
 
 from typing import TYPE_CHECKING

@@ -1,16 +1,19 @@
-"""Every matrix of a model that could be quantized, and how much of the model they are.
+"""Find the linear layers of a model and compute the fraction of weights that they cover.
 
-A matrix is what tokens are multiplied by: `nn.Linear`; `Conv1D` of GPT-2, which keeps it
-transposed; the projections inside `nn.MultiheadAttention`, which has no module for most of them;
-each expert of a fused three-dimensional tensor; convolutions without groups, seen as a matrix over
-unfolded patches. A matrix that several modules share, or one module that is called many times, is
-one matrix.
+"Linear layer" here means any weight matrix that multiplies the activations:
 
-Tables that are looked up are no matrices, and neither is the output head here: it is often one of
-those tables, and bitsandbytes and llm-compressor keep it in 16 bit too. Routers, recurrent
-weights and other convolutions are counted and left out, so that what is covered is less than all.
+- `nn.Linear`, and GPT-2's `Conv1D`, which stores the weight transposed
+- the q/k/v projections of `nn.MultiheadAttention`, which are not separate modules
+- each expert of a fused 3-D MoE tensor
+- ungrouped convolutions, viewed as a matrix over unfolded patches
 
-Shape letters: E experts; O, I output and input features.
+A weight that is shared by several modules, or used by several calls, counts once.
+
+Embeddings and the LM head are excluded: the head is often tied to an embedding, and bitsandbytes
+and llm-compressor also keep it in 16 bits. Routers, recurrent weights and other convolutions are
+not supported, and count against the coverage.
+
+Shape letters: E experts; O output and I input features.
 """
 
 from __future__ import annotations
@@ -25,31 +28,31 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-Kind = Literal["linear", "conv1d", "attention", "expert", "conv2d", "temporal"]
-"""How a matrix is kept: conv1d is GPT-2's `Conv1D`, a linear layer; temporal is `nn.Conv1d`."""
-Reason = Literal["embedding", "output head", "convolution", "recurrent", "other"]
+LinearKind = Literal["linear", "conv1d", "attention", "expert", "conv2d", "temporal"]
+"""Storage type of a layer. "conv1d" is GPT-2's `Conv1D`; "temporal" is `nn.Conv1d`."""
+ExclusionReason = Literal["embedding", "output head", "convolution", "recurrent", "other"]
 
-STORED_AS_INPUT_BY_OUTPUT = frozenset({"Conv1D", "Llama4TextExperts"})
-"""Classes of transformers whose matrices are (I, O) and that do not say so themselves."""
+TRANSPOSED_WEIGHT_CLASSES = frozenset({"Conv1D", "Llama4TextExperts"})
+"""Transformers classes that store weights as (I, O) and have no `is_transposed` attribute."""
 ATTENTION_PARTS = ("q", "k", "v")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Linear:
-    """One matrix.
+    """A reference to one quantizable linear layer of a model.
 
     Args:
-        name: Dotted; that of its module, with the part where a module holds several.
-        kind: How it is kept.
-        module_name: Of the module that holds it.
-        module: That module.
-        parameter: The name of the module's tensor.
-        part: Which expert, or which third of a packed projection; None for all of the tensor.
-        transposed: Whether the tensor is (I, O).
+        name: Dotted module name, with a suffix if the module contains several layers.
+        kind: How the weight is stored.
+        module_name: Dotted name of the module that owns the weight.
+        module: The module that owns the weight.
+        parameter: Name of the weight parameter in the module.
+        part: Index of the expert or of the q/k/v block; None for the whole parameter.
+        transposed: Whether the weight is stored as (I, O).
     """
 
     name: str
-    kind: Kind
+    kind: LinearKind
     module_name: str
     module: nn.Module
     parameter: str
@@ -58,18 +61,18 @@ class Linear:
 
     @property
     def tensor(self) -> Tensor:
-        """The module's tensor, or its part that is this matrix, as it is kept: a view."""
-        whole: Tensor = getattr(self.module, self.parameter)
+        """A view of this layer's slice of the parameter, in its stored layout."""
+        parameter: Tensor = getattr(self.module, self.parameter)
         if self.part is None:
-            return whole
+            return parameter
         if self.kind == "attention":
-            num_out = whole.shape[0] // len(ATTENTION_PARTS)
-            return whole[self.part * num_out : (self.part + 1) * num_out]
-        return whole[self.part]
+            num_out = parameter.shape[0] // len(ATTENTION_PARTS)
+            return parameter[self.part * num_out : (self.part + 1) * num_out]
+        return parameter[self.part]
 
     @property
     def weight(self) -> Tensor:
-        """The matrix (O, I): a view of the module's tensor."""
+        """A view of the weight with shape (O, I)."""
         tensor = self.tensor.detach()
         if self.kind in ("conv2d", "temporal"):
             return tensor.flatten(1)
@@ -77,107 +80,110 @@ class Linear:
 
     @property
     def num_weights(self) -> int:
-        """Numbers in the matrix."""
+        """Number of elements in the weight."""
         return self.tensor.numel()
 
 
 @dataclass(frozen=True, slots=True)
-class LeftOut:
-    """A tensor of two dimensions or more that is not among the matrices."""
+class ExcludedWeight:
+    """A parameter with at least two dimensions that is not a quantizable linear layer."""
 
     name: str
     num_weights: int
-    why: Reason
+    why: ExclusionReason
 
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
-    """The matrices of a model.
+    """The quantizable linear layers of a model, and the weights that are excluded.
 
     Args:
-        linears: In the order of the model's modules.
-        left_out: Everything else that has two dimensions or more.
-        heads: Names of the output heads, those that share a table of words among them.
-        task_heads: Names of the matrices whose outputs are classes or scores. They are among
-            `linears` too.
+        linears: Linear layers in module order.
+        left_out: All other parameters with at least two dimensions.
+        heads: Names of the LM heads, including those tied to an embedding.
+        task_heads: Names of the classification or regression heads. These are also in `linears`.
     """
 
     linears: tuple[Linear, ...]
-    left_out: tuple[LeftOut, ...]
+    left_out: tuple[ExcludedWeight, ...]
     heads: tuple[str, ...]
     task_heads: tuple[str, ...] = ()
 
     @property
     def covered_weights(self) -> int:
-        """Numbers in all matrices."""
+        """Total number of weights in the quantizable linear layers."""
         return sum(linear.num_weights for linear in self.linears)
 
     @property
     def missed_weights(self) -> int:
-        """Numbers in what tokens are multiplied by and is not covered."""
-        return sum(one.num_weights for one in self.left_out if one.why not in LOOKED_UP)
+        """Number of weights in unsupported layers, not counting embeddings and LM heads."""
+        return sum(
+            weight.num_weights
+            for weight in self.left_out
+            if weight.why not in EMBEDDING_AND_HEAD_REASONS
+        )
 
     @property
     def share(self) -> float:
-        """Covered, of all that tokens are multiplied by, output head apart."""
+        """Fraction of weights that are quantizable, not counting embeddings and LM heads."""
         return self.covered_weights / max(1, self.covered_weights + self.missed_weights)
 
 
-LOOKED_UP = ("embedding", "output head")
+EMBEDDING_AND_HEAD_REASONS = ("embedding", "output head")
 
 
 def find_linears(model: nn.Module) -> Coverage:
-    """Return the matrices of a model, each once.
+    """Find the quantizable linear layers of a model, counting shared weights once.
 
     Raises:
-        UserError: There are none.
+        UserError: The model has no supported layer.
     """
-    heads = _output_heads(model)
+    heads = _find_lm_head_ids(model)
     linears: dict[tuple[int, int, int], Linear] = {}
     for name, module in model.named_modules():
-        for linear in _linears_of(name, module):
+        for linear in _iter_module_linears(name, module):
             if id(linear.module) not in heads and linear.num_weights:
-                linears.setdefault(_identity(linear), linear)
+                linears.setdefault(_get_storage_key(linear), linear)
     if not linears:
         raise UserError(
-            "no matrix of this model can be quantised: 0 % of its weights are covered",
-            f"it is a {type(model).__name__}; nn.Linear, Conv1D, nn.MultiheadAttention, "
-            "nn.Conv1d, nn.Conv2d and fused experts are known",
+            f"{type(model).__name__} has no linear layer that can be quantized",
+            "supported layers: nn.Linear, Conv1D, nn.MultiheadAttention, nn.Conv1d, nn.Conv2d "
+            "and fused experts",
         )
-    covered = {id(getattr(one.module, one.parameter)) for one in linears.values()}
+    covered = {id(getattr(layer.module, layer.parameter)) for layer in linears.values()}
     return Coverage(
         tuple(linears.values()),
-        tuple(_left_out(model, covered, heads)),
+        tuple(_iter_excluded_weights(model, covered, heads)),
         tuple(name for name, module in model.named_modules() if id(module) in heads),
-        () if heads else tuple(_task_heads(model, linears.values())),
+        () if heads else tuple(_find_task_heads(model, linears.values())),
     )
 
 
-def _identity(linear: Linear) -> tuple[int, int, int]:
-    """Return what two names of the same memory have in common."""
+def _get_storage_key(linear: Linear) -> tuple[int, int, int]:
+    """Return a key that is equal for layers whose weights share memory."""
     tensor = linear.tensor
     return tensor.untyped_storage().data_ptr(), int(tensor.storage_offset()), tensor.numel()
 
 
-def _linears_of(name: str, module: nn.Module) -> Iterator[Linear]:
+def _iter_module_linears(name: str, module: nn.Module) -> Iterator[Linear]:
     if isinstance(module, nn.Linear):
         if isinstance(module.weight, nn.Parameter):  # a parametrization computes it at each call
             yield Linear(name, "linear", name, module, "weight")
     elif isinstance(module, nn.Conv1d | nn.Conv2d):
         is_stored = isinstance(module.weight, nn.Parameter)  # under weight norm it is computed
         if module.groups == 1 and not isinstance(module.padding, str) and is_stored:
-            kind: Kind = "conv2d" if isinstance(module, nn.Conv2d) else "temporal"
+            kind: LinearKind = "conv2d" if isinstance(module, nn.Conv2d) else "temporal"
             yield Linear(name, kind, name, module, "weight")
     elif isinstance(module, nn.MultiheadAttention):
-        yield from _projections(name, module)
+        yield from _iter_attention_projections(name, module)
     elif type(module).__name__ == "Conv1D":
         yield Linear(name, "conv1d", name, module, "weight", transposed=True)
-    elif _holds_experts(module):
-        yield from _experts(name, module)
+    elif _has_fused_experts(module):
+        yield from _iter_expert_linears(name, module)
 
 
-def _projections(name: str, module: nn.MultiheadAttention) -> Iterator[Linear]:
-    """Yield what queries, keys and values are multiplied by; the output has a module."""
+def _iter_attention_projections(name: str, module: nn.MultiheadAttention) -> Iterator[Linear]:
+    """Yield the q/k/v projections of `nn.MultiheadAttention`; `out_proj` is its own module."""
     for part, letter in enumerate(ATTENTION_PARTS):
         packed = module.in_proj_weight is not None
         yield Linear(
@@ -190,21 +196,21 @@ def _projections(name: str, module: nn.MultiheadAttention) -> Iterator[Linear]:
         )
 
 
-def _holds_experts(module: nn.Module) -> bool:
+def _has_fused_experts(module: nn.Module) -> bool:
     names = type(module).__name__.lower(), *vars(module)
-    return any("expert" in name for name in names) and any(_expert_tensors(module))
+    return any("expert" in name for name in names) and any(_iter_expert_parameter_names(module))
 
 
-def _expert_tensors(module: nn.Module) -> Iterator[str]:
+def _iter_expert_parameter_names(module: nn.Module) -> Iterator[str]:
     for name, tensor in module.named_parameters(recurse=False):
         if tensor.dim() == 3 and "bias" not in name:
             yield name
 
 
-def _experts(name: str, module: nn.Module) -> Iterator[Linear]:
-    known = type(module).__name__ in STORED_AS_INPUT_BY_OUTPUT
-    transposed = bool(getattr(module, "is_transposed", known))
-    for parameter in _expert_tensors(module):
+def _iter_expert_linears(name: str, module: nn.Module) -> Iterator[Linear]:
+    is_known_transposed = type(module).__name__ in TRANSPOSED_WEIGHT_CLASSES
+    transposed = bool(getattr(module, "is_transposed", is_known_transposed))
+    for parameter in _iter_expert_parameter_names(module):
         for expert in range(getattr(module, parameter).shape[0]):
             yield Linear(
                 f"{name}.{parameter}.{expert}" if name else f"{parameter}.{expert}",
@@ -217,39 +223,45 @@ def _experts(name: str, module: nn.Module) -> Iterator[Linear]:
             )
 
 
-def _output_heads(model: nn.Module) -> set[int]:
-    """Return the modules, by id, that turn hidden states into words."""
-    tables = {id(one.weight) for one in model.modules() if isinstance(one, nn.Embedding)}
-    heads = {
-        id(one)
-        for one in model.modules()
-        if isinstance(one, nn.Linear) and id(one.weight) in tables
+def _find_lm_head_ids(model: nn.Module) -> set[int]:
+    """Return the `id()` of each module that maps hidden states to vocabulary logits."""
+    embedding_ids = {
+        id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)
     }
-    get = getattr(model, "get_output_embeddings", None)
-    head = get() if callable(get) else None
+    heads = {
+        id(module)
+        for module in model.modules()
+        if isinstance(module, nn.Linear) and id(module.weight) in embedding_ids
+    }
+    get_output_embeddings = getattr(model, "get_output_embeddings", None)
+    head = get_output_embeddings() if callable(get_output_embeddings) else None
     return heads | ({id(head)} if isinstance(head, nn.Linear) else set())
 
 
-def _task_heads(model: nn.Module, linears: Iterable[Linear]) -> list[str]:
-    """Return the last matrix outside of the model that transformers puts a task's head onto."""
+def _find_task_heads(model: nn.Module, linears: Iterable[Linear]) -> list[str]:
+    """Return the name of the task head: the last linear layer outside the base model."""
     base = str(getattr(model, "base_model_prefix", ""))
     if not base or not isinstance(getattr(model, base, None), nn.Module):
         return []
-    return [one.name for one in linears if not one.name.startswith(f"{base}.")][-1:]
+    return [linear.name for linear in linears if not linear.name.startswith(f"{base}.")][-1:]
 
 
-def _left_out(model: nn.Module, covered: Iterable[int], heads: set[int]) -> Iterator[LeftOut]:
+def _iter_excluded_weights(
+    model: nn.Module, covered: Iterable[int], heads: set[int]
+) -> Iterator[ExcludedWeight]:
     seen = set(covered)
     for prefix, module in model.named_modules():
         for name, tensor in module.named_parameters(recurse=False):
             if tensor.dim() < 2 or id(tensor) in seen or not tensor.numel():
                 continue
             seen.add(id(tensor))
-            why: Reason = "output head" if id(module) in heads else _why(module, name)
-            yield LeftOut(f"{prefix}.{name}" if prefix else name, tensor.numel(), why)
+            reason: ExclusionReason = (
+                "output head" if id(module) in heads else _get_exclusion_reason(module, name)
+            )
+            yield ExcludedWeight(f"{prefix}.{name}" if prefix else name, tensor.numel(), reason)
 
 
-def _why(module: nn.Module, name: str) -> Reason:
+def _get_exclusion_reason(module: nn.Module, name: str) -> ExclusionReason:
     if isinstance(module, nn.Embedding | nn.EmbeddingBag) or "embed" in name or "pos" in name:
         return "embedding"
     if "Conv" in type(module).__name__:

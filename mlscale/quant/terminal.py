@@ -20,18 +20,29 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 Row = dict[str, Any]
-WORST = 10
+NUM_WORST_LAYERS = 10
 NAMED = 3
-WHOLE = {"kl": "KL, nats", "score_error": "error of scores", "hidden_sqnr_db": "hidden SQNR, dB"}
-"""Measures of a whole model, of which a kind of models has one."""
+MODEL_METRIC_TITLES = {
+    "kl": "KL, nats",
+    "score_error": "score RMSE",
+    "hidden_sqnr_db": "hidden SQNR, dB",
+}
+"""Column title of each whole-model error metric. A model has one, depending on its output type."""
 
 
 TEXTS = {"text": "", "ids": "", "random": "RANDOM ", "sampled": "sampled "}
-"""Kinds of token input, and the word that marks those that are not real text."""
+"""Adjective for each kind of token input, which flags tokens that are not real text."""
+SCHEME_LABELS = {"bits by matrix": "mixed precision"}
+"""Display labels for stored scheme names."""
+
+
+def _wrap(text: str) -> str:
+    """Wrap a line at the terminal width, indenting its continuation lines."""
+    return textwrap.fill(text, WIDTH, subsequent_indent="  ", break_on_hyphens=False)
 
 
 def describe_examples(kind: str, num_tokens: int, num_examples: int) -> str:
-    """Return how much a model was run on, in words; made-up examples stand out."""
+    """Describe the amount of evaluation data, e.g. "2,048 tokens". Synthetic data is flagged."""
     if kind in TEXTS:
         return f"{num_tokens:,} {TEXTS[kind]}tokens"
     noun = kind.removesuffix("s")
@@ -41,32 +52,32 @@ def describe_examples(kind: str, num_tokens: int, num_examples: int) -> str:
 
 
 def summarize_identification(protocol: Row) -> Iterator[SummaryBlock]:
-    """Print what was inferred about the checkpoint, and how."""
+    """Yield what was inferred about the checkpoint, and how."""
     for line in describe_identification(protocol.get("identification") or {}):
-        yield textwrap.fill(line, WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+        yield _wrap(line)
 
 
 def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize sizes, what both models' outputs differ by, and the worst matrices."""
+    """Summarize a quantized model: size, output error, lowest-SQNR layers and export status."""
     tables, metrics, protocol = document["tables"], document["metrics"], document["protocol"]
     if "layers" not in tables:
         return
     before, after = metrics["bytes_before"]["value"], metrics["bytes"]["value"]
+    scheme = SCHEME_LABELS.get(protocol["scheme"], protocol["scheme"])
     yield (
-        f"{protocol['model']} under {protocol['scheme']}: {amount(before)} in float32, "
-        f"{amount(after)} now ({100 * after / before:.0f} %)"
+        f"{protocol['model']}, {scheme}: {amount(after)} "
+        f"({after / before:.0%} of {amount(before)} in float32)"
     )
     yield from summarize_identification(protocol)
-    stay = [*tables["kept"], *tables["heads"]]
-    yield (
-        f"{len(tables['layers'])} matrices quantised"
-        + (f"; in 16 bit: {listed(stay, NAMED)}" if stay else "")
-    )
-    yield from _summarize_against_exact(document)
+    unquantized = [*tables["kept"], *tables["heads"]]
+    yield f"{counted(len(tables['layers']), 'linear layer')} quantized"
+    if unquantized:
+        yield _wrap(f"kept in 16 bits: {listed(unquantized, NAMED)}")
+    yield from _summarize_output_error(document)
     if tables.get("task"):
-        yield _describe_task(tables["task"])
+        yield _wrap(_describe_task(tables["task"]))
     yield ""
-    titles = ["worst matrices", "inputs", "outputs", "weight, dB"]
+    titles = ["lowest-SQNR layers", "inputs", "outputs", "weight SQNR, dB"]
     rows = [
         [
             row["name"],
@@ -74,10 +85,9 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
             f"{row['features_out']:,}",
             "exact" if row["weight_sqnr_db"] is None else f"{row['weight_sqnr_db']:.1f}",
         ]
-        for row in tables["layers"][:WORST]
+        for row in tables["layers"][:NUM_WORST_LAYERS]
     ]
     yield named_table(titles, rows)
-    yield "dB: signal to noise of the weight itself"
     if document["artifacts"]:
         yield ""
         yield from _summarize_export(protocol.get("format", "mlscale"), tables.get("verification"))
@@ -86,18 +96,18 @@ def summarize_quantize(document: Document) -> Iterator[SummaryBlock]:
 
 
 LOAD_INSTRUCTIONS = {
-    "mlscale": "saved in model/ of the run; load it with "
-    "mlscale.quant.load_quantized(), or with from_pretrained(..., trust_remote_code=True)",
-    "compressed-tensors": "saved in model/ of the run; load it with from_pretrained() (needs "
-    "compressed-tensors) or with load_quantized()",
-    "gguf": "saved as model/model.gguf of the run, for llama.cpp and compatible runtimes",
+    "mlscale": "saved to model/ in the run directory; load it with "
+    "mlscale.quant.load_quantized() or from_pretrained(..., trust_remote_code=True)",
+    "compressed-tensors": "saved to model/ in the run directory; load it with "
+    "mlscale.quant.load_quantized() or from_pretrained() (requires compressed-tensors)",
+    "gguf": "saved to model/model.gguf in the run directory, for llama.cpp and compatible runtimes",
 }
 WIDTH = 80
 
 
-def _summarize_export(form: str, verification: Row | None) -> Iterator[SummaryBlock]:
-    """Print where the export is, and which loaders reproduced the in-memory model."""
-    lines = [LOAD_INSTRUCTIONS[form]]
+def _summarize_export(export_format: str, verification: Row | None) -> Iterator[SummaryBlock]:
+    """Yield the export's location and the loaders that reproduced the in-memory model."""
+    lines = [LOAD_INSTRUCTIONS[export_format]]
     if verification is not None:  # older results have none
         for row in verification["loaders"]:
             if row["status"] != "passed":
@@ -111,8 +121,7 @@ def _summarize_export(form: str, verification: Row | None) -> Iterator[SummaryBl
             lines.append("NOT verified with any loader: none is installed")
         if verification.get("vllm", {}).get("meets_requirements"):
             lines.append("layer schemes meet the requirements for vLLM (vLLM was not run)")
-    for line in lines:
-        yield textwrap.fill(line, WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    yield from map(_wrap, lines)
 
 
 def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
@@ -123,23 +132,21 @@ def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
     yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 
 
-def _describe_task(tried: Row) -> str:
-    """Return what a task found before and after, in words."""
-    show = _percent if tried["measured"] == "accuracy" else "{:.4g}".format
-    change = f"{100 * tried['change']:+.2g} {'points' if tried['measured'] == 'accuracy' else '%'}"
-    if tried["ci95"]:
-        low, high = (f"{100 * end:+.2g}" for end in tried["ci95"])
-        change += f", 95 % {low} to {high}"
-    texts = counted(tried["texts"], "text")
-    both = f"{show(tried['before'])}, {show(tried['after'])} now"
-    return f"{tried['measured']} on {texts}: {both} ({change})"
+def _describe_task(task: Row) -> str:
+    """Describe the task metric before and after quantization, with the CI of the change."""
+    is_accuracy = task["measured"] == "accuracy"
+    format_value = "{:.1%}".format if is_accuracy else "{:.4g}".format
+    change = f"{100 * task['change']:+.2g}{' points' if is_accuracy else '%'}"
+    if task["ci95"]:
+        low, high = (f"{100 * bound:+.2g}" for bound in task["ci95"])
+        change += f", 95% CI {low} to {high}"
+    return (
+        f"task {task['measured']} on {counted(task['texts'], 'example')}: "
+        f"{format_value(task['before'])} before, {format_value(task['after'])} after ({change})"
+    )
 
 
-def _percent(share: float) -> str:
-    return f"{100 * share:.1f} %"
-
-
-def _summarize_against_exact(document: Document) -> Iterator[SummaryBlock]:
+def _summarize_output_error(document: Document) -> Iterator[SummaryBlock]:
     row, protocol = document["tables"]["model"], document["protocol"]
     if row is None:
         return
@@ -147,133 +154,129 @@ def _summarize_against_exact(document: Document) -> Iterator[SummaryBlock]:
     examples = describe_examples(
         compared["kind"], compared["num_tokens"], compared.get("examples", 0)
     )
-    yield f"against float32 on {examples}:"
-    yield f"  {_changes_in_words(row)}"
-    if nearest := document["tables"].get("nearest"):
-        yield f"  rounded to nearest instead of GPTQ: {_changes_in_words(nearest)}"
+    yield f"compared with float32 on {examples}:"
+    yield _wrap(f"  {_describe_output_error(row)}")
+    if baseline := document["tables"].get("nearest"):
+        yield "round-to-nearest instead of GPTQ:"
+        yield _wrap(f"  {_describe_output_error(baseline)}")
 
 
-def _changes_in_words(row: Row) -> str:
-    """Return what changed in a model's output."""
-    said = []
+def _describe_output_error(row: Row) -> str:
+    """Describe the error metrics that apply to the model's output type."""
+    parts = []
     if row["kl"] is not None:
-        said.append(f"KL {row['kl']:.2g} nats a position, top-1 {100 * row['top1']:.1f} %")
+        parts.append(f"KL {row['kl']:.2g} nats, top-1 agreement {row['top1']:.1%}")
     if row.get("box_error") is not None:
-        said.append(f"boxes off by {100 * row['box_error']:.2g} % of an image's sides")
+        parts.append(f"box error {100 * row['box_error']:.2g}% of the image size")
     change = row["perplexity_change"]
     if change is not None and change["value"] is not None:
-        said.append(f"change of perplexity {to_plain_text(percent(change['value']))}")
+        parts.append(f"perplexity change {to_plain_text(percent(change['value']))}")
     if row.get("score_error") is not None:
-        said.append(_scores_in_words(row))
+        std = row["score_spread"]
+        context = "" if std is None else f" (score standard deviation {std:.2g})"
+        parts.append(f"score RMSE {row['score_error']:.2g}{context}")
     if row["hidden_sqnr_db"] is not None:
-        said.append(f"hidden states {row['hidden_sqnr_db']:.1f} dB")
-    return ", ".join(said)
-
-
-def _scores_in_words(row: Document) -> str:
-    """Return what happened to scores, and what it is to be seen against."""
-    spread = row["score_spread"]
-    beside = "" if spread is None else f" where scores spread by {spread:.2g}"
-    return f"scores off by {row['score_error']:.2g}{beside} (root mean squares)"
+        parts.append(f"hidden state SQNR {row['hidden_sqnr_db']:.1f} dB")
+    return ", ".join(parts)
 
 
 def summarize_diff(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the most changed tensors or matrices, and what changed altogether."""
+    """Summarize a diff: the overall change and the tensors or layers that changed most."""
     if "tensors" in document["tables"]:
-        yield from _summarize_tensors(document)
+        yield from _summarize_tensor_diff(document)
     elif "layers" in document["tables"]:
-        yield from _summarize_probes(document)
+        yield from _summarize_probe_diff(document)
 
 
-def _summarize_tensors(document: Document) -> Iterator[SummaryBlock]:
+def _summarize_tensor_diff(document: Document) -> Iterator[SummaryBlock]:
     metrics, rows = document["metrics"], document["tables"]["tensors"]
     counts = {
         name: int(metrics[name]["value"])
         for name in ("same", "changed", "reshaped", "removed", "added")
     }
-    yield ", ".join(f"{number:,} {name}" for name, number in counts.items() if number)
-    whole = metrics["relative_change"]["value"]
-    if whole is not None:
-        yield f"all that both have, as one: {_of_norm(whole)} of the first's norm"
-    shown = [row for row in rows if row["status"] != "same"][: document["config"]["rows"]]
-    if not shown:
+    yield "tensors: " + ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
+    total_change = metrics["relative_change"]["value"]
+    if total_change is not None:
+        yield f"relative L2 change of all shared tensors: {_format_percent(total_change)}"
+    changed = [row for row in rows if row["status"] != "same"][: document["config"]["rows"]]
+    if not changed:
         return
     yield ""
-    titles = ["tensor", "change", "dB", "largest", ""]
-    cells = [[row["name"], *_tensor_cells(row)] for row in shown]
+    titles = ["tensor", "change", "SQNR, dB", "max abs", ""]
+    cells = [[row["name"], *_format_tensor_cells(row)] for row in changed]
     yield named_table(titles, cells)
-    yield "change: of the norm; dB: the same as signal to noise"
+    yield "change: ||second - first|| / ||first||; max abs: largest element-wise change"
 
 
-def _tensor_cells(row: Row) -> list[str]:
+def _format_tensor_cells(row: Row) -> list[str]:
     if row["relative_change"] is None:
-        return ["", "", "", _status(row)]
+        return ["", "", "", _describe_unmatched_tensor(row)]
     return [
-        _of_norm(row["relative_change"]),
+        _format_percent(row["relative_change"]),
         f"{row['sqnr_db']:.1f}" if row["sqnr_db"] is not None else "-",
         f"{row['max_change']:.2g}",
-        _types(row),
+        _describe_dtype_change(row),
     ]
 
 
-def _status(row: Row) -> str:
+def _describe_unmatched_tensor(row: Row) -> str:
     if row["status"] == "reshaped":
-        return f"{_shape(row['shape'])} to {_shape(row['second_shape'])}"
-    return f"{row['status']} {_shape(row['shape'] or row['second_shape'])}"
+        return f"{_format_shape(row['shape'])} to {_format_shape(row['second_shape'])}"
+    return f"{row['status']} {_format_shape(row['shape'] or row['second_shape'])}"
 
 
-def _types(row: Row) -> str:
+def _describe_dtype_change(row: Row) -> str:
     before, after = row["dtype"], row["second_dtype"]
     return "" if before == after else f"{before} to {after}"
 
 
-def _shape(shape: list[int]) -> str:
-    return " x ".join(f"{size:,}" for size in shape) or "one number"
+def _format_shape(shape: list[int]) -> str:
+    return " x ".join(f"{size:,}" for size in shape) or "scalar"
 
 
-def _summarize_probes(document: Document) -> Iterator[SummaryBlock]:
-    tables, judged = document["tables"], document["protocol"]["judged"]
-    first, title = next(
+def _summarize_probe_diff(document: Document) -> Iterator[SummaryBlock]:
+    tables, scheme = document["tables"], document["protocol"]["judged"]
+    metric, title = next(
         (key, title)
-        for key, title in WHOLE.items()
-        if key == "hidden_sqnr_db" or any(_is_known(row.get(key)) for row in tables["model"])
+        for key, title in MODEL_METRIC_TITLES.items()
+        if key == "hidden_sqnr_db" or any(_has_value(row.get(key)) for row in tables["model"])
     )
-    titles = ["whole model", title, "", "top-1", ""]
+    titles = ["scheme", title, "", "top-1", ""]
     rows = [
-        [row["scheme"], *_both(row[first], ".3g"), *_both(row["top1"], ".1%")]
+        [row["scheme"], *_format_pair(row[metric], ".3g"), *_format_pair(row["top1"], ".1%")]
         for row in tables["model"]
     ]
     yield named_table(titles, rows)
     yield ""
-    titles = ["matrix", f"{judged}, dB", "", "change", "crest", "", "rank", ""]
+    titles = ["layer", f"{scheme}, dB", "", "change", "crest", "", "rank", ""]
     rows = []
     for row in tables["layers"][: document["config"]["rows"]]:
-        ratio = row["sqnr_db"].get(judged, {})
-        change = ratio.get("change")
+        sqnr = row["sqnr_db"].get(scheme, {})
+        change = sqnr.get("change")
         rows.append(
             [
                 row["name"],
-                *_both(ratio, ".1f"),
+                *_format_pair(sqnr, ".1f"),
                 "-" if change is None else f"{change:+.1f}",
-                *_both(row["crest"], ".1f"),
-                *_both(row["rank"], "d"),
+                *_format_pair(row["crest"], ".1f"),
+                *_format_pair(row["rank"], "d"),
             ]
         )
     yield named_table(titles, rows)
-    yield "first and second of each; the most worsened come first"
+    yield "column pairs: first run, second run; layers are sorted by SQNR change"
 
 
-def _is_known(pair: Mapping[str, Any] | None) -> bool:
+def _has_value(pair: Mapping[str, Any] | None) -> bool:
     return pair is not None and pair["first"] is not None
 
 
-def _both(pair: Mapping[str, Any], form: str) -> tuple[str, str]:
+def _format_pair(pair: Mapping[str, Any], format_spec: str) -> tuple[str, str]:
     first, second = (
-        "-" if pair.get(which) is None else format(pair[which], form)
-        for which in ("first", "second")
+        "-" if pair.get(side) is None else format(pair[side], format_spec)
+        for side in ("first", "second")
     )
     return first, second
 
 
-def _of_norm(ratio: float) -> str:
-    return f"{100 * ratio:.3g} %"
+def _format_percent(ratio: float) -> str:
+    return f"{100 * ratio:.3g}%"

@@ -98,7 +98,7 @@ def test_quantize_export_reloads_and_matches_the_original(
         pytest.importorskip("transformers", minversion="5.23")
     out = tmp_path / "run"
     arguments = ["--ckpt", folder, "--text", folder / "ids.npy", "--scheme", scheme, "--out", out]
-    arguments += ["--sequences", 4, "--check-sequences", 1, "--length", 32]
+    arguments += ["--num-sequences", 4, "--num-eval-sequences", 1, "--seq-len", 32]
     assert run_command(["quant", "quantize", *map(str, arguments)]) == 0
 
     result = json.loads((out / "result.json").read_text())

@@ -1,4 +1,4 @@
-"""What `mlscale quant quantize` writes, read by others: transformers, and as GGUF by both."""
+"""Tests that Transformers loads the GGUF and compressed-tensors exports of `quant quantize`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SIZES: dict[str, Any] = {
 }
 
 
-def make(name: str) -> Any:
+def make_model(name: str) -> Any:
     torch.manual_seed(0)
     if name == "gpt2":
         config: Any = transformers.GPT2Config(
@@ -47,11 +47,11 @@ def make(name: str) -> Any:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Callable[[str], Path]:
-    """Return a function that writes a small model with a tokenizer of its own."""
+def save_checkpoint(tmp_path: Path) -> Callable[[str], Path]:
+    """Return a function that saves a small model and a trained tokenizer."""
 
     def write(name: str) -> Path:
-        model = make(name)
+        model = make_model(name)
         for parameter in model.parameters():
             if parameter.dim() > 1:
                 torch.nn.init.normal_(parameter, std=0.1)
@@ -70,43 +70,55 @@ def folder(tmp_path: Path) -> Callable[[str], Path]:
 
 @pytest.mark.parametrize("scheme", ["w8a8", "w4-group"])
 @pytest.mark.parametrize("name", ["llama", "qwen2", "qwen3", "gpt2"])
-def test_a_gguf_file_is_the_model_that_was_measured(
-    name: str, scheme: str, folder: Callable[[str], Path], tmp_path: Path
+def test_gguf_export_reloads_close_to_original_model(
+    name: str, scheme: str, save_checkpoint: Callable[[str], Path], tmp_path: Path
 ) -> None:
     pytest.importorskip("gguf")
     pytest.importorskip("accelerate")
-    source, out = folder(name), tmp_path / "small"
-    arguments = ["--ckpt", str(source), "--text", str(tmp_path / "text.txt"), "--length", "32"]
-    arguments += ["--format", "gguf", "--scheme", scheme, "--sequences", "2", "--out", str(out)]
+    source, out = save_checkpoint(name), tmp_path / "small"
+    arguments = ["--ckpt", str(source), "--text", str(tmp_path / "text.txt"), "--seq-len", "32"]
+    arguments += ["--format", "gguf", "--scheme", scheme, "--num-sequences", "2", "--out", str(out)]
     assert main.run_command(["quant", "quantize", *arguments]) == 0
-    found = load_checkpoint(out / "model" / "model.gguf")
-    exact = load_checkpoint(source)
+    reloaded = load_checkpoint(out / "model" / "model.gguf")
+    original = load_checkpoint(source)
     text = "the cat slept by the door"
-    ids = exact.tokenizer(text)["input_ids"]
-    assert found.tokenizer(text)["input_ids"] == ids
-    assert "a GGUF file" in found.weights_note
+    ids = original.tokenizer(text)["input_ids"]
+    assert reloaded.tokenizer(text)["input_ids"] == ids
+    assert "GGUF" in reloaded.weights_note
     with torch.inference_mode():
-        before, after = (one.model(input_ids=torch.tensor([ids])).logits for one in (exact, found))
+        before, after = (
+            checkpoint.model(input_ids=torch.tensor([ids])).logits
+            for checkpoint in (original, reloaded)
+        )
     change = float((after - before).norm() / before.norm())
     assert 0 < change < (0.02 if scheme == "w8a8" else 0.3)
 
 
-def test_t5_by_gptq_answers_in_transformers_as_here(
+def test_gptq_t5_translates_correctly_in_both_loaders(
     pretrained: Callable[[str], Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("compressed_tensors")
     # 5.24 is the oldest version known to load T5 with packed weights.
     pytest.importorskip("transformers", minversion="5.24")
     source, out = pretrained("google-t5/t5-small"), str(tmp_path / "small")
-    arguments = ["--ckpt", str(source), "--scheme", "gptq", "--sequences", "2", "--length", "32"]
-    arguments += ["--check-sequences", "1"]
+    arguments = [
+        "--ckpt",
+        str(source),
+        "--scheme",
+        "gptq",
+        "--num-sequences",
+        "2",
+        "--seq-len",
+        "32",
+    ]
+    arguments += ["--num-eval-sequences", "1"]
     assert main.run_command(["quant", "quantize", *arguments, "--out", out]) == 0
-    assert "rounded to nearest instead of GPTQ: KL" in capsys.readouterr().out
-    theirs = transformers.AutoModelForSeq2SeqLM.from_pretrained(f"{out}/model")
+    assert "round-to-nearest instead of GPTQ:\n  KL" in capsys.readouterr().out
+    hf_model = transformers.AutoModelForSeq2SeqLM.from_pretrained(f"{out}/model")
     tokenizer = transformers.AutoTokenizer.from_pretrained(f"{out}/model")
-    asked = tokenizer("translate English to German: The house is small.", return_tensors="pt")
+    prompt = tokenizer("translate English to German: The house is small.", return_tensors="pt")
     answers = [
-        tokenizer.decode(model.generate(**asked, max_new_tokens=12)[0], skip_special_tokens=True)
-        for model in (theirs, load_quantized(out))
+        tokenizer.decode(model.generate(**prompt, max_new_tokens=12)[0], skip_special_tokens=True)
+        for model in (hf_model, load_quantized(out))
     ]
     assert answers == ["Das Haus ist klein."] * 2

@@ -1,4 +1,4 @@
-"""GGUF files of a small Llama, written and read with the packages of the extra `gguf`."""
+"""Tests for reading and writing GGUF files of a small Llama. They need the `gguf` extra."""
 
 import json
 import os
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 gguf = pytest.importorskip("gguf")
 pytest.importorskip("accelerate")
 
-NAMES = {
+GGUF_TENSOR_NAMES = {
     "model.embed_tokens": "token_embd",
     "model.norm": "output_norm",
     "lm_head": "output",
@@ -61,14 +61,16 @@ def random_llama() -> Any:
     return model
 
 
-def pairs_from_halves(weight: np.ndarray, heads: int) -> np.ndarray:
-    """Return queries or keys as llama.cpp keeps them, rotary pairs next to each other."""
+def interleave_rotary_rows(weight: np.ndarray, heads: int) -> np.ndarray:
+    """Reorder query or key rows for llama.cpp, which stores rotary pairs adjacently."""
     rows, columns = weight.shape
     halves = weight.reshape(heads, 2, rows // heads // 2, columns)
     return halves.swapaxes(1, 2).reshape(rows, columns)
 
 
-def write(path: Path, model: Any, *, quantized: bool, metadata: dict | None = None) -> Path:
+def write_reference_gguf(
+    path: Path, model: Any, *, quantized: bool, metadata: dict | None = None
+) -> Path:
     writer = gguf.GGUFWriter(path, "llama")
     for key, value in (metadata or {}).items():
         writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
@@ -85,12 +87,12 @@ def write(path: Path, model: Any, *, quantized: bool, metadata: dict | None = No
         inner = name.removesuffix(".weight")
         if inner.startswith("model.layers."):
             _, _, layer, rest = inner.split(".", 3)
-            target = f"blk.{layer}.{NAMES[rest]}.weight"
+            target = f"blk.{layer}.{GGUF_TENSOR_NAMES[rest]}.weight"
         else:
-            target = f"{NAMES[inner]}.weight"
+            target = f"{GGUF_TENSOR_NAMES[inner]}.weight"
         values = tensor.numpy()
         if "q_proj" in name or "k_proj" in name:
-            values = pairs_from_halves(values, 4 if "q_proj" in name else 2)
+            values = interleave_rotary_rows(values, 4 if "q_proj" in name else 2)
         if quantized and values.ndim == 2:
             kind = gguf.GGMLQuantizationType.Q8_0
             writer.add_tensor(target, gguf.quantize(values, kind), raw_dtype=kind)
@@ -103,42 +105,44 @@ def write(path: Path, model: Any, *, quantized: bool, metadata: dict | None = No
     return path
 
 
-def test_plain_numbers_are_read_as_they_were(
+def test_load_gguf_reads_float32_weights_exactly(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = random_llama()
     (tmp_path / "adapter_config.json").write_text('{"base_model_name_or_path": "somewhere"}')
-    path = write(tmp_path / "model.gguf", model, quantized=False)
+    path = write_reference_gguf(tmp_path / "model.gguf", model, quantized=False)
     capsys.readouterr()
-    found = load_checkpoint(path)
+    checkpoint = load_checkpoint(path)
     assert capsys.readouterr() == ("", "")
-    assert (found.kind, found.family) == ("gguf", "llama")
+    assert (checkpoint.kind, checkpoint.family) == ("gguf", "llama")
     ids = torch.tensor([[5, 9, 2, 33, 17, 40, 8], [11, 3, 3, 28, 6, 30, 21]])
     with torch.no_grad():
-        assert torch.equal(model(input_ids=ids).logits, found.model(input_ids=ids).logits)
-    assert found.weights_note == ""
-    assert "architecture from the file: llama" in found.notes
-    assert found.tokenizer is None
-    assert "the GGUF file has no tokenizer" in found.notes
+        assert torch.equal(model(input_ids=ids).logits, checkpoint.model(input_ids=ids).logits)
+    assert checkpoint.weights_note == ""
+    assert "architecture from the file: llama" in checkpoint.notes
+    assert checkpoint.tokenizer is None
+    assert "the GGUF file has no tokenizer" in checkpoint.notes
 
 
-def test_quantized_numbers_are_dequantized_and_it_is_said(tmp_path: Path) -> None:
+def test_load_gguf_dequantizes_q8_0_weights_and_notes_it(tmp_path: Path) -> None:
     model = random_llama()
-    found = load_checkpoint(write(tmp_path / "model.gguf", model, quantized=True))
-    weights = dict(found.model.named_parameters())
+    checkpoint = load_checkpoint(
+        write_reference_gguf(tmp_path / "model.gguf", model, quantized=True)
+    )
+    weights = dict(checkpoint.model.named_parameters())
     name = "model.layers.1.mlp.down_proj.weight"
     error = (weights[name] - model.state_dict()[name]).abs().max()
     assert 0 < error < model.state_dict()[name].abs().max() / 127
-    assert {each.dtype for each in weights.values()} == {torch.float32}
-    assert found.weights_note.startswith("dequantised from 8-bit Q8_0 of a GGUF file")
+    assert {weight.dtype for weight in weights.values()} == {torch.float32}
+    assert checkpoint.weights_note.startswith("dequantised from 8-bit Q8_0 of a GGUF file")
 
 
-def test_a_file_that_lacks_tensors_is_one_line(tmp_path: Path) -> None:
+def test_load_gguf_reports_missing_tensor(tmp_path: Path) -> None:
     model = random_llama()
-    path = write(tmp_path / "model.gguf", model, quantized=False)
+    path = write_reference_gguf(tmp_path / "model.gguf", model, quantized=False)
     content = path.read_bytes().replace(b"blk.1.ffn_up", b"blk.1.ffn_xx")
     path.write_bytes(content)
-    with pytest.raises(UserError, match=r"lacks tensors .*layers\.1\.mlp\.up_proj\.weight"):
+    with pytest.raises(UserError, match=r"layers\.1\.mlp\.up_proj\.weight"):
         load_checkpoint(path)
 
 
@@ -150,23 +154,23 @@ def test_a_file_that_lacks_tensors_is_one_line(tmp_path: Path) -> None:
         ("feed_forward_length", 2**30, "numbers, and the file holds"),
     ],
 )
-def test_a_header_that_asks_for_more_than_the_file_holds(
+def test_load_gguf_rejects_header_larger_than_file(
     key: str, value: int, message: str, tmp_path: Path
 ) -> None:
-    path = write(tmp_path / "model.gguf", random_llama(), quantized=False)
+    path = write_reference_gguf(tmp_path / "model.gguf", random_llama(), quantized=False)
     content = bytearray(path.read_bytes())
-    place = content.index(f"llama.{key}".encode()) + len(f"llama.{key}") + 4
-    content[place : place + 4] = value.to_bytes(4, "little")
+    offset = content.index(f"llama.{key}".encode()) + len(f"llama.{key}") + 4
+    content[offset : offset + 4] = value.to_bytes(4, "little")
     path.write_bytes(content)
     with pytest.raises(UserError, match=message):
         load_checkpoint(path)
 
 
-def test_an_architecture_that_is_not_read_is_one_line(tmp_path: Path) -> None:
+def test_load_gguf_rejects_unknown_architecture(tmp_path: Path) -> None:
     model = random_llama()
-    path = write(tmp_path / "model.gguf", model, quantized=False)
+    path = write_reference_gguf(tmp_path / "model.gguf", model, quantized=False)
     path.write_bytes(path.read_bytes().replace(b"llama", b"lemma"))
-    with pytest.raises(UserError, match=r"\(lemma\) cannot be read") as caught:
+    with pytest.raises(UserError, match="lemma") as caught:
         load_checkpoint(path)
     assert "\n" not in caught.value.message
 
@@ -182,22 +186,24 @@ def test_load_checkpoint_prefers_stored_merges_to_scores(tmp_path: Path) -> None
         "tokenizer.ggml.merges": ["b c", "a b"],
         "tokenizer.ggml.add_bos_token": False,
     }
-    path = write(tmp_path / "model.gguf", random_llama(), quantized=False, metadata=metadata)
+    path = write_reference_gguf(
+        tmp_path / "model.gguf", random_llama(), quantized=False, metadata=metadata
+    )
     assert load_checkpoint(path).tokenizer.tokenize("abc") == ["\u2581", "a", "bc"]
 
 
-def quantize(folder: Path, backend: Any, **settings: Any) -> int:
+def run_gguf_quantize(folder: Path, backend: Any, **settings: Any) -> int:
     make_model("llama", **settings).save_pretrained(folder / "tiny")
     save_tokenizer(backend, folder / "tiny")
     (folder / "text.txt").write_text("\n".join(CORPUS), encoding="utf-8")
     arguments = ["--ckpt", str(folder / "tiny"), "--text", str(folder / "text.txt")]
-    arguments += ["--format", "gguf", "--scheme", "w8a8", "--sequences", "2", "--length", "16"]
+    arguments += ["--format", "gguf", "--scheme", "w8a8", "--num-sequences", "2", "--seq-len", "16"]
     return run_command(["quant", "quantize", *arguments, "--out", str(folder / "out")])
 
 
 def test_quantize_writes_verified_gguf_file(tmp_path: Path) -> None:
     source = make_backend("llama3")
-    assert quantize(tmp_path, source) == 0
+    assert run_gguf_quantize(tmp_path, source) == 0
     path = tmp_path / "out" / "model" / "model.gguf"
     assert gguf.GGUFReader(path).fields["general.name"].contents() == "tiny"
     assert load_checkpoint(path).tokenizer(TEXTS[5]).input_ids == source.encode(TEXTS[5]).ids
@@ -220,7 +226,7 @@ def test_quantize_rejects_gguf_export_before_running_model(
     monkeypatch.setattr(transformers.LlamaModel, "forward", lambda *_, **__: pytest.fail("it ran"))
     source = make_backend("llama3")
     source.normalizer = normalizer
-    assert quantize(tmp_path, source, hidden_act=hidden_act) == 2
+    assert run_gguf_quantize(tmp_path, source, hidden_act=hidden_act) == 2
     assert cause in capsys.readouterr().err
 
 
@@ -228,6 +234,6 @@ def test_quantize_fails_if_gguf_file_differs_from_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(gguf_writer, "interleave_rotary_halves", lambda tensor, _: tensor)
-    assert quantize(tmp_path, make_backend("llama3")) == 1
+    assert run_gguf_quantize(tmp_path, make_backend("llama3")) == 1
     assert "does not match" in capsys.readouterr().err
     assert not (tmp_path / "out" / "model" / "model.gguf").exists()

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 DISTILGPT2 = "distilbert/distilgpt2"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
-SMALL = ("--sequences", "1", "--length", "32")
+SMALL_ARGS = ("--num-sequences", "1", "--seq-len", "32")
 
 
 @pytest.fixture(autouse=True)
@@ -38,14 +38,14 @@ def save_state_dict(repo, auto_class):
     return model
 
 
-def probe(capsys, ckpt, *arguments):
+def probe_json(capsys, ckpt, *arguments):
     capsys.readouterr()
     command = ["quant", "probe", "--ckpt", ckpt, "--config", "quick.json", "--json", *arguments]
     assert run_command(command) == 0
     return json.loads(capsys.readouterr().out)
 
 
-def read(ckpt, **options):
+def read_with_options(ckpt, **options):
     config = ProbeConfig(ckpt=Path(ckpt), **options)
     return read_checkpoint(config, Run("quant.probe", config))
 
@@ -56,7 +56,7 @@ def read(ckpt, **options):
 )
 def test_probe_of_state_dict_equals_probe_of_hub_id(repo, auto_class, confirmed_by, capsys):
     save_state_dict(repo, auto_class)
-    bare, hub = (probe(capsys, ckpt, *SMALL) for ckpt in ("model.pt", repo))
+    bare, hub = (probe_json(capsys, ckpt, *SMALL_ARGS) for ckpt in ("model.pt", repo))
     identification = bare["protocol"]["identification"]
     assert (identification["base_model"], identification["confirmed_by"]) == (repo, confirmed_by)
     assert bare["protocol"]["tokens"]["kind"] == "text"
@@ -74,7 +74,7 @@ def test_probe_of_state_dict_equals_probe_of_hub_id(repo, auto_class, confirmed_
 )
 def test_read_checkpoint_restores_model_and_tokenizer(repo, auto_class, base_model):
     model = save_state_dict(repo, auto_class)
-    checkpoint = read("model.pt")
+    checkpoint = read_with_options("model.pt")
     assert checkpoint.identification.base_model == base_model
     text = "In 2024, 17 people read it."
     inputs = transformers.AutoTokenizer.from_pretrained(repo)(text, return_tensors="pt")
@@ -88,16 +88,16 @@ def test_read_checkpoint_rejects_tokenizer_of_another_vocabulary():
     table = state["embeddings.word_embeddings.weight"]
     table.copy_(table[torch.randperm(len(table), generator=torch.Generator().manual_seed(0))])
     torch.save(state, "model.pt")
-    assert read("model.pt").tokenizer is None
+    assert read_with_options("model.pt").tokenizer is None
     with pytest.raises(UserError, match="does not match the embeddings"):
-        read("model.pt", like=MINILM)
+        read_with_options("model.pt", like=MINILM)
 
 
-def test_probe_offline_without_cache_or_match(capsys, monkeypatch, tmp_path):
+def test_probe_infers_head_count_offline_without_base_model(capsys, monkeypatch, tmp_path):
     save_state_dict(DISTILGPT2, "AutoModelForCausalLM")
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "empty"))
     monkeypatch.setattr(catalog, "load_catalog", tuple)
-    result = probe(capsys, "model.pt", "--sequences", "2", "--length", "32")
+    result = probe_json(capsys, "model.pt", "--num-sequences", "2", "--seq-len", "32")
     identification = result["protocol"]["identification"]
     assert (identification["num_heads"], identification["heads_method"]) == (12, "weights")
     assert result["protocol"]["tokens"]["kind"] == "sampled"

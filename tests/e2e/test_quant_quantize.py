@@ -1,4 +1,4 @@
-"""`mlscale quant quantize` on a pretrained model, read back and compared."""
+"""Tests that quantize a pretrained model, reload it and compare it with the original."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def minilm(pretrained: Callable[[str], Path]) -> Path:
     return pretrained("sentence-transformers/all-MiniLM-L6-v2")
 
 
-def embeddings(model: Any, tokenizer: Any) -> torch.Tensor:
-    """Return unit vectors, one for each sentence."""
+def embed_sentences(model: Any, tokenizer: Any) -> torch.Tensor:
+    """Return one unit-norm embedding per test sentence."""
     with torch.no_grad():
         rows = [
             model(**tokenizer(text, return_tensors="pt")).last_hidden_state[0].mean(dim=0)
@@ -43,24 +43,35 @@ def embeddings(model: Any, tokenizer: Any) -> torch.Tensor:
 
 @functools.cache
 def compute_float_embeddings(folder: Path) -> torch.Tensor:
-    return embeddings(AutoModel.from_pretrained(folder), AutoTokenizer.from_pretrained(folder))
+    return embed_sentences(AutoModel.from_pretrained(folder), AutoTokenizer.from_pretrained(folder))
 
 
 @pytest.mark.parametrize(
     ("scheme", "cosine"),
     [("w8a8", 0.99), ("llm-int8", 0.995), ("smoothquant", 0.995), ("w4-group", 0.9)],
 )
-def test_it_means_the_same_in_integers(
+def test_quantized_minilm_preserves_sentence_embeddings(
     scheme: str, cosine: float, minilm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = str(tmp_path / "small")
-    arguments = ["--ckpt", str(minilm), "--scheme", scheme, "--sequences", "2", "--length", "64"]
-    arguments += ["--check-sequences", "1"]
+    arguments = [
+        "--ckpt",
+        str(minilm),
+        "--scheme",
+        scheme,
+        "--num-sequences",
+        "2",
+        "--seq-len",
+        "64",
+    ]
+    arguments += ["--num-eval-sequences", "1"]
     assert main.run_command(["quant", "quantize", *arguments, "--out", out]) == 0
-    exact = compute_float_embeddings(minilm)
-    small = embeddings(load_quantized(out), AutoTokenizer.from_pretrained(f"{out}/model"))
-    assert float((exact * small).sum(dim=1).min()) > cosine
-    assert small[0] @ small[1] > small[0] @ small[2] + 0.2  # lighthouses, and copper
+    reference = compute_float_embeddings(minilm)
+    quantized = embed_sentences(load_quantized(out), AutoTokenizer.from_pretrained(f"{out}/model"))
+    assert float((reference * quantized).sum(dim=1).min()) > cosine
+    assert (
+        quantized[0] @ quantized[1] > quantized[0] @ quantized[2] + 0.2
+    )  # the two lighthouse sentences are closest
     capsys.readouterr()
     assert main.run_command(["quant", "diff", str(minilm), out, "--json"]) == 0
     counts = json.loads(capsys.readouterr().out)["metrics"]

@@ -1,4 +1,4 @@
-"""`mlscale quant recipe` as a user runs it, whole and killed."""
+"""End-to-end tests for `quant recipe`, including resuming after a kill."""
 
 import json
 import signal
@@ -16,25 +16,25 @@ from mlscale.core.metrics_log import read_records
 pytestmark = pytest.mark.slow
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
-RECIPE = ["quant", "recipe", "--preset", "tiny", "--device", "cpu"]
+RECIPE_ARGS = ["quant", "recipe", "--preset", "tiny", "--device", "cpu"]
 
 
-def run(*arguments: str, cwd: Path) -> dict[str, Any]:
-    done = run_mlscale(*arguments, "--json", cwd=cwd)
-    assert done.returncode == 0, done.stderr
-    document: dict[str, Any] = json.loads(done.stdout)
+def run_json(*arguments: str, cwd: Path) -> dict[str, Any]:
+    process = run_mlscale(*arguments, "--json", cwd=cwd)
+    assert process.returncode == 0, process.stderr
+    document: dict[str, Any] = json.loads(process.stdout)
     jsonschema.validate(document, SCHEMA)
     return document
 
 
-def test_tiny_trains_quantizes_and_reports(tmp_path: Path) -> None:
-    document = run(*RECIPE, "--out", "run", cwd=tmp_path)
+def test_recipe_tiny_preset_trains_quantizes_and_reports(tmp_path: Path) -> None:
+    document = run_json(*RECIPE_ARGS, "--out", "run", cwd=tmp_path)
     assert document["status"] == "complete"
     rows = document["tables"]["conditions"]
     assert len(rows) == 5
     assert all(row["seeds"] == [0, 1] for row in rows)
     assert all(row["w4_kl"]["mean"] > row["w8a8_kl"]["mean"] for row in rows)
-    assert all(row["loss"]["mean"] < 5.55 for row in rows)  # below log(256): it learned
+    assert all(row["loss"]["mean"] < 5.55 for row in rows)  # below log(256): better than uniform
     assert document["tables"]["verdict"]["W8A8"].startswith("Too small to show degradation")
     assert {path.name for path in (tmp_path / "run").iterdir()} == {
         "run_manifest.json",
@@ -48,12 +48,12 @@ def test_tiny_trains_quantizes_and_reports(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_a_killed_grid_resumes_to_the_result_of_an_unbroken_one(tmp_path: Path) -> None:
+def test_killed_recipe_sweep_resumes_to_same_result(tmp_path: Path) -> None:
     arguments = [
-        *RECIPE,
+        *RECIPE_ARGS,
         "--dropouts",
         "0,0.1",
-        "--formats",
+        "--dtypes",
         "bfloat16",
         "--weight-decays",
         "0.1",
@@ -69,12 +69,12 @@ def test_a_killed_grid_resumes_to_the_result_of_an_unbroken_one(tmp_path: Path) 
     wait_until(lambda: len(read_records(metrics)) >= 60, process)  # during the second training run
     process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
-    kept = [path for path in (folder / "unfinished").iterdir() if path.name != "tokens"]
-    assert [bool(checkpoint_steps(path)) for path in kept] == [True]
-    resumed = run("runs", "resume", "killed", cwd=tmp_path)
-    whole = run(*arguments, "--out", "whole", cwd=tmp_path)
-    assert resumed["tables"] == whole["tables"]
-    assert resumed["metrics"] == whole["metrics"]
+    job_dirs = [path for path in (folder / "unfinished").iterdir() if path.name != "tokens"]
+    assert [bool(checkpoint_steps(path)) for path in job_dirs] == [True]
+    resumed = run_json("runs", "resume", "killed", cwd=tmp_path)
+    uninterrupted = run_json(*arguments, "--out", "whole", cwd=tmp_path)
+    assert resumed["tables"] == uninterrupted["tables"]
+    assert resumed["metrics"] == uninterrupted["metrics"]
     assert not (folder / "unfinished").exists()
     assert sorted(map(repr, read_records(metrics))) == sorted(
         map(repr, read_records(tmp_path / "whole" / "metrics.jsonl"))
@@ -82,22 +82,22 @@ def test_a_killed_grid_resumes_to_the_result_of_an_unbroken_one(tmp_path: Path) 
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_kept_models_are_folders_that_transformers_reads(tmp_path: Path) -> None:
+def test_recipe_keep_models_saves_transformers_directories(tmp_path: Path) -> None:
     arguments = [
-        *RECIPE,
+        *RECIPE_ARGS,
         "--dropouts",
         "0",
-        "--formats",
+        "--dtypes",
         "float32",
         "--weight-decays",
         "0.1",
-        "--clips",
+        "--max-grad-norms",
         "1",
         "--seeds",
         "1",
         "--keep-models",
     ]
-    run(*arguments, "--out", "run", cwd=tmp_path)
+    run_json(*arguments, "--out", "run", cwd=tmp_path)
     names = {path.name for path in (tmp_path / "run" / "models").iterdir()}
     (model,) = names - {"validation.npy"}
     assert {"config.json", "model.safetensors"} <= {

@@ -1,1 +1,1 @@
-"""`mlscale quant diff`: what changed between two checkpoints, or two probes."""
+"""`mlscale quant diff`: compare two checkpoints or two probe runs."""

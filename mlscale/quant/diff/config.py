@@ -1,4 +1,4 @@
-"""Settings of `mlscale quant diff`. Standard library only: `--help` imports this."""
+"""Config for `mlscale quant diff`. Imported by `--help`, so it must stay lightweight."""
 
 from __future__ import annotations
 
@@ -10,9 +10,19 @@ from mlscale.core.config import Seeded, opt
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiffConfig(Seeded):
-    """Settings of `mlscale quant diff`."""
+    """Config for `mlscale quant diff`."""
 
-    first: Path = opt(help="Checkpoint, quantised model or run of a probe.", argument=True)
-    second: Path = opt(help="The one to compare it with.", argument=True)
-    rows: int = opt(20, help="Rows to show; the JSON result has all.", ge=1)
-    trust: bool = opt(False, help="Run code that a pickle names: only your own files.")
+    first: Path = opt(
+        help="Reference checkpoint, quantized model or probe run directory.", argument=True
+    )
+    second: Path = opt(
+        help="Checkpoint, quantized model or probe run directory to compare with the reference.",
+        argument=True,
+    )
+    rows: int = opt(
+        20, help="Maximum number of table rows to print. The JSON result contains all rows.", ge=1
+    )
+    trust: bool = opt(
+        False,
+        help="Allow pickled checkpoints to execute arbitrary code. Use only with files you trust.",
+    )

@@ -1,4 +1,4 @@
-"""What changed between two probes: ratios and ranks of matrices, and the whole model."""
+"""Compare two probe runs: per-layer SQNR and sensitivity rank, and whole-model metrics."""
 
 from __future__ import annotations
 
@@ -13,145 +13,159 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-STUDY = "quant.probe"
+PROBE_STUDY = "quant.probe"
 Row = dict[str, Any]
-MEASURES = ("crest", "kurtosis", "max_abs", "rank", "num_outlier_features")
-WHOLE = ("kl", "top1", "hidden_sqnr_db", "hidden_cosine", "score_error")
+LAYER_METRICS = ("crest", "kurtosis", "max_abs", "rank", "num_outlier_features")
+MODEL_METRICS = ("kl", "top1", "hidden_sqnr_db", "hidden_cosine", "score_error")
 
 
 @dataclass(frozen=True, slots=True)
-class Changes:
-    """What changed.
+class ProbeDiff:
+    """The differences between two probe runs.
 
     Args:
-        judged: The scheme that rows are sorted by.
-        layers: A row for each matrix of both, the most worsened first.
-        model: A row for each scheme that both tried on the whole model.
-        only: Names of matrices that only the first, or only the second has.
-        notes: Why figures may not compare.
+        sort_scheme: Quantization scheme whose SQNR change orders the layers.
+        layers: One row per layer present in both runs, largest SQNR drop first.
+        model: One row per scheme that both runs evaluated on the whole model.
+        unmatched: Names of the layers found only in the "first" or only in the "second" run.
+        notes: Reasons why the runs may not be comparable.
     """
 
-    judged: str
+    sort_scheme: str
     layers: list[Row]
     model: list[Row]
-    only: dict[str, list[str]]
+    unmatched: dict[str, list[str]]
     notes: tuple[str, ...]
 
 
-def is_probe(path: Path) -> bool:
-    """Return whether a path is a probe's run directory, or the result in it."""
-    file = _result_file(path)
+def is_probe_run(path: Path) -> bool:
+    """Return whether a path is the run directory or `result.json` of `quant probe`."""
+    file = _get_result_path(path)
     if not file.is_file() or file.suffix != ".json":
         return False
     try:
         document = json.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
-    return isinstance(document, dict) and document.get("study") == STUDY
+    return isinstance(document, dict) and document.get("study") == PROBE_STUDY
 
 
-def read_probe(path: Path) -> Row:
-    """Return the result of a probe.
+def read_probe_result(path: Path) -> Row:
+    """Read the `result.json` of a probe run.
 
     Raises:
-        UserError: It has no matrices to compare: it is unfinished, or of weights only.
+        UserError: The run is incomplete or analyzed only weights, so it has no per-layer results.
     """
-    document: Row = json.loads(_result_file(path).read_text(encoding="utf-8"))
+    document: Row = json.loads(_get_result_path(path).read_text(encoding="utf-8"))
     tables = document.get("tables")
     if document.get("status") != "complete" or not isinstance(tables, dict):
         raise UserError(
-            f"{path} holds a probe that is {document.get('status')}", "let it run to its end"
+            f"the probe run in {path} is not complete (status: {document.get('status')})",
+            "rerun `mlscale quant probe` and let it finish",
         )
     if "layers" not in tables:
         raise UserError(
-            f"{path} holds a probe of weights only", "compare the checkpoints themselves"
+            f"the probe run in {path} analyzed only weights and has no per-layer results",
+            "pass the two checkpoints instead of the probe runs",
         )
     return document
 
 
-def compare_probes(first: Mapping[str, Any], second: Mapping[str, Any]) -> Changes:
-    """Return what changed from one probe's result to another's.
+def compare_probes(first: Mapping[str, Any], second: Mapping[str, Any]) -> ProbeDiff:
+    """Compute the per-layer and whole-model changes between two probe results.
 
     Raises:
-        UserError: A result is not as a probe writes it.
+        UserError: A result does not have the structure that `quant probe` writes.
     """
     try:
-        judged = str(second["protocol"]["judged"])
+        scheme = str(second["protocol"]["judged"])
         before = {row["name"]: row for row in first["tables"]["layers"]}
         after = {row["name"]: row for row in second["tables"]["layers"]}
-        layers = [_layer(before[name], after[name]) for name in before if name in after]
-        layers.sort(key=lambda row: _most_worsened(row, judged))
-        only = {
+        layers = [
+            _compare_layer_rows(before[name], after[name]) for name in before if name in after
+        ]
+        layers.sort(key=lambda row: _sqnr_change_sort_key(row, scheme))
+        unmatched = {
             "first": [name for name in before if name not in after],
             "second": [name for name in after if name not in before],
         }
-        return Changes(
-            judged,
+        return ProbeDiff(
+            scheme,
             layers,
-            _whole(first["tables"]["model"], second["tables"]["model"]),
-            only,
-            tuple(_notes(first, second, only)),
+            _compare_model_rows(first["tables"]["model"], second["tables"]["model"]),
+            unmatched,
+            tuple(_get_comparability_notes(first, second, unmatched)),
         )
     except (AttributeError, KeyError, TypeError) as error:
-        raise UserError(f"not the result of a probe: {one_line(error)}") from None
+        raise UserError(f"invalid probe result: {one_line(error)}") from None
 
 
-def _layer(before: Row, after: Row) -> Row:
-    ratios, later = before["sqnr_db"], after["sqnr_db"]
+def _compare_layer_rows(before: Row, after: Row) -> Row:
+    first_sqnr, second_sqnr = before["sqnr_db"], after["sqnr_db"]
     return {
         "name": before["name"],
-        "sqnr_db": {name: _change(ratios[name], later[name]) for name in ratios if name in later},
-        **{name: _change(before.get(name), after.get(name)) for name in MEASURES},
+        "sqnr_db": {
+            name: _make_change_record(first_sqnr[name], second_sqnr[name])
+            for name in first_sqnr
+            if name in second_sqnr
+        },
+        **{name: _make_change_record(before.get(name), after.get(name)) for name in LAYER_METRICS},
         "remedy": [before.get("remedy"), after.get("remedy")],
     }
 
 
-def _whole(before: list[Row], after: list[Row]) -> list[Row]:
-    later = {row["scheme"]: row for row in after}
+def _compare_model_rows(before: list[Row], after: list[Row]) -> list[Row]:
+    after_by_scheme = {row["scheme"]: row for row in after}
     return [
         {
             "scheme": row["scheme"],
-            **{name: _change(row.get(name), later[row["scheme"]].get(name)) for name in WHOLE},
-            "perplexity_change": _change(
-                _value(row["perplexity_change"]), _value(later[row["scheme"]]["perplexity_change"])
+            **{
+                name: _make_change_record(row.get(name), after_by_scheme[row["scheme"]].get(name))
+                for name in MODEL_METRICS
+            },
+            "perplexity_change": _make_change_record(
+                _get_estimate_value(row["perplexity_change"]),
+                _get_estimate_value(after_by_scheme[row["scheme"]]["perplexity_change"]),
             ),
         }
         for row in before
-        if row["scheme"] in later
+        if row["scheme"] in after_by_scheme
     ]
 
 
-def _value(change: Row | None) -> float | None:
+def _get_estimate_value(change: Row | None) -> float | None:
     return None if change is None else change["value"]
 
 
-def _change(before: float | None, after: float | None) -> dict[str, float | None]:
-    known = before is not None and after is not None
+def _make_change_record(before: float | None, after: float | None) -> dict[str, float | None]:
+    has_both = before is not None and after is not None
     return {
         "first": before,
         "second": after,
-        "change": after - before if known else None,  # type: ignore[operator]
+        "change": after - before if has_both else None,  # type: ignore[operator]
     }
 
 
-def _most_worsened(row: Row, judged: str) -> tuple[float, str]:
-    change = row["sqnr_db"].get(judged, {}).get("change")
+def _sqnr_change_sort_key(row: Row, scheme: str) -> tuple[float, str]:
+    change = row["sqnr_db"].get(scheme, {}).get("change")
     return (0.0 if change is None else change), row["name"]
 
 
-def _notes(
-    first: Mapping[str, Any], second: Mapping[str, Any], only: Mapping[str, list[str]]
+def _get_comparability_notes(
+    first: Mapping[str, Any], second: Mapping[str, Any], unmatched: Mapping[str, list[str]]
 ) -> list[str]:
     notes = []
-    texts = [one["protocol"].get("text", {}).get("sha256") for one in (first, second)]
-    tokens = [one["protocol"].get("tokens") for one in (first, second)]
-    if texts[0] != texts[1] or tokens[0] != tokens[1]:
-        notes.append("the two ran on different tokens: part of the change is due to the text")
-    for which, names in only.items():
+    text_hashes = [result["protocol"].get("text", {}).get("sha256") for result in (first, second)]
+    tokens = [result["protocol"].get("tokens") for result in (first, second)]
+    if text_hashes[0] != text_hashes[1] or tokens[0] != tokens[1]:
+        notes.append(
+            "the runs used different calibration tokens, which explains part of the change"
+        )
+    for side, names in unmatched.items():
         if names:
-            notes.append(f"matrices of the {which} only: {listed(names, 3)}")
+            notes.append(f"layers found only in the {side} run: {listed(names, 3)}")
     return notes
 
 
-def _result_file(path: Path) -> Path:
+def _get_result_path(path: Path) -> Path:
     return path / "result.json" if path.is_dir() else path

@@ -1,4 +1,4 @@
-"""`mlscale quant diff`: what changed between two checkpoints, or between two probes."""
+"""`mlscale quant diff`: compare two checkpoints or two probe runs."""
 
 from __future__ import annotations
 
@@ -8,8 +8,12 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.hub_models import local_model
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
-from mlscale.quant.diff.probes import compare_probes, is_probe, read_probe
-from mlscale.quant.diff.tensors import compare_tensors, overall, read_sides
+from mlscale.quant.diff.probes import compare_probes, is_probe_run, read_probe_result
+from mlscale.quant.diff.tensors import (
+    compare_tensors,
+    compute_total_relative_change,
+    read_checkpoint_pair,
+)
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
@@ -17,41 +21,44 @@ if TYPE_CHECKING:
 
 
 def run(config: DiffConfig, run: Run) -> Result:
-    """Return what changed from the first to the second.
+    """Compare two checkpoints tensor by tensor, or two probe runs layer by layer.
 
     Raises:
-        UserError: One cannot be read, or they are not of a kind that can be compared.
+        UserError: An input cannot be read, or only one of the inputs is a probe run.
     """
-    probes = [is_probe(path) for path in (config.first, config.second)]
+    probes = [is_probe_run(path) for path in (config.first, config.second)]
     if all(probes):
-        return _of_probes(config, run)
+        return _diff_probe_runs(config, run)
     if any(probes):
-        probe, other = sorted((config.first, config.second), key=is_probe, reverse=True)
+        probe, other = sorted((config.first, config.second), key=is_probe_run, reverse=True)
         raise UserError(
-            f"{probe} is a probe's run and {other} is none",
-            "compare two probes, or two checkpoints",
+            f"cannot compare the probe run {probe} with {other}, which is not a probe run",
+            "pass two probe runs or two checkpoints",
         )
-    return _of_tensors(config, run)
+    return _diff_checkpoints(config, run)
 
 
-def _of_tensors(config: DiffConfig, run: Run) -> Result:
-    # Both checkpoints, their tensors by names that match
-    first, second = read_sides(
+def _diff_checkpoints(config: DiffConfig, run: Run) -> Result:
+    first, second = read_checkpoint_pair(
         local_model(config.first), local_model(config.second), trust=config.trust
     )
     for note in dict.fromkeys((*first.notes, *second.notes)):
         run.note(note)
 
-    # Tensor by tensor, and all as one
-    rows = compare_tensors(first.tensors, second.tensors, tell=_teller(run, len(first.tensors)))
+    rows = compare_tensors(
+        first.tensors, second.tensors, on_progress=_make_progress_callback(run, len(first.tensors))
+    )
     if not any(row["relative_change"] is not None for row in rows):
-        run.note("no tensor has the same name and shape in both: are they of one architecture?")
+        run.note(
+            "no tensor has the same name and shape in both checkpoints; the architectures may "
+            "differ"
+        )
     counts = Counter(row["status"] for row in rows)
-    whole = overall(rows)
+    total_change = compute_total_relative_change(rows)
     return Result(
         study=run.study,
         metrics={
-            "relative_change": Metric(whole, "of the norm of the first", len(rows)),
+            "relative_change": Metric(total_change, "of the norm of the first", len(rows)),
             **{
                 name: Metric(counts[name], "tensors", len(rows))
                 for name in ("same", "changed", "added", "removed", "reshaped")
@@ -68,32 +75,34 @@ def _of_tensors(config: DiffConfig, run: Run) -> Result:
     )
 
 
-def _of_probes(config: DiffConfig, run: Run) -> Result:
-    first, second = read_probe(config.first), read_probe(config.second)
-    found = compare_probes(first, second)
-    for note in found.notes:
+def _diff_probe_runs(config: DiffConfig, run: Run) -> Result:
+    first, second = read_probe_result(config.first), read_probe_result(config.second)
+    diff = compare_probes(first, second)
+    for note in diff.notes:
         run.note(note)
-    scheme = found.judged
-    changes = [row["sqnr_db"][scheme]["change"] for row in found.layers if scheme in row["sqnr_db"]]
-    known = [change for change in changes if change is not None]
+    scheme = diff.sort_scheme
+    changes = [row["sqnr_db"][scheme]["change"] for row in diff.layers if scheme in row["sqnr_db"]]
+    valid_changes = [change for change in changes if change is not None]
     metrics: dict[str, Metric] = {}
-    if known:
-        metrics["mean_sqnr_change"] = Metric(sum(known) / len(known), "dB", len(known))
-        metrics["least_sqnr_change"] = Metric(min(known), "dB", len(known))
+    if valid_changes:
+        metrics["mean_sqnr_change"] = Metric(
+            sum(valid_changes) / len(valid_changes), "dB", len(valid_changes)
+        )
+        metrics["least_sqnr_change"] = Metric(min(valid_changes), "dB", len(valid_changes))
     return Result(
         study=run.study,
         metrics=metrics,
         protocol={"compared": "probes", "judged": scheme, "change": "second minus first"},
-        tables={"layers": found.layers, "model": found.model, "only": found.only},
+        tables={"layers": diff.layers, "model": diff.model, "only": diff.unmatched},
     )
 
 
-def _teller(run: Run, total: int) -> Any:
-    done = 0
+def _make_progress_callback(run: Run, total: int) -> Any:
+    num_done = 0
 
-    def tell(name: str) -> None:
-        nonlocal done
-        done += 1
-        run.reporter.progress(min(done, total), total, name)
+    def report_progress(name: str) -> None:
+        nonlocal num_done
+        num_done += 1
+        run.reporter.progress(min(num_done, total), total, name)
 
-    return tell
+    return report_progress

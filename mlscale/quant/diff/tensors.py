@@ -1,7 +1,4 @@
-"""What changed between the tensors of two checkpoints, either of which may be quantized.
-
-The integers of a quantized model are compared as what they stand for.
-"""
+"""Compare the tensors of two checkpoints. Quantized weights are dequantized first."""
 
 from __future__ import annotations
 
@@ -15,173 +12,200 @@ from torch import Tensor
 from mlscale.quant.loading.checks import without_tied
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import decibels, sum_of_squares
-from mlscale.quant.runtime.convolution import MATRIX
+from mlscale.quant.runtime.convolution import CONV_INNER_LAYER
 from mlscale.quant.runtime.restore import (
-    is_quantised,
-    layer_weight,
-    quantised_folder,
-    read_description,
-    read_tensors,
+    dequantize_stored_weight,
+    find_quantized_model_dir,
+    is_quantized_model,
+    read_quant_metadata,
+    read_quantized_state_dict,
 )
-from mlscale.quant.runtime.stored import FORMATS
+from mlscale.quant.runtime.save import FORMAT_VERSIONS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
 Row = dict[str, Any]
-INTEGERS = ("codes", "pairs")
-"""What layers call the integers of their weight; where those are another's, it is counted there."""
+INTEGER_BUFFER_NAMES = ("codes", "pairs")
+"""Buffers that store a layer's integer weight. A tied weight is compared only once."""
 
 
-class Tensors(Mapping[str, Tensor]):
-    """Tensors by name, each made when it is asked for.
+class LazyTensors(Mapping[str, Tensor]):
+    """A mapping from names to tensors that are materialized on access.
 
     Args:
-        makers: From a name to a function that returns its tensor.
-        dtypes: What the numbers are kept as, by name.
+        makers: Function that returns the tensor, by name.
+        dtypes: Storage dtype of each tensor, by name.
     """
 
     def __init__(
-        self, makers: Mapping[str, Callable[[], Tensor]], dtypes: Mapping[str, str]
+        self, loaders: Mapping[str, Callable[[], Tensor]], dtypes: Mapping[str, str]
     ) -> None:
-        self._makers, self.dtypes = dict(makers), dict(dtypes)
+        self._loaders, self.dtypes = dict(loaders), dict(dtypes)
 
     def __getitem__(self, name: str) -> Tensor:
-        """Return the tensor."""
-        return self._makers[name]()
+        """Materialize and return the named tensor."""
+        return self._loaders[name]()
 
     def __iter__(self) -> Any:
-        """Iterate over names."""
-        return iter(self._makers)
+        """Iterate over the tensor names."""
+        return iter(self._loaders)
 
     def __len__(self) -> int:
-        """Return how many there are."""
-        return len(self._makers)
+        """Return the number of tensors."""
+        return len(self._loaders)
 
 
 @dataclass(frozen=True, slots=True)
-class Side:
-    """What one of the two holds.
+class CheckpointTensors:
+    """The tensors of one of the two compared checkpoints.
 
     Args:
-        kind: What it is.
-        tensors: By the file's names.
-        model: By the names of its model; None where that is not known.
-        notes: What was assumed.
+        kind: Checkpoint format.
+        tensors: Tensors under their names in the file.
+        model: Tensors under their names in the model's state dict; None if the architecture is
+            unknown.
+        notes: Assumptions made while loading.
     """
 
     kind: str
-    tensors: Tensors
-    model: Tensors | None
+    tensors: LazyTensors
+    model: LazyTensors | None
     notes: tuple[str, ...]
 
 
-def read_sides(first: Path, second: Path, *, trust: bool) -> tuple[Side, Side]:
-    """Return the tensors of two checkpoints, under the names of their models where files differ.
+def read_checkpoint_pair(
+    first: Path, second: Path, *, trust: bool
+) -> tuple[CheckpointTensors, CheckpointTensors]:
+    """Load the tensors of two checkpoints under matching names.
+
+    State dict names are used if a checkpoint is quantized or the files share no tensor name.
 
     Raises:
-        UserError: One cannot be read.
+        UserError: A checkpoint cannot be read.
     """
-    plain = {
-        path: _of_checkpoint(path, trust=trust)
+    unquantized = {
+        path: _read_float_checkpoint(path, trust=trust)
         for path in (first, second)
-        if not is_quantised(path)
+        if not is_quantized_model(path)
     }
-    floats: Mapping[str, Tensor] = next((one.model or one.tensors for one in plain.values()), {})
-    one, other = (plain.get(path) or _of_quantised(path, floats) for path in (first, second))
-    if {first, second} - plain.keys() or not set(one.tensors) & set(other.tensors):
-        one, other = (replace(side, tensors=side.model or side.tensors) for side in (one, other))
-    return one, other
+    float_tensors: Mapping[str, Tensor] = next(
+        (side.model or side.tensors for side in unquantized.values()), {}
+    )
+    first_side, second_side = (
+        unquantized.get(path) or _read_quantized_checkpoint(path, float_tensors)
+        for path in (first, second)
+    )
+    if {first, second} - unquantized.keys() or not set(first_side.tensors) & set(
+        second_side.tensors
+    ):
+        first_side, second_side = (
+            replace(side, tensors=side.model or side.tensors) for side in (first_side, second_side)
+        )
+    return first_side, second_side
 
 
-def _of_checkpoint(path: Path, *, trust: bool) -> Side:
+def _read_float_checkpoint(path: Path, *, trust: bool) -> CheckpointTensors:
     checkpoint = load_checkpoint(path, trust=trust)
     model = None
     if checkpoint.model is not None:
-        model = _plain(without_tied(checkpoint.model.state_dict())[0])
-    was = (f"{path}: {checkpoint.weights_note}",) if checkpoint.weights_note else ()
-    return Side(checkpoint.kind, _plain(checkpoint.state), model, (*checkpoint.notes, *was))
-
-
-def _plain(tensors: Mapping[str, Tensor]) -> Tensors:
-    return Tensors(
-        {name: lambda name=name: tensors[name] for name in tensors},  # type: ignore[misc]
-        {name: _type_of(tensor) for name, tensor in tensors.items()},
+        model = _wrap_tensors(without_tied(checkpoint.model.state_dict())[0])
+    weight_notes = (f"{path}: {checkpoint.weights_note}",) if checkpoint.weights_note else ()
+    return CheckpointTensors(
+        checkpoint.kind, _wrap_tensors(checkpoint.state), model, (*checkpoint.notes, *weight_notes)
     )
 
 
-def _of_quantised(path: Path, floats: Mapping[str, Tensor]) -> Side:
-    """Return dequantized tensors; kernels, stored as matrices, get their shapes in `floats`."""
-    folder = quantised_folder(path)
-    description = read_description(folder)
-    tensors = read_tensors(folder, description)
+def _wrap_tensors(tensors: Mapping[str, Tensor]) -> LazyTensors:
+    return LazyTensors(
+        {name: lambda name=name: tensors[name] for name in tensors},  # type: ignore[misc]
+        {name: _get_dtype_name(tensor) for name, tensor in tensors.items()},
+    )
+
+
+def _read_quantized_checkpoint(
+    path: Path, float_tensors: Mapping[str, Tensor]
+) -> CheckpointTensors:
+    """Load a quantized model as dequantized tensors.
+
+    Convolution kernels are stored as matrices, and take their original shape from `float_tensors`.
+    """
+    folder = find_quantized_model_dir(path)
+    description = read_quant_metadata(folder)
+    tensors = read_quantized_state_dict(folder, description)
     layers, transposed = description["layers"], set(description.get("transposed", ()))
-    tied = {name: tensors[same] for name, same in description["tied"].items() if same in tensors}
-    known = {**tensors, **tied}
-    makers: dict[str, Callable[[], Tensor]] = {}
+    tied = {
+        name: tensors[source] for name, source in description["tied"].items() if source in tensors
+    }
+    all_tensors = {**tensors, **tied}
+    loaders: dict[str, Callable[[], Tensor]] = {}
     dtypes: dict[str, str] = {}
 
-    def weight_of(name: str) -> Tensor:
-        weight_OI = layer_weight(layers[name], name, known)
-        like = floats.get(_as_float(name, "weight"), weight_OI)
-        if like.dim() > 2 and like.flatten(1).shape == weight_OI.shape:
-            return weight_OI.reshape(like.shape)
+    def dequantize_weight(name: str) -> Tensor:
+        weight_OI = dequantize_stored_weight(layers[name], name, all_tensors)
+        reference = float_tensors.get(_get_float_tensor_name(name, "weight"), weight_OI)
+        if reference.dim() > 2 and reference.flatten(1).shape == weight_OI.shape:
+            return weight_OI.reshape(reference.shape)
         return weight_OI.T if name in transposed else weight_OI
 
     for name, layer in layers.items():
-        if not any(f"{name}.{part}" in tied for part in INTEGERS):
-            key = _as_float(name, "weight")
-            makers[key] = lambda name=name: weight_of(name)  # type: ignore[misc]
+        if not any(f"{name}.{part}" in tied for part in INTEGER_BUFFER_NAMES):
+            key = _get_float_tensor_name(name, "weight")
+            loaders[key] = lambda name=name: dequantize_weight(name)  # type: ignore[misc]
             dtypes[key] = str(layer["kind"])
     for name, tensor in tensors.items():
         owner, _, part = name.rpartition(".")
         if owner not in layers or part == "bias":
-            key = _as_float(owner, part) if owner in layers else name
-            makers[key] = lambda tensor=tensor: tensor  # type: ignore[misc]
-            dtypes[key] = _type_of(tensor)
-    found = Tensors(makers, dtypes)
-    form = next(name for name, version in FORMATS.items() if version == description["format"])
-    note = f"{path}: weights were dequantised from {form}, {description['scheme']}"
-    return Side(f"quantised, {description['scheme']}", found, found, (note,))
+            key = _get_float_tensor_name(owner, part) if owner in layers else name
+            loaders[key] = lambda tensor=tensor: tensor  # type: ignore[misc]
+            dtypes[key] = _get_dtype_name(tensor)
+    lazy_tensors = LazyTensors(loaders, dtypes)
+    format_name = next(
+        name for name, version in FORMAT_VERSIONS.items() if version == description["format"]
+    )
+    note = f"{path}: weights were dequantized from {format_name}, {description['scheme']}"
+    return CheckpointTensors(
+        f"quantised, {description['scheme']}", lazy_tensors, lazy_tensors, (note,)
+    )
 
 
-def _as_float(layer: str, part: str) -> str:
-    """Return the name that a tensor of a layer of integers has in the model of floats."""
-    return f"{layer.removesuffix(f'.{MATRIX}')}.{part}"
+def _get_float_tensor_name(layer: str, part: str) -> str:
+    """Return the name that a quantized layer's tensor has in the unquantized model."""
+    return f"{layer.removesuffix(f'.{CONV_INNER_LAYER}')}.{part}"
 
 
-def _type_of(tensor: Tensor) -> str:
+def _get_dtype_name(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
 def compare_tensors(
-    first: Tensors, second: Tensors, *, tell: Callable[[str], None] = lambda name: None
+    first: LazyTensors,
+    second: LazyTensors,
+    *,
+    on_progress: Callable[[str], None] = lambda name: None,
 ) -> list[Row]:
-    """Return a row for every tensor of either, the most changed first.
+    """Return one comparison row per tensor in either checkpoint, largest change first.
 
-    Args:
-        first: By name.
-        second: By name.
-        tell: Called with the name of each of the first after it was compared.
+    `on_progress` is called with the name of each tensor of `first` after it is compared.
     """
     rows = []
     for name in first:
-        rows.append(_row(name, first, second))
-        tell(name)
-    rows += [_row(name, first, second) for name in second if name not in first]
-    return sorted(rows, key=_order)
+        rows.append(_compare_tensor(name, first, second))
+        on_progress(name)
+    rows += [_compare_tensor(name, first, second) for name in second if name not in first]
+    return sorted(rows, key=_tensor_row_sort_key)
 
 
-def overall(rows: list[Row]) -> float | None:
-    """Return the relative change of all tensors that both have, taken as one vector."""
-    known = [row for row in rows if row["relative_change"] is not None]
-    signal = sum(row["squares"] for row in known)
-    noise = sum(row["change_squares"] for row in known)
+def compute_total_relative_change(rows: list[Row]) -> float | None:
+    """Return the relative L2 change of all shared tensors, concatenated into one vector."""
+    shared = [row for row in rows if row["relative_change"] is not None]
+    signal = sum(row["squares"] for row in shared)
+    noise = sum(row["change_squares"] for row in shared)
     return math.sqrt(noise / signal) if signal > 0 else None
 
 
-def _row(name: str, first: Tensors, second: Tensors) -> Row:
+def _compare_tensor(name: str, first: LazyTensors, second: LazyTensors) -> Row:
     row: Row = {
         "name": name,
         "status": "changed",
@@ -203,10 +227,10 @@ def _row(name: str, first: Tensors, second: Tensors) -> Row:
         return row | {"status": "added" if before is None else "removed"}
     if before.shape != after.shape:
         return row | {"status": "reshaped"}
-    return row | _changes(before.float(), after.float())
+    return row | _compute_change_metrics(before.float(), after.float())
 
 
-def _changes(before: Tensor, after: Tensor) -> Row:
+def _compute_change_metrics(before: Tensor, after: Tensor) -> Row:
     change = after - before
     signal, noise = sum_of_squares(before.flatten()), sum_of_squares(change.flatten())
     relative = 0.0 if noise == 0 else math.sqrt(noise / signal) if signal > 0 else math.inf
@@ -220,9 +244,9 @@ def _changes(before: Tensor, after: Tensor) -> Row:
     }
 
 
-STATUSES = ("reshaped", "removed", "added", "changed", "same")
+STATUS_SORT_ORDER = ("reshaped", "removed", "added", "changed", "same")
 
 
-def _order(row: Row) -> tuple[int, float, str]:
+def _tensor_row_sort_key(row: Row) -> tuple[int, float, str]:
     relative = row["relative_change"]
-    return STATUSES.index(row["status"]), -(relative or 0.0), row["name"]
+    return STATUS_SORT_ORDER.index(row["status"]), -(relative or 0.0), row["name"]

@@ -1,1 +1,1 @@
-"""`mlscale quant quantize`: an int8 model, stored and measured."""
+"""`mlscale quant quantize`: quantize a checkpoint, evaluate it and export it."""

@@ -1,4 +1,4 @@
-"""Settings of `mlscale quant quantize`. Standard library only: `--help` imports this."""
+"""Config for `mlscale quant quantize`. Imported by `--help`, so it must stay lightweight."""
 
 from __future__ import annotations
 
@@ -9,84 +9,184 @@ from typing import Literal
 from mlscale.core.config import Seeded, check_fields, opt
 from mlscale.core.errors import UserError
 
-Runtime = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"]
-Form = Literal["auto", "compressed-tensors", "gguf", "mlscale"]
+SchemeName = Literal["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"]
+ExportFormat = Literal["auto", "compressed-tensors", "gguf", "mlscale"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuantizeConfig(Seeded):
-    """Settings of `mlscale quant quantize`."""
+    """Config for `mlscale quant quantize`."""
 
-    ckpt: Path = opt(help="Checkpoint: a file, a folder, or a name of the hub.", metavar="PATH")
-    scheme: Runtime = opt("w8a8", help="How matrices are computed afterwards.")
-    format: Form = opt("auto", help="Of the files: auto is the first that has a place for all.")
+    ckpt: Path = opt(
+        help="Checkpoint to quantize: a file, a directory or a Hugging Face Hub model ID.",
+        metavar="PATH",
+        section="Model",
+    )
+    scheme: SchemeName = opt(
+        "w8a8", help="Quantization scheme for the linear layers.", section="Quantization"
+    )
+    format: ExportFormat = opt(
+        "auto",
+        help=(
+            "Export format. auto uses compressed-tensors if it supports the model, and mlscale "
+            "otherwise."
+        ),
+        section="Export",
+    )
     target_mb: float | None = opt(
-        None, help="Size to stay below, by 4, 8 or 16 bit for each matrix.", gt=0, metavar="MB"
+        None,
+        help="Maximum model size in MB. Selects 4, 8 or 16 bits for each layer to fit it.",
+        gt=0,
+        metavar="MB",
+        section="Quantization",
     )
     target_kl: float | None = opt(
-        None, help="The same for the damage: as small as it allows.", gt=0, metavar="NATS"
+        None,
+        help=(
+            "Maximum KL divergence from the unquantized model. Selects 4, 8 or 16 bits for each "
+            "layer to get the smallest model that meets it."
+        ),
+        gt=0,
+        metavar="NATS",
+        section="Quantization",
     )
     keep: tuple[str, ...] = opt(
         (),
-        help="Matrices to leave as they are: names or patterns, with commas, or a JSON file.",
+        help="Layers to keep in 16 bits: comma-separated names or glob patterns, or a JSON file.",
         metavar="NAMES",
+        section="Quantization",
     )
-    alpha: float = opt(0.5, help="Of smoothquant: 0 leaves tokens alone, 1 weights.", ge=0, le=1)
+    alpha: float = opt(
+        0.5,
+        help=(
+            "SmoothQuant migration strength in [0, 1]. Higher values shift quantization "
+            "difficulty from activations to weights."
+        ),
+        ge=0,
+        le=1,
+        section="Quantization",
+    )
     text: str = opt(
-        "", help="Text to calibrate on: FILE, hf:NAME or ids.npy; else prose.", metavar="TEXT"
+        "",
+        help=(
+            "Calibration text: a file, hf:DATASET or a .npy file of token IDs. Default: built-in "
+            "English prose."
+        ),
+        metavar="TEXT",
+        section="Calibration data",
     )
     images: Path | None = opt(
-        None, help="Images for models that see: a folder; else photographs.", metavar="DIR"
+        None,
+        help="Directory of calibration images for vision models. Default: built-in photographs.",
+        metavar="DIR",
+        section="Calibration data",
     )
     audio: Path | None = opt(
-        None, help="WAV files for models that hear: a folder; else tones.", metavar="DIR"
+        None,
+        help="Directory of WAV files for calibrating audio models. Default: synthetic tones.",
+        metavar="DIR",
+        section="Calibration data",
     )
     task: Path | None = opt(
-        None, help="Texts with labels, or alone, to try both models on.", metavar="FILE"
+        None,
+        help=(
+            "Table of texts for evaluating the model before and after quantization. Reports "
+            "accuracy for classifiers and perplexity otherwise."
+        ),
+        metavar="FILE",
+        section="Evaluation",
     )
-    sequences: int = opt(16, help="Sequences of the text that are calibrated on.", ge=1)
-    length: int = opt(256, help="Tokens of a sequence.", ge=2)
-    batch_tokens: int = opt(1024, help="Tokens that are run together.", ge=1)
-    check_sequences: int = opt(4, help="Sequences that both models are compared on.", ge=0)
-    shard_gb: float = opt(4.0, help="Size of a file of weights at most.", gt=0, metavar="GB")
+    sequences: int = opt(
+        16,
+        help="Number of calibration sequences.",
+        ge=1,
+        cli_name="num-sequences",
+        section="Calibration data",
+    )
+    length: int = opt(
+        256,
+        help="Length of each calibration sequence in tokens.",
+        ge=2,
+        cli_name="seq-len",
+        section="Calibration data",
+    )
+    batch_tokens: int = opt(
+        1024, help="Maximum number of tokens per forward pass.", ge=1, section="Calibration data"
+    )
+    check_sequences: int = opt(
+        4,
+        help="Number of held-out sequences for comparing the quantized and unquantized models.",
+        ge=0,
+        cli_name="num-eval-sequences",
+        section="Evaluation",
+    )
+    shard_gb: float = opt(
+        4.0, help="Maximum size of a weight shard in GB.", gt=0, metavar="GB", section="Export"
+    )
     like: str = opt(
         "",
         help="Base model whose config and tokenizer to use. Default: inferred from the weights.",
         metavar="HUB_ID_OR_DIR",
+        cli_name="base-model",
+        section="Model",
     )
     tokenizer: str = opt(
-        "", help="Tokenizer to use: a Hub ID, a directory or a tokenizer.json.", metavar="NAME"
+        "",
+        help="Tokenizer to use: a Hub ID, a directory or a tokenizer.json.",
+        metavar="NAME",
+        section="Model",
     )
     model_config: Path | None = opt(
-        None, help="config.json of the architecture (--config is for settings).", metavar="FILE"
+        None,
+        help=(
+            "Transformers config.json that defines the architecture (--config sets the options "
+            "of this command)."
+        ),
+        metavar="FILE",
+        section="Model",
     )
-    heads: int | None = opt(None, help="Number of attention heads. Default: inferred.", ge=1)
-    trust: bool = opt(False, help="Run code that a pickle names: only your own files.")
+    heads: int | None = opt(
+        None,
+        help="Number of attention heads. Default: inferred.",
+        ge=1,
+        cli_name="num-heads",
+        section="Model",
+    )
+    trust: bool = opt(
+        False,
+        help="Allow pickled checkpoints to execute arbitrary code. Use only with files you trust.",
+        section="Model",
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and reject conflicting options."""
         check_fields(self)
         if self.target_mb and self.target_kl:
-            raise UserError("--target-mb and --target-kl are both given", "give one of them")
+            raise UserError(
+                "--target-mb and --target-kl cannot be used together", "remove one of the two flags"
+            )
         if self.has_target and self.scheme != "w8a8":
             raise UserError(
-                f"--scheme {self.scheme} is given beside a target, which chooses for each matrix",
-                "leave one of them out",
+                f"--scheme {self.scheme} cannot be combined with --target-mb or --target-kl",
+                "a target selects the scheme for each layer; remove --scheme or the target",
             )
         if self.target_kl and not self.check_sequences:
-            raise UserError("--target-kl needs --check-sequences to measure the damage on")
+            raise UserError(
+                "--target-kl needs held-out sequences to measure the KL divergence",
+                "set --num-eval-sequences to at least 1",
+            )
 
     @property
     def has_target(self) -> bool:
-        """Whether bits are chosen for each matrix."""
+        """Whether a size or KL target selects the bit width of each layer."""
         return bool(self.target_mb or self.target_kl)
 
 
-def tiny() -> QuantizeConfig:
-    """Return settings for seconds, on `model.pt` unless another checkpoint is named."""
+def make_tiny_config() -> QuantizeConfig:
+    """Return the "tiny" preset, which runs in seconds on `model.pt` by default."""
     return QuantizeConfig(
         ckpt=Path("model.pt"), sequences=2, length=64, batch_tokens=128, check_sequences=1
     )
 
 
-PRESETS = {"tiny": tiny}
+PRESETS = {"tiny": make_tiny_config}

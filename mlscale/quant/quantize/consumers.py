@@ -1,4 +1,4 @@
-"""The loaders that users read an export with, and the requirements of vLLM."""
+"""Downstream loaders used to verify an export, and vLLM compatibility checks."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from transformers import dynamic_module_utils
 from transformers.utils.import_utils import is_compressed_tensors_available
 
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.quant.runtime.compressed import METHOD
-from mlscale.quant.runtime.gpt2 import TWINS, has_twin
+from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
+from mlscale.quant.runtime.gpt2 import GPT2_TO_OPT_CLASSES, can_export_as_opt
 from mlscale.quant.runtime.layers import Int4Linear
 from mlscale.quant.runtime.restore import load_quantized
-from mlscale.quant.runtime.stored import find_auto_classes
+from mlscale.quant.runtime.save import find_auto_classes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,16 +48,16 @@ VLLM_ARCHITECTURES = frozenset(
 )
 """Dense models in the registry of vLLM 0.35 whose exports were checked with its layer matching."""
 VLLM_GROUP_SIZES = (32, 64, 128)
-"""Group sizes of its Marlin kernels for 4-bit weights."""
+"""Group sizes that vLLM's Marlin kernels support for 4-bit weights."""
 
 
 @dataclass(frozen=True, slots=True)
-class Loader:
-    """One way to load an export.
+class ExportLoader:
+    """A named function that loads an exported model.
 
     Args:
         name: Name shown to the user.
-        load: Returns the model in a folder.
+        load: Returns the model in a directory.
         unavailable: Why the loader cannot be used here; empty if it can.
     """
 
@@ -66,29 +66,29 @@ class Loader:
     unavailable: str = ""
 
 
-def get_loaders(model: nn.Module, form: str) -> list[Loader]:
+def get_loaders(model: nn.Module, export_format: str) -> list[ExportLoader]:
     """Return the loaders for a model's export in the compressed-tensors or mlscale format."""
-    if form == METHOD:
+    if export_format == COMPRESSED_TENSORS:
         missing = "compressed-tensors is not installed (pip install 'mlscale[compressed]')"
         unavailable = "" if _has_compressed_tensors() else missing
-        external = Loader("transformers", _load_compressed, unavailable)
+        external = ExportLoader("transformers", _load_compressed, unavailable)
     else:
         missing = f"no AutoModel class loads {type(model).__name__}"
         unavailable = "" if find_auto_classes(type(model).__name__) else missing
-        external = Loader("transformers (remote code)", _load_remote_code, unavailable)
+        external = ExportLoader("transformers (remote code)", _load_remote_code, unavailable)
     # `load_quantized` makes the allocator keep freed memory, so it goes last
-    return [external, Loader("load_quantized", load_quantized)]
+    return [external, ExportLoader("load_quantized", load_quantized)]
 
 
-def find_vllm_obstacle(model: nn.Module, form: str) -> str:
+def find_vllm_incompatibility(model: nn.Module, export_format: str) -> str:
     """Return why vLLM is not expected to load the export, or "" if it meets the requirements.
 
     Fused groups are not checked here: layers are selected by whole groups.
     """
     name = type(model).__name__
-    if form != METHOD:
-        return f"the format is not {METHOD}"
-    if (TWINS[name] if has_twin(model) else name) not in VLLM_ARCHITECTURES:
+    if export_format != COMPRESSED_TENSORS:
+        return f"the format is not {COMPRESSED_TENSORS}"
+    if (GPT2_TO_OPT_CLASSES[name] if can_export_as_opt(model) else name) not in VLLM_ARCHITECTURES:
         return f"{name} was not checked against vLLM's layer matching"
     sizes = {module.group for module in model.modules() if isinstance(module, Int4Linear)}
     if unsupported := sorted(sizes.difference(VLLM_GROUP_SIZES)):
@@ -120,9 +120,9 @@ def _has_compressed_tensors() -> bool:
 
 
 def _get_loading_class(folder: Path) -> Any:
-    """Return the AutoModel class for the exported architecture, or else its own class."""
-    settings = json.loads((folder / "config.json").read_text(encoding="utf-8"))
-    class_name = settings["architectures"][0]
+    """Return the AutoModel class for the export, or its model class if there is none."""
+    model_config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+    class_name = model_config["architectures"][0]
     return getattr(transformers, (*find_auto_classes(class_name), class_name)[0])
 
 
@@ -134,7 +134,7 @@ def _load_compressed(folder: Path) -> nn.Module:
 
 
 def _load_remote_code(folder: Path) -> nn.Module:
-    """Load through the code in the folder, which mlscale has just written from its own source."""
+    """Load an export with `trust_remote_code`; the code is the copy that mlscale just wrote."""
     with _temporary_module_cache():
         model: nn.Module = _get_loading_class(folder).from_pretrained(
             str(folder), local_files_only=True, trust_remote_code=True
@@ -145,15 +145,15 @@ def _load_remote_code(folder: Path) -> nn.Module:
 @contextlib.contextmanager
 def _temporary_module_cache() -> Iterator[None]:
     """Keep transformers from copying remote code into the user's Hugging Face cache."""
-    settings: Any = dynamic_module_utils
-    original, path, modules = settings.HF_MODULES_CACHE, list(sys.path), set(sys.modules)
+    module_utils: Any = dynamic_module_utils
+    original, path, modules = module_utils.HF_MODULES_CACHE, list(sys.path), set(sys.modules)
     with tempfile.TemporaryDirectory() as cache:
-        settings.HF_MODULES_CACHE = cache
+        module_utils.HF_MODULES_CACHE = cache
         try:
             yield
         finally:
-            settings.HF_MODULES_CACHE = original
+            module_utils.HF_MODULES_CACHE = original
             sys.path[:] = path
             for name in sys.modules.keys() - modules:
-                if name.startswith(settings.TRANSFORMERS_DYNAMIC_MODULE_NAME):
+                if name.startswith(module_utils.TRANSFORMERS_DYNAMIC_MODULE_NAME):
                     del sys.modules[name]

@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
     from mlscale.quant.analysis.forward import Output
 
-MAX_KL = 0.3
+SEVERE_KL_THRESHOLD = 0.3
 """Nats per position. If the original model is calibrated, perplexity rises by 35% at this KL."""
-MAX_PERPLEXITY_INCREASE = 0.35
-MAX_RELATIVE_ERROR = 0.5
+SEVERE_PERPLEXITY_INCREASE = 0.35
+SEVERE_RELATIVE_ERROR = 0.5
 """Error of logits, hidden states or scores as a fraction of their spread (6 dB)."""
-MAX_ACCURACY_DROP = 0.1
+SEVERE_ACCURACY_DROP = 0.1
 
 
 def compute_logit_error(actual: Output, expected: Output) -> float | None:
@@ -31,10 +31,12 @@ def compute_logit_error(actual: Output, expected: Output) -> float | None:
     """
     if expected.kind != "words":
         return None
-    return relative_error(_center(actual.of_example(0)), _center(expected.of_example(0)))
+    return relative_error(
+        _center_logits(actual.of_example(0)), _center_logits(expected.of_example(0))
+    )
 
 
-def _center(logits_NV: Tensor) -> Tensor:
+def _center_logits(logits_NV: Tensor) -> Tensor:
     masked_NV = logits_NV <= -MASKED_MAGNITUDE
     mean_N1 = logits_NV.masked_fill(masked_NV, float("nan")).nanmean(dim=1, keepdim=True)
     return (logits_NV - mean_N1).masked_fill_(masked_NV, 0)
@@ -51,21 +53,21 @@ def find_severe_degradation(
         task: Results of both models on the user's task, if there is one.
     """
     findings = []
-    if row["kl"] is not None and row["kl"] >= MAX_KL:
+    if row["kl"] is not None and row["kl"] >= SEVERE_KL_THRESHOLD:
         findings.append(f"KL divergence is {row['kl']:.2g} nats per position")
     increase = (row["perplexity_change"] or {}).get("value")
-    if increase is not None and increase >= MAX_PERPLEXITY_INCREASE:
+    if increase is not None and increase >= SEVERE_PERPLEXITY_INCREASE:
         findings.append(f"perplexity rises by {increase:.0%}")
-    if logit_error is not None and logit_error >= MAX_RELATIVE_ERROR:
+    if logit_error is not None and logit_error >= SEVERE_RELATIVE_ERROR:
         findings.append(f"logits have {logit_error:.0%} relative error")
-    if row["hidden_sqnr_db"] is not None and row["damage"] >= MAX_RELATIVE_ERROR**2:
+    if row["hidden_sqnr_db"] is not None and row["damage"] >= SEVERE_RELATIVE_ERROR**2:
         findings.append(f"hidden states have {row['damage'] ** 0.5:.0%} relative error")
-    if row["score_spread"] and row["score_error"] >= MAX_RELATIVE_ERROR * row["score_spread"]:
+    if row["score_spread"] and row["score_error"] >= SEVERE_RELATIVE_ERROR * row["score_spread"]:
         fraction = row["score_error"] / row["score_spread"]
         findings.append(f"the score error is {fraction:.0%} of the scores' standard deviation")
     if task is not None:
-        if task["measured"] == "accuracy" and task["change"] <= -MAX_ACCURACY_DROP:
+        if task["measured"] == "accuracy" and task["change"] <= -SEVERE_ACCURACY_DROP:
             findings.append(f"task accuracy drops by {-100 * task['change']:.0f} points")
-        if task["measured"] == "perplexity" and task["change"] >= MAX_PERPLEXITY_INCREASE:
+        if task["measured"] == "perplexity" and task["change"] >= SEVERE_PERPLEXITY_INCREASE:
             findings.append(f"task perplexity rises by {task['change']:.0%}")
     return findings

@@ -1,4 +1,4 @@
-"""Write the quantized model, verify it, and only then give its folder the final name."""
+"""Write the quantized model to a staging directory, verify it and move it into place."""
 
 from __future__ import annotations
 
@@ -10,13 +10,19 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.files import writing
 from mlscale.core.results import Result
 from mlscale.core.tokenizer_files import align_auto_tokenizer
-from mlscale.quant.quantize.consumers import find_vllm_obstacle
+from mlscale.quant.quantize.consumers import find_vllm_incompatibility
 from mlscale.quant.quantize.gguf import verify_gguf, write_gguf
 from mlscale.quant.quantize.results import get_scheme_name
 from mlscale.quant.quantize.verify import OUTPUT_TOLERANCE, verify_export
-from mlscale.quant.runtime.compressed import METHOD
-from mlscale.quant.runtime.restore import SUBFOLDER
-from mlscale.quant.runtime.stored import CODE, DESCRIPTION, NAMES, copy_beside, save_quantised
+from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
+from mlscale.quant.runtime.restore import MODEL_SUBDIR
+from mlscale.quant.runtime.save import (
+    QUANT_METADATA_FILE,
+    REMOTE_CODE_MODULE,
+    WEIGHT_FILE_STEMS,
+    copy_auxiliary_files,
+    save_quantized,
+)
 from mlscale.quant.schemes.llm_int8 import THRESHOLD
 from mlscale.quant.schemes.plain import GROUP
 
@@ -28,57 +34,61 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import Inputs
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.results import Done
+    from mlscale.quant.quantize.results import QuantizationSummary
 
-STAGING_FOLDER = ".unverified"
-"""A process that is killed while it writes or verifies leaves this folder, not `model`."""
-EXPORT_MARKERS = (DESCRIPTION, "model.gguf")
+STAGING_DIR = ".unverified"
+"""A process that is killed during export leaves this directory behind instead of `model`."""
+EXPORT_MARKERS = (QUANT_METADATA_FILE, "model.gguf")
 """Every complete export has one of these files."""
 
 
-def export(
+def export_model(
     config: QuantizeConfig,
     run: Run,
     checkpoint: Checkpoint,
-    done: Done,
+    summary: QuantizationSummary,
     inputs: Inputs,
-    tell: Callable[[str], None],
+    on_progress: Callable[[str], None],
 ) -> dict[str, Any] | None:
     """Save and verify the quantized model, and return the verification record.
 
     Args:
-        config: Settings of the run.
+        config: Quantization config.
         run: Receives the files; without a directory nothing is written and None is returned.
         checkpoint: Holds the quantized model and its tokenizer.
-        done: Summary of the quantization.
+        summary: Summary of the quantization.
         inputs: A batch for comparing the reloaded model with the in-memory model.
-        tell: Progress callback.
+        on_progress: Progress callback.
 
     Raises:
         WorkFailed: The disk is full or verification failed. No model is left behind.
     """
     if run.path is None:
         return None
-    folder, staging = run.path / SUBFOLDER, run.path / STAGING_FOLDER
+    folder, staging = run.path / MODEL_SUBDIR, run.path / STAGING_DIR
     shutil.rmtree(staging, ignore_errors=True)
     _remove_earlier_export(folder)
     try:
-        _write(staging, config, checkpoint, done)
+        _write_export(staging, config, checkpoint, summary)
         try:
-            verification = _verify(staging, run, checkpoint, done, inputs, tell)
+            verification = _verify_staged_export(
+                staging, run, checkpoint, summary, inputs, on_progress
+            )
         except WorkFailed as error:
-            raise _describe_failure(error, run, done.form) from error
+            raise _make_verification_failure(error, run, summary.export_format) from error
         names = _publish(staging, folder)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
-    run.artifacts += [f"{SUBFOLDER}/{name}" for name in names]
+    run.artifacts += [f"{MODEL_SUBDIR}/{name}" for name in names]
     return verification
 
 
-def _write(folder: Path, config: QuantizeConfig, checkpoint: Checkpoint, done: Done) -> None:
+def _write_export(
+    folder: Path, config: QuantizeConfig, checkpoint: Checkpoint, summary: QuantizationSummary
+) -> None:
     model, tokenizer = checkpoint.model, checkpoint.tokenizer
-    if done.form == "gguf":
-        quantized = [layer.name for layer in done.replaced]
+    if summary.export_format == "gguf":
+        quantized = [layer.name for layer in summary.replaced]
         write_gguf(folder, model, tokenizer, config.scheme, quantized, name=str(config.ckpt))
         return
     description = {
@@ -87,32 +97,34 @@ def _write(folder: Path, config: QuantizeConfig, checkpoint: Checkpoint, done: D
         "threshold": THRESHOLD if config.scheme == "llm-int8" else None,
         "group": GROUP if config.scheme in ("w4-group", "gptq") else None,
         "source": {"kind": checkpoint.kind, "weights": checkpoint.weights_note},
-        "transposed": [layer.name for layer in done.replaced if layer.is_transposed],
+        "transposed": [layer.name for layer in summary.replaced if layer.is_transposed],
         "mlscale": __version__,
-        "kept": list(done.kept),
-        "heads": list(done.heads),
-        "calibration": done.calibrated_on(),
+        "kept": list(summary.kept),
+        "heads": list(summary.heads),
+        "calibration": summary.describe_calibration(),
     }
     shard_bytes = int(1e9 * config.shard_gb)
-    save_quantised(folder, model, description, shard_bytes=shard_bytes, form=done.form)
-    copy_beside(checkpoint.folder, folder)
+    save_quantized(
+        folder, model, description, shard_bytes=shard_bytes, export_format=summary.export_format
+    )
+    copy_auxiliary_files(checkpoint.folder, folder)
     if checkpoint.kind == "gguf" and tokenizer is not None:
         with writing(folder):
             tokenizer.save_pretrained(folder)
     align_auto_tokenizer(folder)
 
 
-def _verify(
+def _verify_staged_export(
     folder: Path,
     run: Run,
     checkpoint: Checkpoint,
-    done: Done,
+    summary: QuantizationSummary,
     inputs: Inputs,
-    tell: Callable[[str], None],
+    on_progress: Callable[[str], None],
 ) -> dict[str, Any]:
     model = checkpoint.model
     assert model is not None  # noqa: S101 - it was quantized
-    if done.form == "gguf":
+    if summary.export_format == "gguf":
         gguf = verify_gguf(folder, model, checkpoint.tokenizer)
         for note in gguf.notes:
             run.note(note)
@@ -121,27 +133,31 @@ def _verify(
             for name in gguf.loaders
         ]
         return {"status": "passed" if rows else "skipped", "loaders": rows, "gguf": gguf.to_json()}
-    rows = verify_export(folder, model, done.form, inputs, tell)
+    rows = verify_export(folder, model, summary.export_format, inputs, on_progress)
     for row in rows:
         if row["reason"]:
             run.note(f"the export was not verified with {row['loader']}: {row['reason']}")
-    obstacle = find_vllm_obstacle(model, done.form)
+    incompatibility = find_vllm_incompatibility(model, summary.export_format)
     return {
         "status": "passed",
         "loaders": rows,
         "tolerance": OUTPUT_TOLERANCE,
-        "vllm": {"meets_requirements": not obstacle, "reason": obstacle or None},
+        "vllm": {"meets_requirements": not incompatibility, "reason": incompatibility or None},
     }
 
 
-def _describe_failure(error: WorkFailed, run: Run, form: str) -> WorkFailed:
-    """Return the error with a hint and with the record for `result.json`."""
-    advice = "try --format mlscale" if form == METHOD else "try another --format or --scheme"
+def _make_verification_failure(error: WorkFailed, run: Run, export_format: str) -> WorkFailed:
+    """Add a hint and a partial result for `result.json` to a verification error."""
+    advice = (
+        "try --format mlscale"
+        if export_format == COMPRESSED_TENSORS
+        else "try another --format or --scheme"
+    )
     failure = WorkFailed(error.message, f"the export was deleted; {error.hint or advice}")
     failure.partial = Result(
         study=run.study,
         status="failed",
-        protocol={"format": form},
+        protocol={"format": export_format},
         tables={"verification": {"status": "failed", "reason": error.message}},
     )
     return failure
@@ -149,9 +165,9 @@ def _describe_failure(error: WorkFailed, run: Run, form: str) -> WorkFailed:
 
 def _remove_earlier_export(folder: Path) -> None:
     """Delete the model files of an earlier run, which may differ in format or sharding."""
-    weights = [f"{stem}*.safetensors*" for stem in NAMES.values()]
+    weights = [f"{stem}*.safetensors*" for stem in WEIGHT_FILE_STEMS.values()]
     with writing(folder):
-        for pattern in (*weights, f"{CODE}.py", *EXPORT_MARKERS):
+        for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *EXPORT_MARKERS):
             for path in folder.glob(pattern):
                 path.unlink()
 

@@ -22,33 +22,33 @@ from torch import Tensor, nn
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.equivalence import TOLERANCE, relative_error
 from mlscale.quant.linears import Linear
-from mlscale.quant.quantize.transforms import Skipped, find_failures
+from mlscale.quant.quantize.transforms import SkippedLayer, find_failures
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from mlscale.quant.analysis.prober import Prober
-    from mlscale.quant.quantize.transforms import Reference
+    from mlscale.quant.quantize.transforms import ReferenceOutput
 
 GAIN_OFFSETS = (0.0, 1.0)
 """A norm multiplies by `offset + weight`."""
 MIN_OFFSET_GAIN = 2.0**-8
 """The smallest nonzero `1 + weight` in bfloat16."""
-MAX_GAIN = 2.0**15
-"""Within the range of float16."""
-NUM_CHUNKS = 8
+MAX_NORM_GAIN = 2.0**15
+"""Upper bound on a folded gain, which keeps it within the float16 range."""
+NUM_FOLD_CHUNKS = 8
 """Folds are tested in this many chunks, because a test holds a copy of the chunk's weights."""
 
-NO_NORM = "no norm with a gain directly precedes the layer"
-FEEDS_KEPT_LAYER = "the norm also feeds a layer that is kept in 16 bits"
-NOT_LINEAR_IN_GAIN = "rescaling the norm's parameters does not rescale its output"
-FEEDS_MORE = "folding into the norm changes the model's output"
+NO_PRECEDING_NORM = "no norm with a gain directly precedes the layer"
+NORM_FEEDS_KEPT_LAYER = "the norm also feeds a layer that is kept in 16 bits"
+NORM_NOT_LINEAR_IN_GAIN = "rescaling the norm's parameters does not rescale its output"
+FOLD_CHANGES_OUTPUT = "folding into the norm changes the model's output"
 
-Call = tuple[tuple[Any, ...], dict[str, Any]]
+CallArguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Fold:
+class NormFold:
     """The new parameters of one norm, and the matching scales of the layers that it feeds.
 
     Args:
@@ -80,7 +80,7 @@ class Fold:
 
 @dataclass(frozen=True, slots=True)
 class FoldPlan:
-    """The folds that passed both checks.
+    """The SmoothQuant folds that preserve both the norm's output and the model's output.
 
     Args:
         folds: Folds to apply.
@@ -88,57 +88,62 @@ class FoldPlan:
         skipped: Layers that stay unsmoothed.
     """
 
-    folds: Sequence[Fold]
+    folds: Sequence[NormFold]
     num_norms: int
-    skipped: Sequence[Skipped]
+    skipped: Sequence[SkippedLayer]
 
 
-def plan_folds(
-    prober: Prober, chosen: Sequence[Linear], divisors: Mapping[str, Tensor], reference: Reference
+def plan_norm_folds(
+    prober: Prober,
+    layers: Sequence[Linear],
+    divisors: Mapping[str, Tensor],
+    reference: ReferenceOutput,
 ) -> FoldPlan:
     """Find the folds that preserve the model's function. The model is left unchanged.
 
     Args:
         prober: Holds the model and its wiring.
-        chosen: Layers that will be quantized.
+        layers: Layers that will be quantized.
         divisors: SmoothQuant scales (I,) by layer name.
         reference: Output of the unmodified model.
     """
-    reasons = dict.fromkeys((linear.name for linear in chosen), NO_NORM)
+    reasons = dict.fromkeys((linear.name for linear in layers), NO_PRECEDING_NORM)
     names_by_norm: dict[nn.Module, list[str]] = {}
     for name, norm_name in prober.wiring.fed_by.items():
         if norm_name in prober.wiring.gains:
             names_by_norm.setdefault(prober.model.get_submodule(norm_name), []).append(name)
     for norm, names in list(names_by_norm.items()):
         if not all(name in reasons for name in names):
-            reasons |= dict.fromkeys(reasons.keys() & names, FEEDS_KEPT_LAYER)
+            reasons |= dict.fromkeys(reasons.keys() & names, NORM_FEEDS_KEPT_LAYER)
             del names_by_norm[norm]
 
-    # Each norm by itself, on the arguments that the model passes to it
+    # Check each norm in isolation, with the arguments that the model passes to it
     folds = []
     for norm, call in _record_calls(names_by_norm, reference).items():
         names = names_by_norm[norm]
         linears = [prober.linears[name] for name in names]
         fold = _find_fold(norm, call, linears, divisors[names[0]])
-        reasons |= dict.fromkeys(names, FEEDS_MORE if fold else NOT_LINEAR_IN_GAIN)
+        reasons |= dict.fromkeys(names, FOLD_CHANGES_OUTPUT if fold else NORM_NOT_LINEAR_IN_GAIN)
         folds += [fold] if fold else []
 
-    # The whole model
-    def passes(subset: Sequence[Fold]) -> bool:
+    # Check the whole model
+    def passes(subset: Sequence[NormFold]) -> bool:
         with _apply_temporarily(subset):
             return reference.is_preserved()
 
-    chunks = (folds[start::NUM_CHUNKS] for start in range(NUM_CHUNKS))
+    chunks = (folds[start::NUM_FOLD_CHUNKS] for start in range(NUM_FOLD_CHUNKS))
     failed = {fold for chunk in chunks for fold in find_failures(chunk, passes)}
     folds = [fold for fold in folds if fold not in failed]
     folded = {linear.name for fold in folds for linear in fold.linears}
     skipped = [
-        Skipped(name, "smoothing", reason) for name, reason in reasons.items() if name not in folded
+        SkippedLayer(name, "smoothing", reason)
+        for name, reason in reasons.items()
+        if name not in folded
     ]
     return FoldPlan(folds, len(names_by_norm), skipped)
 
 
-def apply_folds(folds: Sequence[Fold], reference: Reference) -> None:
+def apply_folds(folds: Sequence[NormFold], reference: ReferenceOutput) -> None:
     """Apply checked folds to the model.
 
     Raises:
@@ -147,7 +152,7 @@ def apply_folds(folds: Sequence[Fold], reference: Reference) -> None:
     for fold in folds:
         fold.apply()
     error = reference.measure_error()
-    if error > NUM_CHUNKS * TOLERANCE:
+    if error > NUM_FOLD_CHUNKS * TOLERANCE:
         raise WorkFailed(
             f"folding the SmoothQuant scales changed the model's output (relative error "
             f"{error:.2g})",
@@ -155,9 +160,11 @@ def apply_folds(folds: Sequence[Fold], reference: Reference) -> None:
         )
 
 
-def _record_calls(norms: Iterable[nn.Module], reference: Reference) -> dict[nn.Module, Call]:
+def _record_calls(
+    norms: Iterable[nn.Module], reference: ReferenceOutput
+) -> dict[nn.Module, CallArguments]:
     """Run the model once and return the arguments of each norm's first call."""
-    calls: dict[nn.Module, Call] = {}
+    calls: dict[nn.Module, CallArguments] = {}
 
     def record(norm: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         calls.setdefault(norm, (args, kwargs))
@@ -170,8 +177,8 @@ def _record_calls(norms: Iterable[nn.Module], reference: Reference) -> dict[nn.M
 
 
 def _find_fold(
-    norm: nn.Module, call: Call, linears: Sequence[Linear], divisor_I: Tensor
-) -> Fold | None:
+    norm: nn.Module, call: CallArguments, linears: Sequence[Linear], divisor_I: Tensor
+) -> NormFold | None:
     """Return the fold after which the norm's output is divided by the scales, if there is one."""
     with torch.inference_mode():
         expected = norm(*call[0], **call[1])
@@ -183,7 +190,7 @@ def _find_fold(
         with torch.inference_mode():
             actual = torch.func.functional_call(norm, parameters, *call)
             if relative_error(actual * exact_divisor_I, expected) <= TOLERANCE:
-                return Fold(norm, parameters, linears, exact_divisor_I)
+                return NormFold(norm, parameters, linears, exact_divisor_I)
     return None
 
 
@@ -200,7 +207,9 @@ def _divide_parameters(
     if offset:
         # Per-token and per-channel scales absorb a common factor; this one keeps the gains' size
         divisor_I = divisor_I / divisor_I.median()
-    magnitude_I = (gain_I / divisor_I).abs().clamp(MIN_OFFSET_GAIN if offset else 0.0, MAX_GAIN)
+    magnitude_I = (
+        (gain_I / divisor_I).abs().clamp(MIN_OFFSET_GAIN if offset else 0.0, MAX_NORM_GAIN)
+    )
     new_weight_I = (magnitude_I.copysign(gain_I) - offset).bfloat16().half().float()
     is_scalable_I = (gain_I != 0) & (offset + new_weight_I != 0)
     new_weight_I = torch.where(is_scalable_I, new_weight_I, weight_I)
@@ -213,7 +222,7 @@ def _divide_parameters(
 
 
 @contextlib.contextmanager
-def _apply_temporarily(folds: Sequence[Fold]) -> Iterator[None]:
+def _apply_temporarily(folds: Sequence[NormFold]) -> Iterator[None]:
     originals = [(tensor, tensor.clone()) for fold in folds for tensor in fold.tensors]
     try:
         for fold in folds:

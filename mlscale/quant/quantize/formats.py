@@ -1,4 +1,4 @@
-"""Which format a quantized model is written in: the first that has a place for all of it."""
+"""Select the export format, and adapt the quantization plan to what the format supports."""
 
 from __future__ import annotations
 
@@ -19,12 +19,17 @@ from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.analysis.forward import make_forward
 from mlscale.quant.equivalence import TOLERANCE
 from mlscale.quant.loading.words import listed
-from mlscale.quant.quantize.fold import apply_folds, plan_folds
+from mlscale.quant.quantize.fold import apply_folds, plan_norm_folds
 from mlscale.quant.quantize.gguf import check_gguf
-from mlscale.quant.quantize.matrices import calibrate
-from mlscale.quant.quantize.transforms import Skipped
-from mlscale.quant.runtime.compressed import METHOD
-from mlscale.quant.runtime.gpt2 import as_twin, has_twin, twin_names, twin_settings
+from mlscale.quant.quantize.layers import calibrate_layers
+from mlscale.quant.quantize.transforms import SkippedLayer
+from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
+from mlscale.quant.runtime.gpt2 import (
+    can_export_as_opt,
+    map_gpt2_to_opt_names,
+    to_opt_config,
+    to_opt_state_dict,
+)
 from mlscale.quant.schemes.plain import group_of
 
 if TYPE_CHECKING:
@@ -35,10 +40,14 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import Linear
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
-    from mlscale.quant.quantize.transforms import Reference
+    from mlscale.quant.quantize.transforms import ReferenceOutput
 
-KINDS = {"conv1d": "Conv1D", "conv2d": "convolutions", "temporal": "convolutions"}
-"""Of matrices that compressed-tensors does not know; GPT-2's `Conv1D` can be written as others."""
+UNSUPPORTED_LAYER_LABELS = {
+    "conv1d": "Conv1D",
+    "conv2d": "convolutions",
+    "temporal": "convolutions",
+}
+"""Layer kinds that compressed-tensors does not support. GPT-2 avoids `Conv1D` by export as OPT."""
 
 FOUR_BIT_SCHEMES = ("w4-group", "gptq")
 MIN_FOLDED_FRACTION = 0.5
@@ -46,52 +55,65 @@ MIN_FOLDED_FRACTION = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
-    """How matrices are rounded and written.
+class ExportPlan:
+    """The export format and the quantization scheme to apply.
 
     Args:
-        form: "compressed-tensors", "mlscale" or "gguf".
-        scheme: How each is computed: plain where norms took up the smoothing.
+        export_format: "compressed-tensors", "mlscale" or "gguf".
+        scheme: Quantization scheme; "w8a8" if SmoothQuant's scales were folded into the norms.
         skipped: Layers that stay unsmoothed.
     """
 
-    form: str
+    export_format: str
     scheme: str
-    skipped: Sequence[Skipped] = ()
+    skipped: Sequence[SkippedLayer] = ()
 
 
-FEW = 0.1
-"""Share of weights that stay in 16 bit where only they keep a model from a format others read."""
+MAX_UNSUPPORTED_WEIGHT_FRACTION = 0.1
+"""Up to this fraction of weights stays in 16 bits if that makes compressed-tensors usable."""
 
 
-def without_few(
-    config: QuantizeConfig, model: Any, chosen: Sequence[Linear], run: Run
+def exclude_unsupported_layers(
+    config: QuantizeConfig, model: Any, layers: Sequence[Linear], run: Run
 ) -> tuple[list[Linear], list[str]]:
-    """Return matrices without the few that compressed-tensors does not know, and their names.
+    """Keep a few unsupported layers in 16 bits so that compressed-tensors can be used.
 
-    ViT's patches go through a convolution, for one, and all else through `nn.Linear`.
+    For example, ViT has one patch-embedding convolution, and all its other layers are `nn.Linear`.
+
+    Returns:
+        The layers to quantize, and the names of the excluded layers.
     """
-    others = [one for one in chosen if one.kind in KINDS]
-    share = sum(one.num_weights for one in others) / sum(one.num_weights for one in chosen)
-    is_wanted = config.format in ("auto", METHOD) and not _obstacle(config, model)
-    if not others or share > FEW or not is_wanted:
-        return list(chosen), []
-    names = [one.name for one in others]
-    run.note(f"in 16 bit, since {METHOD} has no place for convolutions: {listed(names, 2)}")
-    return [one for one in chosen if one.kind not in KINDS], names
+    unsupported = [layer for layer in layers if layer.kind in UNSUPPORTED_LAYER_LABELS]
+    fraction = sum(layer.num_weights for layer in unsupported) / sum(
+        layer.num_weights for layer in layers
+    )
+    wants_compressed = config.format in (
+        "auto",
+        COMPRESSED_TENSORS,
+    ) and not _find_model_incompatibility(config, model)
+    if not unsupported or fraction > MAX_UNSUPPORTED_WEIGHT_FRACTION or not wants_compressed:
+        return list(layers), []
+    names = [layer.name for layer in unsupported]
+    run.note(
+        f"kept in 16 bits because {COMPRESSED_TENSORS} does not support convolutions: "
+        f"{listed(names, 2)}"
+    )
+    return [layer for layer in layers if layer.kind not in UNSUPPORTED_LAYER_LABELS], names
 
 
-def _obstacle(config: QuantizeConfig, model: Any) -> str:
-    """Return why a model cannot be written for transformers, whatever its matrices are, or ""."""
+def _find_model_incompatibility(config: QuantizeConfig, model: Any) -> str:
+    """Return why compressed-tensors does not support this scheme or architecture, or ""."""
     if config.scheme == "llm-int8":
-        return "llm-int8 keeps features in 16 bit"
-    # DINOv2's kind, whose matrices transformers may split as it loads them: with integers it fails
-    if any(len(one.target_patterns) > 1 for one in get_model_conversion_mapping(model)):
-        return f"transformers does not read {type(model).__name__} quantised"
-    # Llama 4's fused experts, which it replaces with modules whose weights are not in the export
+        return "llm-int8 keeps outlier features in 16 bits"
+    # transformers splits some weights while loading (e.g. DINOv2), which fails for quantized ones
+    if any(
+        len(conversion.target_patterns) > 1 for conversion in get_model_conversion_mapping(model)
+    ):
+        return f"transformers cannot load a quantized {type(model).__name__}"
+    # transformers replaces Llama 4's fused experts with modules whose weights are not exported
     patched = getattr(quantizers_base, "MODULES_TO_PATCH_FOR_QUANTIZATION", {})
     for name in dict.fromkeys(type(module).__name__ for module in model.modules()):
-        if name in patched and METHOD in patched[name]["quantization_methods"]:
+        if name in patched and COMPRESSED_TENSORS in patched[name]["quantization_methods"]:
             return f"transformers expects another weight layout for {name}"
     return ""
 
@@ -100,7 +122,7 @@ def check_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> No
     """Reject a GGUF export that cannot be written, before the model runs.
 
     Raises:
-        UserError: GGUF does not support the model, the tokenizer or the settings.
+        UserError: GGUF does not support the model, the tokenizer or the options.
     """
     if config.format != "gguf":
         return
@@ -114,13 +136,13 @@ def select_format(
     config: QuantizeConfig,
     prober: Prober,
     schemes: Mapping[str, str],
-    reference: Reference,
+    reference: ReferenceOutput,
     run: Run,
 ) -> str:
     """Return the requested format, or for `auto` the first that supports the model.
 
     Args:
-        config: Settings of the run.
+        config: Quantization config.
         prober: Holds the model, still unmodified.
         schemes: Scheme by name for each layer that will be quantized.
         reference: Output of the unmodified model.
@@ -132,58 +154,72 @@ def select_format(
     if config.format in ("gguf", "mlscale"):
         return config.format
     model = prober.model
-    chosen = [prober.linears[name] for name in schemes]
+    layers = [prober.linears[name] for name in schemes]
     reason = (
-        _obstacle(config, model)
-        or _find_unsupported_layers(model, chosen, reference)
-        or _find_packing_obstacle(model, chosen, schemes)
+        _find_model_incompatibility(config, model)
+        or _find_unsupported_layers(model, layers, reference)
+        or _find_packing_incompatibility(model, layers, schemes)
     )
-    return _fall_back(config, reason, run) if reason else METHOD
+    return _fall_back_to_mlscale_format(config, reason, run) if reason else COMPRESSED_TENSORS
 
 
-def _fall_back(config: QuantizeConfig, reason: str, run: Run) -> str:
-    if config.format == METHOD:
+def _fall_back_to_mlscale_format(config: QuantizeConfig, reason: str, run: Run) -> str:
+    if config.format == COMPRESSED_TENSORS:
         raise UserError(
-            f"{METHOD} does not support this model: {reason}",
+            f"{COMPRESSED_TENSORS} does not support this model: {reason}",
             "use --format mlscale and load it with load_quantized()",
         )
-    run.note(f"using the mlscale format because {METHOD} does not support this model: {reason}")
+    run.note(
+        f"using the mlscale format because {COMPRESSED_TENSORS} does not support this model: "
+        f"{reason}"
+    )
     return "mlscale"
 
 
-def _find_unsupported_layers(model: Any, chosen: Sequence[Linear], reference: Reference) -> str:
+def _find_unsupported_layers(
+    model: Any, layers: Sequence[Linear], reference: ReferenceOutput
+) -> str:
     name = type(model).__name__
-    if has_twin(model):
+    if can_export_as_opt(model):
         is_same = (
-            reference.measure_error(lambda x: make_forward(_build_twin(model))(x)) <= TOLERANCE
+            reference.measure_error(lambda x: make_forward(_convert_gpt2_to_opt(model))(x))
+            <= TOLERANCE
         )
         return "" if is_same else f"this {name} computes a different function when written as OPT"
-    kinds = sorted({KINDS[linear.kind] for linear in chosen if linear.kind in KINDS})
+    kinds = sorted(
+        {
+            UNSUPPORTED_LAYER_LABELS[linear.kind]
+            for linear in layers
+            if linear.kind in UNSUPPORTED_LAYER_LABELS
+        }
+    )
     return f"{name} has {' and '.join(kinds)}" if kinds else ""
 
 
-def _build_twin(model: Any) -> Any:
+def _convert_gpt2_to_opt(model: Any) -> Any:
     """Return a float GPT-2 converted to OPT as the export converts it, sharing its memory."""
-    settings = model.config.to_dict() | {"architectures": [type(model).__name__]}
-    tensors = as_twin(model.state_dict(), twin_names(settings))
-    settings = twin_settings(settings)
+    config_dict = model.config.to_dict() | {"architectures": [type(model).__name__]}
+    tensors = to_opt_state_dict(model.state_dict(), map_gpt2_to_opt_names(config_dict))
+    config_dict = to_opt_config(config_dict)
     with quiet_transformers(), torch.device("meta"):
-        config = transformers.OPTConfig.from_dict(settings)
-        twin = getattr(transformers, settings["architectures"][0])(config)
-    twin.load_state_dict(tensors, assign=True)
-    return twin.eval()
+        config = transformers.OPTConfig.from_dict(config_dict)
+        opt_model = getattr(transformers, config_dict["architectures"][0])(config)
+    opt_model.load_state_dict(tensors, assign=True)
+    return opt_model.eval()
 
 
-def _find_packing_obstacle(model: Any, chosen: Sequence[Linear], schemes: Mapping[str, str]) -> str:
+def _find_packing_incompatibility(
+    model: Any, layers: Sequence[Linear], schemes: Mapping[str, str]
+) -> str:
     """Return why transformers cannot load this mix of layer formats, or "".
 
     With more than one format, transformers keeps 4-bit layers packed while it loads, so they have
     no `weight`. It then runs the model's initialization code, which in T5 and others reads it.
     """
-    packed = [linear for linear in chosen if schemes[linear.name] in FOUR_BIT_SCHEMES]
+    packed = [linear for linear in layers if schemes[linear.name] in FOUR_BIT_SCHEMES]
     group_sizes = {group_of(linear.weight.shape[1]) for linear in packed}
-    is_uniform = len(packed) == len(chosen) and len(group_sizes) == 1
-    if not packed or is_uniform or has_twin(model):
+    is_uniform = len(packed) == len(layers) and len(group_sizes) == 1
+    if not packed or is_uniform or can_export_as_opt(model):
         return ""
     with quiet_transformers(), torch.device("meta"):
         skeleton = type(model)(copy.deepcopy(model.config))
@@ -200,26 +236,28 @@ def _find_packing_obstacle(model: Any, chosen: Sequence[Linear], schemes: Mappin
     return ""
 
 
-def prepare(
+def prepare_export(
     config: QuantizeConfig,
     prober: Prober,
-    chosen: Sequence[Linear],
-    form: str,
-    reference: Reference,
+    layers: Sequence[Linear],
+    export_format: str,
+    reference: ReferenceOutput,
     run: Run,
-) -> Work:
+) -> ExportPlan:
     """Fold SmoothQuant's scales into the norms if the format cannot store them.
 
     Raises:
         UserError: compressed-tensors was requested, and no norm can take the scales.
     """
-    if config.scheme != "smoothquant" or form != METHOD:
-        return Work(form, config.scheme)
-    _, divisors = calibrate(prober, chosen, config.alpha, run)
-    plan = plan_folds(prober, chosen, divisors, reference)
-    min_folds = 1 if config.format == METHOD else max(1, MIN_FOLDED_FRACTION * plan.num_norms)
+    if config.scheme != "smoothquant" or export_format != COMPRESSED_TENSORS:
+        return ExportPlan(export_format, config.scheme)
+    _, divisors = calibrate_layers(prober, layers, config.alpha, run)
+    plan = plan_norm_folds(prober, layers, divisors, reference)
+    min_folds = (
+        1 if config.format == COMPRESSED_TENSORS else max(1, MIN_FOLDED_FRACTION * plan.num_norms)
+    )
     if len(plan.folds) >= min_folds:
         apply_folds(plan.folds, reference)
-        return Work(form, "w8a8", plan.skipped)
+        return ExportPlan(export_format, "w8a8", plan.skipped)
     reason = f"SmoothQuant scales cannot be folded into the norms of {type(prober.model).__name__}"
-    return Work(_fall_back(config, reason, run), config.scheme)
+    return ExportPlan(_fall_back_to_mlscale_format(config, reason, run), config.scheme)

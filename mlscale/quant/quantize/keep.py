@@ -1,4 +1,4 @@
-"""Which matrices stay as they are: by names, patterns, or files that list them."""
+"""Resolve `--keep` (layer names, glob patterns or JSON files) and select the layers to quantize."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError, nearest
 from mlscale.quant.fused import expand_to_groups
 from mlscale.quant.loading.words import listed, printable
-from mlscale.quant.quantize.transforms import Skipped
+from mlscale.quant.quantize.transforms import SkippedLayer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 FUSED_WITH_SKIPPED = "the layer is fused with a layer that cannot be replaced"
 
 
-def choose(
-    prober: Prober, wanted: Sequence[str], irreplaceable: Sequence[Skipped], run: Run
-) -> tuple[list[Linear], list[str], list[Skipped]]:
+def select_layers(
+    prober: Prober, keep: Sequence[str], irreplaceable: Sequence[SkippedLayer], run: Run
+) -> tuple[list[Linear], list[str], list[SkippedLayer]]:
     """Select the layers to quantize. A fused group is quantized or kept as a whole.
 
     Args:
         prober: Holds the layers and their fused groups.
-        wanted: Values of `--keep`.
+        keep: Values of `--keep`.
         irreplaceable: Layers that failed the replacement check.
         run: Receives a note when `--keep` is widened.
 
@@ -45,87 +45,93 @@ def choose(
     siblings = expand_to_groups(failed, groups)[len(failed) :]
     skipped = [
         *irreplaceable,
-        *(Skipped(name, "replacement", FUSED_WITH_SKIPPED) for name in siblings),
+        *(SkippedLayer(name, "replacement", FUSED_WITH_SKIPPED) for name in siblings),
     ]
-    requested = kept_names(wanted, names, coverage.heads)
+    requested = kept_names(keep, names, coverage.heads)
     expanded = expand_to_groups(requested, groups)
     if added := expanded[len(requested) :]:
         run.note(f"also kept because vLLM needs one scheme per fused layer: {listed(added, 2)}")
     kept = {*expanded, *failed, *siblings}
-    chosen = [linear for linear in coverage.linears if linear.name not in kept]
-    if not chosen:
+    layers = [linear for linear in coverage.linears if linear.name not in kept]
+    if not layers:
         hint = (
-            "keep fewer of them with --keep" if requested else f"{failed[0]}: {skipped[0].reason}"
+            "exclude fewer layers with --keep" if requested else f"{failed[0]}: {skipped[0].reason}"
         )
         raise UserError("no layer is left to quantize", hint)
-    return chosen, [name for name in names if name in kept], skipped
+    return layers, [name for name in names if name in kept], skipped
 
 
-LISTS = ("keep", "llm_int8_skip_modules", "modules_to_not_convert", "ignore")
-"""Keys under which files name matrices: those of a probe's advice, for whichever tool."""
+LAYER_LIST_KEYS = ("keep", "llm_int8_skip_modules", "modules_to_not_convert", "ignore")
+"""JSON keys that list excluded layers in the config files that `quant probe` writes."""
 
 
-def kept_names(wanted: Sequence[str], names: Sequence[str], others: Iterable[str]) -> list[str]:
-    """Return the matrices that stay as they are, in the model's order.
+def kept_names(keep: Sequence[str], names: Sequence[str], always_kept: Iterable[str]) -> list[str]:
+    """Return the names of the layers that `--keep` matches, in model order.
 
     Args:
-        wanted: Names, patterns with `*`, or JSON files with a list of either.
-        names: Of the matrices.
-        others: Names of modules that stay as they are anyway, which may be named too.
+        keep: Layer names, glob patterns, or JSON files that list either.
+        names: Names of all linear layers.
+        always_kept: Modules that are never quantized. Naming them is not an error.
 
     Raises:
-        UserError: A file cannot be read, or a name or pattern is that of no matrix.
+        UserError: A file cannot be read, or a name or pattern matches no layer.
     """
-    others = set(others)
+    always_kept = set(always_kept)
     kept: set[str] = set()
-    for pattern in _spelled_out(wanted):
-        found = [name for name in names if _is_meant(name, pattern)]
-        if not found and pattern not in others:
-            close = nearest(pattern, names)
+    for pattern in _expand_keep_files(keep):
+        matches = [name for name in names if _matches_layer(name, pattern)]
+        if not matches and pattern not in always_kept:
+            suggestion = nearest(pattern, names)
             raise UserError(
-                f"no matrix is called {printable(pattern)!r}",
-                f"did you mean {close!r}?" if close else f"they are called as in {names[0]}",
+                f"--keep {printable(pattern)!r} matches no linear layer",
+                f"did you mean {suggestion!r}?"
+                if suggestion
+                else f"use a layer name such as {names[0]}",
             )
-        kept.update(found)
+        kept.update(matches)
     return [name for name in names if name in kept]
 
 
-def _is_meant(name: str, pattern: str) -> bool:
-    """Whether a pattern is a matrix's name, or that of the module which it is a part of."""
+def _matches_layer(name: str, pattern: str) -> bool:
+    """Return whether a pattern matches a layer's name or names one of its parent modules."""
     return name.startswith(f"{pattern}.") or fnmatch.fnmatchcase(name, pattern)
 
 
-def _spelled_out(wanted: Sequence[str]) -> list[str]:
+def _expand_keep_files(keep: Sequence[str]) -> list[str]:
     return [
         name
-        for item in wanted
-        for name in (_names_in(Path(item)) if item.endswith(".json") else [item])
+        for item in keep
+        for name in (_read_layer_names(Path(item)) if item.endswith(".json") else [item])
     ]
 
 
-def _names_in(path: Path) -> list[str]:
+def _read_layer_names(path: Path) -> list[str]:
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
-        raise UserError(f"{path}: no such file", "a probe writes advice/keep.json") from None
-    except (OSError, ValueError) as error:
-        raise UserError(f"{path} cannot be read: {printable(str(error))}") from None
-    found = _list_in(content)
-    if found is None or not all(isinstance(name, str) for name in found):
         raise UserError(
-            f"{path} names no matrices", f"give a list of names, alone or under {LISTS[0]!r}"
+            f"--keep file not found: {path}",
+            "`mlscale quant probe` writes one to advice/keep.json in its run directory",
+        ) from None
+    except (OSError, ValueError) as error:
+        raise UserError(f"cannot read the --keep file {path}: {printable(str(error))}") from None
+    names = _find_layer_list(content)
+    if names is None or not all(isinstance(name, str) for name in names):
+        raise UserError(
+            f"{path} does not contain a list of layer names",
+            f"use a JSON list of names, at the top level or under the key {LAYER_LIST_KEYS[0]!r}",
         )
-    return found
+    return names
 
 
-def _list_in(content: Any) -> list[Any] | None:
-    """Return the list that a file holds, alone or under one of `LISTS`, however deep."""
+def _find_layer_list(content: Any) -> list[Any] | None:
+    """Find the layer names in parsed JSON: a top-level list, or a known key at any depth."""
     if isinstance(content, list):
         return content
     if not isinstance(content, dict):
         return None
-    for key in LISTS:
+    for key in LAYER_LIST_KEYS:
         if isinstance(content.get(key), list):
             return list(content[key])
-    inner = (_list_in(value) for value in content.values() if isinstance(value, dict))
-    return next((found for found in inner if found is not None), None)
+    nested = (_find_layer_list(value) for value in content.values() if isinstance(value, dict))
+    return next((names for names in nested if names is not None), None)

@@ -1,7 +1,7 @@
-"""Check that a module can be replaced by a plain linear layer, before anything is rounded.
+"""Check that a module can be replaced by a plain linear layer, before quantizing it.
 
-Each module is tested by itself first. Then the model runs with float stand-ins in place of the
-modules, which exposes parents that depend on more than a call of the module.
+Each module is first tested in isolation. Then the model runs with float stand-ins in place of the
+modules, which exposes parent modules that do more than call them.
 """
 
 from __future__ import annotations
@@ -14,25 +14,29 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from mlscale.quant.quantize.transforms import Skipped, find_failures
-from mlscale.quant.runtime.convert import can_be_replaced, find_modules_sharing_weight, replace_all
-from mlscale.quant.runtime.convolution import IntegerConvolution
+from mlscale.quant.quantize.transforms import SkippedLayer, find_failures
+from mlscale.quant.runtime.convert import (
+    can_be_replaced,
+    find_modules_sharing_weight,
+    replace_modules,
+)
+from mlscale.quant.runtime.convolution import QuantizedConv
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.linears import Linear
-    from mlscale.quant.quantize.transforms import Reference
+    from mlscale.quant.quantize.transforms import ReferenceOutput
 
-NO_MODULE = "the weight is part of a fused module"
+PART_OF_FUSED_MODULE = "the weight is part of a fused module"
 CUSTOM_FORWARD = "the module computes more than a linear map"
 WEIGHT_READ_DIRECTLY = "the model uses the weight without calling the module"
 OUTPUT_CHANGED = "replacing the module changes the model's output"
 
 
 class FloatStandIn(nn.Module):
-    """An unrounded layer with the attributes of an integer layer.
+    """A float linear layer with the attributes of a quantized layer, used to test replacement.
 
     Args:
         w_OI: (O, I) weight used by `forward`.
@@ -53,18 +57,18 @@ class FloatStandIn(nn.Module):
         return F.linear(x, self._w_OI, self.bias)
 
 
-def find_irreplaceable(prober: Prober, reference: Reference) -> list[Skipped]:
-    """Return the layers that an integer layer cannot replace. The model is left unchanged."""
+def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> list[SkippedLayer]:
+    """Return the layers that a quantized layer cannot replace. The model is left unchanged."""
     linears = prober.coverage.linears
     reasons = {
-        linear.name: NO_MODULE if _is_part_of_module(linear) else CUSTOM_FORWARD
+        linear.name: PART_OF_FUSED_MODULE if _is_part_of_module(linear) else CUSTOM_FORWARD
         for linear in linears
         if not can_be_replaced(linear)
     }
 
     # The search below would find these too, but with several forward passes for each
     candidates = [linear for linear in linears if linear.name not in reasons]
-    called = _find_called(prober, candidates, reference)
+    called = _count_module_calls(prober, candidates, reference)
     for linear in candidates:
         if prober.wiring.calls[linear.name] and not called[linear.name]:
             reasons[linear.name] = WEIGHT_READ_DIRECTLY
@@ -76,7 +80,7 @@ def find_irreplaceable(prober: Prober, reference: Reference) -> list[Skipped]:
     candidates = [linear for linear in candidates if linear.name not in reasons]
     reasons |= {linear.name: OUTPUT_CHANGED for linear in find_failures(candidates, passes)}
     return [
-        Skipped(linear.name, "replacement", reasons[linear.name])
+        SkippedLayer(linear.name, "replacement", reasons[linear.name])
         for linear in linears
         if linear.name in reasons
     ]
@@ -88,7 +92,9 @@ def _is_part_of_module(linear: Linear) -> bool:
     return is_out_proj or linear.kind in ("expert", "attention")
 
 
-def _find_called(prober: Prober, linears: Sequence[Linear], reference: Reference) -> Counter[str]:
+def _count_module_calls(
+    prober: Prober, linears: Sequence[Linear], reference: ReferenceOutput
+) -> Counter[str]:
     """Count the calls of each layer's modules in one forward pass."""
     calls: Counter[str] = Counter()
     with contextlib.ExitStack() as hooks:
@@ -110,16 +116,16 @@ def _use_stand_ins(model: nn.Module, linears: Sequence[Linear]) -> Iterator[None
         for linear in linears
         for _, module in find_modules_sharing_weight(model, linear)
     }
-    replace_all(model, stand_ins)
+    replace_modules(model, stand_ins)
     try:
         yield
     finally:
-        replace_all(model, {stand_in: module for module, stand_in in stand_ins.items()})
+        replace_modules(model, {stand_in: module for module, stand_in in stand_ins.items()})
 
 
 def _make_stand_in(module: nn.Module, w_OI: Tensor) -> nn.Module:
     bias = getattr(module, "bias", None)
     if isinstance(module, nn.Conv1d | nn.Conv2d):
         # An integer convolution computes with the `weight` of its inner layer
-        return IntegerConvolution.like(module, FloatStandIn(w_OI, bias, hide_weight=False))
+        return QuantizedConv.from_conv(module, FloatStandIn(w_OI, bias, hide_weight=False))
     return FloatStandIn(w_OI, bias, hide_weight=True)

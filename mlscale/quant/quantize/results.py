@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.results import Metric, Result
 from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.quantize.task import metrics_of
-from mlscale.quant.quantize.transforms import Skipped
-from mlscale.quant.runtime.convert import Replaced, stored_in_half
+from mlscale.quant.quantize.task import build_task_metrics
+from mlscale.quant.quantize.transforms import SkippedLayer
+from mlscale.quant.runtime.convert import QuantizedLayerInfo, get_half_precision_params
 
 if TYPE_CHECKING:
     from torch import nn
@@ -19,108 +19,112 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
 
-CONVENTIONS = {
-    "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2) of the weight itself",
-    "bytes_before": "of the whole model in float32",
-    "bytes": "as stored: what is no integer in 16 bit, vectors in float32",
+METRIC_DEFINITIONS = {
+    "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
+    "bytes_before": "size of the whole model in float32",
+    "bytes": "stored size: unquantized matrices in 16 bits, vectors in float32",
 }
+MIXED_PRECISION_SCHEME = "bits by matrix"
+"""Scheme name stored in results when a target selects the bit width of each layer."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Done:
-    """What was done to a model.
+class QuantizationSummary:
+    """A record of which layers were quantized, and how.
 
     Args:
-        form: The format it is written in.
-        schemes: How each matrix is computed, by name.
-        replaced: The matrices that were quantized.
-        kept: Names of those that stay as they are.
-        heads: Names of output heads, which do too.
-        calibration: What was calibrated on, None without calibration.
-        nearest: What changes where 4 bit are rounded to nearest instead; None without GPTQ.
+        export_format: Export format.
+        schemes: Quantization scheme by layer name.
+        replaced: Records of the quantized layers.
+        kept: Names of the layers kept in 16 bits.
+        heads: Names of the LM heads, which are also kept in 16 bits.
+        calibration: Calibration data, or None if the scheme needs none.
+        nearest: Metrics of the round-to-nearest baseline; None without GPTQ.
         skipped: Layers that failed a numerical check of a transform.
     """
 
-    form: str
+    export_format: str
     schemes: Mapping[str, str]
-    replaced: Sequence[Replaced]
+    replaced: Sequence[QuantizedLayerInfo]
     kept: Sequence[str]
     heads: Sequence[str]
     calibration: Examples | None
     nearest: dict[str, Any] | None
-    skipped: Sequence[Skipped]
+    skipped: Sequence[SkippedLayer]
 
-    def calibrated_on(self) -> dict[str, Any] | None:
-        """Return what results say of the calibration."""
-        found = self.calibration
-        if found is None:
+    def describe_calibration(self) -> dict[str, Any] | None:
+        """Return the source and token count of the calibration data, or None if none was used."""
+        examples = self.calibration
+        if examples is None:
             return None
-        return {"text": found.source.to_json(), "num_tokens": found.num_positions}
+        return {"text": examples.source.to_json(), "num_tokens": examples.num_positions}
 
 
-def result_of(
+def build_result(
     run: Run,
     config: QuantizeConfig,
     checkpoint: Checkpoint,
-    done: Done,
+    summary: QuantizationSummary,
     *,
     num_bytes_before: int,
-    compared_on: Examples,
-    row: dict[str, Any] | None,
-    tried: dict[str, Any] | None,
+    eval_examples: Examples,
+    model_row: dict[str, Any] | None,
+    task_row: dict[str, Any] | None,
     degradation: Sequence[str],
     verification: dict[str, Any] | None,
 ) -> Result:
-    """Return the result.
+    """Build the `Result` of `quant quantize`.
 
     Args:
-        run: The run.
-        config: Its settings.
-        checkpoint: Whose model was quantized.
-        done: What was done.
-        num_bytes_before: Of the model in float32.
-        compared_on: What both models were run on.
-        row: What that found, None where there was nothing to run.
-        tried: What a task found, None without one.
+        run: The current run.
+        config: Quantization config.
+        checkpoint: Holds the quantized model.
+        summary: Summary of the quantization.
+        num_bytes_before: Size of the model in float32.
+        eval_examples: Held-out examples on which both models were evaluated.
+        model_row: Comparison metrics, or None without held-out examples.
+        task_row: Metrics on `--task`, or None without a task.
         degradation: Findings of severe degradation; empty if there is none.
-        verification: Result of reloading the export, None if nothing was written.
+        verification: Result of reloading the export, or None if nothing was written.
     """
     assert checkpoint.model is not None  # noqa: S101 - it was quantized
-    num_bytes = _num_bytes_stored(checkpoint.model)
-    if done.form == "gguf":
-        num_bytes -= sum(one.num_bytes_before // 2 - one.num_bytes for one in done.replaced)
-    worst_first = sorted(done.replaced, key=lambda one: one.weight_sqnr_db)
-    metrics = _metrics(num_bytes_before, num_bytes, row, len(compared_on.inputs))
+    num_bytes = _compute_stored_bytes(checkpoint.model)
+    if summary.export_format == "gguf":
+        num_bytes -= sum(
+            layer.num_bytes_before // 2 - layer.num_bytes for layer in summary.replaced
+        )
+    worst_first = sorted(summary.replaced, key=lambda layer: layer.weight_sqnr_db)
+    metrics = _build_metrics(num_bytes_before, num_bytes, model_row, len(eval_examples.inputs))
     return Result(
         study=run.study,
-        metrics=metrics | (metrics_of(tried) if tried else {}),
+        metrics=metrics | (build_task_metrics(task_row) if task_row else {}),
         protocol={
             "model": type(checkpoint.model).__name__,
             "scheme": get_scheme_name(config),
-            "format": done.form,
+            "format": summary.export_format,
             "checkpoint": checkpoint.kind,
             "weights": checkpoint.weights_note or "as they are in the file",
             "identification": dataclasses.asdict(checkpoint.identification),
-            "calibration": done.calibrated_on(),
+            "calibration": summary.describe_calibration(),
             "compared_on": {
-                "text": compared_on.source.to_json(),
-                "kind": compared_on.kind,
-                "num_tokens": compared_on.num_positions,
-                "examples": len(compared_on.inputs),
+                "text": eval_examples.source.to_json(),
+                "kind": eval_examples.kind,
+                "num_tokens": eval_examples.num_positions,
+                "examples": len(eval_examples.inputs),
             },
-            **CONVENTIONS,
+            **METRIC_DEFINITIONS,
         },
         tables={
             "layers": [
-                dataclasses.asdict(one) | {"scheme": done.schemes.get(one.name)}
-                for one in worst_first
+                dataclasses.asdict(layer) | {"scheme": summary.schemes.get(layer.name)}
+                for layer in worst_first
             ],
-            "model": row,
-            "nearest": done.nearest,
-            "kept": list(done.kept),
-            "heads": list(done.heads),
-            "task": tried,
-            "skipped": [dataclasses.asdict(layer) for layer in done.skipped],
+            "model": model_row,
+            "nearest": summary.nearest,
+            "kept": list(summary.kept),
+            "heads": list(summary.heads),
+            "task": task_row,
+            "skipped": [dataclasses.asdict(layer) for layer in summary.skipped],
             "severe_degradation": list(degradation),
             "verification": verification,
         },
@@ -129,25 +133,25 @@ def result_of(
 
 def get_scheme_name(config: QuantizeConfig) -> str:
     """Return the scheme as results and `mlscale_quant.json` record it."""
-    return "bits by matrix" if config.has_target else config.scheme
+    return MIXED_PRECISION_SCHEME if config.has_target else config.scheme
 
 
-def num_bytes_of(model: nn.Module) -> int:
-    """Return the bytes of all tensors of a model, shared ones once."""
-    tensors = {one.data_ptr(): one for one in model.state_dict().values()}
-    return sum(one.numel() * one.element_size() for one in tensors.values())
+def compute_model_bytes(model: nn.Module) -> int:
+    """Return the size of a model's state dict in bytes, counting shared tensors once."""
+    tensors = {tensor.data_ptr(): tensor for tensor in model.state_dict().values()}
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors.values())
 
 
-def _num_bytes_stored(model: nn.Module) -> int:
-    """Return the same as it is stored, where some of float32 are in 16 bit."""
-    narrow = {one.data_ptr(): one for one in stored_in_half(model)}
-    return num_bytes_of(model) - sum(2 * one.numel() for one in narrow.values())
+def _compute_stored_bytes(model: nn.Module) -> int:
+    """Return the model's size on disk, where unquantized matrices are stored in 16 bits."""
+    half_params = {param.data_ptr(): param for param in get_half_precision_params(model)}
+    return compute_model_bytes(model) - sum(2 * param.numel() for param in half_params.values())
 
 
-def _metrics(
+def _build_metrics(
     before: int, after: int, row: dict[str, Any] | None, num_sequences: int
 ) -> dict[str, Metric]:
-    """Return sizes, and what happened to the model's output where both were run."""
+    """Return the size metrics, plus the output error metrics if the model was evaluated."""
     metrics = {
         "bytes_before": Metric(before, "bytes", 1),
         "bytes": Metric(after, "bytes", 1),

@@ -1,4 +1,4 @@
-"""`mlscale quant quantize`: a checkpoint whose matrices are integers, and the model of it."""
+"""`mlscale quant quantize`: quantize a checkpoint, evaluate it and export it."""
 
 from __future__ import annotations
 
@@ -16,18 +16,23 @@ from mlscale.quant.calibration.examples import shortened
 from mlscale.quant.calibration.load import examples_of
 from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
-from mlscale.quant.quantize.export import export
-from mlscale.quant.quantize.formats import check_format, prepare, select_format, without_few
+from mlscale.quant.quantize.export import export_model
+from mlscale.quant.quantize.formats import (
+    check_format,
+    exclude_unsupported_layers,
+    prepare_export,
+    select_format,
+)
 from mlscale.quant.quantize.gguf import round_as_gguf
-from mlscale.quant.quantize.keep import choose
-from mlscale.quant.quantize.matrices import CALIBRATED, quantise
-from mlscale.quant.quantize.plan import compare_rounded, plan
-from mlscale.quant.quantize.replacement import find_irreplaceable
-from mlscale.quant.quantize.results import Done, num_bytes_of, result_of
-from mlscale.quant.quantize.task import Trial, read_task
-from mlscale.quant.quantize.transforms import Reference, note_skipped
-from mlscale.quant.runtime.compressed import METHOD
-from mlscale.quant.runtime.convert import round_others
+from mlscale.quant.quantize.keep import select_layers
+from mlscale.quant.quantize.layers import CALIBRATED_SCHEMES, quantize_layers
+from mlscale.quant.quantize.mixed_precision import allocate_bits, evaluate_fake_quantized
+from mlscale.quant.quantize.replacement import find_irreplaceable_layers
+from mlscale.quant.quantize.results import QuantizationSummary, build_result, compute_model_bytes
+from mlscale.quant.quantize.task import TaskEvaluator, read_task
+from mlscale.quant.quantize.transforms import ReferenceOutput, note_skipped
+from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
+from mlscale.quant.runtime.convert import round_unquantized_weights
 from mlscale.quant.runtime.packing import kernel_in_words
 
 if TYPE_CHECKING:
@@ -42,184 +47,191 @@ if TYPE_CHECKING:
     from mlscale.quant.quantize.config import QuantizeConfig
 
 MAX_VERIFICATION_TOKENS = 256
-NUM_LOADERS = 2
-"""Progress steps of the verification."""
+NUM_VERIFICATION_STEPS = 2
+"""Progress steps of the export verification, one per loader."""
 
 
 def run(config: QuantizeConfig, run: Run) -> Result:
     """Quantize a checkpoint, compare it with the original, then save and verify the export.
 
     Raises:
-        UserError: The checkpoint, the examples, a name or a target cannot be used, or nothing
-            would be quantized.
+        UserError: The checkpoint, calibration data, a layer name or a target is invalid, or no
+            layer would be quantized.
         WorkFailed: The model's values are not finite, the disk is full, or verification fails.
     """
-    # The checkpoint, what both models are compared on, and what the model makes of it before
+    # Load the checkpoint and the data
     checkpoint = read_checkpoint(config, run)
     if checkpoint.model is None:
         raise UserError(
-            f"{config.ckpt} cannot be quantised without its model: {checkpoint.why_no_model}"
+            f"cannot quantize {config.ckpt} because its model could not be built: "
+            f"{checkpoint.why_no_model}"
         )
     check_format(config, checkpoint, run)
     task = read_task(config.task, checkpoint, config.length) if config.task else None
-    checked, calibration = _examples(config, checkpoint, run)
-    steps = Steps(run)
-    prober = Prober(checkpoint.model, calibration, batch_tokens=config.batch_tokens, tell=steps)
-    reference = Reference(prober)
-    batches = list(checked.batches(config.batch_tokens))
+    eval_examples, calibration = _load_examples(config, checkpoint, run)
+    progress = Steps(run)
+    prober = Prober(checkpoint.model, calibration, batch_tokens=config.batch_tokens, tell=progress)
+    reference = ReferenceOutput(prober)
+    batches = list(eval_examples.batches(config.batch_tokens))
     # Without held-out examples, one calibration example still reveals severe degradation
-    sample = checked if batches else calibration.split(1)[0]
+    sample = eval_examples if batches else calibration.split(1)[0]
     sample_batches = batches or list(sample.batches(config.batch_tokens))
 
-    # Integers in place of matrices, and the output again
-    num_bytes_before = num_bytes_of(checkpoint.model)
-    exact = _outputs(prober, sample_batches)
-    trial = Trial(task, prober.forward) if task else None
-    done = _quantise(config, prober, reference, steps, run, batches, exact)
-    sample_row, logit_error = _compare_outputs(prober, sample_batches, exact)
-    row = sample_row if batches else None
-    tried = trial.row() if trial else None
-    if row and config.target_kl and row["damage"] > config.target_kl:
-        run.note(f"the damage of the finished model, {row['damage']:.2g}, is above the target")
-    degradation = find_severe_degradation(sample_row, logit_error, tried)
+    # Evaluate, quantize and evaluate again
+    num_bytes_before = compute_model_bytes(checkpoint.model)
+    reference_outputs = _compute_outputs(prober, sample_batches)
+    task_evaluator = TaskEvaluator(task, prober.forward) if task else None
+    summary = _quantize_model(config, prober, reference, progress, run, batches, reference_outputs)
+    sample_row, logit_error = _compare_outputs(prober, sample_batches, reference_outputs)
+    model_row = sample_row if batches else None
+    task_row = task_evaluator.compare() if task_evaluator else None
+    if model_row and config.target_kl and model_row["damage"] > config.target_kl:
+        run.note(
+            f"the quantized model's error, {model_row['damage']:.2g}, exceeds --target-kl "
+            f"{config.target_kl:g}"
+        )
+    degradation = find_severe_degradation(sample_row, logit_error, task_row)
     if degradation:
         run.note(f"severe degradation: {'; '.join(degradation)}")
 
     # Save the model, reload it as its consumers will, and compare
-    del exact, reference
+    del reference_outputs, reference
     return_freed_memory()
     inputs = shortened(sample.inputs[0], MAX_VERIFICATION_TOKENS)
-    verification = export(config, run, checkpoint, done, inputs, steps)
-    return result_of(
+    verification = export_model(config, run, checkpoint, summary, inputs, progress)
+    return build_result(
         run,
         config,
         checkpoint,
-        done,
+        summary,
         num_bytes_before=num_bytes_before,
-        compared_on=checked,
-        row=row,
-        tried=tried,
+        eval_examples=eval_examples,
+        model_row=model_row,
+        task_row=task_row,
         degradation=degradation,
         verification=verification,
     )
 
 
-def _examples(
+def _load_examples(
     config: QuantizeConfig, checkpoint: Checkpoint, run: Run
 ) -> tuple[Examples, Examples]:
-    """Return examples to compare both models on, and others to calibrate on."""
-    number = config.sequences + config.check_sequences
-    examples = examples_of(dataclasses.replace(config, sequences=number), checkpoint, run.reporter)
+    """Load the examples and split them into held-out evaluation data and calibration data."""
+    num_sequences = config.sequences + config.check_sequences
+    examples = examples_of(
+        dataclasses.replace(config, sequences=num_sequences), checkpoint, run.reporter
+    )
     for note in examples.notes:
         run.note(note)
-    checked, calibration = examples.split(config.check_sequences)
+    eval_examples, calibration = examples.split(config.check_sequences)
     if calibration.inputs:
-        return checked, calibration
-    if config.scheme in CALIBRATED:
-        run.note("the text is too short to be calibrated and compared on different parts")
-    return checked, examples
+        return eval_examples, calibration
+    if config.scheme in CALIBRATED_SCHEMES:
+        run.note("the text is too short to hold out evaluation data, so calibration reuses it")
+    return eval_examples, examples
 
 
-def _quantise(
+def _quantize_model(
     config: QuantizeConfig,
     prober: Prober,
-    reference: Reference,
-    steps: Steps,
+    reference: ReferenceOutput,
+    progress: Steps,
     run: Run,
     batches: Sequence[Batch],
-    exact: Sequence[Output],
-) -> Done:
-    """Choose matrices, bits and format, and quantize the model."""
-    # Which matrices, in which format, by which scheme each
-    chosen, kept, skipped = choose(prober, config.keep, find_irreplaceable(prober, reference), run)
+    reference_outputs: Sequence[Output],
+) -> QuantizationSummary:
+    """Select the layers, bit widths and export format, then quantize the model in place."""
+    # Select the layers, their schemes and the export format
+    layers, kept, skipped = select_layers(
+        prober, config.keep, find_irreplaceable_layers(prober, reference), run
+    )
     note_skipped(skipped, run)
-    chosen, others = without_few(config, prober.model, chosen, run)
-    kept += others
+    layers, excluded = exclude_unsupported_layers(config, prober.model, layers, run)
+    kept += excluded
     if config.has_target:
-        steps.total += 2 * len(parts_of(prober.examples))  # backward passes, in 4 bit and in 8
-    chosen_here = choice_in_words("float32", run.device)
-    run.reporter.note(f"{chosen_here}; int8 is multiplied {kernel_in_words()}")
-    schemes: dict[str, str] = dict.fromkeys((linear.name for linear in chosen), config.scheme)
+        progress.total += 2 * len(parts_of(prober.examples))  # backward passes for 4 and 8 bits
+    device_note = choice_in_words("float32", run.device)
+    run.reporter.note(f"{device_note}; int8 matmul: {kernel_in_words()}")
+    schemes: dict[str, str] = dict.fromkeys((linear.name for linear in layers), config.scheme)
     if config.has_target:
-        schemes = plan(config, prober, chosen, batches, exact, run)
-        kept += [one.name for one in chosen if one.name not in schemes]
-        chosen = [one for one in chosen if one.name in schemes]
-    form = select_format(config, prober, schemes, reference, run)
-    if config.scheme == "smoothquant" and form == METHOD:
-        steps.total += prober.num_batches()
-    work = prepare(config, prober, chosen, form, reference, run)
-    if work.scheme != config.scheme:
-        schemes = dict.fromkeys(schemes, work.scheme)
-    unsmoothed = list(work.skipped)
-    is_calibrated = bool({config.scheme, *schemes.values()} & set(CALIBRATED))
+        schemes = allocate_bits(config, prober, layers, batches, reference_outputs, run)
+        kept += [layer.name for layer in layers if layer.name not in schemes]
+        layers = [layer for layer in layers if layer.name in schemes]
+    export_format = select_format(config, prober, schemes, reference, run)
+    if config.scheme == "smoothquant" and export_format == COMPRESSED_TENSORS:
+        progress.total += prober.num_batches()
+    export_plan = prepare_export(config, prober, layers, export_format, reference, run)
+    if export_plan.scheme != config.scheme:
+        schemes = dict.fromkeys(schemes, export_plan.scheme)
+    unsmoothed = list(export_plan.skipped)
+    is_calibrated = bool({config.scheme, *schemes.values()} & set(CALIBRATED_SCHEMES))
     if is_calibrated:
         run.note(prober.examples.source.sentence())
 
-    # What rounding to nearest would do, for schemes that claim to do better
-    nearest = _compare_nearest(prober, chosen, schemes, batches, exact)
+    rtn_baseline = _evaluate_rtn_baseline(prober, layers, schemes, batches, reference_outputs)
 
-    # The work itself; what is no integer is rounded to 16 bit
-    steps.total += len(chosen) + NUM_LOADERS
+    # Quantize the layers, and round the remaining weights to 16 bits
+    progress.total += len(layers) + NUM_VERIFICATION_STEPS
     if set(schemes.values()) & {"llm-int8", "smoothquant"}:
-        steps.total += prober.num_batches()
-    if work.form == "gguf":
-        round_others(prober.model)  # all of them: blocks are made of what that leaves
-        replaced, others = round_as_gguf(chosen, config.scheme)
-        kept += others
+        progress.total += prober.num_batches()
+    if export_plan.export_format == "gguf":
+        round_unquantized_weights(prober.model)  # GGUF blocks are computed from the rounded weights
+        replaced, excluded = round_as_gguf(layers, config.scheme)
+        kept += excluded
     else:
-        replaced, unscalable = quantise(
+        replaced, unscalable = quantize_layers(
             prober,
-            chosen,
+            layers,
             schemes,
             list(prober.examples.batches(config.batch_tokens)),
             alpha=config.alpha,
             run=run,
-            tell=steps,
+            on_progress=progress,
         )
         unsmoothed += unscalable
-        round_others(prober.model)
+        round_unquantized_weights(prober.model)
     note_skipped(unsmoothed, run)
-    return Done(
-        form=work.form,
+    return QuantizationSummary(
+        export_format=export_plan.export_format,
         schemes=schemes,
         replaced=replaced,
         kept=kept,
         heads=prober.coverage.heads,
         calibration=prober.examples if is_calibrated else None,
-        nearest=nearest,
+        nearest=rtn_baseline,
         skipped=[*skipped, *unsmoothed],
     )
 
 
-def _compare_nearest(
+def _evaluate_rtn_baseline(
     prober: Prober,
-    chosen: Sequence[Linear],
+    layers: Sequence[Linear],
     schemes: Mapping[str, str],
     batches: Sequence[Batch],
-    exact: Sequence[Output],
+    reference_outputs: Sequence[Output],
 ) -> dict[str, Any] | None:
     """Return the metrics of round-to-nearest as a baseline for GPTQ; None without GPTQ."""
     if "gptq" not in schemes.values() or not batches:
         return None
     comparison = compare(prober.kind)
-    compare_rounded(prober, chosen, schemes, batches, exact, comparison)
+    evaluate_fake_quantized(prober, layers, schemes, batches, reference_outputs, comparison)
     return comparison.row()
 
 
 @torch.inference_mode()
-def _outputs(prober: Prober, batches: Sequence[Batch]) -> list[Output]:
-    """Return what the model makes of the examples that both are compared on."""
+def _compute_outputs(prober: Prober, batches: Sequence[Batch]) -> list[Output]:
+    """Run the model on the evaluation batches and return its outputs."""
     return [prober.forward(batch.inputs) for batch in batches]
 
 
 @torch.inference_mode()
 def _compare_outputs(
-    prober: Prober, batches: Sequence[Batch], exact: Sequence[Output]
+    prober: Prober, batches: Sequence[Batch], reference_outputs: Sequence[Output]
 ) -> tuple[dict[str, Any], float | None]:
     """Return the metrics of the quantized model, and the logit error of its first example."""
     comparison = compare(prober.kind)
     logit_error = None
-    for index, (batch, before) in enumerate(zip(batches, exact, strict=True)):
+    for index, (batch, before) in enumerate(zip(batches, reference_outputs, strict=True)):
         after = prober.lean_forward(batch.inputs)
         comparison.add(batch, before, after)
         if index == 0:

@@ -1,7 +1,7 @@
-"""Quantizing layer after layer, each on what the quantized ones before it hand on.
+"""Sequential calibration for GPTQ: each block sees the outputs of the quantized blocks before it.
 
-The products of inputs that GPTQ needs are kept for one layer at a time, and of the calibration
-batches only what the last finished layer returned.
+To limit memory, Hessians are kept for one block at a time, and only the output of the last finished
+block is cached for each calibration batch.
 
 Shape letters: T tokens; I input features.
 """
@@ -29,146 +29,158 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import Linear
 
 
-class EnoughError(Exception):
-    """All matrices of a layer were fed; the rest of the model need not run."""
+class StopForward(Exception):
+    """Ends a forward pass early, once every layer of the current block has seen its input."""
 
 
-class _Feed:
-    """Handles the products of a run by summing up what some matrices are fed.
+class _HessianAccumulator:
+    """A layer hook that accumulates the GPTQ Hessian, the sum of x x^T over the layer's inputs.
 
     Args:
-        groups: Names of matrices, those that are fed the same together.
-        calls: How often each is used in a run.
+        groups: Layer names, grouped by shared input. Each group has one Hessian.
+        calls: Number of calls per forward pass, by layer name.
     """
 
     def __init__(self, groups: Sequence[Sequence[str]], calls: dict[str, int]) -> None:
-        self._first = {name: group[0] for group in groups for name in group}
-        self._expected = sum(calls[name] for name in self._first)
-        self._seen = 0
-        self._sums: dict[str, Tensor] = {}
+        self._group_leader = {name: group[0] for group in groups for name in group}
+        self._expected_calls = sum(calls[name] for name in self._group_leader)
+        self._num_calls = 0
+        self._hessians: dict[str, Tensor] = {}
 
-    def begin(self) -> None:
-        """Begin another run."""
-        self._seen = 0
+    def start_forward(self) -> None:
+        """Reset the call count before a forward pass."""
+        self._num_calls = 0
 
     def __call__(self, product: Product) -> Tensor:
-        """Take in what a matrix is fed, and end the run after the last of them."""
+        """Add a layer's inputs to its Hessian, and stop the forward pass after the last layer."""
         name = product.linear.name
-        if self._first[name] == name and len(product.rows):
+        if self._group_leader[name] == name and len(product.rows):
             x_TI = product.rows
-            if name not in self._sums:
-                self._sums[name] = x_TI.new_zeros(x_TI.shape[1], x_TI.shape[1])
-            self._sums[name].addmm_(x_TI.T, x_TI)
-        self._seen += 1
-        if self._seen == self._expected:
-            raise EnoughError
+            if name not in self._hessians:
+                self._hessians[name] = x_TI.new_zeros(x_TI.shape[1], x_TI.shape[1])
+            self._hessians[name].addmm_(x_TI.T, x_TI)
+        self._num_calls += 1
+        if self._num_calls == self._expected_calls:
+            raise StopForward
         return product.exact()
 
-    def of(self, name: str) -> Tensor | None:
-        """Return the sums (I, I) of a matrix, None where it was fed nothing."""
-        return self._sums.get(self._first[name])
+    def get_hessian(self, name: str) -> Tensor | None:
+        """Return a layer's Hessian (I, I), or None if it received no input."""
+        return self._hessians.get(self._group_leader[name])
 
 
-def in_turn(
+def quantize_sequentially(
     prober: Prober,
     linears: Sequence[Linear],
     batches: Sequence[Batch],
     replace: Callable[[Linear, Tensor | None], None],
 ) -> None:
-    """Replace matrices layer by layer.
+    """Accumulate Hessians and quantize linear layers one block at a time.
 
     Args:
-        prober: Of the model, which changes.
-        linears: The matrices.
-        batches: Of the calibration.
-        replace: Called with a matrix and the sums (I, I) of x x^T over what it was fed, None where
-            it never was.
+        prober: Holds the model, which is modified.
+        linears: Layers to quantize.
+        batches: Calibration batches.
+        replace: Called with each layer and its Hessian (I, I), or None if it received no input.
     """
-    # What is quantized at a time, and what of it need not run again once it is
-    beside = _beside(prober.wiring.stacks, linears)
-    layers = (*prober.wiring.stacks, *((one,) for one in beside))
-    stacks = _skipped(prober, layers, batches[0]) or _skipped(
+    # Find the blocks, and those whose output can be cached instead of recomputed
+    standalone_blocks = _find_standalone_blocks(prober.wiring.stacks, linears)
+    block_names = (*prober.wiring.stacks, *((name,) for name in standalone_blocks))
+    stacks = _find_cacheable_stacks(prober, block_names, batches[0]) or _find_cacheable_stacks(
         prober, prober.wiring.stacks, batches[0]
     )
-    can_be_finished = {one for stack in stacks for one in stack}
+    cacheable = {module for stack in stacks for module in stack}
 
-    # One layer after another
-    handed_on: list[dict[nn.Module, Any]] = [{} for _ in batches]
+    output_caches: list[dict[nn.Module, Any]] = [{} for _ in batches]
     finished: list[nn.Module] = []
-    for layer, group in _layers(list(itertools.chain(*layers)), prober, linears):
-        names = {one.name for one in group}
-        groups = [[name for name in fed if name in names] for fed in prober.wiring.groups()]
-        feed = _Feed([one for one in groups if one], prober.wiring.calls)
-        for batch, outputs in zip(batches, handed_on, strict=True):
-            feed.begin()
-            done = {one: _last(one, stacks, outputs) for one in finished[:-1]}
+    for block_name, group in _group_by_block(list(itertools.chain(*block_names)), prober, linears):
+        names = {linear.name for linear in group}
+        groups = [
+            [name for name in same_input if name in names] for same_input in prober.wiring.groups()
+        ]
+        accumulator = _HessianAccumulator(
+            [members for members in groups if members], prober.wiring.calls
+        )
+        for batch, outputs in zip(batches, output_caches, strict=True):
+            accumulator.start_forward()
+            cached_outputs = {
+                block: _get_latest_cached_output(block, stacks, outputs) for block in finished[:-1]
+            }
             try:
                 with (
                     torch.inference_mode(),
                     remembering(finished[-1:], outputs),
-                    returning(done),
-                    intercepted(prober.model, group, feed),
+                    returning(cached_outputs),
+                    intercepted(prober.model, group, accumulator),
                 ):
                     prober.forward(batch.inputs)
-            except EnoughError:
+            except StopForward:
                 pass
-            _forget(stacks, outputs)
-        for one in group:
-            replace(one, feed.of(one.name))
+            _evict_stale_outputs(stacks, outputs)
+        for linear in group:
+            replace(linear, accumulator.get_hessian(linear.name))
             return_freed_memory()
-        if layer and (module := prober.model.get_submodule(layer)) in can_be_finished:
+        if block_name and (module := prober.model.get_submodule(block_name)) in cacheable:
             finished.append(module)
 
 
 @torch.inference_mode()
-def _skipped(
-    prober: Prober, layers: Sequence[Sequence[str]], batch: Batch
+def _find_cacheable_stacks(
+    prober: Prober, block_names: Sequence[Sequence[str]], batch: Batch
 ) -> list[list[nn.Module]]:
-    """Return the modules of layers where what the last returned can stand for all, else none."""
-    stacks = [[prober.model.get_submodule(name) for name in names] for names in layers]
-    skips = bool(stacks) and can_be_skipped(
+    """Return the block stacks if a cached output can replace the blocks before it, or else []."""
+    stacks = [[prober.model.get_submodule(name) for name in names] for names in block_names]
+    is_cacheable = bool(stacks) and can_be_skipped(
         stacks, lambda: prober.lean_forward(batch.inputs).values
     )
-    return stacks if skips else []
+    return stacks if is_cacheable else []
 
 
-def _last(module: nn.Module, stacks: Sequence[Sequence[nn.Module]], outputs: Any) -> Any:
-    """Return what the last layer returned that is finished in the stack of a module."""
+def _get_latest_cached_output(
+    module: nn.Module, stacks: Sequence[Sequence[nn.Module]], outputs: Any
+) -> Any:
+    """Return the cached output of the last finished block in the stack that contains `module`."""
     stack = next(stack for stack in stacks if module in stack)
-    return next(outputs[one] for one in reversed(stack) if one in outputs)
+    return next(outputs[block] for block in reversed(stack) if block in outputs)
 
 
-def _forget(stacks: Sequence[Sequence[nn.Module]], outputs: dict[nn.Module, Any]) -> None:
-    """Drop what layers returned that were not the last finished one of their stack."""
+def _evict_stale_outputs(
+    stacks: Sequence[Sequence[nn.Module]], outputs: dict[nn.Module, Any]
+) -> None:
+    """Drop all cached outputs except that of the last finished block of each stack."""
     for stack in stacks:
-        for one in [one for one in stack if one in outputs][:-1]:
-            del outputs[one]
+        for block in [block for block in stack if block in outputs][:-1]:
+            del outputs[block]
 
 
-def _beside(stacks: Sequence[Sequence[str]], linears: Sequence[Linear]) -> list[str]:
-    """Return the largest modules with matrices that have no part in a stack, as DETR's backbone."""
-    layers = [f"{name}." for names in stacks for name in names]
-    found: dict[str, None] = {}
+def _find_standalone_blocks(
+    stacks: Sequence[Sequence[str]], linears: Sequence[Linear]
+) -> list[str]:
+    """Find the outermost modules with linear layers outside any block stack (DETR's backbone)."""
+    prefixes = [f"{name}." for names in stacks for name in names]
+    blocks: dict[str, None] = {}
     for linear in linears:
         parts = linear.module_name.split(".")
-        above = [".".join(parts[:size]) for size in range(1, len(parts))]
-        if not linear.module_name.startswith(tuple(layers)):
-            alone = (
-                name for name in above if not any(one.startswith(f"{name}.") for one in layers)
+        ancestors = [".".join(parts[:size]) for size in range(1, len(parts))]
+        if not linear.module_name.startswith(tuple(prefixes)):
+            candidates = (
+                name
+                for name in ancestors
+                if not any(prefix.startswith(f"{name}.") for prefix in prefixes)
             )
-            found.update(dict.fromkeys(itertools.islice(alone, 1)))
-    return list(found)
+            blocks.update(dict.fromkeys(itertools.islice(candidates, 1)))
+    return list(blocks)
 
 
-def _layers(
+def _group_by_block(
     blocks: Sequence[str], prober: Prober, linears: Sequence[Linear]
 ) -> Iterator[tuple[str, list[Linear]]]:
-    """Yield matrices by the layer they are in, "" for those outside, in the order of their use."""
-    order = {name: place for place, name in enumerate(prober.wiring.order)}
-    layer_of = {
-        one.name: next((name for name in blocks if one.name.startswith(f"{name}.")), "")
-        for one in linears
+    """Yield (block name, linear layers) in execution order. The name is "" outside any block."""
+    order = {name: index for index, name in enumerate(prober.wiring.order)}
+    block_by_name = {
+        linear.name: next((name for name in blocks if linear.name.startswith(f"{name}.")), "")
+        for linear in linears
     }
-    used = sorted(linears, key=lambda one: order.get(one.name, len(order)))
-    for layer, group in itertools.groupby(used, key=lambda one: layer_of[one.name]):
-        yield layer, list(group)
+    ordered = sorted(linears, key=lambda linear: order.get(linear.name, len(order)))
+    for block, group in itertools.groupby(ordered, key=lambda linear: block_by_name[linear.name]):
+        yield block, list(group)

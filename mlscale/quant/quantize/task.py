@@ -1,6 +1,6 @@
-"""Whether a quantized model still does its job: on texts with labels, or on texts alone.
+"""Evaluate a model on `--task` before and after quantization: accuracy or perplexity.
 
-Both models are tried on the same rows, so that the interval is of the paired difference.
+Both models see the same examples, so the confidence interval is for the paired difference.
 
 Shape letters: N positions.
 """
@@ -36,65 +36,71 @@ if TYPE_CHECKING:
     from mlscale.quant.calibration.examples import Inputs
     from mlscale.quant.loading.checkpoint import Checkpoint
 
-LABELS = ("label", "labels", "class", "category", "target", "sentiment", "intent")
-MOST_ROWS = 100_000
-"""Of a table of texts and answers."""
-TOGETHER = 2048
-"""Tokens that are run together."""
+LABEL_COLUMNS = ("label", "labels", "class", "category", "target", "sentiment", "intent")
+MAX_SEQ2SEQ_EXAMPLES = 100_000
+"""Maximum number of rows read from a table of source and target texts."""
+EVAL_BATCH_TOKENS = 2048
+"""Number of tokens per forward pass during task evaluation."""
 
 
 @dataclass(frozen=True, slots=True)
-class Task:
-    """Texts, and the classes that a model should find.
+class EvalTask:
+    """The examples and labels of an evaluation task.
 
     Args:
-        examples: The texts.
-        labels: The number of each one's class; None to measure the perplexity of the texts.
+        examples: Tokenized texts.
+        labels: Class index of each example, or None to measure perplexity.
     """
 
     examples: Examples
     labels: tuple[int, ...] | None
 
 
-def read_task(path: Path, checkpoint: Checkpoint, length: int) -> Task:
-    """Return what a table asks of a model.
+def read_task(path: Path, checkpoint: Checkpoint, length: int) -> EvalTask:
+    """Read and tokenize the table that `--task` names.
 
     Args:
-        path: A table with a column of texts, for classifiers one of labels, and for models that
-            answer one of answers.
-        checkpoint: With a model of texts and its tokenizer.
-        length: Tokens of a text, at most.
+        path: Table with a text column, plus a label column for classifiers or a target column for
+            sequence-to-sequence models.
+        checkpoint: Provides the text model and its tokenizer.
+        length: Maximum sequence length in tokens.
 
     Raises:
-        UserError: The model takes no texts, the table has none, or a label that the model has not.
+        UserError: The model does not take text, a column is missing, or a label is unknown.
     """
     model: Any = checkpoint.model
     if not takes_text(model) or checkpoint.tokenizer is None:
-        raise UserError(f"--task {path} has texts, and {checkpoint.path} cannot read any")
+        raise UserError(
+            f"--task {path} needs a text model with a tokenizer, which {checkpoint.path} does not "
+            "provide"
+        )
     if gives_answers(model):
-        pairs = pairs_of(str(path), checkpoint, length, MOST_ROWS)
+        pairs = pairs_of(str(path), checkpoint, length, MAX_SEQ2SEQ_EXAMPLES)
         if pairs is None:
             raise UserError(
-                f"{path} has no texts with answers, which a {type(model).__name__} is to give",
-                f"give a table with columns like {TEXTS[0]} and {ANSWERED[1]}",
+                f"{path} has no source and target text columns, which {type(model).__name__} needs",
+                f"use a table with columns such as {TEXTS[0]} and {ANSWERED[1]}",
             )
-        return Task(pairs, None)
-    classes = _classes(model)
-    with open_table(path, known=(*TEXTS, *LABELS)) as table:
-        places = table.places({"text": TEXTS, "label": LABELS})
-        if "text" not in places:
-            raise table.error("no column of texts", f"call it {TEXTS[0]}")
-        if classes and "label" not in places:
-            raise table.error(f"no column of labels for a {type(model).__name__}", "call it label")
+        return EvalTask(pairs, None)
+    classes = _get_label_ids(model)
+    with open_table(path, known=(*TEXTS, *LABEL_COLUMNS)) as table:
+        columns = table.places({"text": TEXTS, "label": LABEL_COLUMNS})
+        if "text" not in columns:
+            raise table.error("no text column found", f"name the column {TEXTS[0]!r}")
+        if classes and "label" not in columns:
+            raise table.error(
+                f"no label column found, which {type(model).__name__} needs",
+                "name the column 'label'",
+            )
         texts, labels = [], []
         for line, row in table.rows():
-            if text := row[places["text"]]:
+            if text := row[columns["text"]]:
                 texts.append(str(text))
                 if classes:
                     with table.errors_at(line):
-                        labels.append(_number(row[places["label"]], classes))
+                        labels.append(_parse_label(row[columns["label"]], classes))
         if not texts:
-            raise table.error("no text in it", "give a row for each text")
+            raise table.error("the text column is empty", "add one row per text")
     ids = checkpoint.tokenizer(texts, truncation=True, max_length=length)["input_ids"]
     source = Source(
         name=path.name,
@@ -104,20 +110,20 @@ def read_task(path: Path, checkpoint: Checkpoint, length: int) -> Task:
         sha256=hash_texts(texts),
         hashed="the texts, line by line",
     )
-    inputs = of_ids(torch.tensor(one) for one in ids)
+    inputs = of_ids(torch.tensor(token_ids) for token_ids in ids)
     examples = Examples(inputs=inputs, source=source, kind="text")
-    return Task(examples, tuple(labels) if classes else None)
+    return EvalTask(examples, tuple(labels) if classes else None)
 
 
-def _classes(model: Any) -> dict[str, int]:
-    """Return the numbers of a classifier's classes by their names, {} of other models."""
+def _get_label_ids(model: Any) -> dict[str, int]:
+    """Return a classifier's class indices by case-folded label, or {} for other models."""
     if not type(model).__name__.endswith("ForSequenceClassification"):
         return {}
-    return {str(name).casefold(): number for number, name in model.config.id2label.items()}
+    return {str(name).casefold(): index for index, name in model.config.id2label.items()}
 
 
-def _number(label: Any, classes: dict[str, int]) -> int:
-    """Return the number of a class that a table names, or has the number of.
+def _parse_label(label: Any, classes: dict[str, int]) -> int:
+    """Convert a label name or number from the table to a class index.
 
     Raises:
         UserError: The model has no such class.
@@ -127,72 +133,74 @@ def _number(label: Any, classes: dict[str, int]) -> int:
         return classes[text]
     if text.removesuffix(".0").isdigit() and int(float(text)) in classes.values():
         return int(float(text))
-    close = nearest(text, classes)
+    suggestion = nearest(text, classes)
     raise UserError(
-        f"the model has no class {str(label)[:40]!r}",
-        f"did you mean {close!r}?" if close else f"it has {', '.join(list(classes)[:8])}",
+        f"unknown label {str(label)[:40]!r}: the model has no such class",
+        f"did you mean {suggestion!r}?"
+        if suggestion
+        else f"the model's labels: {', '.join(list(classes)[:8])}",
     )
 
 
-class Trial:
-    """Tries a model on a task before and after it is quantized.
+class TaskEvaluator:
+    """Scores a model on a task at construction, and again after it is quantized in place.
 
     Args:
-        task: The task.
-        forward: Runs the model, which changes between the two times.
+        task: Examples and labels.
+        forward: Runs the model in its current state.
     """
 
-    def __init__(self, task: Task, forward: Callable[[Inputs], Output]) -> None:
+    def __init__(self, task: EvalTask, forward: Callable[[Inputs], Output]) -> None:
         self._task, self._forward = task, forward
-        self._before = self._scores()
+        self._before = self._score_examples()
 
-    def row(self) -> dict[str, Any]:
-        """Return what the model does now beside what it did."""
-        after = self._scores()
-        num = len(after)
+    def compare(self) -> dict[str, Any]:
+        """Score the model again; return the metric before and after, and its change with a CI."""
+        after = self._score_examples()
+        num_examples = len(after)
         if self._task.labels is None:
             change = perplexity_change(self._before, after)
-            before, now = (
-                float(torch.cat(one).double().mean().exp()) for one in (self._before, after)
+            before, current = (
+                float(torch.cat(scores).double().mean().exp()) for scores in (self._before, after)
             )
-            measured, value, ci95 = "perplexity", change.value, change.ci95
+            metric, value, ci95 = "perplexity", change.value, change.ci95
         else:
             changes_N = torch.cat(after) - torch.cat(self._before)
             num_gained, num_lost = int((changes_N > 0).sum()), int((changes_N < 0).sum())
-            before, now = (float(torch.cat(one).mean()) for one in (self._before, after))
-            measured, value = "accuracy", now - before
-            ci95 = paired_accuracy_interval(num_gained, num_lost, num)
+            before, current = (float(torch.cat(scores).mean()) for scores in (self._before, after))
+            metric, value = "accuracy", current - before
+            ci95 = paired_accuracy_interval(num_gained, num_lost, num_examples)
         source = self._task.examples.source.to_json()
         return {
-            "measured": measured,
+            "measured": metric,
             "before": before,
-            "after": now,
+            "after": current,
             "change": value,
             "ci95": ci95,
-            "texts": num,
+            "texts": num_examples,
             "source": source,
         }
 
     @torch.inference_mode()
-    def _scores(self) -> list[Tensor]:
-        """Return for each text whether its class was found (1,), or the nats of its words (N,)."""
+    def _score_examples(self) -> list[Tensor]:
+        """Return each example's correctness (1,) for classifiers, or its per-token NLL (N,)."""
         scores: dict[int, Tensor] = {}
-        for batch in self._task.examples.batches(TOGETHER):
+        for batch in self._task.examples.batches(EVAL_BATCH_TOKENS):
             values = self._forward(batch.inputs).values
-            for place, number in enumerate(batch.numbers):
+            for row, index in enumerate(batch.numbers):
                 if self._task.labels is None:
-                    scores[number] = nll_of(values[place], batch, place)
+                    scores[index] = nll_of(values[row], batch, row)
                 else:
-                    is_right = int(values[place].argmax()) == self._task.labels[number]
-                    scores[number] = torch.tensor([float(is_right)])
-        return [scores[number] for number in range(len(scores))]
+                    is_right = int(values[row].argmax()) == self._task.labels[index]
+                    scores[index] = torch.tensor([float(is_right)])
+        return [scores[index] for index in range(len(scores))]
 
 
-def metrics_of(row: dict[str, Any]) -> dict[str, Metric]:
-    """Return the headline numbers of a trial."""
-    name, num = row["measured"], row["texts"]
+def build_task_metrics(row: dict[str, Any]) -> dict[str, Metric]:
+    """Convert a task evaluation row to result metrics."""
+    name, num_examples = row["measured"], row["texts"]
     unit = "relative" if name == "perplexity" else "share of texts"
     return {
-        f"task_{name}": Metric(row["after"], "" if name == "perplexity" else unit, num),
-        f"task_{name}_change": Metric(row["change"], unit, num, row["ci95"]),
+        f"task_{name}": Metric(row["after"], "" if name == "perplexity" else unit, num_examples),
+        f"task_{name}_change": Metric(row["change"], unit, num_examples, row["ci95"]),
     }

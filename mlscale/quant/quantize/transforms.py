@@ -30,11 +30,11 @@ T = TypeVar("T")
 MAX_CHECK_TOKENS = 32
 MIN_SCORE_RMS = 0.1
 """A single score can be close to zero by cancellation; its rounding error does not shrink."""
-CONSEQUENCES = {"replacement": "kept in 16 bits", "smoothing": "quantized without smoothing"}
+SKIP_CONSEQUENCES = {"replacement": "kept in 16 bits", "smoothing": "quantized without smoothing"}
 
 
 @dataclass(frozen=True, slots=True)
-class Skipped:
+class SkippedLayer:
     """A layer to which a transform was not applied.
 
     Args:
@@ -48,13 +48,13 @@ class Skipped:
     reason: str
 
 
-def note_skipped(skipped: Sequence[Skipped], run: Run) -> None:
+def note_skipped(skipped: Sequence[SkippedLayer], run: Run) -> None:
     """Report skipped layers, one note per cause."""
     names_by_cause: dict[tuple[str, str], list[str]] = {}
     for layer in skipped:
         names_by_cause.setdefault((layer.transform, layer.reason), []).append(layer.name)
     for (transform, reason), names in names_by_cause.items():
-        run.note(f"{CONSEQUENCES[transform]} because {reason}: {listed(names, 2)}")
+        run.note(f"{SKIP_CONSEQUENCES[transform]} because {reason}: {listed(names, 2)}")
 
 
 def compute_output_error(actual: Output, expected: Output) -> float:
@@ -71,7 +71,7 @@ def is_finite(output: Output) -> bool:
     return not bool((output.values.isnan() | output.values.isposinf()).any())
 
 
-class Reference:
+class ReferenceOutput:
     """The output of the unmodified model on one short example.
 
     Attributes:

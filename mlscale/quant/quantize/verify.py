@@ -31,10 +31,10 @@ from mlscale.quant.equivalence import TOLERANCE, l2_norm, relative_error
 from mlscale.quant.loading.words import printable
 from mlscale.quant.quantize.consumers import get_loaders, silence_loaders
 from mlscale.quant.quantize.transforms import compute_output_error, is_finite
-from mlscale.quant.runtime.convolution import MATRIX, IntegerConvolution
-from mlscale.quant.runtime.gpt2 import has_twin, twin_names
+from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
+from mlscale.quant.runtime.gpt2 import can_export_as_opt, map_gpt2_to_opt_names
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, SmoothedInt8Linear
-from mlscale.quant.schemes.quantizers import row_scales
+from mlscale.quant.schemes.quantizers import compute_row_scales
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -47,10 +47,10 @@ OUTPUT_TOLERANCE = 1e-3
 """Maximum relative error of the model's output with activation rounding bypassed."""
 WEIGHT_TOLERANCE = 1e-6
 """Maximum relative error of a dequantized weight: a few float32 roundoffs."""
-ROUNDING_MARGIN = 3.0
+ROUNDING_ERROR_MARGIN = 3.0
 """Two independent roundings of the inputs differ by step / sqrt(6) per feature (RMS), which makes
 step * ||W|| / sqrt(6) at the output. The limit of 3 * step * ||W|| is seven times that."""
-MIN_COLLECTED_WEIGHTS = 10**7
+MIN_WEIGHTS_FOR_GC = 10**7
 """A full garbage collection takes longer than verifying a smaller model."""
 
 
@@ -59,7 +59,7 @@ class MismatchError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Counterpart:
+class ReferenceLayer:
     """The in-memory layer that a reloaded layer must reproduce.
 
     Args:
@@ -83,16 +83,20 @@ class Counterpart:
 
 
 def verify_export(
-    folder: Path, model: nn.Module, form: str, inputs: Inputs, tell: Callable[[str], None]
+    folder: Path,
+    model: nn.Module,
+    export_format: str,
+    inputs: Inputs,
+    on_progress: Callable[[str], None],
 ) -> list[dict[str, Any]]:
     """Load an export with each available loader and compare it with the in-memory model.
 
     Args:
         folder: The export.
         model: The quantized model that was saved.
-        form: "compressed-tensors" or "mlscale".
+        export_format: "compressed-tensors" or "mlscale".
         inputs: A batch to run the models on.
-        tell: Progress callback, called after each loader.
+        on_progress: Progress callback, called after each loader.
 
     Returns:
         One row per loader: `loader`, `status` ("passed" or "skipped"), `output_error`, `reason`.
@@ -110,14 +114,16 @@ def verify_export(
         if isinstance(module, Int8Linear | Int4Linear)
     )
     rows: list[dict[str, Any]] = []
-    for loader in get_loaders(model, form):
+    for loader in get_loaders(model, export_format):
         row = {"loader": loader.name, "status": "skipped", "output_error": None, "reason": None}
         if loader.unavailable:
             rows.append(row | {"reason": loader.unavailable})
             continue
         try:
             with silence_loaders():
-                error = _compare(loader.load(folder), model, layers, inputs, expected)
+                error = _compare_reloaded_model(
+                    loader.load(folder), model, layers, inputs, expected
+                )
         except MismatchError as mismatch:
             raise WorkFailed(
                 f"the export differs when loaded by {loader.name}: {mismatch}"
@@ -128,26 +134,28 @@ def verify_export(
                 f"the export does not load or run with {loader.name}: {printable(cause, 300)}"
             ) from failure
         rows.append(row | {"status": "passed", "output_error": error})
-        if num_weights >= MIN_COLLECTED_WEIGHTS:
+        if num_weights >= MIN_WEIGHTS_FOR_GC:
             gc.collect()  # models have reference cycles; hold only one reloaded model at a time
             return_freed_memory()
-        tell(f"verified with {loader.name}")
+        on_progress(f"verified with {loader.name}")
     return rows
 
 
-def _compare(
+def _compare_reloaded_model(
     reloaded: nn.Module,
     model: Any,
-    layers: Mapping[str, Counterpart],
+    layers: Mapping[str, ReferenceLayer],
     inputs: Inputs,
     expected: Output,
 ) -> float:
     """Return the relative error of the reloaded model's output, or raise `MismatchError`."""
-    is_twin = has_twin(model) and type(reloaded) is not type(model)
-    if is_twin:
-        names = twin_names(model.config.to_dict() | {"architectures": [type(model).__name__]})
+    is_converted_to_opt = can_export_as_opt(model) and type(reloaded) is not type(model)
+    if is_converted_to_opt:
+        names = map_gpt2_to_opt_names(
+            model.config.to_dict() | {"architectures": [type(model).__name__]}
+        )
         layers = {
-            opt_name: Counterpart(counterpart.layer, part, len(names.get(name, [name])))
+            opt_name: ReferenceLayer(counterpart.layer, part, len(names.get(name, [name])))
             for name, counterpart in layers.items()
             for part, opt_name in enumerate(names.get(name, [name]))
         }
@@ -156,7 +164,9 @@ def _compare(
     actual = _run_unrounded(reloaded, layers, inputs, unchecked)
     for name in sorted(unchecked):
         _compare_weights(name, reloaded.get_submodule(name), *layers[name].dequantize())
-    if not is_twin:  # `load_quantized` compares the same tensors under their GPT-2 names
+    if (
+        not is_converted_to_opt
+    ):  # `load_quantized` compares the same tensors under their GPT-2 names
         _compare_other_tensors(reloaded, model, layers)
     error = compute_output_error(actual, expected)
     if error > OUTPUT_TOLERANCE:
@@ -166,33 +176,33 @@ def _compare(
     return error
 
 
-def _find_quantized_layers(model: nn.Module) -> dict[str, Counterpart]:
+def _find_quantized_layers(model: nn.Module) -> dict[str, ReferenceLayer]:
     """Return integer layers by name; a convolution stands for the layer inside it."""
     layers = {
-        name: Counterpart(module)
+        name: ReferenceLayer(module)
         for name, module in model.named_modules()
-        if isinstance(module, Int8Linear | Int4Linear | IntegerConvolution)
+        if isinstance(module, Int8Linear | Int4Linear | QuantizedConv)
     }
-    inner = {f"{name}.{MATRIX}" for name in layers}
+    inner = {f"{name}.{CONV_INNER_LAYER}" for name in layers}
     return {name: counterpart for name, counterpart in layers.items() if name not in inner}
 
 
 def _run_unrounded(
-    model: nn.Module, layers: Mapping[str, Counterpart], inputs: Inputs, unchecked: set[str]
+    model: nn.Module, layers: Mapping[str, ReferenceLayer], inputs: Inputs, unchecked: set[str]
 ) -> Output:
     """Run a model, replacing each quantized layer's output with the unrounded product.
 
     Layers named in `unchecked` are compared at their first call and removed from the set.
     """
 
-    def make_hook(name: str, counterpart: Counterpart) -> Callable[..., Tensor]:
+    def make_hook(name: str, counterpart: ReferenceLayer) -> Callable[..., Tensor]:
         def hook(module: nn.Module, args: tuple[Tensor, ...], output: Tensor) -> Tensor:
             x, (weight, bias) = args[0], counterpart.dequantize()
             if name in unchecked and output.numel():
                 _compare_weights(name, module, weight, bias)
                 _compare_layer_output(name, x, output, counterpart, weight.flatten(1))
                 unchecked.remove(name)
-            if isinstance(counterpart.layer, IntegerConvolution):
+            if isinstance(counterpart.layer, QuantizedConv):
                 return counterpart.layer.convolve(x)
             return F.linear(x, weight, bias)
 
@@ -206,7 +216,7 @@ def _run_unrounded(
 
 
 def _compare_layer_output(
-    name: str, x: Tensor, actual: Tensor, counterpart: Counterpart, w_OI: Tensor
+    name: str, x: Tensor, actual: Tensor, counterpart: ReferenceLayer, w_OI: Tensor
 ) -> None:
     expected = counterpart.select(counterpart.layer.forward(x), -1)
     limit = TOLERANCE * l2_norm(expected) + _bound_rounding_error(
@@ -219,7 +229,7 @@ def _compare_layer_output(
 
 def _bound_rounding_error(x: Tensor, output: Tensor, module: nn.Module, w_OI: Tensor) -> float:
     """Return the norm by which a layer's output may differ under another int8 rounding of `x`."""
-    is_convolution = isinstance(module, IntegerConvolution)
+    is_convolution = isinstance(module, QuantizedConv)
     layer = module.matrix if is_convolution else module
     if not isinstance(layer, Int8Linear):
         return 0.0
@@ -227,9 +237,11 @@ def _bound_rounding_error(x: Tensor, output: Tensor, module: nn.Module, w_OI: Te
     if isinstance(layer, SmoothedInt8Linear) and not is_convolution:
         x_TI, w_OI = x_TI / layer.divisor, w_OI * layer.divisor
     rows_per_step = output.numel() / (len(w_OI) * len(x_TI))
-    bound = l2_norm(row_scales(x_TI)) * l2_norm(w_OI) * math.sqrt(rows_per_step)
+    bound = l2_norm(compute_row_scales(x_TI)) * l2_norm(w_OI) * math.sqrt(rows_per_step)
     # A single token is not rounded in memory, so the errors are not independent: the worst case
-    return bound * (math.sqrt(w_OI.shape[1]) if output.numel() == len(w_OI) else ROUNDING_MARGIN)
+    return bound * (
+        math.sqrt(w_OI.shape[1]) if output.numel() == len(w_OI) else ROUNDING_ERROR_MARGIN
+    )
 
 
 def _compare_weights(name: str, reloaded: nn.Module, weight: Tensor, bias: Tensor | None) -> None:
@@ -245,7 +257,7 @@ def _compare_weights(name: str, reloaded: nn.Module, weight: Tensor, bias: Tenso
 
 
 def _compare_other_tensors(
-    reloaded: nn.Module, model: nn.Module, layers: Mapping[str, Counterpart]
+    reloaded: nn.Module, model: nn.Module, layers: Mapping[str, ReferenceLayer]
 ) -> None:
     """Compare the stored tensors outside the quantized layers, even those the input never uses."""
     inside = {module for counterpart in layers.values() for module in counterpart.layer.modules()}

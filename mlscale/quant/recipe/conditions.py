@@ -1,6 +1,6 @@
-"""What is varied: the recipes of a grid, one axis at a time or all together.
+"""The training recipes ("conditions") of a sweep: one-factor ablations or the full grid.
 
-Standard library only: `--help` imports this.
+Imported by `--help`, so it must stay lightweight.
 """
 
 from __future__ import annotations
@@ -14,25 +14,26 @@ if TYPE_CHECKING:
 
     from mlscale.quant.recipe.config import RecipeConfig
 
-FACTORS = ("weight_decay", "clip", "dropout", "number_format")
-"""The fields of a condition, in the order of tables."""
-TITLES = {
+RECIPE_FACTORS = ("weight_decay", "clip", "dropout", "number_format")
+"""The fields of `Condition`, in table order."""
+FACTOR_NAMES = {
     "weight_decay": "weight decay",
     "clip": "clipping",
     "dropout": "dropout",
     "number_format": "number format",
 }
+"""Name of each factor as stored in results, e.g. as a key of the `verdict` table."""
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """How a model is trained.
+    """One training recipe in the sweep.
 
     Args:
-        weight_decay: Decoupled, of matrices.
-        clip: Largest norm of all gradients together; 0 for no clipping.
-        dropout: Share of embeddings, attention weights and outputs of each half block set to zero.
-        number_format: Of weights and activations: float32, bfloat16 or float16.
+        weight_decay: Decoupled (AdamW) weight decay, applied to matrices only.
+        clip: Maximum global gradient norm; 0 disables clipping.
+        dropout: Dropout probability for embeddings, attention weights and sublayer outputs.
+        number_format: Dtype of weights and activations: float32, bfloat16 or float16.
     """
 
     weight_decay: float
@@ -42,31 +43,31 @@ class Condition:
 
     @property
     def label(self) -> str:
-        """Name of the condition, the same everywhere."""
-        return ", ".join(_words(self).values())
+        """The recipe's name in job keys, metric names and tables."""
+        return ", ".join(_get_factor_labels(self).values())
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the fields."""
+        """Return the recipe's fields as a dict."""
         return asdict(self)
 
 
-def condition_of(values: Mapping[str, Any]) -> Condition:
-    """Return the condition that a record or a payload names."""
-    return Condition(**{name: values[name] for name in FACTORS})
+def parse_condition(values: Mapping[str, Any]) -> Condition:
+    """Build a `Condition` from the factor values in a log record or job payload."""
+    return Condition(**{name: values[name] for name in RECIPE_FACTORS})
 
 
-def beside(condition: Condition, base: Condition) -> str:
-    """Return a short name: in what a condition differs from the control, or "control"."""
-    own = [
-        word
-        for name, word in _words(condition).items()
+def label_relative_to_control(condition: Condition, base: Condition) -> str:
+    """Return a short label with the factors that differ from the control recipe, or "control"."""
+    differences = [
+        label
+        for name, label in _get_factor_labels(condition).items()
         if getattr(condition, name) != getattr(base, name)
     ]
-    return ", ".join(own) or "control"
+    return ", ".join(differences) or "control"
 
 
-def _words(condition: Condition) -> dict[str, str]:
-    """Return the value of each factor in words."""
+def _get_factor_labels(condition: Condition) -> dict[str, str]:
+    """Return a short label for the value of each factor, e.g. "decay 0.1"."""
     return {
         "weight_decay": f"decay {condition.weight_decay:g}",
         "clip": f"clip {condition.clip:g}" if condition.clip else "no clipping",
@@ -75,52 +76,58 @@ def _words(condition: Condition) -> dict[str, str]:
     }
 
 
-def level(factor: str, value: Any) -> str:
-    """Return a value of a factor in words, as in "no clipping" or "weight decay 0.1"."""
+def format_factor_level(factor: str, value: Any) -> str:
+    """Format one value of a factor, e.g. "no clipping" or "weight decay 0.1"."""
     if factor == "clip" and not value:
         return "no clipping"
-    name = {"clip": "clipping at ", "number_format": ""}.get(factor, f"{TITLES[factor]} ")
+    name = {"clip": "clipping at ", "number_format": ""}.get(factor, f"{FACTOR_NAMES[factor]} ")
     return f"{name}{value:g}" if isinstance(value, int | float) else f"{name}{value}"
 
 
-def control(config: RecipeConfig) -> Condition:
-    """Return what all others are compared with: the first value of each factor."""
+def get_control_condition(config: RecipeConfig) -> Condition:
+    """Return the control recipe, which uses the first value of each factor."""
     return Condition(
         config.weight_decays[0], config.clips[0], config.dropouts[0], config.formats[0]
     )
 
 
-def axes(config: RecipeConfig) -> dict[str, tuple[Condition, ...]]:
-    """Return the conditions of each axis of the paper, by its name.
+def make_ablation_axes(config: RecipeConfig) -> dict[str, tuple[Condition, ...]]:
+    """Return the conditions of each one-factor ablation in the paper, by name.
 
-    Weight decay is varied with the last of the clippings (none by default), clipping at the last
-    of the weight decays (the least by default), dropout from the control, and number formats at
-    the first two weight decays.
+    Weight decay is varied at the last clipping value (by default, no clipping). Clipping is varied
+    at the
+    last weight decay (by default, the smallest). Dropout is varied from the control, and the dtype
+    at the
+    first two weight decays.
     """
-    decay, clip, dropout, number_format = (getattr(control(config), name) for name in FACTORS)
+    decay, clip, dropout, number_format = (
+        getattr(get_control_condition(config), name) for name in RECIPE_FACTORS
+    )
     return {
         "weight decay": tuple(
-            Condition(one, config.clips[-1], dropout, number_format) for one in config.weight_decays
+            Condition(value, config.clips[-1], dropout, number_format)
+            for value in config.weight_decays
         ),
         "clipping": tuple(
-            Condition(config.weight_decays[-1], one, dropout, number_format) for one in config.clips
+            Condition(config.weight_decays[-1], value, dropout, number_format)
+            for value in config.clips
         ),
-        "dropout": tuple(Condition(decay, clip, one, number_format) for one in config.dropouts),
+        "dropout": tuple(Condition(decay, clip, value, number_format) for value in config.dropouts),
         "number format": tuple(
-            Condition(one, clip, dropout, other)
-            for one in config.weight_decays[:2]
-            for other in config.formats
+            Condition(value, clip, dropout, dtype)
+            for value in config.weight_decays[:2]
+            for dtype in config.formats
         ),
     }
 
 
 def make_conditions(config: RecipeConfig) -> tuple[Condition, ...]:
-    """Return what is trained, each once, the control first."""
-    found = [control(config)]
-    for own in axes(config).values():
-        found.extend(own)
+    """Return the distinct conditions to train, starting with the control."""
+    conditions = [get_control_condition(config)]
+    for axis in make_ablation_axes(config).values():
+        conditions.extend(axis)
     if config.grid == "full":
-        found.extend(
+        conditions.extend(
             itertools.starmap(
                 Condition,
                 itertools.product(
@@ -128,4 +135,4 @@ def make_conditions(config: RecipeConfig) -> tuple[Condition, ...]:
                 ),
             )
         )
-    return tuple(dict.fromkeys(found))
+    return tuple(dict.fromkeys(conditions))

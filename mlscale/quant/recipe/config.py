@@ -1,4 +1,4 @@
-"""Settings of `mlscale quant recipe`. Standard library only: `--help` imports this."""
+"""Config for `mlscale quant recipe`. Imported by `--help`, so it must stay lightweight."""
 
 from __future__ import annotations
 
@@ -15,107 +15,170 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-FormatName = Literal["float32", "bfloat16", "float16"]
-BYTES = 256
-"""Values of a token where text is read byte by byte."""
-MOST_RECORDS = 50
-"""Records of a training run before its last."""
+DtypeName = Literal["float32", "bfloat16", "float16"]
+BYTE_VOCAB_SIZE = 256
+"""Vocabulary size of byte-level tokenization."""
+MAX_LOG_RECORDS = 50
+"""Maximum number of log records per training run, not counting the final one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecipeConfig(Seeded, JobSettings):
-    """Settings of `mlscale quant recipe`. The first value of each factor is the control's."""
+    """Config for `mlscale quant recipe`. The first value of each factor defines the control."""
 
     weight_decays: tuple[float, ...] = opt(
-        (0.1, 0.01, 0.001), help="Weight decays, with commas.", ge=0, metavar="NUMBERS"
+        (0.1, 0.01, 0.001),
+        help="Comma-separated weight decay values to compare. The first is the control.",
+        ge=0,
+        metavar="NUMBERS",
+        section="Recipes",
     )
     clips: tuple[float, ...] = opt(
-        (1.0, 0.0), help="Norms to clip gradients at, 0 for none.", ge=0, metavar="NUMBERS"
+        (1.0, 0.0),
+        help=(
+            "Comma-separated gradient clipping norms to compare; 0 disables clipping. The first "
+            "is the control."
+        ),
+        ge=0,
+        metavar="NUMBERS",
+        cli_name="max-grad-norms",
+        section="Recipes",
     )
     dropouts: tuple[float, ...] = opt(
-        (0.0, 0.1, 0.4, 0.8), help="Dropouts, with commas.", ge=0, le=0.95, metavar="NUMBERS"
+        (0.0, 0.1, 0.4, 0.8),
+        help="Comma-separated dropout probabilities to compare. The first is the control.",
+        ge=0,
+        le=0.95,
+        metavar="NUMBERS",
+        section="Recipes",
     )
-    formats: tuple[FormatName, ...] = opt(
-        ("bfloat16", "float32", "float16"), help="Number formats, with commas.", metavar="NAMES"
+    formats: tuple[DtypeName, ...] = opt(
+        ("bfloat16", "float32", "float16"),
+        help="Comma-separated training dtypes to compare. The first is the control.",
+        metavar="NAMES",
+        cli_name="dtypes",
+        section="Recipes",
     )
     grid: Literal["axes", "full"] = opt(
-        "axes", help="One factor at a time as in the paper, or all combinations."
+        "axes",
+        help=(
+            "Sweep design: axes varies one factor at a time, as in the paper; full trains every "
+            "combination."
+        ),
+        section="Recipes",
     )
     seeds: int = opt(
-        3, help="Training runs of each condition: seed, seed + 1, ...", ge=1, may_change=True
+        3,
+        help="Number of seeds per recipe, counting up from --seed.",
+        ge=1,
+        may_change=True,
+        section="Recipes",
     )
-    steps: int = opt(1200, help="Optimizer steps of a training run.", ge=1)
-    batch: int = opt(8, help="Sequences of a step.", ge=1)
-    layers: int = opt(2, help="Blocks of the decoder.", ge=1)
-    width: int = opt(64, help="Features of the residual stream.", ge=8)
-    lr: float = opt(0.004, help="Largest learning rate.", gt=0)
+    steps: int = opt(
+        1200, help="Number of optimizer steps per training run.", ge=1, section="Training"
+    )
+    batch: int = opt(
+        8,
+        help="Number of sequences per optimizer step.",
+        ge=1,
+        cli_name="batch-size",
+        section="Training",
+    )
+    layers: int = opt(2, help="Number of transformer blocks.", ge=1, section="Model")
+    width: int = opt(64, help="Hidden size of the model.", ge=8, section="Model")
+    lr: float = opt(0.004, help="Peak learning rate.", gt=0, section="Training")
     data_dir: Path | None = opt(
-        None, help="Folder of text files; else NumPy's documentation.", metavar="DIR"
+        None,
+        help="Directory of text files to train on. Default: the NumPy documentation.",
+        metavar="DIR",
+        section="Training",
     )
     tokenizer: Path | None = opt(
         None,
-        help="Folder with a tokenizer.json, or OWNER/NAME of the hub; bytes without.",
+        help=(
+            "Directory with a tokenizer.json, or a Hugging Face Hub ID. Default: byte-level tokens."
+        ),
         metavar="PATH",
+        section="Model",
     )
-    plan: bool = opt(False, help="Say what would be trained, and train nothing.")
-    keep_models: bool = opt(False, help="Keep trained models, for probe and quantize.")
-    heads: int = opt(4, help="Attention heads, a divisor of the width.", ge=1, flag=False)
-    length: int = opt(64, help="Tokens of a sequence.", ge=2, flag=False)
+    plan: bool = opt(
+        False, help="Print the recipes and the estimated compute and memory without training."
+    )
+    keep_models: bool = opt(
+        False, help="Save the trained models for `quant probe` and `quant quantize`."
+    )
+    heads: int = opt(
+        4, help="Number of attention heads; must divide the hidden size.", ge=1, flag=False
+    )
+    length: int = opt(64, help="Sequence length in tokens.", ge=2, flag=False)
     vocabulary: int | None = opt(
-        None, help="Rows of the embedding; else the tokens there are.", ge=2, flag=False
+        None, help="Vocabulary size of the model. Default: the tokenizer's.", ge=2, flag=False
     )
     micro_batch: int | None = opt(
-        None, help="Sequences run together; else all of a step.", ge=1, flag=False
+        None,
+        help="Micro-batch size for gradient accumulation. Default: the whole batch.",
+        ge=1,
+        flag=False,
     )
     warmup_frac: float = opt(
-        0.05, help="Share of the steps in which the learning rate rises.", ge=0, le=1, flag=False
+        0.05, help="Fraction of the steps used for learning rate warmup.", ge=0, le=1, flag=False
     )
     final_lr_frac: float = opt(
-        0.1, help="Share of the learning rate left at the end.", ge=0, le=1, flag=False
+        0.1, help="Final learning rate as a fraction of the peak.", ge=0, le=1, flag=False
     )
-    beta2: float = opt(0.95, help="Of AdamW; beta1 is 0.9.", ge=0, le=0.9999, flag=False)
+    beta2: float = opt(0.95, help="AdamW beta2; beta1 is 0.9.", ge=0, le=0.9999, flag=False)
     validation_sequences: int = opt(
-        512, help="Sequences that losses are measured on.", ge=2, flag=False
+        512, help="Number of sequences for computing the validation loss.", ge=2, flag=False
     )
     measured_sequences: int = opt(
-        64, help="Of those, sequences to measure activations on.", ge=1, flag=False
+        64, help="Number of validation sequences for activation statistics.", ge=1, flag=False
     )
-    report: bool = opt(True, help="Draw figures and report.html.", flag=False)
+    report: bool = opt(True, help="Write the figures and report.html.", flag=False)
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields, the factor lists and the model shape."""
         check_fields(self)
         check_device_name(self.device)
         for name in ("weight_decays", "clips", "dropouts", "formats"):
             values = getattr(self, name)
             if not values or len(set(values)) != len(values):
-                raise BadValue((name,), "must name one value or more, each once", has_flag=True)
+                raise BadValue(
+                    (name,), "must have at least one value and no duplicates", has_flag=True
+                )
         if self.width % self.heads:
             raise UserError(
-                f"a width of {self.width} cannot be split among {self.heads} heads",
+                f"--width {self.width} is not divisible by the number of attention heads "
+                f"({self.heads})",
                 f"choose a multiple of {self.heads} for --width",
             )
-        if self.vocabulary is not None and self.tokenizer is None and self.vocabulary < BYTES:
-            raise UserError(f"vocabulary must be at least {BYTES}, the values of a byte")
+        if (
+            self.vocabulary is not None
+            and self.tokenizer is None
+            and self.vocabulary < BYTE_VOCAB_SIZE
+        ):
+            raise UserError(
+                f"vocabulary must be at least {BYTE_VOCAB_SIZE} for byte-level tokens, got "
+                f"{self.vocabulary}"
+            )
 
     @property
     def num_words(self) -> int:
-        """Rows of the embedding as far as they are known without the tokenizer."""
-        return self.vocabulary or BYTES
+        """Vocabulary size used for planning, before the tokenizer is loaded."""
+        return self.vocabulary or BYTE_VOCAB_SIZE
 
     @property
     def tokens(self) -> int:
-        """Tokens that a training run sees."""
+        """Number of tokens processed by one training run."""
         return self.steps * self.batch * self.length
 
     @property
     def record_steps(self) -> int:
-        """Steps between two records, and between two checkpoints."""
-        return max(1, -(-self.steps // MOST_RECORDS))
+        """Number of steps between log records, and between checkpoints."""
+        return max(1, -(-self.steps // MAX_LOG_RECORDS))
 
 
-def tiny() -> RecipeConfig:
-    """Return a grid that ends in seconds and shows nothing but that it works."""
+def make_tiny_config() -> RecipeConfig:
+    """Return the "tiny" preset, a smoke test that finishes in seconds."""
     return RecipeConfig(
         weight_decays=(0.1, 0.001),
         dropouts=(0.0, 0.1),
@@ -133,16 +196,17 @@ def tiny() -> RecipeConfig:
     )
 
 
-def small() -> RecipeConfig:
-    """Return the grid of the paper for a model of minutes on two cores; the default."""
+def make_small_config() -> RecipeConfig:
+    """Return the default preset: the paper's sweep, scaled down to minutes on two cores."""
     return RecipeConfig()
 
 
-def m410() -> RecipeConfig:
-    """Return the grid for a model of about 410 million parameters, which takes GPUs.
+def make_410m_config() -> RecipeConfig:
+    """Return the "410m" preset, a sweep over a 410M-parameter model that needs GPUs.
 
-    Its tokens are twenty times its parameters; its shape is that of other models of the size, as
-    the paper's was not available.
+    It trains on 20 tokens per parameter. The paper's model shape was not available, so the shape
+    follows
+    other models of this size.
     """
     return RecipeConfig(
         layers=24,
@@ -161,4 +225,8 @@ def m410() -> RecipeConfig:
     )
 
 
-PRESETS: dict[str, Callable[[], RecipeConfig]] = {"tiny": tiny, "small": small, "410m": m410}
+PRESETS: dict[str, Callable[[], RecipeConfig]] = {
+    "tiny": make_tiny_config,
+    "small": make_small_config,
+    "410m": make_410m_config,
+}

@@ -1,4 +1,4 @@
-"""One training run of a grid, as a job: it yields records on its way, then its outcome."""
+"""The job that trains, quantizes and evaluates one model of a recipe sweep."""
 
 from __future__ import annotations
 
@@ -14,68 +14,68 @@ from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.config import from_dict
 from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Progress, Record
-from mlscale.quant.recipe.conditions import condition_of
+from mlscale.quant.recipe.conditions import parse_condition
 from mlscale.quant.recipe.config import RecipeConfig
-from mlscale.quant.recipe.evaluate import measure, quantised_losses
-from mlscale.quant.recipe.text import Tokens, load_tokens, read_tokens
-from mlscale.quant.recipe.trainer import Diverged, Trainer
+from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization
+from mlscale.quant.recipe.text import TokenizedCorpus, load_tokens, read_tokens
+from mlscale.quant.recipe.trainer import Diverged, RecipeTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-PULSE_S = 0.5
-"""Between two signs of life: steps of small models are many."""
-LARGE_NORM = 1.0
-"""Steps with a longer gradient are counted, also where nothing is clipped."""
+HEARTBEAT_INTERVAL_S = 0.5
+"""Minimum time between progress updates, since small models take many steps per second."""
+LARGE_GRAD_NORM = 1.0
+"""Steps whose gradient norm exceeds this are counted, even if clipping is disabled."""
 
 
 def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Train, quantize and measure a model; see `Work`.
+    """Train, quantize and evaluate one model, yielding log records and then a final record.
 
     Args:
-        payload: names (what every record begins with: the condition and the seed), config (all
-            settings), num_words, device, and three folders or None each: tokens to read the text
-            from, folder for checkpoints, model to keep the model in.
-        finished: Records of earlier attempts.
+        payload: `names` (the condition and seed, included in every record), `config`, `num_words`
+            (vocabulary size), `device`, and three optional directories: `tokens` (tokenized
+            corpus), `folder` (checkpoints) and `model` (where to save the trained model).
+        finished: Records from earlier attempts, which are not yielded again.
 
     Raises:
-        UserError: The text cannot be read.
+        UserError: The training text cannot be read.
     """
     names: Record = dict(payload["names"])
-    config = from_dict(RecipeConfig, dict(payload["config"]), where="settings of the job")
-    condition, device = condition_of(names), str(payload["device"])
+    config = from_dict(RecipeConfig, dict(payload["config"]), where="the job config")
+    condition, device = parse_condition(names), str(payload["device"])
     if device == "cpu":
         use_threads()
         keep_freed_memory()
-    tokens = _tokens(config, payload["tokens"])
+    tokens = _load_job_tokens(config, payload["tokens"])
     yield None
 
     # Train
-    trainer = Trainer(
+    trainer = RecipeTrainer(
         config,
         condition,
         seed=int(str(names["seed"])),
         tokens=tokens,
-        num_words=int(payload["num_words"]),
+        vocab_size=int(payload["num_words"]),
         device=device,
     )
     folder = None if payload["folder"] is None else Path(payload["folder"])
-    known = {record["step"] for record in finished if "step" in record}
+    logged_steps = {record["step"] for record in finished if "step" in record}
     try:
         for item in _train(trainer, config, folder):
             if item is None or isinstance(item, Progress):
                 yield item
-            elif item["step"] not in known:
+            elif item["step"] not in logged_steps:
                 yield {**names, **item}
 
-        # Quantize, and compare losses on text it has not seen
-        windows = tokens.windows(config.validation_sequences, config.length)
+        # Evaluate quantization on held-out text
+        windows = tokens.get_validation_windows(config.validation_sequences, config.length)
         windows_WT = torch.from_numpy(windows).to(device)
-        exact = trainer.exact_model()
-        losses = quantised_losses(
-            exact, trainer.trained_model(), condition.number_format, windows_WT
+        float_model = trainer.build_float32_model()
+        losses = evaluate_quantization(
+            float_model, trainer.get_trained_model(), condition.number_format, windows_WT
         )
         if not math.isfinite(losses["loss"]):
             raise Diverged(f"the validation loss is {losses['loss']}")
@@ -85,14 +85,16 @@ def train_job(
     yield None
 
     # Measure activations and weights
-    chosen = torch.from_numpy(tokens.windows(config.measured_sequences, config.length))
-    measured = measure(exact, chosen.to(device))
+    stat_windows = torch.from_numpy(
+        tokens.get_validation_windows(config.measured_sequences, config.length)
+    )
+    statistics = compute_model_statistics(float_model, stat_windows.to(device))
     if payload["model"] is not None:
-        _keep(exact, Path(payload["model"]))
-    yield {**names, "outcome": "trained", **_finite({**losses, **measured})}
+        _save_model(float_model, Path(payload["model"]))
+    yield {**names, "outcome": "trained", **_replace_non_finite({**losses, **statistics})}
 
 
-def _tokens(config: RecipeConfig, folder: str | None) -> Tokens:
+def _load_job_tokens(config: RecipeConfig, folder: str | None) -> TokenizedCorpus:
     if folder is not None:
         return read_tokens(Path(folder))
     tokens, _, _ = load_tokens(config)
@@ -100,48 +102,49 @@ def _tokens(config: RecipeConfig, folder: str | None) -> Tokens:
 
 
 def _train(
-    trainer: Trainer, config: RecipeConfig, folder: Path | None
+    trainer: RecipeTrainer, config: RecipeConfig, folder: Path | None
 ) -> Iterator[Record | Progress | None]:
-    """Train to the end, yielding a record of every so many steps.
+    """Train to the last step, yielding a log record every `record_steps` steps.
 
-    Those of before a checkpoint are in it, and are yielded again: some may not have arrived.
+    Records stored in a checkpoint are yielded again on resume, because some may not have been
+    delivered.
     """
     records = [] if folder is None else trainer.restore(folder)
     yield from records
-    seen_s = time.monotonic()
+    last_heartbeat_s = time.monotonic()
     losses: list[float] = []
     norms: list[float | None] = []
     while trainer.step < config.steps:
-        step = trainer.advance()
+        step = trainer.train_step()
         losses.append(step.loss)
         norms.append(step.grad_norm)
         if trainer.step % config.record_steps == 0 or trainer.step == config.steps:
-            records.append({"step": trainer.step, **_window(losses, norms)})
+            records.append({"step": trainer.step, **_summarize_steps(losses, norms)})
             losses, norms = [], []
             if folder is not None and trainer.step < config.steps:
                 trainer.save(folder, records)
             yield records[-1]
-        if time.monotonic() - seen_s > PULSE_S:
-            seen_s = time.monotonic()
+        if time.monotonic() - last_heartbeat_s > HEARTBEAT_INTERVAL_S:
+            last_heartbeat_s = time.monotonic()
             yield Progress({"step": trainer.step})
 
 
-def _window(losses: Sequence[float], norms: Sequence[float | None]) -> Record:
-    """Return the means of some steps; those that overflowed are counted apart."""
-    known = [norm for norm in norms if norm is not None]
-    finite = [loss for loss in losses if math.isfinite(loss)]
+def _summarize_steps(losses: Sequence[float], norms: Sequence[float | None]) -> Record:
+    """Average the loss and gradient norm over a logging window, and count overflowed steps."""
+    finite_norms = [norm for norm in norms if norm is not None]
+    finite_losses = [loss for loss in losses if math.isfinite(loss)]
     return {
         "steps": len(norms),
-        "train_loss": sum(finite) / len(finite) if finite else None,
-        "grad_norm": sum(known) / len(known) if known else None,
-        "largest_grad_norm": max(known, default=None),
-        "large": sum(norm > LARGE_NORM for norm in known),
-        "skipped": len(norms) - len(known),
+        "train_loss": sum(finite_losses) / len(finite_losses) if finite_losses else None,
+        "grad_norm": sum(finite_norms) / len(finite_norms) if finite_norms else None,
+        "largest_grad_norm": max(finite_norms, default=None),
+        "large": sum(norm > LARGE_GRAD_NORM for norm in finite_norms),
+        "skipped": len(norms) - len(finite_norms),
     }
 
 
-def _keep(model: Any, folder: Path) -> None:
-    """Write a model as transformers does, whole or not at all."""
+def _save_model(model: Any, folder: Path) -> None:
+    """Save a model in the Transformers format, atomically."""
     from transformers.utils import logging
 
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
@@ -152,5 +155,5 @@ def _keep(model: Any, folder: Path) -> None:
     temporary.replace(folder)
 
 
-def _finite(measures: Mapping[str, float]) -> Record:
-    return {name: value if math.isfinite(value) else None for name, value in measures.items()}
+def _replace_non_finite(metrics: Mapping[str, float]) -> Record:
+    return {name: value if math.isfinite(value) else None for name, value in metrics.items()}

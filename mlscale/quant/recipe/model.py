@@ -1,15 +1,13 @@
-"""The decoder that is trained, and the number format in which it computes.
+"""The GPT-2 decoder used in recipe sweeps, and mixed-precision training support.
 
-It is GPT-2's, from transformers, of any size: blocks with a norm before each half, learned
-positions, GELU, and an output head of its own.
+The model has pre-norm blocks, learned position embeddings, GELU and an untied LM head.
 
-In 16 bits, weights, activations and gradients are in the format; the optimizer steps parameters in
-float32, which are rounded to the copy that computes after each step.
+In 16-bit training, weights, activations and gradients use the 16-bit dtype. The optimizer updates
+float32 master weights, which are copied to the model after each step.
 
-Shape letters: B sequences; T tokens; V words.
+Shape letters: B batch size; T sequence length; V vocabulary size.
 
-Source: Micikevicius et al. 2018 (arXiv 1710.03740): the master copy, and losses scaled so that
-small gradients do not vanish in float16.
+Source: Micikevicius et al. 2018 (arXiv 1710.03740), for master weights and float16 loss scaling.
 """
 
 from __future__ import annotations
@@ -32,17 +30,13 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.config import RecipeConfig
 
 
-def make_model(config: RecipeConfig, num_words: int, *, dropout: float, seed: int) -> nn.Module:
-    """Return a model in float32 on the CPU; its weights follow from the seed alone.
+def make_model(config: RecipeConfig, vocab_size: int, *, dropout: float, seed: int) -> nn.Module:
+    """Build a float32 GPT-2 on the CPU, with initial weights determined only by the seed.
 
-    Args:
-        config: Its shape.
-        num_words: V.
-        dropout: Of embeddings, attention weights and outputs of each half block.
-        seed: Of its first weights.
+    `dropout` applies to embeddings, attention weights and sublayer outputs.
     """
-    shape = GPT2Config(
-        vocab_size=num_words,
+    model_config = GPT2Config(
+        vocab_size=vocab_size,
         n_positions=config.length,
         n_embd=config.width,
         n_layer=config.layers,
@@ -57,73 +51,75 @@ def make_model(config: RecipeConfig, num_words: int, *, dropout: float, seed: in
         use_cache=False,
     )
     torch.manual_seed(derive_seed(seed, "weights"))
-    model: nn.Module = GPT2LMHeadModel(shape)
+    model: nn.Module = GPT2LMHeadModel(model_config)
     return model
 
 
-def set_attention(model: nn.Module, device: str) -> None:
-    """Choose what computes attention: fused kernels on GPUs, plain products elsewhere.
+def set_attention_backend(model: nn.Module, device: str) -> None:
+    """Use SDPA attention on GPUs and eager attention elsewhere.
 
-    On a CPU plain products are faster for short sequences: twice, in bfloat16.
+    On a CPU, eager attention is faster for short sequences: twice as fast in bfloat16.
     """
     any_model: Any = model
     any_model.set_attn_implementation("sdpa" if device.startswith("cuda") else "eager")
 
 
-def logits_of(model: nn.Module, ids_BT: Tensor) -> Tensor:
-    """Return the logits (B, T, V) of the token after each."""
+def compute_logits(model: nn.Module, ids_BT: Tensor) -> Tensor:
+    """Return the next-token logits (B, T, V)."""
     output: Any = model(input_ids=ids_BT)
     logits_BTV: Tensor = output.logits
     return logits_BTV
 
 
-def blocks_of(model: nn.Module) -> list[nn.Module]:
-    """Return the blocks in order."""
+def get_transformer_blocks(model: nn.Module) -> list[nn.Module]:
+    """Return the model's transformer blocks in order."""
     any_model: Any = model
     return list(any_model.transformer.h)
 
 
-def block_norms(model: nn.Module) -> list[nn.LayerNorm]:
-    """Return the norms of all blocks; the last norm, before the head, is none of them."""
+def get_block_norms(model: nn.Module) -> list[nn.LayerNorm]:
+    """Return the LayerNorms inside the transformer blocks, excluding the final norm."""
     return [
         module
-        for block in blocks_of(model)
+        for block in get_transformer_blocks(model)
         for module in block.modules()
         if isinstance(module, nn.LayerNorm)
     ]
 
 
-DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
+TRAINING_DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
-class Master:
-    """Parameters in float32 beside the model that computes.
+class MasterWeights:
+    """Float32 master weights for a model that trains in 16 bits.
 
     Args:
-        model: In float32; it is turned into the number format.
-        number_format: A key of `DTYPES`.
+        model: A float32 model, which is converted to the training dtype in place.
+        number_format: Training dtype, a key of `TRAINING_DTYPES`.
 
     Attributes:
-        model: What computes.
-        parameters: What the optimizer steps, by name; the model's own in float32.
+        model: The model used for forward and backward passes.
+        parameters: The float32 parameters that the optimizer updates, by name. In float32 training,
+            these are the model's own.
     """
 
     def __init__(self, model: nn.Module, number_format: str) -> None:
         self.model = model
         self._copies: list[Tensor] = []
-        own = dict(model.named_parameters())
+        model_params = dict(model.named_parameters())
         if number_format == "float32":
-            self.parameters = own
+            self.parameters = model_params
             return
         self.parameters = {
-            name: nn.Parameter(parameter.detach().clone()) for name, parameter in own.items()
+            name: nn.Parameter(parameter.detach().clone())
+            for name, parameter in model_params.items()
         }
-        model.to(DTYPES[number_format])
+        model.to(TRAINING_DTYPES[number_format])
         self._copies = [parameter for _, parameter in model.named_parameters()]
-        self.refresh()
+        self.sync_model()
 
-    def take_gradients(self) -> None:
-        """Add the gradients of the copy to those of the parameters, and clear them."""
+    def accumulate_gradients(self) -> None:
+        """Add the model's 16-bit gradients to the master gradients, and clear them."""
         for copy, parameter in zip(self._copies, self.parameters.values(), strict=False):
             if copy.grad is None:
                 continue
@@ -134,17 +130,20 @@ class Master:
             copy.grad = None
 
     @torch.no_grad()
-    def refresh(self) -> None:
-        """Round the parameters to the copy."""
+    def sync_model(self) -> None:
+        """Copy the master weights into the 16-bit model."""
         if self._copies:
-            torch._foreach_copy_(self._copies, [one.detach() for one in self.parameters.values()])
+            torch._foreach_copy_(
+                self._copies, [param.detach() for param in self.parameters.values()]
+            )
 
 
-class WideProducts(TorchFunctionMode):
-    """Multiplies in float32 what is in float16, and rounds the product to float16.
+class Float32MatmulMode(TorchFunctionMode):
+    """Computes float16 matmuls in float32 and rounds the result to float16.
 
-    That is what GPUs do. A CPU without instructions for float16 would take ten times as long with
-    its own, for the same numbers to rounding.
+    This matches GPU accumulation. On a CPU without float16 instructions, native float16 matmuls
+    give the
+    same results up to rounding, but are ten times slower.
     """
 
     def __torch_function__(
@@ -154,22 +153,22 @@ class WideProducts(TorchFunctionMode):
         args: tuple[Any, ...] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        """Call a function of torch."""
+        """Upcast the arguments of float16 matmuls, and run all other functions unchanged."""
         kwargs = kwargs or {}
-        is_half = any(isinstance(one, Tensor) and one.dtype == torch.float16 for one in args)
-        if func not in PRODUCTS or not is_half:
+        is_half = any(isinstance(arg, Tensor) and arg.dtype == torch.float16 for arg in args)
+        if func not in MATMUL_FUNCTIONS or not is_half:
             return func(*args, **kwargs)
-        wide = [one.float() if isinstance(one, Tensor) else one for one in args]
-        return func(*wide, **kwargs).half()
+        upcast_args = [arg.float() if isinstance(arg, Tensor) else arg for arg in args]
+        return func(*upcast_args, **kwargs).half()
 
 
-PRODUCTS = frozenset(
+MATMUL_FUNCTIONS = frozenset(
     (F.linear, torch.addmm, torch.matmul, torch.mm, torch.bmm, Tensor.matmul, Tensor.__matmul__)
 )
 
 
-def products(number_format: str, device: str) -> contextlib.AbstractContextManager[Any]:
-    """Return the context in which a model in a format is called on a device."""
+def get_matmul_context(number_format: str, device: str) -> contextlib.AbstractContextManager[Any]:
+    """Return the context for forward passes: float32 matmuls for float16 on unsupported CPUs."""
     if number_format == "float16" and device == "cpu" and not cpu_instructions("float16"):
-        return WideProducts()
+        return Float32MatmulMode()
     return contextlib.nullcontext()

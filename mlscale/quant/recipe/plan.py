@@ -1,6 +1,6 @@
-"""What a grid takes, without training: learning rates, parameters, operations, memory, days.
+"""Estimate the parameters, FLOPs, memory and run time of a recipe sweep without training.
 
-Shape letters: L blocks; D width; T tokens of a sequence; V words; B sequences at once.
+Shape letters: D hidden size; T sequence length; V vocabulary size.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.results import Metric, Result
 from mlscale.core.training.schedules import fallen
-from mlscale.quant.recipe.conditions import axes, make_conditions
+from mlscale.quant.recipe.conditions import make_ablation_axes, make_conditions
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
@@ -17,125 +17,125 @@ if TYPE_CHECKING:
 
 
 ASSUMED_FLOPS_PER_S = 1e14
-"""Of a device, to turn operations into days; a round number and no measurement."""
-DAY_S = 86_400
+"""Assumed device throughput for converting FLOPs to days: a round number, not a measurement."""
+SECONDS_PER_DAY = 86_400
 
 
 def run(config: RecipeConfig, run: Run) -> Result:
-    """Return the plan."""
+    """List the conditions of the sweep and estimate its compute and memory cost."""
     conditions = make_conditions(config)
-    own_axes = axes(config)
+    ablation_axes = make_ablation_axes(config)
     num_runs = len(conditions) * config.seeds
-    total = num_runs * flops(config)
+    total = num_runs * estimate_training_flops(config)
     return Result(
         study=run.study,
         metrics={
-            "parameters": Metric(num_parameters(config), "of a model", 1),
+            "parameters": Metric(count_parameters(config), "of a model", 1),
             "tokens": Metric(config.tokens, "seen by a training run", 1),
-            "tokens_per_parameter": Metric(config.tokens / num_parameters(config), "ratio", 1),
+            "tokens_per_parameter": Metric(config.tokens / count_parameters(config), "ratio", 1),
             "trainings": Metric(num_runs, "conditions times seeds", 1),
-            "flops_per_training": Metric(flops(config), "operations", 1),
+            "flops_per_training": Metric(estimate_training_flops(config), "operations", 1),
             "flops": Metric(total, "operations of all training runs", 1),
-            "device_days": Metric(total / ASSUMED_FLOPS_PER_S / DAY_S, "days", 1),
+            "device_days": Metric(total / ASSUMED_FLOPS_PER_S / SECONDS_PER_DAY, "days", 1),
             **{
-                f"memory_{name}": Metric(memory_bytes(config, name), "bytes, about", 1)
+                f"memory_{name}": Metric(estimate_memory_bytes(config, name), "bytes, about", 1)
                 for name in config.formats
             },
             "sum_of_learning_rates": Metric(
-                learning_rate_sum(config), "times a weight decay: how far weights shrink", 1
+                sum_learning_rates(config), "times a weight decay: how far weights shrink", 1
             ),
         },
         protocol={
-            "flops": "products of the model, forward and backward, a multiplication and its "
-            "addition being two; attention over all positions",
-            "memory": "of one training run: float32 weights, gradients and AdamW's moments, 16-bit "
-            "copies where there are any, activations without attention matrices, logits; an "
-            "estimate that was not measured on a GPU",
-            "device_days": f"at {ASSUMED_FLOPS_PER_S:.0e} operations a second",
+            "flops": "forward and backward matmuls, counting a multiply-add as two FLOPs; "
+            "attention is counted over all positions",
+            "memory": "per training run: float32 weights, gradients and AdamW moments, any 16-bit "
+            "copies, activations without attention matrices, and logits; an estimate that was "
+            "not measured on a GPU",
+            "device_days": f"at an assumed {ASSUMED_FLOPS_PER_S:.0e} FLOP/s",
         },
         tables={
             "conditions": [
                 {
-                    **one.to_dict(),
-                    "label": one.label,
-                    "axes": [name for name, members in own_axes.items() if one in members],
+                    **condition.to_dict(),
+                    "label": condition.label,
+                    "axes": [
+                        name for name, members in ablation_axes.items() if condition in members
+                    ],
                 }
-                for one in conditions
+                for condition in conditions
             ]
         },
     )
 
 
-FORWARD_AND_BACKWARD = 3
-"""A backward pass multiplies twice as much as a forward one."""
-STATE_BYTES = {"float32": 16, "bfloat16": 20, "float16": 20}
-"""Of a parameter: float32 weight, gradient and two moments; with 16 bits, a copy and its gradient
-beside them."""
-KEPT_BYTES = 34
-"""What a block keeps of a token and feature for the backward pass, in 16 bits."""
-LOGIT_BYTES = 10
-"""Of a logit: itself and its gradient in 16 bits, the loss's copy in float32 and some of that."""
+TRAINING_FLOPS_MULTIPLIER = 3
+"""Training costs three forward passes, because the backward pass costs two."""
+STATE_BYTES_PER_PARAM = {"float32": 16, "bfloat16": 20, "float16": 20}
+"""Float32 weight, gradient and two AdamW moments, plus the 16-bit weight and gradient if used."""
+ACTIVATION_BYTES_PER_FEATURE = 34
+"""Bytes that a block saves for the backward pass per token and hidden feature, in 16 bits."""
+BYTES_PER_LOGIT = 10
+"""A 16-bit logit and its gradient, plus the float32 copy and temporaries of the loss."""
 
 
-def num_parameters(config: RecipeConfig) -> int:
-    """Return the parameters of the model.
+def count_parameters(config: RecipeConfig) -> int:
+    """Return the number of model parameters.
 
-    A block has matrices of 12 D^2 with biases of 9 D, and two norms of 2 D; around the blocks are
-    embeddings of words and positions, a norm, and an output head without bias.
+    A block has 12 D^2 weights, 9 D biases and two norms of 2 D each. Outside the blocks are the
+    token and
+    position embeddings, the final norm, and an LM head without bias.
     """
     width = config.width
     block = 12 * width**2 + 13 * width
-    around = (2 * config.num_words + config.length + 2) * width
-    return config.layers * block + around
+    outside_blocks = (2 * config.num_words + config.length + 2) * width
+    return config.layers * block + outside_blocks
 
 
-def flops_per_token(config: RecipeConfig) -> float:
-    """Return the operations of training on a token, forward and backward.
+def estimate_flops_per_token(config: RecipeConfig) -> float:
+    """Estimate the training FLOPs per token, forward and backward.
 
-    A multiplication and its addition are two. Counted are products: 12 D^2 weights in a block, D V
-    of the head, and 2 D T of attention, all positions among them.
+    Only matmuls are counted, at two FLOPs per multiply-add: 12 D^2 per block, 2 D T for attention
+    over all
+    positions, and D V for the LM head.
     """
     block = 12 * config.width**2 + 2 * config.width * config.length
     weights = config.layers * block + config.width * config.num_words
-    return 2.0 * FORWARD_AND_BACKWARD * weights
+    return 2.0 * TRAINING_FLOPS_MULTIPLIER * weights
 
 
-def flops(config: RecipeConfig) -> float:
-    """Return the operations of a training run."""
-    return flops_per_token(config) * config.tokens
+def estimate_training_flops(config: RecipeConfig) -> float:
+    """Estimate the FLOPs of one training run."""
+    return estimate_flops_per_token(config) * config.tokens
 
 
-def memory_bytes(config: RecipeConfig, number_format: str) -> float:
-    """Return about what a training run holds: parameters, optimizer, activations, logits.
+def estimate_memory_bytes(config: RecipeConfig, number_format: str) -> float:
+    """Estimate the memory of one training run: parameters, optimizer state, activations and logits.
 
-    Activations are those of blocks that do not keep their attention matrices.
+    The estimate assumes that attention matrices are not stored.
 
-    Source: Korthikanti et al. 2022 (arXiv 2205.05198) for the bytes of a block in 16 bits.
+    Source: Korthikanti et al. 2022 (arXiv 2205.05198) for the 16-bit activation memory of a block.
     """
-    rows = (config.micro_batch or config.batch) * config.length
-    wide = 2 if number_format == "float32" else 1
-    activations = KEPT_BYTES * wide * config.layers * config.width * rows
+    num_tokens = (config.micro_batch or config.batch) * config.length
+    dtype_factor = 2 if number_format == "float32" else 1
+    activations = (
+        ACTIVATION_BYTES_PER_FEATURE * dtype_factor * config.layers * config.width * num_tokens
+    )
     return (
-        STATE_BYTES[number_format] * num_parameters(config)
+        STATE_BYTES_PER_PARAM[number_format] * count_parameters(config)
         + activations
-        + LOGIT_BYTES * config.num_words * rows
+        + BYTES_PER_LOGIT * config.num_words * num_tokens
     )
 
 
-def learning_rate(config: RecipeConfig, step: int) -> float:
-    """Return the learning rate of a step: a linear rise, then half a cosine down.
-
-    Args:
-        config: Its largest and last value, and how long it rises.
-        step: From 0.
-    """
-    rising = config.warmup_frac * config.steps
-    if step < rising:
-        return config.lr * (step + 1) / (rising + 1)
-    done = (step - rising) / max(1.0, config.steps - rising)
-    return config.lr * fallen(done, "cosine", config.final_lr_frac)
+def compute_learning_rate(config: RecipeConfig, step: int) -> float:
+    """Return the learning rate at a zero-based step: linear warmup, then cosine decay."""
+    warmup_steps = config.warmup_frac * config.steps
+    if step < warmup_steps:
+        return config.lr * (step + 1) / (warmup_steps + 1)
+    progress = (step - warmup_steps) / max(1.0, config.steps - warmup_steps)
+    return config.lr * fallen(progress, "cosine", config.final_lr_frac)
 
 
-def learning_rate_sum(config: RecipeConfig) -> float:
-    """Return the sum over all steps: times a weight decay, by how much weights are shrunk."""
-    return sum(learning_rate(config, step) for step in range(config.steps))
+def sum_learning_rates(config: RecipeConfig) -> float:
+    """Sum the learning rate over all steps; times weight decay, this is the total decay."""
+    return sum(compute_learning_rate(config, step) for step in range(config.steps))

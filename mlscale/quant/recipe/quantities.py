@@ -1,4 +1,4 @@
-"""What is measured of a training run, with its title and unit."""
+"""Titles, units and display formats of the metrics of a recipe sweep."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import NamedTuple
 from mlscale.core.report.numbers import fixed
 
 
-class Quantity(NamedTuple):
-    """A number of a training run.
+class MetricSpec(NamedTuple):
+    """How one metric of a training run is displayed.
 
     Attributes:
-        title: What tables call it, with its unit.
-        digits: Digits after the point.
-        unit: What it counts.
-        factor: What it is multiplied by to be shown.
+        title: Column title, optionally followed by ", " and the display unit.
+        digits: Number of decimal places.
+        unit: Unit or definition of the stored value.
+        factor: Multiplier from the stored value to the displayed value.
     """
 
     title: str
@@ -22,62 +22,77 @@ class Quantity(NamedTuple):
     unit: str
     factor: float = 1.0
 
-    def show(self, value: float) -> str:
-        """Return a value as tables have it."""
+    def format(self, value: float) -> str:
+        """Format a stored value for display."""
         return fixed(self.factor * value, self.digits)
 
 
-LOSSES = {
-    "loss": Quantity("loss", 4, "nats a token, validation, float32"),
-    "loss_format": Quantity("loss in format", 4, "nats a token, in the format trained in"),
-    "loss_w8a8": Quantity("loss W8A8", 4, "nats a token"),
-    "loss_w4": Quantity("loss W4", 4, "nats a token"),
+LOSS_METRICS = {
+    "loss": MetricSpec("validation loss", 4, "nats a token, validation, float32"),
+    "loss_format": MetricSpec("loss in training dtype", 4, "nats per token, in the training dtype"),
+    "loss_w8a8": MetricSpec("W8A8 loss", 4, "nats per token"),
+    "loss_w4": MetricSpec("W4 loss", 4, "nats per token"),
 }
-DAMAGE = {
-    "w8a8_change": Quantity("W8A8, %", 3, "relative change of the validation loss", 100.0),
-    "w8a8_kl": Quantity("W8A8 KL, 1e-3", 3, "nats a token", 1e3),
-    "w8a8_top1": Quantity("W8A8 top-1, %", 2, "share of tokens", 100.0),
-    "w4_change": Quantity("W4, %", 2, "relative change of the validation loss", 100.0),
-    "w4_kl": Quantity("W4 KL, 1e-3", 2, "nats a token", 1e3),
-    "w4_top1": Quantity("W4 top-1, %", 2, "share of tokens", 100.0),
-    "format_change": Quantity("format, %", 4, "relative change of the validation loss", 100.0),
+QUANTIZATION_ERROR_METRICS = {
+    "w8a8_change": MetricSpec(
+        "W8A8 loss change, %", 3, "relative change of the validation loss", 100.0
+    ),
+    "w8a8_kl": MetricSpec("W8A8 KL, 1e-3 nats", 3, "nats a token", 1e3),
+    "w8a8_top1": MetricSpec("W8A8 top-1 agreement, %", 2, "fraction of tokens", 100.0),
+    "w4_change": MetricSpec(
+        "W4 loss change, %", 2, "relative change of the validation loss", 100.0
+    ),
+    "w4_kl": MetricSpec("W4 KL, 1e-3 nats", 2, "nats a token", 1e3),
+    "w4_top1": MetricSpec("W4 top-1 agreement, %", 2, "fraction of tokens", 100.0),
+    "format_change": MetricSpec(
+        "loss change in training dtype, %", 4, "relative change of the validation loss", 100.0
+    ),
 }
-PAPERS = {
-    "rmse": Quantity("RMSE int8, 1e-3", 3, "root mean square error of the int8 round trip", 1e3),
-    "token_std": Quantity("token std", 3, "mean over tokens"),
-    "gain_std": Quantity("gain std", 4, "mean over norms of blocks"),
-    "spectral_norm": Quantity("spectral norm", 2, "mean over matrices"),
+PAPER_METRICS = {
+    "rmse": MetricSpec("activation int8 RMSE, 1e-3", 3, "RMS error of int8 quantization", 1e3),
+    "token_std": MetricSpec("activation std", 3, "per token, mean over tokens"),
+    "gain_std": MetricSpec("LayerNorm gain std", 4, "mean over the norms in the blocks"),
+    "spectral_norm": MetricSpec("weight spectral norm", 2, "mean over linear layers"),
 }
-"""The four measures of Ahmadian et al."""
-SHAPE = {
-    "relative_rmse": Quantity("relative RMSE, %", 3, "of the root mean square", 100.0),
-    "crest": Quantity("crest", 2, "max / rms of a token, mean over tokens"),
-    "kurtosis": Quantity("kurtosis", 2, "per token, mean over tokens"),
-    "sqnr_db": Quantity("SQNR W8A8, dB", 2, "of outputs, mean over matrices"),
-    "max_abs": Quantity("max |x|", 2, "largest at the input of any matrix"),
-    "residual_max_abs": Quantity("residual max |x|", 2, "largest after any block"),
-    "weight_rms": Quantity("weight rms", 4, "mean over matrices"),
-    "weight_crest": Quantity("weight crest", 2, "max / rms of an output channel"),
+"""The four metrics of Ahmadian et al. 2023."""
+DISTRIBUTION_METRICS = {
+    "relative_rmse": MetricSpec(
+        "relative int8 RMSE, %", 3, "relative to the activation RMS", 100.0
+    ),
+    "crest": MetricSpec("activation crest factor", 2, "max / RMS per token, mean over tokens"),
+    "kurtosis": MetricSpec("activation kurtosis", 2, "per token, mean over tokens"),
+    "sqnr_db": MetricSpec("W8A8 SQNR, dB", 2, "of layer outputs, mean over linear layers"),
+    "max_abs": MetricSpec("max |activation|", 2, "maximum over all linear layer inputs"),
+    "residual_max_abs": MetricSpec("max |residual|", 2, "maximum over all block outputs"),
+    "weight_rms": MetricSpec("weight RMS", 4, "mean over linear layers"),
+    "weight_crest": MetricSpec("weight crest factor", 2, "max / RMS per output channel"),
 }
-OUTLIERS = {
-    "features_6": Quantity("features at 6.0", 1, "outlier features"),
-    "features_4_2": Quantity("at 4.2", 1, "outlier features"),
-    "features_4_sigma": Quantity("mean + 4 std", 1, "outlier features"),
-    "massive": Quantity("massive", 1, "massive activations after blocks"),
+OUTLIER_METRICS = {
+    "features_6": MetricSpec("outlier features (6.0)", 1, "count at threshold 6.0"),
+    "features_4_2": MetricSpec("outlier features (4.2)", 1, "count at threshold 4.2"),
+    "features_4_sigma": MetricSpec("outlier features (4 std)", 1, "count above mean + 4 std"),
+    "massive": MetricSpec("massive activations", 1, "count in block outputs"),
 }
-TRAINING = {
-    "clipped": Quantity("clipped, %", 1, "share of steps with a gradient beyond 1", 100.0),
-    "grad_norm": Quantity("gradient norm", 3, "mean over steps, before clipping"),
-    "skipped": Quantity("skipped", 0, "steps left out for overflow"),
+TRAINING_METRICS = {
+    "clipped": MetricSpec("gradient norm > 1, %", 1, "fraction of steps", 100.0),
+    "grad_norm": MetricSpec("gradient norm", 3, "mean over steps, before clipping"),
+    "skipped": MetricSpec("skipped steps", 0, "steps skipped because of overflow"),
 }
-QUANTITIES = {**LOSSES, **DAMAGE, **PAPERS, **SHAPE, **OUTLIERS, **TRAINING}
+METRIC_SPECS = {
+    **LOSS_METRICS,
+    **QUANTIZATION_ERROR_METRICS,
+    **PAPER_METRICS,
+    **DISTRIBUTION_METRICS,
+    **OUTLIER_METRICS,
+    **TRAINING_METRICS,
+}
 
-SITES = {
+ACTIVATION_SITES = {
     "attn.c_attn": "attention in",
     "attn.c_proj": "attention out",
     "mlp.c_fc": "feed-forward in",
     "mlp.c_proj": "feed-forward out",
 }
-"""Matrices of a block by the end of their names, and what their inputs are called."""
-BY_SITE = ("rmse", "relative_rmse", "token_std", "crest", "kurtosis", "sqnr_db", "max_abs")
-"""What is also measured by site, under "crest/attention in" and so on."""
+"""Name of each linear layer's input site within a block, by layer name suffix."""
+PER_SITE_METRICS = ("rmse", "relative_rmse", "token_std", "crest", "kurtosis", "sqnr_db", "max_abs")
+"""Metrics that are also recorded per site, under keys such as "crest/attention in"."""

@@ -1,4 +1,4 @@
-"""The report of a grid: figures, tables, and what they say."""
+"""The HTML report of a recipe sweep."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.numbers import counted, interval, interval_of, mean_of
-from mlscale.quant.recipe.conditions import level
+from mlscale.quant.recipe.conditions import format_factor_level
 from mlscale.quant.recipe.quantities import (
-    BY_SITE,
-    LOSSES,
-    OUTLIERS,
-    PAPERS,
-    QUANTITIES,
-    SHAPE,
-    SITES,
-    TRAINING,
+    ACTIVATION_SITES,
+    DISTRIBUTION_METRICS,
+    LOSS_METRICS,
+    METRIC_SPECS,
+    OUTLIER_METRICS,
+    PAPER_METRICS,
+    PER_SITE_METRICS,
+    TRAINING_METRICS,
 )
+from mlscale.quant.recipe.verdict import label_findings
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -39,84 +40,114 @@ if TYPE_CHECKING:
 
 
 Row = dict[str, Any]
-WITH_INTERVALS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
-TABLES = {
-    "Damage": ("loss_format", "format_change", "w8a8_top1", "w4_top1"),
-    "The paper's four measures": tuple(PAPERS),
-    "Activations and weights": tuple(SHAPE),
-    "Outliers and training": (*OUTLIERS, *TRAINING),
+HEADLINE_METRICS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
+SHORT_TITLES = {
+    "loss": "loss",
+    "w8a8_change": "W8A8, %",
+    "w8a8_kl": "W8A8 KL",
+    "w4_change": "W4, %",
+    "w4_kl": "W4 KL",
 }
-EFFECTS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl", "crest", "kurtosis", "sqnr_db")
+DETAIL_TABLE_METRICS = {
+    "Quantization error": ("loss_format", "format_change", "w8a8_top1", "w4_top1"),
+    "Metrics of Ahmadian et al.": tuple(PAPER_METRICS),
+    "Activation and weight statistics": tuple(DISTRIBUTION_METRICS),
+    "Outliers and training statistics": (*OUTLIER_METRICS, *TRAINING_METRICS),
+}
+EFFECT_METRICS = (
+    "loss",
+    "w8a8_change",
+    "w8a8_kl",
+    "w4_change",
+    "w4_kl",
+    "crest",
+    "kurtosis",
+    "sqnr_db",
+)
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Draw the figures and write `report.html` into the run's directory."""
-    from mlscale.core.report.build import report_on, write_page  # only pages need templates
+    """Plot the figures and write `report.html` to the run directory."""
+    from mlscale.core.report.build import report_on, write_page  # imports the templates
 
     tables = result.tables
     rows: Sequence[Row] = tables["conditions"]
     trained = [row for row in rows if row["seeds"]]
-    sections = [Section("Found", (Facts(tables["verdict"]),))] if tables["verdict"] else []
+    sections = [_build_figures_section(run, trained)] if trained else []
+    if tables["verdict"]:
+        sections.append(Section("Findings", (Facts(label_findings(tables["verdict"])),)))
     if trained:
-        sections += [
-            _figures(run, trained),
-            Section("Conditions", (conditions_table(rows), *_more(trained))),
-        ]
+        sections.append(
+            Section(
+                "Results by recipe", (build_conditions_table(rows), *_build_detail_tables(trained))
+            )
+        )
     if tables["effects"]:
-        sections.append(Section("What each factor does", (_effects(tables["effects"]),)))
+        sections.append(
+            Section("Effect of each factor", (_build_effects_table(tables["effects"]),))
+        )
     if tables["correlations"]:
-        sections.append(Section("What ranks with damage", (_ranks(tables["correlations"]),)))
+        correlations = _build_correlations_table(tables["correlations"])
+        sections.append(Section("Correlation with quantization error", (correlations,)))
     if trained:
-        sections.append(Section("By site", (_sites(trained),)))
-    sections.append(Section("Conventions", (Facts.of(result.protocol),)))
+        sections.append(Section("Activation statistics by site", (_build_sites_table(trained),)))
+    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
     report = report_on(
         run,
         result,
-        title="Which training recipes int8 breaks",
-        cards=_cards(trained),
+        title="Effect of the training recipe on quantization error",
+        cards=_build_control_cards(trained),
         sections=tuple(sections),
     )
     write_page(run, report)
 
 
-def _cards(rows: Sequence[Row]) -> tuple[Card, ...]:
+def _build_control_cards(rows: Sequence[Row]) -> tuple[Card, ...]:
     base = next((row for row in rows if row["is_control"]), None)
     if base is None:
         return ()
     return tuple(
         Card(
-            name=f"control: {QUANTITIES[name].title.partition(',')[0]}",
-            value=QUANTITIES[name].show(base[name]["mean"]),
-            interval=interval(base[name]["ci95"], QUANTITIES[name].show),
+            name=f"control: {METRIC_SPECS[name].title.partition(',')[0]}",
+            value=METRIC_SPECS[name].format(base[name]["mean"]),
+            interval=interval(base[name]["ci95"], METRIC_SPECS[name].format),
             n=counted(len(base["seeds"]), "seed"),
-            unit=_unit(name),
+            unit=_get_display_unit(name),
         )
-        for name in WITH_INTERVALS
+        for name in HEADLINE_METRICS
         if base[name] is not None
     )
 
 
-def _figures(run: Run, rows: Sequence[Row]) -> Section:
+def _build_figures_section(run: Run, rows: Sequence[Row]) -> Section:
     blocks = [
         FigureBlock(
             svg=draw(
                 run,
                 "damage",
-                functools.partial(paint_damage, rows=rows),
-                height_in=AROUND_IN + ROW_IN * len(rows),
+                functools.partial(plot_kl_by_recipe, rows=rows),
+                height_in=FIGURE_MARGIN_INCHES + ROW_HEIGHT_INCHES * len(rows),
             ),
-            caption="Divergence from the exact model after quantisation. Large: means with 95 % "
-            "intervals; small: seeds. Conditions are named by what differs from the control, "
-            "which is black and dotted.",
-            alt="Divergence after W8A8 and after W4 of every condition",
+            caption=(
+                "KL divergence from the unquantized model. Large markers are means with 95% "
+                "confidence intervals, and small markers are individual seeds. Each recipe is "
+                "labeled by how it differs from the control (black marker, dotted line)."
+            ),
+            alt="KL divergence after W8A8 and W4 quantization for each recipe",
         ),
         FigureBlock(
             svg=draw(
-                run, "predictors", functools.partial(paint_predictors, rows=rows), height_in=6.4
+                run, "predictors", functools.partial(plot_kl_predictors, rows=rows), height_in=6.4
             ),
-            caption="Divergence after W8A8 against four measures. A symbol is a condition; "
-            "large: means, small: seeds.",
-            alt="Divergence after W8A8 against SQNR, crest, kurtosis and weight crest",
+            caption=(
+                "W8A8 KL divergence against four activation and weight statistics. Each marker "
+                "style is one recipe; large markers are means, and small markers are individual "
+                "seeds."
+            ),
+            alt=(
+                "W8A8 KL divergence against SQNR, activation crest factor, kurtosis and weight "
+                "crest factor"
+            ),
         ),
     ]
     with_curves = [row for row in rows if row["curve"] is not None]
@@ -124,44 +155,47 @@ def _figures(run: Run, rows: Sequence[Row]) -> Section:
         blocks.append(
             FigureBlock(
                 svg=draw(
-                    run, "losses", functools.partial(paint_losses, rows=with_curves), height_in=4.6
+                    run,
+                    "losses",
+                    functools.partial(plot_training_losses, rows=with_curves),
+                    height_in=4.6,
                 ),
-                caption="Training loss, mean over seeds, measured with dropout on.",
+                caption="Training loss with dropout enabled, averaged over seeds.",
                 alt="Training loss over steps",
             )
         )
-    return Section("Figures", tuple(blocks))
+    return Section("Quantization error by recipe", tuple(blocks))
 
 
-def conditions_table(rows: Sequence[Row]) -> SortableTable:
-    """Return all conditions with what the study is about."""
+def build_conditions_table(rows: Sequence[Row]) -> SortableTable:
+    """Build the main table: validation loss and quantization error for each recipe."""
     columns = [
-        Column("condition"),
+        Column("recipe"),
         Column("weight decay", short="decay"),
         Column("clipping", short="clip"),
         Column("dropout", short="drop"),
-        Column("number format", short="format"),
+        Column("dtype"),
         Column("seeds", "number", 0),
-        Column("diverged", "number", 0, short="lost"),
+        Column("diverged", "number", 0, short="div."),
     ]
-    for name in WITH_INTERVALS:
-        columns += [_column(name, QUANTITIES[name].title.removesuffix(", 1e-3")), Column("95 %")]
+    for name in HEADLINE_METRICS:
+        columns += [_make_metric_column(name, SHORT_TITLES[name]), Column("95% CI")]
         if name != "loss":
             columns += [
-                Column("less control", "number", QUANTITIES[name].digits, help="paired by seed"),
-                Column("its 95 %"),
+                Column("vs. control", "number", METRIC_SPECS[name].digits, help="paired by seed"),
+                Column("95% CI of difference"),
             ]
     return SortableTable(
-        caption="Means over seeds. Loss: of the weights in float32, on validation text.",
+        caption="Means over seeds. The validation loss is that of the unquantized float32 model.",
         columns=tuple(columns),
-        rows=tuple(_condition(row) for row in rows),
+        rows=tuple(_build_condition_cells(row) for row in rows),
     )
 
 
-def _condition(row: Row) -> tuple[Cell, ...]:
+def _build_condition_cells(row: Row) -> tuple[Cell, ...]:
     decay, clip, dropout = (f"{row[name]:g}" for name in ("weight_decay", "clip", "dropout"))
     cells: list[Cell] = [
-        _label(row),
+        _get_recipe_label(row),
         decay,
         clip if row["clip"] else None,
         dropout,
@@ -169,65 +203,70 @@ def _condition(row: Row) -> tuple[Cell, ...]:
         len(row["seeds"]),
         len(row["diverged"]),
     ]
-    for name in WITH_INTERVALS:
-        cells += _with_interval(row[name], name)
+    for name in HEADLINE_METRICS:
+        cells += _format_mean_and_ci(row[name], name)
         if name != "loss":
-            cells += _with_interval(row["difference"].get(name), name)
+            cells += _format_mean_and_ci(row["difference"].get(name), name)
     return tuple(cells)
 
 
-def _more(rows: Sequence[Row]) -> list[SortableTable]:
+def _build_detail_tables(rows: Sequence[Row]) -> list[SortableTable]:
     return [
         SortableTable(
             caption=f"{title}: means over seeds.",
-            columns=(Column("condition"), *(_column(name) for name in names)),
+            columns=(Column("recipe"), *(_make_metric_column(name) for name in names)),
             rows=tuple(
-                (_label(row), *(mean_of(row[name], QUANTITIES[name].factor) for name in names))
+                (
+                    _get_recipe_label(row),
+                    *(mean_of(row[name], METRIC_SPECS[name].factor) for name in names),
+                )
                 for row in rows
             ),
         )
-        for title, names in TABLES.items()
+        for title, names in DETAIL_TABLE_METRICS.items()
     ]
 
 
-def _effects(rows: Sequence[Row]) -> SortableTable:
-    columns = [Column("value"), Column("against"), Column("pairs", "number", 0)]
-    for name in EFFECTS:
-        columns += [_column(name), Column("95 %")]
+def _build_effects_table(rows: Sequence[Row]) -> SortableTable:
+    columns = [Column("level"), Column("reference"), Column("pairs", "number", 0)]
+    for name in EFFECT_METRICS:
+        columns += [_make_metric_column(name), Column("95% CI")]
     return SortableTable(
-        caption="Differences that a value of a factor makes, over all pairs of conditions that "
-        "differ in nothing else.",
+        caption=(
+            "Change relative to the reference level, averaged over all pairs of recipes that "
+            "differ only in this factor."
+        ),
         columns=tuple(columns),
-        rows=tuple(_effect(row) for row in rows),
+        rows=tuple(_build_effect_cells(row) for row in rows),
     )
 
 
-def _effect(row: Row) -> tuple[Cell, ...]:
+def _build_effect_cells(row: Row) -> tuple[Cell, ...]:
     cells: list[Cell] = [
-        level(row["factor"], row["level"]),
-        level(row["factor"], row["reference"]),
+        format_factor_level(row["factor"], row["level"]),
+        format_factor_level(row["factor"], row["reference"]),
         row["pairs"],
     ]
-    for name in EFFECTS:
-        cells += _with_interval(row[name], name)
+    for name in EFFECT_METRICS:
+        cells += _format_mean_and_ci(row[name], name)
     return tuple(cells)
 
 
-def _ranks(rows: Sequence[Row]) -> SortableTable:
+def _build_correlations_table(rows: Sequence[Row]) -> SortableTable:
     return SortableTable(
-        caption="Spearman's rank correlation over conditions with the divergence, mean over seeds.",
+        caption="Spearman correlation with KL divergence across recipes, averaged over seeds.",
         columns=(
-            Column("measure"),
-            Column("with"),
+            Column("metric"),
+            Column("error metric"),
             Column("correlation", "number", 2),
-            Column("95 %"),
-            Column("conditions", "number", 0),
+            Column("95% CI"),
+            Column("recipes", "number", 0),
             Column("seeds", "number", 0),
         ),
         rows=tuple(
             (
-                QUANTITIES[row["measure"]].title.partition(",")[0],
-                QUANTITIES[row["damage"]].title.partition(",")[0],
+                METRIC_SPECS[row["measure"]].title.partition(",")[0],
+                METRIC_SPECS[row["damage"]].title.partition(",")[0],
                 row["mean"],
                 interval_of(row),
                 row["conditions"],
@@ -238,111 +277,114 @@ def _ranks(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def _sites(rows: Sequence[Row]) -> SortableTable:
+def _build_sites_table(rows: Sequence[Row]) -> SortableTable:
     return SortableTable(
-        caption="Inputs of the matrices of blocks by site, means over layers and seeds.",
+        caption="Input statistics of each linear layer in a block, averaged over blocks and seeds.",
         columns=(
-            Column("condition"),
+            Column("recipe"),
             Column("site"),
-            *(_column(name) for name in BY_SITE),
+            *(_make_metric_column(name) for name in PER_SITE_METRICS),
         ),
         rows=tuple(
             (
-                _label(row),
+                _get_recipe_label(row),
                 site,
-                *(mean_of(row[f"{name}/{site}"], QUANTITIES[name].factor) for name in BY_SITE),
+                *(
+                    mean_of(row[f"{name}/{site}"], METRIC_SPECS[name].factor)
+                    for name in PER_SITE_METRICS
+                ),
             )
             for row in rows
-            for site in SITES.values()
+            for site in ACTIVATION_SITES.values()
         ),
     )
 
 
-def _column(name: str, short: str = "") -> Column:
-    quantity = QUANTITIES[name]
+def _make_metric_column(name: str, short: str = "") -> Column:
+    quantity = METRIC_SPECS[name]
     return Column(quantity.title, "number", quantity.digits, quantity.unit, short)
 
 
-def _label(row: Row) -> str:
+def _get_recipe_label(row: Row) -> str:
     return f"{row['label']} (control)" if row["is_control"] else str(row["label"])
 
 
-def _with_interval(found: Row | None, name: str) -> tuple[float | None, str]:
-    quantity = QUANTITIES[name]
-    return mean_of(found, quantity.factor), interval_of(found, quantity.digits, quantity.factor)
+def _format_mean_and_ci(summary: Row | None, name: str) -> tuple[float | None, str]:
+    spec = METRIC_SPECS[name]
+    return mean_of(summary, spec.factor), interval_of(summary, spec.digits, spec.factor)
 
 
-def _unit(name: str) -> str:
-    return QUANTITIES[name].title.partition(", ")[2] if name not in LOSSES else "nats a token"
+def _get_display_unit(name: str) -> str:
+    return "nats per token" if name in LOSS_METRICS else METRIC_SPECS[name].title.partition(", ")[2]
 
 
-DAMAGES = ("w8a8_kl", "w4_kl")
-PREDICTORS = ("sqnr_db", "crest", "kurtosis", "weight_crest")
-LABEL_LETTERS = 40
-ROW_IN, AROUND_IN = 0.27, 0.9
-MOST_TICKS = 4
+KL_METRICS = ("w8a8_kl", "w4_kl")
+PLOTTED_PREDICTORS = ("sqnr_db", "crest", "kurtosis", "weight_crest")
+MAX_LABEL_CHARS = 40
+ROW_HEIGHT_INCHES, FIGURE_MARGIN_INCHES = 0.27, 0.9
+MAX_X_TICKS = 4
 
 
-def paint_damage(figure: Figure, rows: Sequence[Row]) -> None:
-    """Paint the divergence after each quantization, a line a condition; small points: seeds."""
-    panels = figure.subplots(1, len(DAMAGES), sharey=True)
-    places = range(len(rows), 0, -1)
-    for axes, measure in zip(panels, DAMAGES, strict=True):
-        quantity = QUANTITIES[measure]
-        for place, row in zip(places, rows, strict=True):
-            found = row[measure]
-            if found is not None:
+def plot_kl_by_recipe(figure: Figure, rows: Sequence[Row]) -> None:
+    """Plot the KL divergence under each scheme, with one row per recipe and a point per seed."""
+    panels = figure.subplots(1, len(KL_METRICS), sharey=True)
+    positions = range(len(rows), 0, -1)
+    for axes, metric in zip(panels, KL_METRICS, strict=True):
+        spec = METRIC_SPECS[metric]
+        for position, row in zip(positions, rows, strict=True):
+            summary = row[metric]
+            if summary is not None:
                 style = look(0)._replace(color=INK, marker="D") if row["is_control"] else look(0)
-                paint_over_seeds(axes, place, found, style, quantity.factor)
+                paint_over_seeds(axes, position, summary, style, spec.factor)
         base = next((row for row in rows if row["is_control"]), None)
-        if base is not None and base[measure]:
+        if base is not None and base[metric]:
             axes.axvline(
-                quantity.factor * base[measure]["mean"], color=MUTED, linewidth=0.9, linestyle=":"
+                spec.factor * base[metric]["mean"], color=MUTED, linewidth=0.9, linestyle=":"
             )
-        axes.set_xlabel(quantity.title)
+        axes.set_xlabel(spec.title)
         axes.set_xlim(left=0)
-        axes.locator_params(axis="x", nbins=MOST_TICKS)
+        axes.locator_params(axis="x", nbins=MAX_X_TICKS)
         bare(axes, grid="x")
-    panels[0].set_yticks(list(places), [short(row["beside"], LABEL_LETTERS) for row in rows])
+    panels[0].set_yticks(list(positions), [short(row["beside"], MAX_LABEL_CHARS) for row in rows])
 
 
-def paint_predictors(figure: Figure, rows: Sequence[Row]) -> None:
-    """Paint the divergence after W8A8 against four measures; small points: seeds, large: means."""
+def plot_kl_predictors(figure: Figure, rows: Sequence[Row]) -> None:
+    """Plot the W8A8 KL divergence against four activation and weight statistics."""
     handles: dict[str, Any] = {}
-    for axes, measure in zip(figure.subplots(2, 2).flat, PREDICTORS, strict=True):
-        for k, row in enumerate(rows):
-            _scatter(axes, row, measure, k, handles)
-        axes.set_xlabel(QUANTITIES[measure].title)
-        axes.set_ylabel(QUANTITIES["w8a8_kl"].title)
+    for axes, metric in zip(figure.subplots(2, 2).flat, PLOTTED_PREDICTORS, strict=True):
+        for index, row in enumerate(rows):
+            _scatter_recipe(axes, row, metric, index, handles)
+        axes.set_xlabel(METRIC_SPECS[metric].title)
+        axes.set_ylabel(METRIC_SPECS["w8a8_kl"].title)
     if handles:
         add_legend(figure, list(handles.values()))
 
 
-def _scatter(axes: Axes, row: Row, measure: str, k: int, handles: dict[str, Any]) -> None:
-    x, y = row[measure], row["w8a8_kl"]
+def _scatter_recipe(axes: Axes, row: Row, metric: str, index: int, handles: dict[str, Any]) -> None:
+    x, y = row[metric], row["w8a8_kl"]
     if x is None or y is None:
         return
-    style = look(k)
-    kinds = QUANTITIES[measure].factor, QUANTITIES["w8a8_kl"].factor
+    style = look(index)
+    factors = METRIC_SPECS[metric].factor, METRIC_SPECS["w8a8_kl"].factor
     axes.plot(
-        [kinds[0] * value for value in x["values"]],
-        [kinds[1] * value for value in y["values"]],
+        [factors[0] * value for value in x["values"]],
+        [factors[1] * value for value in y["values"]],
         style.marker,
         color=style.color,
         alpha=0.3,
         markersize=3,
     )
     (handles[row["beside"]],) = axes.plot(
-        kinds[0] * x["mean"],
-        kinds[1] * y["mean"],
+        factors[0] * x["mean"],
+        factors[1] * y["mean"],
         style.marker,
         color=style.color,
-        label=short(row["beside"], LABEL_LETTERS),
+        label=short(row["beside"], MAX_LABEL_CHARS),
     )
 
 
-def paint_losses(figure: Figure, rows: Sequence[Row]) -> None:
-    """Paint the training loss over steps, the mean of the seeds."""
+def plot_training_losses(figure: Figure, rows: Sequence[Row]) -> None:
+    """Plot each recipe's training loss, averaged over seeds."""
     axes = figure.subplots()
     handles = []
     for k, row in enumerate(rows):
@@ -353,9 +395,9 @@ def paint_losses(figure: Figure, rows: Sequence[Row]) -> None:
             color=style.color,
             linestyle=style.dashes,
             linewidth=1.2,
-            label=short(row["beside"], LABEL_LETTERS),
+            label=short(row["beside"], MAX_LABEL_CHARS),
         )
         handles.append(handle)
     axes.set_xlabel("step")
-    axes.set_ylabel("training loss, nats a token")
+    axes.set_ylabel("training loss (nats per token)")
     add_legend(figure, handles)

@@ -1,4 +1,4 @@
-"""From the records of a grid to its result: conditions side by side, seed by seed."""
+"""Aggregate the log records of a recipe sweep into result tables, pairing recipes by seed."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from mlscale.core.comparison import INTERVAL_METHOD, by_seed, difference, over_s
 from mlscale.core.environment import version_of
 from mlscale.core.results import Metric, Result
 from mlscale.quant.recipe.conditions import (
-    FACTORS,
+    RECIPE_FACTORS,
     Condition,
-    axes,
-    beside,
-    condition_of,
-    control,
+    get_control_condition,
+    label_relative_to_control,
+    make_ablation_axes,
     make_conditions,
+    parse_condition,
 )
-from mlscale.quant.recipe.plan import learning_rate_sum, num_parameters
+from mlscale.quant.recipe.plan import count_parameters, sum_learning_rates
 from mlscale.quant.recipe.quantities import (
-    BY_SITE,
-    DAMAGE,
-    OUTLIERS,
-    PAPERS,
-    QUANTITIES,
-    SHAPE,
-    SITES,
-    TRAINING,
+    ACTIVATION_SITES,
+    DISTRIBUTION_METRICS,
+    METRIC_SPECS,
+    OUTLIER_METRICS,
+    PAPER_METRICS,
+    PER_SITE_METRICS,
+    QUANTIZATION_ERROR_METRICS,
+    TRAINING_METRICS,
 )
-from mlscale.quant.recipe.verdict import verdict
+from mlscale.quant.recipe.verdict import summarize_findings
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -44,73 +44,72 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.config import RecipeConfig
 
 
-HEADLINE = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
-CONVENTIONS = {
-    "W8A8": "int8 activations with a scale a token, int8 weights with a scale an output channel, "
-    "rounded and multiplied in float32; the matrices of blocks alone",
-    "W4": "4-bit weights with a scale an output channel, activations in float32",
-    "change": "of the validation loss against the same weights in float32, relative",
-    "KL": "sum p log(p / q) a position, p the same weights in float32, in nats, mean",
-    "weight decay": "decoupled, of matrices and embeddings; gains and biases do not decay",
-    "clipping": "of the norm of all gradients together",
-    "dropout": "of embeddings, attention weights and the outputs of both halves of a block",
-    "number format": "of weights, activations and gradients, beside a float32 master copy; losses "
-    "are scaled in float16",
-    "measured at": "the inputs of the blocks' matrices, float32 model; means over matrices",
+HEADLINE_METRICS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
+METRIC_DEFINITIONS = {
+    "W8A8": "per-token int8 activations and per-channel int8 weights, fake-quantized in float32; "
+    "only the linear layers inside the blocks",
+    "W4": "per-channel 4-bit weights and float32 activations",
+    "change": "relative change in validation loss compared with the unquantized float32 model",
+    "KL": "mean of sum p log(p / q) per position in nats, where p is the unquantized float32 model",
+    "weight decay": "decoupled; applied to matrices and embeddings, not to gains and biases",
+    "clipping": "by global gradient norm",
+    "dropout": "applied to embeddings, attention weights, and attention and MLP outputs",
+    "number format": "dtype of weights, activations and gradients, with float32 master weights; "
+    "float16 uses loss scaling",
+    "measured at": "inputs of the linear layers in the float32 model, averaged over layers",
     "token std": "population standard deviation over features, mean over tokens",
-    "kurtosis": "per token: E[(x - mean)^4] / std^4 over features, mean over tokens; Gaussian 3",
-    "crest": "max|x| / rms(x) of a token, mean over tokens",
-    "outlier features": "25 % of the inputs of attention projections and first feed-forward "
-    "matrices, 6 % of positions, mean share over sites; at |x| >= 6.0, at 4.2, or x > mean + 4 "
-    "deviations of its token",
-    "massive": "|x| > 100 and > 1,000 medians in what a block gives to the next",
-    "difference": "to the condition with the same seed, so the same first weights and batches",
-    "effects": "all pairs of conditions that differ in one factor alone, mean over pairs, then "
-    "over seeds",
-    "correlation": "Spearman's over conditions, of each seed; then the mean over seeds",
+    "kurtosis": "per token: E[(x - mean)^4] / std^4 over features, mean over tokens; Gaussian: 3",
+    "crest": "max|x| / rms(x) per token, mean over tokens",
+    "outlier features": "features that are large in 25% of the inputs to attention projections and "
+    "first MLP layers, and at 6% of positions (mean fraction over sites); large means |x| >= 6.0, "
+    "|x| >= 4.2, or x > the token's mean + 4 standard deviations",
+    "massive": "block outputs with |x| > 100 and more than 1,000 times the median magnitude",
+    "difference": "paired by seed, so both runs have the same initial weights and batches",
+    "effects": "mean over all pairs of recipes that differ in only one factor, then over seeds",
+    "correlation": "Spearman correlation across recipes for each seed, then the mean over seeds",
     "interval": f"{INTERVAL_METHOD}; not corrected for multiple comparisons",
 }
-"""What the numbers mean."""
+"""Definitions of the metrics and factors, stored in the result's protocol."""
 
 
-def outcome(
+def build_result(
     run: Run,
     config: RecipeConfig,
     *,
     source: Source,
-    passes: float,
+    epochs: float,
     status: Status,
 ) -> Result:
-    """Return the result of a grid, and write its report.
+    """Build the result of a recipe sweep and write its report.
 
     Args:
-        run: Has the records and takes the report.
-        config: The grid.
-        source: The text.
-        passes: Of a training run over the text.
-        status: "failed" where some are missing.
+        run: Provides the log records and receives the report.
+        config: Sweep config.
+        source: Provenance of the training text.
+        epochs: Number of epochs per training run.
+        status: "failed" if some training runs are missing.
     """
-    rows = condition_rows(training_runs(run.records, config), config)
-    effect_rows, correlated = effects(rows), correlations(rows)
+    rows = build_condition_rows(collect_training_runs(run.records, config), config)
+    effect_rows, correlation_rows = compute_factor_effects(rows), compute_error_correlations(rows)
     protocol: dict[str, Any] = {
-        "parameters": num_parameters(config),
+        "parameters": count_parameters(config),
         "conditions": len(make_conditions(config)),
-        "control": control(config).label,
+        "control": get_control_condition(config).label,
         "seeds": config.seeds,
         "tokens_per_training": config.tokens,
-        "passes": round(passes, 3),
-        "sum_of_learning_rates": round(learning_rate_sum(config), 4),
-        "model": "GPT-2 of transformers with GELU and an output head of its own",
+        "passes": round(epochs, 3),
+        "sum_of_learning_rates": round(sum_learning_rates(config), 4),
+        "model": "Transformers GPT-2 with GELU and an untied LM head",
         "transformers": version_of("transformers"),
         "data": source.to_json(),
-        **CONVENTIONS,
+        **METRIC_DEFINITIONS,
     }
     metrics = {
         f"{row['label']}/{name}": Metric(
-            row[name]["mean"], QUANTITIES[name].unit, len(row["seeds"]), row[name]["ci95"]
+            row[name]["mean"], METRIC_SPECS[name].unit, len(row["seeds"]), row[name]["ci95"]
         )
         for row in rows
-        for name in HEADLINE
+        for name in HEADLINE_METRICS
         if row[name] is not None
     }
     result = Result(
@@ -120,8 +119,8 @@ def outcome(
         tables={
             "conditions": rows,
             "effects": effect_rows,
-            "correlations": correlated,
-            "verdict": verdict(rows, effect_rows, correlated),
+            "correlations": correlation_rows,
+            "verdict": summarize_findings(rows, effect_rows, correlation_rows),
         },
         status=status,
     )
@@ -132,24 +131,24 @@ def outcome(
     return result
 
 
-MEASURED = (
-    *(name for name in QUANTITIES if name not in TRAINING),
-    *(f"{name}/{site}" for name in BY_SITE for site in SITES.values()),
+FINAL_RECORD_METRICS = (
+    *(name for name in METRIC_SPECS if name not in TRAINING_METRICS),
+    *(f"{name}/{site}" for name in PER_SITE_METRICS for site in ACTIVATION_SITES.values()),
 )
-"""What the last record of a training run holds."""
+"""Metrics in the final log record of a training run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingRun:
-    """One training run.
+    """The log records and outcome of one training run.
 
     Args:
-        condition: Its recipe.
-        seed: Its seed.
+        condition: Training recipe.
+        seed: Random seed.
         outcome: "trained", "diverged" or "unfinished".
-        why: Of one that diverged.
-        curve: Its records before the last, in order.
-        last: Its last record.
+        why: Reason for divergence, or "".
+        curve: Periodic log records in step order.
+        last: Final record with the evaluation metrics.
     """
 
     condition: Condition
@@ -159,197 +158,225 @@ class TrainingRun:
     curve: Sequence[Mapping[str, Any]]
     last: Mapping[str, Any]
 
-    def measures(self) -> dict[str, float | None]:
-        """Return what is measured of it, as in `QUANTITIES` and by site."""
+    def get_metrics(self) -> dict[str, float | None]:
+        """Return the run's evaluation metrics and its training statistics."""
         num_steps = sum(record["steps"] for record in self.curve)
-        weighed = [record for record in self.curve if record["grad_norm"] is not None]
-        counted = sum(record["steps"] - record["skipped"] for record in weighed)
-        norms = sum(
-            record["grad_norm"] * (record["steps"] - record["skipped"]) for record in weighed
+        with_norms = [record for record in self.curve if record["grad_norm"] is not None]
+        num_counted_steps = sum(record["steps"] - record["skipped"] for record in with_norms)
+        norm_sum = sum(
+            record["grad_norm"] * (record["steps"] - record["skipped"]) for record in with_norms
         )
         return {
-            **{name: self.last.get(name) for name in MEASURED},
+            **{name: self.last.get(name) for name in FINAL_RECORD_METRICS},
             "clipped": sum(record["large"] for record in self.curve) / max(1, num_steps),
-            "grad_norm": norms / counted if counted else None,
+            "grad_norm": norm_sum / num_counted_steps if num_counted_steps else None,
             "skipped": float(sum(record["skipped"] for record in self.curve)),
         }
 
 
-def training_runs(records: Iterable[Mapping[str, Any]], config: RecipeConfig) -> list[TrainingRun]:
-    """Return the training runs in a grid's records, in the order of its conditions."""
+def collect_training_runs(
+    records: Iterable[Mapping[str, Any]], config: RecipeConfig
+) -> list[TrainingRun]:
+    """Group a sweep's log records into training runs, ordered by condition and seed."""
     curves: dict[tuple[Condition, int], dict[int, Mapping[str, Any]]] = {}
-    lasts: dict[tuple[Condition, int], Mapping[str, Any]] = {}
+    final_records: dict[tuple[Condition, int], Mapping[str, Any]] = {}
     for record in records:
-        key = condition_of(record), int(record["seed"])
-        own = curves.setdefault(key, {})
+        key = parse_condition(record), int(record["seed"])
+        curve = curves.setdefault(key, {})
         if "outcome" in record:
-            lasts[key] = record
+            final_records[key] = record
         else:
-            own[record["step"]] = record
-    order = {condition: place for place, condition in enumerate(make_conditions(config))}
-    found = [
+            curve[record["step"]] = record
+    order = {condition: index for index, condition in enumerate(make_conditions(config))}
+    runs = [
         TrainingRun(
             condition=condition,
             seed=seed,
-            outcome=lasts.get((condition, seed), {}).get("outcome", "unfinished"),
-            why=lasts.get((condition, seed), {}).get("why", ""),
-            curve=[own[step] for step in sorted(own)],
-            last=lasts.get((condition, seed), {}),
+            outcome=final_records.get((condition, seed), {}).get("outcome", "unfinished"),
+            why=final_records.get((condition, seed), {}).get("why", ""),
+            curve=[curve[step] for step in sorted(curve)],
+            last=final_records.get((condition, seed), {}),
         )
-        for (condition, seed), own in curves.items()
+        for (condition, seed), curve in curves.items()
         if condition in order
     ]
-    return sorted(found, key=lambda one: (order[one.condition], one.seed))
+    return sorted(runs, key=lambda training_run: (order[training_run.condition], training_run.seed))
 
 
 Row = dict[str, Any]
-ALL = tuple(dict.fromkeys((*QUANTITIES, *MEASURED)))
-COMPARED = ("loss", *DAMAGE, *PAPERS, *SHAPE, *OUTLIERS)
-"""What is compared with the control, and of the levels of each factor."""
-PREDICTORS = ("loss", *PAPERS, *SHAPE)
-"""What is ranked beside damage."""
-RANKED_DAMAGE = ("w8a8_kl", "w4_kl")
-FEWEST_CONDITIONS = 4
-"""With fewer, most rank correlations come about by chance."""
+ALL_METRICS = tuple(dict.fromkeys((*METRIC_SPECS, *FINAL_RECORD_METRICS)))
+COMPARED_METRICS = (
+    "loss",
+    *QUANTIZATION_ERROR_METRICS,
+    *PAPER_METRICS,
+    *DISTRIBUTION_METRICS,
+    *OUTLIER_METRICS,
+)
+"""Metrics that are compared with the control, and between the levels of each factor."""
+PREDICTOR_METRICS = ("loss", *PAPER_METRICS, *DISTRIBUTION_METRICS)
+"""Metrics whose rank correlation with quantization error is computed."""
+KL_METRICS = ("w8a8_kl", "w4_kl")
+MIN_CONDITIONS_FOR_CORRELATION = 4
+"""With fewer conditions, rank correlations are mostly chance."""
 
 
-def condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> list[Row]:
-    """Return a row for each condition: its measures with intervals, its curve of losses.
+def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> list[Row]:
+    """Return one row per condition, with means, confidence intervals and the training loss curve.
 
-    Training runs that diverged or are unfinished are named, and count in no mean.
+    Diverged and unfinished runs are listed, but excluded from the means.
     """
-    own_axes = axes(config)
+    ablation_axes = make_ablation_axes(config)
     rows = []
-    for condition in dict.fromkeys(one.condition for one in runs):
-        own = [one for one in runs if one.condition == condition]
-        done = [one for one in own if one.outcome == "trained"]
-        measured = [one.measures() for one in done]
+    for condition in dict.fromkeys(run.condition for run in runs):
+        condition_runs = [run for run in runs if run.condition == condition]
+        trained = [run for run in condition_runs if run.outcome == "trained"]
+        measured = [run.get_metrics() for run in trained]
         rows.append(
             {
                 **condition.to_dict(),
                 "label": condition.label,
-                "beside": beside(condition, control(config)),
-                "is_control": condition == control(config),
-                "axes": [name for name, members in own_axes.items() if condition in members],
-                "seeds": [one.seed for one in done],
-                "diverged": [one.seed for one in own if one.outcome == "diverged"],
-                "why": [one.why for one in own if one.outcome == "diverged"],
-                "unfinished": [one.seed for one in own if one.outcome == "unfinished"],
-                **{name: over_seeds([one[name] for one in measured]) for name in ALL},
-                "curve": _curve(done),
+                "beside": label_relative_to_control(condition, get_control_condition(config)),
+                "is_control": condition == get_control_condition(config),
+                "axes": [name for name, members in ablation_axes.items() if condition in members],
+                "seeds": [run.seed for run in trained],
+                "diverged": [run.seed for run in condition_runs if run.outcome == "diverged"],
+                "why": [run.why for run in condition_runs if run.outcome == "diverged"],
+                "unfinished": [run.seed for run in condition_runs if run.outcome == "unfinished"],
+                **{
+                    name: over_seeds([metrics[name] for metrics in measured])
+                    for name in ALL_METRICS
+                },
+                "curve": _average_loss_curves(trained),
             }
         )
-    base = next((row for row in rows if row["is_control"]), None)
+    control_row = next((row for row in rows if row["is_control"]), None)
     for row in rows:
         row["difference"] = (
-            {name: _difference(row, base, name) for name in COMPARED}
-            if base is not None and row is not base
+            {name: _compute_paired_difference(row, control_row, name) for name in COMPARED_METRICS}
+            if control_row is not None and row is not control_row
             else {}
         )
     return rows
 
 
-def _difference(row: Row, base: Row, measure: str) -> Difference | None:
-    """Return a measure of one condition less that of another, paired by seed."""
-    return difference(_by_seed(row, measure), _by_seed(base, measure))
+def _compute_paired_difference(row: Row, base: Row, metric: str) -> Difference | None:
+    """Return a metric's difference between two conditions, paired by seed."""
+    return difference(_get_values_by_seed(row, metric), _get_values_by_seed(base, metric))
 
 
-def _by_seed(row: Row, measure: str) -> dict[int, float]:
-    return by_seed(row["seeds"], row[measure])
+def _get_values_by_seed(row: Row, metric: str) -> dict[int, float]:
+    return by_seed(row["seeds"], row[metric])
 
 
-def effects(rows: Sequence[Row]) -> list[Row]:
-    """Return what each value of a factor does in place of the control's.
+def compute_factor_effects(rows: Sequence[Row]) -> list[Row]:
+    """Compute the effect of each factor level relative to the control's level.
 
-    All pairs of conditions that differ in nothing else are taken: of each seed their mean
-    difference, then the mean over seeds.
+    For each seed, the difference is averaged over all pairs of conditions that differ only in that
+    factor.
+    The result is the mean over seeds.
 
     Returns:
-        factor, level, reference (the control's value), pairs and, of each measure, what
-        `mlscale.core.comparison.difference` returns.
+        Rows with `factor`, `level`, `reference` (the control's level), `pairs`, and a paired
+        difference for each metric.
     """
-    base = next((condition_of(row) for row in rows if row["is_control"]), None)
+    base = next((parse_condition(row) for row in rows if row["is_control"]), None)
     if base is None:
         return []
-    found = []
-    for factor in FACTORS:
+    effect_rows = []
+    for factor in RECIPE_FACTORS:
         reference = getattr(base, factor)
         for value in dict.fromkeys(row[factor] for row in rows):
-            pairs = _pairs(rows, factor, value, reference)
+            pairs = _find_matched_pairs(rows, factor, value, reference)
             if value != reference and pairs:
-                found.append(
+                effect_rows.append(
                     {
                         "factor": factor,
                         "level": value,
                         "reference": reference,
                         "pairs": len(pairs),
-                        **{name: _mean_difference(pairs, name) for name in COMPARED},
+                        **{
+                            name: _average_paired_differences(pairs, name)
+                            for name in COMPARED_METRICS
+                        },
                     }
                 )
-    return found
+    return effect_rows
 
 
-def _pairs(rows: Sequence[Row], factor: str, value: Any, reference: Any) -> list[tuple[Row, Row]]:
-    """Return trained conditions with a value, each with its twin that has the reference's."""
-    trained: Mapping[Condition, Row] = {condition_of(row): row for row in rows if row["seeds"]}
-    found = []
+def _find_matched_pairs(
+    rows: Sequence[Row], factor: str, value: Any, reference: Any
+) -> list[tuple[Row, Row]]:
+    """Pair each trained condition at a factor level with its counterpart at the reference level."""
+    trained: Mapping[Condition, Row] = {parse_condition(row): row for row in rows if row["seeds"]}
+    pairs = []
     for condition, row in trained.items():
-        twin = trained.get(dataclasses.replace(condition, **{factor: reference}))
-        if getattr(condition, factor) == value and twin is not None:
-            found.append((row, twin))
-    return found
+        reference_row = trained.get(dataclasses.replace(condition, **{factor: reference}))
+        if getattr(condition, factor) == value and reference_row is not None:
+            pairs.append((row, reference_row))
+    return pairs
 
 
-def _mean_difference(pairs: Sequence[tuple[Row, Row]], measure: str) -> Difference | None:
-    differences = [_difference(row, twin, measure) for row, twin in pairs]
-    known = [by_seed(one["seeds"], one) for one in differences if one]
-    if len(known) < len(pairs):
+def _average_paired_differences(pairs: Sequence[tuple[Row, Row]], metric: str) -> Difference | None:
+    differences = [
+        _compute_paired_difference(row, reference_row, metric) for row, reference_row in pairs
+    ]
+    per_pair = [by_seed(diff["seeds"], diff) for diff in differences if diff]
+    if len(per_pair) < len(pairs):
         return None
-    seeds = [seed for seed in known[0] if all(seed in one for one in known)]
-    found = over_seeds([float(np.mean([one[seed] for one in known])) for seed in seeds])
-    return None if found is None else {"seeds": seeds, **found}
+    seeds = [seed for seed in per_pair[0] if all(seed in values for values in per_pair)]
+    summary = over_seeds([float(np.mean([values[seed] for values in per_pair])) for seed in seeds])
+    return None if summary is None else {"seeds": seeds, **summary}
 
 
-def correlations(rows: Sequence[Row]) -> list[Row]:
-    """Return how measures rank with damage over conditions, each seed by itself, then over seeds.
+def compute_error_correlations(rows: Sequence[Row]) -> list[Row]:
+    """Correlate each metric with KL divergence across conditions (Spearman), averaged over seeds.
 
-    Only seeds count with which every trained condition was trained.
+    Only seeds that completed in every trained condition are used.
     """
-    own = [row for row in rows if row["seeds"]]
-    if len(own) < FEWEST_CONDITIONS:
+    trained = [row for row in rows if row["seeds"]]
+    if len(trained) < MIN_CONDITIONS_FOR_CORRELATION:
         return []
-    common = [seed for seed in own[0]["seeds"] if all(seed in row["seeds"] for row in own)]
-    found = []
-    for damage in RANKED_DAMAGE:
-        for name in PREDICTORS:
-            if any(row[name] is None or row[damage] is None for row in own):
+    common_seeds = [
+        seed for seed in trained[0]["seeds"] if all(seed in row["seeds"] for row in trained)
+    ]
+    correlation_rows = []
+    for kl_metric in KL_METRICS:
+        for name in PREDICTOR_METRICS:
+            if any(row[name] is None or row[kl_metric] is None for row in trained):
                 continue
-            by_rank = {
+            rho_by_seed = {
                 seed: spearman(
-                    [_by_seed(row, name)[seed] for row in own],
-                    [_by_seed(row, damage)[seed] for row in own],
+                    [_get_values_by_seed(row, name)[seed] for row in trained],
+                    [_get_values_by_seed(row, kl_metric)[seed] for row in trained],
                 )
-                for seed in common
+                for seed in common_seeds
             }
-            known = {seed: rho for seed, rho in by_rank.items() if rho is not None}
-            rho = over_seeds(list(known.values()))
+            defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
+            rho = over_seeds(list(defined.values()))
             if rho is not None:
-                names = {"measure": name, "damage": damage, "conditions": len(own)}
-                found.append({**names, "seeds": list(known), **rho, "ci95": _possible(rho["ci95"])})
-    return found
+                names = {"measure": name, "damage": kl_metric, "conditions": len(trained)}
+                correlation_rows.append(
+                    {
+                        **names,
+                        "seeds": list(defined),
+                        **rho,
+                        "ci95": _clip_correlation_interval(rho["ci95"]),
+                    }
+                )
+    return correlation_rows
 
 
-def _possible(ci95: tuple[float, float] | None) -> tuple[float, float] | None:
-    """Return an interval without what no correlation can be."""
+def _clip_correlation_interval(ci95: tuple[float, float] | None) -> tuple[float, float] | None:
+    """Clip a confidence interval to [-1, 1]."""
     return None if ci95 is None else (max(ci95[0], -1.0), min(ci95[1], 1.0))
 
 
-def _curve(runs: Sequence[TrainingRun]) -> Row | None:
-    """Return the mean training loss over steps."""
+def _average_loss_curves(runs: Sequence[TrainingRun]) -> Row | None:
+    """Return the training loss curve averaged over runs, or None if any loss is missing."""
     if not runs:
         return None
-    shortest = min(runs, key=lambda one: len(one.curve)).curve
-    losses = [[record["train_loss"] for record in one.curve] for one in runs]
+    shortest = min(runs, key=lambda run: len(run.curve)).curve
+    losses = [[record["train_loss"] for record in run.curve] for run in runs]
     points = [values[: len(shortest)] for values in losses]
     if any(value is None for values in points for value in values):
         return None

@@ -1,7 +1,7 @@
-"""`mlscale quant recipe`: train one model under many recipes, quantize all, set them side by side.
+"""`mlscale quant recipe`: train a model under many recipes and compare their quantization error.
 
-Each training run is a job and a function of its condition and seed alone. The same seed gives all
-conditions the same first weights and the same batches, so they are compared seed by seed.
+Each training run is a job that depends only on its condition and seed. A seed gives every condition
+the same initial weights and batches, so comparisons are paired by seed.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from mlscale.core.errors import UserError
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.report.numbers import compact
 from mlscale.core.seeding import derive_seed
-from mlscale.quant.recipe.conditions import condition_of, make_conditions
-from mlscale.quant.recipe.plan import flops, num_parameters
-from mlscale.quant.recipe.results import outcome
+from mlscale.quant.recipe.conditions import make_conditions, parse_condition
+from mlscale.quant.recipe.plan import count_parameters, estimate_training_flops
+from mlscale.quant.recipe.results import build_result
 from mlscale.quant.recipe.text import load_tokens, write_tokens
 
 if TYPE_CHECKING:
@@ -31,69 +31,72 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.recipe.config import RecipeConfig
 
-WORK = "mlscale.quant.recipe.job:train_job"
-UNFINISHED = "unfinished"
-"""Folder of tokens, and of the checkpoints of unfinished training runs."""
-MODELS = "models"
-MOST_CPU_FLOPS = 1e16
-"""Of a grid on a CPU: a day of one core, more or less."""
-MANY_PASSES = 10
-"""Passes over a text from which on they are mentioned."""
+TRAIN_JOB_PATH = "mlscale.quant.recipe.job:train_job"
+UNFINISHED_DIR = "unfinished"
+"""Directory for the tokenized corpus and the checkpoints of unfinished training runs."""
+MODELS_DIR = "models"
+MAX_CPU_FLOPS = 1e16
+"""Largest sweep allowed on a CPU: roughly one core-day."""
+EPOCH_WARNING_THRESHOLD = 10
+"""A note is shown if a training run makes more epochs than this."""
 
 
 def run(config: RecipeConfig, run: Run) -> Result:
-    """Train what is missing of the grid and compare all conditions.
+    """Run the unfinished jobs of the sweep and compare all conditions.
 
     Raises:
-        UserError: The grid is too large for a CPU, or the text cannot be read.
+        UserError: The sweep is too large for a CPU, or the training text cannot be read.
         WorkFailed: A training run failed; `partial` holds the result of the others.
     """
-    # Whether this machine can do it
     run.device = resolve_device(config.device)
     if run.device == "cpu":
-        check_size(config)
+        check_cpu_budget(config)
 
-    # The text, read once and shared by all training runs
-    tokens, num_words, source = load_tokens(config)
-    passes = config.tokens / len(tokens.train)
-    if passes > MANY_PASSES:
+    # Tokenize the corpus once for all training runs
+    tokens, vocab_size, source = load_tokens(config)
+    epochs = config.tokens / len(tokens.train)
+    if epochs > EPOCH_WARNING_THRESHOLD:
         size = f"{len(tokens.train):,} tokens"
-        run.note(f"a training run reads the text {passes:,.0f} times: it has {size}")
-    folder = None if run.path is None or config.engine == "ray" else run.path / UNFINISHED
-    if folder is not None:
-        write_tokens(folder / "tokens", tokens)
-    models = run.path / MODELS if config.keep_models and run.path is not None else None
-    if models is not None:
-        _keep_validation(models, tokens.windows(config.measured_sequences, config.length))
+        run.note(f"each training run makes {epochs:,.0f} epochs because the corpus has only {size}")
+    work_dir = None if run.path is None or config.engine == "ray" else run.path / UNFINISHED_DIR
+    if work_dir is not None:
+        write_tokens(work_dir / "tokens", tokens)
+    models_dir = run.path / MODELS_DIR if config.keep_models and run.path is not None else None
+    if models_dir is not None:
+        _save_validation_ids(
+            models_dir, tokens.get_validation_windows(config.measured_sequences, config.length)
+        )
 
-    # A job for each condition and seed: train, quantize, measure
+    # One job per condition and seed
     devices = devices_for_jobs(run.device)
-    jobs = make_jobs(config, folder=folder, models=models, num_words=num_words, devices=devices)
+    jobs = make_jobs(
+        config, folder=work_dir, models=models_dir, vocab_size=vocab_size, devices=devices
+    )
     engine = engine_for(config, devices)
     progress = GridProgress(run, "step", {job.key: config.steps for job in jobs})
-    grid = Grid(work=WORK, jobs=jobs, key_of=key_of)
-    ended = run_grid(run, grid, engine, take=progress.take)
-    if folder is not None and not ended.failures:
-        shutil.rmtree(folder, ignore_errors=True)
+    grid = Grid(work=TRAIN_JOB_PATH, jobs=jobs, key_of=get_job_key)
+    grid_outcome = run_grid(run, grid, engine, take=progress.take)
+    if work_dir is not None and not grid_outcome.failures:
+        shutil.rmtree(work_dir, ignore_errors=True)
 
-    # Conditions side by side, seed by seed
-    result = outcome(run, config, source=source, passes=passes, status=ended.status)
-    return ended.checked(result)
+    result = build_result(run, config, source=source, epochs=epochs, status=grid_outcome.status)
+    return grid_outcome.checked(result)
 
 
-def check_size(config: RecipeConfig) -> None:
-    """Refuse what no CPU finishes.
+def check_cpu_budget(config: RecipeConfig) -> None:
+    """Reject a sweep that is too large to finish on a CPU.
 
     Raises:
-        UserError: It is that large.
+        UserError: The estimated FLOPs exceed `MAX_CPU_FLOPS`.
     """
     num_runs = len(make_conditions(config)) * config.seeds
-    total = num_runs * flops(config)
-    if total > MOST_CPU_FLOPS:
+    total = num_runs * estimate_training_flops(config)
+    if total > MAX_CPU_FLOPS:
         raise UserError(
-            f"{num_runs} training runs of {compact(num_parameters(config))} parameters on "
-            f"{compact(config.tokens)} tokens are {total:.1e} FLOPs: too many for a CPU",
-            "--plan says what they take; --device cuda trains them on a GPU",
+            f"the sweep is too large for a CPU: {num_runs} training runs of "
+            f"{compact(count_parameters(config))} parameters on {compact(config.tokens)} tokens "
+            f"need {total:.1e} FLOPs",
+            "use --plan to estimate the cost, or --device cuda to train on a GPU",
         )
 
 
@@ -102,50 +105,54 @@ def make_jobs(
     *,
     folder: Path | None,
     models: Path | None,
-    num_words: int,
+    vocab_size: int,
     devices: Sequence[str],
 ) -> list[Job]:
-    """Return one job for each training run, conditions taking turns.
+    """Return one job per condition and seed, ordered by seed.
 
     Args:
-        config: The grid.
-        folder: Where tokens and the checkpoints of unfinished runs are; None for nowhere.
-        models: Where trained models are kept; None for nowhere.
-        num_words: Rows of the embedding.
-        devices: Where they train, taking turns.
+        config: Sweep config.
+        folder: Directory for the tokenized corpus and checkpoints, or None.
+        models: Directory for the trained models, or None.
+        vocab_size: Vocabulary size.
+        devices: Devices, assigned round-robin.
     """
-    settings = to_dict(config)
+    config_dict = to_dict(config)
     jobs: list[Job] = []
     for seed in range(config.seed, config.seed + config.seeds):
         for condition in make_conditions(config):
             names: Record = {**condition.to_dict(), "seed": seed}
-            key = key_of(names)
+            key = get_job_key(names)
             payload = {
                 "names": names,
-                "config": settings,
-                "num_words": num_words,
+                "config": config_dict,
+                "num_words": vocab_size,
                 "device": devices[len(jobs) % len(devices)],
                 "tokens": None if folder is None else str((folder / "tokens").absolute()),
-                "folder": None if folder is None else str((folder / file_name(key)).absolute()),
-                "model": None if models is None else str((models / file_name(key)).absolute()),
+                "folder": None
+                if folder is None
+                else str((folder / make_job_dir_name(key)).absolute()),
+                "model": None
+                if models is None
+                else str((models / make_job_dir_name(key)).absolute()),
             }
             jobs.append(Job(key, payload))
     return jobs
 
 
-def key_of(names: Mapping[str, Any]) -> str:
-    """Return the name of a training run, from a record of it."""
-    return f"{condition_of(names).label}, seed {names['seed']}"
+def get_job_key(names: Mapping[str, Any]) -> str:
+    """Return the job key of a training run from one of its log records."""
+    return f"{parse_condition(names).label}, seed {names['seed']}"
 
 
-def file_name(key: str) -> str:
-    """Return a name for a training run's folder."""
-    words = re.sub(r"[^A-Za-z0-9.]+", "-", key).strip("-")
-    return f"{words}-{derive_seed(0, key):08x}"
+def make_job_dir_name(key: str) -> str:
+    """Return a unique, filesystem-safe directory name for a job key."""
+    slug = re.sub(r"[^A-Za-z0-9.]+", "-", key).strip("-")
+    return f"{slug}-{derive_seed(0, key):08x}"
 
 
-def _keep_validation(models: Path, windows: Any) -> None:
-    """Write the ids that models were measured on beside them, for `mlscale quant probe`."""
+def _save_validation_ids(models: Path, windows: Any) -> None:
+    """Save the validation token IDs next to the models, for `mlscale quant probe`."""
     import numpy as np
 
     models.mkdir(parents=True, exist_ok=True)

@@ -11,62 +11,66 @@ from mlscale.core.summary import (
     plain_table,
     short_table,
 )
-from mlscale.quant.recipe.report import conditions_table
+from mlscale.quant.recipe.report import build_conditions_table
+from mlscale.quant.recipe.verdict import TOPIC_LABELS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PLAN = {
+PLAN_METRIC_LABELS = {
     "parameters": "parameters",
     "tokens": "tokens per training run",
-    "tokens_per_parameter": "tokens a parameter",
+    "tokens_per_parameter": "tokens per parameter",
     "trainings": "training runs",
     "flops_per_training": "FLOPs per training run",
-    "flops": "FLOPs of all",
-    "device_days": "days",
+    "flops": "total FLOPs",
+    "device_days": "device-days",
 }
-GIB = 2**30
+BYTES_PER_GIB = 2**30
 
 
 def summarize_recipe(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what each condition came to, and what was found."""
+    """Summarize a recipe sweep: the quantization error of each recipe, and the findings."""
     tables = document["tables"]
     rows = tables.get("conditions", [])
     if not rows:
         return
-    yield short_table(conditions_table(rows))
+    yield short_table(build_conditions_table(rows))
     protocol = document["protocol"]
     yield (
         f"{compact(protocol['parameters'])} parameters, "
         f"{compact(protocol['tokens_per_training'])} tokens per run, "
         f"{counted(protocol['seeds'], 'seed')}; the first row is the control"
     )
-    yield "lost: seeds that diverged; %: rise of the validation loss"
-    yield "KL: from the exact model, thousandths of a nat a token"
+    yield "div.: seeds that diverged; %: increase in validation loss"
+    yield "KL: divergence from the unquantized model, in 1e-3 nats per token"
     yield ""
     yield from tables["verdict"].values()
 
 
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what a grid would train and what that takes."""
+    """Summarize the recipes of a sweep and its estimated compute and memory cost."""
     metrics, protocol = document["metrics"], document["protocol"]
     table = plain_table("", "", right=("",))
-    for name, title in PLAN.items():
+    for name, title in PLAN_METRIC_LABELS.items():
         text = f"{title} {protocol[name]}" if name == "device_days" else title
-        table.add_row(text, _large(metrics[name]["value"]))
+        table.add_row(text, _format_large_number(metrics[name]["value"]))
     for name, metric in metrics.items():
         if name.startswith("memory_"):
-            number_format = name.removeprefix("memory_")
-            table.add_row(f"GiB in {number_format}, about", f"{metric['value'] / GIB:,.2g}")
+            dtype = name.removeprefix("memory_")
+            table.add_row(
+                f"estimated memory in {dtype}, GiB", f"{metric['value'] / BYTES_PER_GIB:,.2g}"
+            )
     yield table
     yield ""
-    conditions = plain_table("condition", "axes")
+    conditions = plain_table("recipe", "ablations")
     for row in document["tables"]["conditions"]:
-        conditions.add_row(row["label"], ", ".join(row["axes"]) or "-")
+        ablations = (TOPIC_LABELS.get(axis, axis) for axis in row["axes"])
+        conditions.add_row(row["label"], ", ".join(ablations) or "-")
     yield conditions
 
 
-def _large(value: float) -> str:
+def _format_large_number(value: float) -> str:
     if value >= 1e15:
         return f"{value:.2g}"
     return f"{value:,.0f}" if value < 1e6 and value == int(value) else compact(value)

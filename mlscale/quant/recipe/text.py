@@ -1,7 +1,6 @@
-"""The tokens that models are trained and judged on.
+"""Load and tokenize the training and validation text of a recipe sweep.
 
-Shape letters: P tokens of a text; B sequences; W sequences of the validation; T tokens of a
-sequence.
+Shape letters: P tokens in a split; B batch size; W validation sequences; T sequence length.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import write_atomic, writing
 from mlscale.core.inputs import track_digest
 from mlscale.core.seeding import generator
-from mlscale.quant.recipe.config import BYTES
+from mlscale.quant.recipe.config import BYTE_VOCAB_SIZE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,53 +27,44 @@ if TYPE_CHECKING:
     from mlscale.core.data.source import Source
     from mlscale.quant.recipe.config import RecipeConfig
 
-PARTS = ("train", "validation")
+SPLITS = ("train", "validation")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Tokens:
-    """A text in tokens.
-
-    Args:
-        train: (P,) ids to train on.
-        validation: (P,) ids to judge on.
-    """
+class TokenizedCorpus:
+    """The token IDs (P,) of the training and validation splits."""
 
     train: NDArray[np.integer[Any]]
     validation: NDArray[np.integer[Any]]
 
-    def batch(self, step: int, *, seed: int, batch: int, length: int) -> NDArray[np.int64]:
-        """Return sequences (B, T + 1) for a step; the same whatever was drawn before.
-
-        Args:
-            step: Of the training run, from 0.
-            seed: Of the training run.
-            batch: B.
-            length: T.
-        """
+    def sample_batch(self, step: int, *, seed: int, batch: int, length: int) -> NDArray[np.int64]:
+        """Sample the training batch (B, T + 1) for a step, determined by the seed and the step."""
         rng = generator(seed, "batch", step)
         starts_B = rng.integers(0, len(self.train) - length, batch)
         index_BT = starts_B[:, None] + np.arange(length + 1)
         return np.asarray(self.train[index_BT], np.int64)
 
-    def windows(self, most: int, length: int) -> NDArray[np.int64]:
-        """Return validation sequences (W, T + 1) that share no predicted token, spread evenly.
+    def get_validation_windows(self, max_windows: int, length: int) -> NDArray[np.int64]:
+        """Return up to `max_windows` evenly spaced validation sequences (W, T + 1).
 
-        Args:
-            most: W, fewer where the text has fewer.
-            length: T.
+        No target token appears in more than one sequence.
         """
-        number = (len(self.validation) - 1) // length
-        chosen_W = np.linspace(0, number - 1, min(most, number)).round().astype(np.intp)
+        num_available = (len(self.validation) - 1) // length
+        chosen_W = (
+            np.linspace(0, num_available - 1, min(max_windows, num_available))
+            .round()
+            .astype(np.intp)
+        )
         index_WT = chosen_W[:, None] * length + np.arange(length + 1)
         return np.asarray(self.validation[index_WT], np.int64)
 
 
-def load_tokens(config: RecipeConfig) -> tuple[Tokens, int, Source]:
-    """Return the tokens of the configured text, how many words there are, and its source.
+def load_tokens(config: RecipeConfig) -> tuple[TokenizedCorpus, int, Source]:
+    """Tokenize the configured text; return the tokens, the vocabulary size and the text's source.
 
     Raises:
-        UserError: Text or tokenizer cannot be read, or one is too short or too large.
+        UserError: The text or tokenizer is unreadable, the text is too short, or the tokenizer's
+            vocabulary is too large.
     """
     loaded = load_text(config.data_dir)
     track_digest("the training text", loaded.source.sha256)
@@ -84,61 +74,65 @@ def load_tokens(config: RecipeConfig) -> tuple[Tokens, int, Source]:
         train, validation = (
             np.frombuffer(b"".join(texts), np.uint8) for texts in (loaded.train, loaded.test)
         )
-        num_words = BYTES
+        vocab_size = BYTE_VOCAB_SIZE
     else:
-        train, validation, num_words = _encoded(config.tokenizer, loaded.train, loaded.test)
+        train, validation, vocab_size = _tokenize_splits(
+            config.tokenizer, loaded.train, loaded.test
+        )
     if config.vocabulary is not None:
-        if num_words > config.vocabulary:
+        if vocab_size > config.vocabulary:
             raise UserError(
-                f"{config.tokenizer} has {num_words:,} tokens, but vocabulary is "
+                f"{config.tokenizer} has {vocab_size:,} tokens, but vocabulary is "
                 f"{config.vocabulary:,}",
-                "set vocabulary in a --config file to as many or more",
+                f"set vocabulary to at least {vocab_size} in a --config file",
             )
-        num_words = config.vocabulary
-    for part, ids_P in (("training", train), ("validation", validation)):
+        vocab_size = config.vocabulary
+    for split, ids_P in (("training", train), ("validation", validation)):
         if len(ids_P) < config.length + 2:
             raise UserError(
-                f"{len(ids_P)} tokens of {part} text are too few for sequences of {config.length}",
+                f"the {split} split has {len(ids_P)} tokens, too few for a sequence length of "
+                f"{config.length}",
                 f"the text was read from the {loaded.source.origin}",
             )
-    return Tokens(train, validation), num_words, loaded.source
+    return TokenizedCorpus(train, validation), vocab_size, loaded.source
 
 
-def _encoded(
+def _tokenize_splits(
     name: Path, train: Sequence[bytes], validation: Sequence[bytes]
 ) -> tuple[NDArray[np.int32], NDArray[np.int32], int]:
-    """Return the ids of texts and the number of words, by a tokenizer of a folder or the hub."""
+    """Tokenize both splits with a local or Hub tokenizer; also return its vocabulary size."""
     from mlscale.core.tokenizer_files import read_tokenizer_json
 
     file = local_model(name, weights=False) / "tokenizer.json"
     if not file.is_file():
         raise UserError(
-            f"{name} has no tokenizer.json", "--tokenizer takes the folder of one, or OWNER/NAME"
+            f"no tokenizer.json found in {name}",
+            "pass --tokenizer a directory that contains one, or a Hugging Face Hub ID",
         )
     tokenizer = read_tokenizer_json(file)
 
-    def ids(texts: Sequence[bytes]) -> NDArray[np.int32]:
-        found = tokenizer.encode_batch(
+    def encode(texts: Sequence[bytes]) -> NDArray[np.int32]:
+        encodings = tokenizer.encode_batch(
             [text.decode("utf-8", "replace") for text in texts], add_special_tokens=False
         )
-        return np.concatenate([np.array(one.ids, np.int32) for one in found])
+        return np.concatenate([np.array(encoding.ids, np.int32) for encoding in encodings])
 
-    return ids(train), ids(validation), int(tokenizer.get_vocab_size())
+    return encode(train), encode(validation), int(tokenizer.get_vocab_size())
 
 
-def write_tokens(folder: Path, tokens: Tokens) -> None:
-    """Write tokens where jobs find them, so that not each of them reads the text anew."""
+def write_tokens(folder: Path, tokens: TokenizedCorpus) -> None:
+    """Save the tokenized corpus so that jobs do not have to tokenize it again."""
     with writing(folder):
         folder.mkdir(parents=True, exist_ok=True)
-    for part in PARTS:
+    for split in SPLITS:
         file = io.BytesIO()
-        np.save(file, getattr(tokens, part), allow_pickle=False)
-        write_atomic(folder / f"{part}.npy", file.getvalue())
+        np.save(file, getattr(tokens, split), allow_pickle=False)
+        write_atomic(folder / f"{split}.npy", file.getvalue())
 
 
-def read_tokens(folder: Path) -> Tokens:
-    """Return tokens that `write_tokens` wrote, read from disk as they are needed."""
+def read_tokens(folder: Path) -> TokenizedCorpus:
+    """Memory-map the tokenized corpus that `write_tokens` saved."""
     train, validation = (
-        np.load(folder / f"{part}.npy", mmap_mode="r", allow_pickle=False) for part in PARTS
+        np.load(folder / f"{split}.npy", mmap_mode="r", allow_pickle=False) for split in SPLITS
     )
-    return Tokens(train, validation)
+    return TokenizedCorpus(train, validation)

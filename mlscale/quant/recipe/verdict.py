@@ -1,6 +1,6 @@
-"""What a grid found, in plain words and whichever way it came out; from its tables alone.
+"""Summarize the result tables of a recipe sweep in sentences.
 
-Every sentence that says "more" or "less" has a 95 % interval that leaves out zero behind it.
+A difference is reported as "higher" or "lower" only if its 95% confidence interval excludes zero.
 """
 
 from __future__ import annotations
@@ -9,157 +9,181 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.comparison import side
 from mlscale.core.report.numbers import counted, estimate, fixed
-from mlscale.quant.recipe.conditions import TITLES, level
-from mlscale.quant.recipe.quantities import OUTLIERS, QUANTITIES
+from mlscale.quant.recipe.conditions import FACTOR_NAMES, format_factor_level
+from mlscale.quant.recipe.quantities import METRIC_SPECS, OUTLIER_METRICS
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 Row = dict[str, Any]
-DEGRADED = 0.01
-"""A rise of the validation loss that counts as damage."""
-SCHEMES = {"w8a8": "W8A8", "w4": "W4 by column"}
+DEGRADATION_THRESHOLD = 0.01
+"""Relative increase in validation loss that counts as degradation."""
+SCHEME_LABELS = {"w8a8": "W8A8", "w4": "W4 by column"}
+"""Name of each scheme in the summary, and its key in the stored "verdict" table."""
+TOPIC_LABELS = {"W4 by column": "W4", "clipping": "gradient clipping", "number format": "dtype"}
+"""Display labels for the stored keys of the "verdict" table."""
 
 
-def verdict(
-    rows: Sequence[Row], effect_rows: Sequence[Row], correlated: Sequence[Row]
+def summarize_findings(
+    rows: Sequence[Row], effect_rows: Sequence[Row], correlation_rows: Sequence[Row]
 ) -> dict[str, str]:
-    """Return what to take from the tables: topics and a sentence or two on each."""
+    """Return one or two sentences per topic, based on the result tables."""
     trained = [row for row in rows if row["seeds"]]
-    found: dict[str, str] = {}
+    findings: dict[str, str] = {}
     if trained:
-        for scheme, name in SCHEMES.items():
-            found[name] = _damage(trained, scheme, name)
-        for factor, title in TITLES.items():
-            found[title] = " ".join(_effect(row) for row in effect_rows if row["factor"] == factor)
-        found["outliers"] = _outliers(trained)
-        found["predictors"] = _predictors(correlated)
-        found["loss"] = _loss(correlated)
-    found["diverged"] = _diverged(rows)
-    return {topic: sentence for topic, sentence in found.items() if sentence}
+        for scheme, name in SCHEME_LABELS.items():
+            findings[name] = _describe_degradation(trained, scheme, name)
+        for factor, title in FACTOR_NAMES.items():
+            findings[title] = " ".join(
+                _describe_effect(row) for row in effect_rows if row["factor"] == factor
+            )
+        findings["outliers"] = _describe_outliers(trained)
+        findings["predictors"] = _describe_best_predictors(correlation_rows)
+        findings["loss"] = _describe_loss_confound(correlation_rows)
+    findings["diverged"] = _describe_diverged_runs(rows)
+    return {topic: sentence for topic, sentence in findings.items() if sentence}
 
 
-def shown(found: Row, measure: str) -> str:
-    """Return a mean with its interval in the digits of its quantity."""
-    return estimate(found, QUANTITIES[measure].show)
+def label_findings(findings: Mapping[str, str]) -> dict[str, str]:
+    """Replace the stored topic keys of the "verdict" table with display labels."""
+    return {TOPIC_LABELS.get(topic, topic): text for topic, text in findings.items()}
 
 
-def _damage(rows: Sequence[Row], scheme: str, name: str) -> str:
-    measure = f"{scheme}_change"
-    known = [row for row in rows if row[measure] is not None]
-    if not known:
-        return f"{name} gave losses that are not finite."
-    worst = max(known, key=lambda row: float(row[measure]["mean"]))
-    least = min(known, key=lambda row: float(row[measure]["mean"]))
-    most = f"{shown(worst[measure], measure)} % ({worst['label']})"
-    if worst[measure]["mean"] < DEGRADED:
-        num_open = sum(not _is_below_threshold(row[measure]) for row in rows)
-        if num_open:
+def format_estimate(summary: Row, metric: str) -> str:
+    """Format a metric's mean and confidence interval with the metric's precision."""
+    return estimate(summary, METRIC_SPECS[metric].format)
+
+
+def _describe_degradation(rows: Sequence[Row], scheme: str, name: str) -> str:
+    metric = f"{scheme}_change"
+    measured = [row for row in rows if row[metric] is not None]
+    if not measured:
+        return f"{name} produced non-finite losses."
+    worst = max(measured, key=lambda row: float(row[metric]["mean"]))
+    best = min(measured, key=lambda row: float(row[metric]["mean"]))
+    largest = f"{format_estimate(worst[metric], metric)}% ({worst['label']})"
+    if worst[metric]["mean"] < DEGRADATION_THRESHOLD:
+        num_inconclusive = sum(not _is_below_threshold(row[metric]) for row in rows)
+        if num_inconclusive:
             return (
-                f"Inconclusive: {name} raised the mean validation loss by at most {most}, but a "
-                f"rise of {100 * DEGRADED:g} % is not ruled out in {num_open} of "
+                f"Inconclusive: {name} raised the mean validation loss by at most {largest}, but a "
+                f"rise of {100 * DEGRADATION_THRESHOLD:g}% is not ruled out in {num_inconclusive} "
+                "of "
                 f"{counted(len(rows), 'condition')}."
             )
         return (
-            f"Too small to show degradation: {name} raised the validation loss by at most {most}, "
-            f"less than {100 * DEGRADED:g} %."
+            f"Too small to show degradation: {name} raised the validation loss by at most "
+            f"{largest}, less than {100 * DEGRADATION_THRESHOLD:g}%."
         )
-    damaged = [row for row in known if row[measure]["mean"] >= DEGRADED]
+    degraded = [row for row in measured if row[metric]["mean"] >= DEGRADATION_THRESHOLD]
     return (
-        f"{name} raised the mean validation loss by {100 * DEGRADED:g} % or more in "
-        f"{len(damaged)} of {len(known)} conditions; the most: {most}; the least: "
-        f"{shown(least[measure], measure)} % ({least['label']})."
+        f"{name} raised the mean validation loss by {100 * DEGRADATION_THRESHOLD:g}% or more in "
+        f"{len(degraded)} of {len(measured)} conditions. Largest increase: {largest}. Smallest: "
+        f"{format_estimate(best[metric], metric)}% ({best['label']})."
     )
 
 
 def _is_below_threshold(change: Row | None) -> bool:
-    """Return whether the whole interval of a loss increase is below `DEGRADED`."""
-    return bool(change and change["ci95"] and change["ci95"][1] < DEGRADED)
+    """Return whether the whole interval of a loss increase is below `DEGRADATION_THRESHOLD`."""
+    return bool(change and change["ci95"] and change["ci95"][1] < DEGRADATION_THRESHOLD)
 
 
-def _effect(row: Row) -> str:
-    """Say what a level did to the loss and to both divergences."""
+def _describe_effect(row: Row) -> str:
+    """Describe how one factor level changes the validation loss and the KL divergences."""
     parts = []
-    for scheme, name in SCHEMES.items():
-        measure = f"{scheme}_kl"
-        found = row[measure]
-        if found is not None:
-            words = {
-                1: "more",
-                -1: "less",
-                0: "not told apart",
-                None: "too few seeds to tell",
-            }[side(found["ci95"])]
-            parts.append(f"{name} {words}, {shown(found, measure)}")
+    for scheme, name in SCHEME_LABELS.items():
+        metric = f"{scheme}_kl"
+        effect = row[metric]
+        if effect is not None:
+            direction = {
+                1: "higher",
+                -1: "lower",
+                0: "no significant difference",
+                None: "too few seeds for a confidence interval",
+            }[side(effect["ci95"])]
+            parts.append(f"{name} {direction}, {format_estimate(effect, metric)}")
     if not parts:
         return ""
     pairs = counted(row["pairs"], "pair")
-    begin = f"{level(row['factor'], row['level'])} against {level(row['factor'], row['reference'])}"
-    loss = f"validation loss {shown(row['loss'], 'loss')}; " if row["loss"] else ""
-    text = f"{begin} ({pairs}): {loss}divergence after {'; '.join(parts)} thousandths of a nat."
+    comparison = (
+        f"{format_factor_level(row['factor'], row['level'])} vs. "
+        f"{format_factor_level(row['factor'], row['reference'])}"
+    )
+    loss = (
+        f"change in validation loss {format_estimate(row['loss'], 'loss')}; " if row["loss"] else ""
+    )
+    text = f"{comparison} ({pairs}): {loss}change in KL divergence (1e-3 nats): {'; '.join(parts)}."
     return text[:1].upper() + text[1:] if text.split(" ", 1)[0].isalpha() else text
 
 
-def _outliers(rows: Sequence[Row]) -> str:
+def _describe_outliers(rows: Sequence[Row]) -> str:
     parts = []
     for name in ("features_6", "features_4_2", "features_4_sigma", "massive"):
-        known = [row for row in rows if row[name] is not None]
-        most = max(known, key=lambda row: float(row[name]["mean"]), default=None)
-        title = WORDS[name]
-        if most is None or most[name]["mean"] == 0:
+        measured = [row for row in rows if row[name] is not None]
+        largest = max(measured, key=lambda row: float(row[name]["mean"]), default=None)
+        title = OUTLIER_LABELS[name]
+        if largest is None or largest[name]["mean"] == 0:
             parts.append(f"{title}: none in any condition")
         else:
-            mean = fixed(most[name]["mean"], OUTLIERS[name].digits)
-            parts.append(f"{title}: up to {mean} a model ({most['label']})")
+            mean = fixed(largest[name]["mean"], OUTLIER_METRICS[name].digits)
+            parts.append(f"{title}: up to {mean} per model ({largest['label']})")
     return "; ".join(parts) + "."
 
 
-WORDS = {
-    "features_6": "Outlier features at 6.0",
-    "features_4_2": "at 4.2",
-    "features_4_sigma": "beyond the mean by 4 deviations",
+OUTLIER_LABELS = {
+    "features_6": "Outlier features at threshold 6.0",
+    "features_4_2": "at threshold 4.2",
+    "features_4_sigma": "more than 4 standard deviations above the mean",
     "massive": "massive activations",
 }
 
 
-def _predictors(correlated: Sequence[Row]) -> str:
+def _describe_best_predictors(correlation_rows: Sequence[Row]) -> str:
     parts = []
-    for scheme, name in SCHEMES.items():
-        damage = f"{scheme}_kl"
-        own = [row for row in correlated if row["damage"] == damage and row["measure"] != "loss"]
-        if own:
-            best = max(own, key=lambda row: abs(float(row["mean"])))
-            title = QUANTITIES[best["measure"]].title.partition(",")[0]
-            parts.append(f"after {name}, {title} {estimate(best)}")
+    for scheme, name in SCHEME_LABELS.items():
+        kl_metric = f"{scheme}_kl"
+        candidates = [
+            row
+            for row in correlation_rows
+            if row["damage"] == kl_metric and row["measure"] != "loss"
+        ]
+        if candidates:
+            best = max(candidates, key=lambda row: abs(float(row["mean"])))
+            title = METRIC_SPECS[best["measure"]].title.partition(",")[0]
+            parts.append(f"for {name}, {title} {estimate(best)}")
     if not parts:
         return ""
     return (
-        "The measure that ranks conditions most nearly as divergence does, up or down: "
-        f"{'; '.join(parts)} (the largest of several correlations, which favours it)."
+        f"Metric with the strongest rank correlation with KL divergence: {'; '.join(parts)}. "
+        "Selecting the largest of several correlations overestimates it."
     )
 
 
-def _loss(correlated: Sequence[Row]) -> str:
-    """Say where damage follows how well models were trained, which says little of recipes."""
+def _describe_loss_confound(correlation_rows: Sequence[Row]) -> str:
+    """Warn if quantization error correlates with validation loss, which confounds the effects."""
     parts = [
-        f"after {SCHEMES[row['damage'].removesuffix('_kl')]} {estimate(row)}"
-        for row in correlated
+        f"for {SCHEME_LABELS[row['damage'].removesuffix('_kl')]} {estimate(row)}"
+        for row in correlation_rows
         if row["measure"] == "loss" and side(row["ci95"]) == -1
     ]
     if not parts:
         return ""
     return (
-        f"Models with a higher loss diverged less (rank correlation {'; '.join(parts)}): what a "
-        "condition does to damage is not told apart here from how well it trains."
+        "Models with a higher validation loss had a lower KL divergence (rank correlation "
+        f"{'; '.join(parts)}), so a recipe's effect on quantization error is confounded with how "
+        "well it trains."
     )
 
 
-def _diverged(rows: Sequence[Row]) -> str:
-    named = []
+def _describe_diverged_runs(rows: Sequence[Row]) -> str:
+    parts = []
     for row in rows:
         if row["diverged"]:
-            num = len(row["diverged"]) + len(row["seeds"]) + len(row["unfinished"])
-            named.append(f"{row['label']} in {len(row['diverged'])} of {num} seeds")
-    if not named:
+            num_seeds = len(row["diverged"]) + len(row["seeds"]) + len(row["unfinished"])
+            parts.append(f"{row['label']} in {len(row['diverged'])} of {num_seeds} seeds")
+    if not parts:
         return ""
-    return f"Training diverged: {'; '.join(named)}. Means leave these out, which favours them."
+    return (
+        f"Training diverged: {'; '.join(parts)}. The means exclude these runs, which favors those "
+        "conditions."
+    )

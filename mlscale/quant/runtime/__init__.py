@@ -1,1 +1,1 @@
-"""Linear layers that multiply integers, and models made of them."""
+"""Quantized linear layers with integer kernels, and saving and loading of quantized models."""

@@ -1,12 +1,15 @@
-"""The format of compressed-tensors, which transformers and vLLM load, for layers of integers.
+"""Convert quantized layers to and from the compressed-tensors format of Transformers and vLLM.
 
-It differs from our own in names and shapes alone, so that a model goes from one to the other
-without loss. It knows `nn.Linear` and neither GPT-2's `Conv1D` nor convolutions, and has no place
-for features kept in 16 bit or divided first; such models stay in our own.
+It differs from the mlscale format only in tensor names and shapes, so the conversion is lossless.
+It
+supports `nn.Linear`, but not GPT-2's `Conv1D`, convolutions, LLM.int8() outlier features or
+unfolded
+SmoothQuant scales. Such models use the mlscale format.
 
-Shape letters: O, I output and input features; G groups of a row; W words of eight codes.
+Shape letters: O output and I input features; P bytes per row (two 4-bit values each); W int32 words
+per row (eight values each).
 
-Source: the package compressed-tensors 0.21 (names, shapes and settings).
+Source: compressed-tensors 0.21 (tensor names, shapes and config).
 """
 
 from __future__ import annotations
@@ -22,51 +25,65 @@ from mlscale.quant.runtime.layers import Int4Linear
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-METHOD = "compressed-tensors"
-EIGHT, FOUR = "int-quantized", "pack-quantized"
-"""What the format calls codes of 8 bit with activations of 8 bit, and codes packed into words."""
-CODES_OF_A_WORD = 8
+COMPRESSED_TENSORS = "compressed-tensors"
+INT8_FORMAT, PACKED_INT4_FORMAT = "int-quantized", "pack-quantized"
+"""The compressed-tensors names for W8A8 layers, and for 4-bit weights packed into int32."""
+INT4_VALUES_PER_WORD = 8
 
 
-def settings_of(layers: Mapping[str, nn.Module], linears: Sequence[str]) -> dict[str, Any]:
-    """Return the `quantization_config` of a model.
+def build_quantization_config(
+    layers: Mapping[str, nn.Module], ignored: Sequence[str]
+) -> dict[str, Any]:
+    """Build the `quantization_config` entry of `config.json`.
 
     Args:
-        layers: Layers of integers, by name.
-        linears: Names of the `nn.Linear` that stay as they are.
+        layers: Quantized layers by name.
+        ignored: Names of the `nn.Linear` modules that are not quantized.
     """
     groups: dict[tuple[str, int | None], list[str]] = {}
     for name, layer in layers.items():
-        kind = (FOUR, layer.group) if isinstance(layer, Int4Linear) else (EIGHT, None)
+        kind = (
+            (PACKED_INT4_FORMAT, layer.group)
+            if isinstance(layer, Int4Linear)
+            else (INT8_FORMAT, None)
+        )
         groups.setdefault(kind, []).append(name)
     largest = max(groups.values(), key=len)
-    forms = {form for form, _ in groups}
+    formats = {layer_format for layer_format, _ in groups}
     return {
-        "quant_method": METHOD,
-        # transformers sets up T5 only with its weights in place; it can do that for one group
-        "dequantize": forms == {FOUR} and len(groups) == 1,
-        "format": next(iter(forms)) if len(forms) == 1 else "mixed-precision",
+        "quant_method": COMPRESSED_TENSORS,
+        # transformers can initialize T5 only with dequantized weights, which needs a single group
+        "dequantize": formats == {PACKED_INT4_FORMAT} and len(groups) == 1,
+        "format": next(iter(formats)) if len(formats) == 1 else "mixed-precision",
         "quantization_status": "compressed",
         "config_groups": {
-            f"group_{number}": {
-                # Most are named by their class, so that the base model loads without its head
+            f"group_{index}": {
+                # Target the largest group by class, so that the base model loads without its head
                 "targets": ["Linear"] if names is largest else names,
-                "weights": _weights(group),
-                "input_activations": TOKENS if form == EIGHT else None,
+                "weights": _build_weights_config(group),
+                "input_activations": PER_TOKEN_INT8_ACTIVATIONS
+                if layer_format == INT8_FORMAT
+                else None,
                 "output_activations": None,
-                "format": form,
+                "format": layer_format,
             }
-            for number, ((form, group), names) in enumerate(groups.items())
+            for index, ((layer_format, group), names) in enumerate(groups.items())
         },
-        "ignore": list(linears),
+        "ignore": list(ignored),
         "kv_cache_scheme": None,
     }
 
 
-TOKENS = {"num_bits": 8, "type": "int", "symmetric": True, "strategy": "token", "dynamic": True}
+PER_TOKEN_INT8_ACTIVATIONS = {
+    "num_bits": 8,
+    "type": "int",
+    "symmetric": True,
+    "strategy": "token",
+    "dynamic": True,
+}
 
 
-def _weights(group: int | None) -> dict[str, Any]:
+def _build_weights_config(group: int | None) -> dict[str, Any]:
     return {
         "num_bits": 8 if group is None else 4,
         "type": "int",
@@ -77,45 +94,48 @@ def _weights(group: int | None) -> dict[str, Any]:
     }
 
 
-def in_their_names(layer: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the tensors of a layer of integers as the format calls and shapes them.
+def to_compressed_tensors(layer: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Convert one layer's tensors to the names and shapes of compressed-tensors.
 
     Args:
-        layer: `Int8Linear` itself, or `Int4Linear`.
-        tensors: Its own, by name.
+        layer: An `Int8Linear` (not a subclass) or an `Int4Linear`.
+        tensors: The layer's state dict.
     """
     bias = {"bias": tensors["bias"]} if "bias" in tensors else {}
     if isinstance(layer, Int4Linear):
         shape = torch.tensor([layer.out_features, layer.in_features])
-        words = {"weight_packed": as_words(tensors["pairs"]), "weight_shape": shape}
-        return {**words, "weight_scale": tensors["scale"], **bias}
+        packed_weight = {
+            "weight_packed": view_bytes_as_int32(tensors["pairs"]),
+            "weight_shape": shape,
+        }
+        return {**packed_weight, "weight_scale": tensors["scale"], **bias}
     return {"weight": tensors["codes"], "weight_scale": tensors["scale"][:, None], **bias}
 
 
-def in_our_names(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return all tensors of a model with those of layers of integers as our layers have them."""
-    found: dict[str, Tensor] = {}
+def from_compressed_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Convert a state dict from the compressed-tensors layout to that of mlscale's layers."""
+    state_dict: dict[str, Tensor] = {}
     for name, tensor in tensors.items():
         owner, _, part = name.rpartition(".")
         if part == "weight_packed":
             num_pairs = (int(tensors[f"{owner}.weight_shape"][1]) + 1) // 2
-            found[f"{owner}.pairs"] = as_pairs(tensor)[:, :num_pairs]
+            state_dict[f"{owner}.pairs"] = view_int32_as_bytes(tensor)[:, :num_pairs]
         elif part == "weight_scale":
-            is_eight = f"{owner}.weight" in tensors
-            found[f"{owner}.scale"] = tensor.flatten() if is_eight else tensor
+            is_int8 = f"{owner}.weight" in tensors
+            state_dict[f"{owner}.scale"] = tensor.flatten() if is_int8 else tensor
         elif part == "weight" and f"{name}_scale" in tensors:
-            found[f"{owner}.codes"] = tensor
+            state_dict[f"{owner}.codes"] = tensor
         elif part != "weight_shape":
-            found[name] = tensor
-    return found
+            state_dict[name] = tensor
+    return state_dict
 
 
-def as_words(pairs_OP: Tensor) -> Tensor:
-    """Return codes of four bits, two to a byte, as words of eight (O, W) int32."""
-    missing = -pairs_OP.shape[1] % (CODES_OF_A_WORD // 2)
+def view_bytes_as_int32(pairs_OP: Tensor) -> Tensor:
+    """Repack 4-bit values from uint8 (O, P) to int32 (O, W), padding each row."""
+    missing = -pairs_OP.shape[1] % (INT4_VALUES_PER_WORD // 2)
     return F.pad(pairs_OP, (0, missing)).contiguous().view(torch.int32)
 
 
-def as_pairs(words_OW: Tensor) -> Tensor:
-    """Return the bytes of words."""
+def view_int32_as_bytes(words_OW: Tensor) -> Tensor:
+    """Reinterpret int32-packed 4-bit values as uint8, two values per byte."""
     return words_OW.contiguous().view(torch.uint8)

@@ -1,11 +1,10 @@
-"""A model whose matrices are replaced by layers of integers.
+"""Replace the linear layers of a model with quantized layers.
 
 Shape letters: I input and O output features.
 """
 
 from __future__ import annotations
 
-import functools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -16,7 +15,7 @@ from torch.nn import functional as F
 from mlscale.core.errors import unknown_name
 from mlscale.quant.equivalence import TOLERANCE, make_test_rows, relative_error
 from mlscale.quant.metrics.outputs import sqnr_db
-from mlscale.quant.runtime.convolution import IntegerConvolution
+from mlscale.quant.runtime.convolution import QuantizedConv
 from mlscale.quant.runtime.layers import (
     Int4Linear,
     Int8Linear,
@@ -24,32 +23,32 @@ from mlscale.quant.runtime.layers import (
     SmoothedInt8Linear,
 )
 from mlscale.quant.schemes.plain import group_of
-from mlscale.quant.schemes.smoothquant import need_maxima, smoothing_scale
+from mlscale.quant.schemes.smoothquant import require_maxima, smoothing_scale
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Mapping
 
     from mlscale.quant.linears import Linear
 
 
-REPLACED = ("linear", "conv1d")
-"""Kinds of matrices, beside convolutions, whose module a layer of integers can replace."""
-TEST_SCALES = (1.0, 1000.0)
+REPLACEABLE_LINEAR_KINDS = ("linear", "conv1d")
+"""Layer kinds, other than convolutions, whose module a quantized layer can replace."""
+LINEARITY_TEST_SCALES = (1.0, 1000.0)
 """Input magnitudes for testing a module; the large one exposes clipping."""
 
 
 @dataclass(frozen=True, slots=True)
-class Replaced:
-    """One matrix that is integers now.
+class QuantizedLayerInfo:
+    """The shape, size and weight error of one quantized layer.
 
     Args:
-        name: Of its module.
-        features_in: I.
-        features_out: O.
-        is_transposed: Whether the module kept it as (I, O).
-        weight_sqnr_db: Of the weight itself, as a token that is not rounded would meet it.
-        num_bytes: Of the layer.
-        num_bytes_before: The same in float32.
+        name: Module name.
+        features_in: Number of input features.
+        features_out: Number of output features.
+        is_transposed: Whether the original module stored its weight as (I, O).
+        weight_sqnr_db: SQNR of the dequantized weight, without activation quantization.
+        num_bytes: Size of the quantized layer.
+        num_bytes_before: Size of the layer in float32.
     """
 
     name: str
@@ -74,7 +73,9 @@ def can_be_replaced(linear: Linear) -> bool:
         return is_plain and module.padding_mode == "zeros"
     if isinstance(module, nn.modules.linear.NonDynamicallyQuantizableLinear):
         return False
-    return linear.kind in REPLACED and all(_is_linear_map(linear, scale) for scale in TEST_SCALES)
+    return linear.kind in REPLACEABLE_LINEAR_KINDS and all(
+        _is_linear_map(linear, scale) for scale in LINEARITY_TEST_SCALES
+    )
 
 
 @torch.inference_mode()
@@ -89,92 +90,64 @@ def _is_linear_map(linear: Linear, scale: float) -> bool:
     return isinstance(actual, Tensor) and relative_error(actual, expected) <= TOLERANCE
 
 
-def quantise_model(
-    model: nn.Module,
-    linears: Sequence[Linear],
-    scheme: str,
-    *,
-    maxima: Mapping[str, Tensor],
-    divisors: Mapping[str, Tensor],
-    tell: Callable[[str], None] = lambda name: None,
-) -> list[Replaced]:
-    """Put layers of integers in place of matrices, one after another, and return what was done.
+def quantize_layer(
+    model: nn.Module, linear: Linear, make_layer: Callable[[Tensor, Tensor | None], nn.Module]
+) -> list[QuantizedLayerInfo]:
+    """Replace a linear layer, and every module that shares its weight, with a quantized layer.
 
     Args:
-        model: Changed in place; float weights are freed as they are replaced.
-        linears: The matrices, of kinds that can be replaced.
-        scheme: As for `int8_linear`.
-        maxima: Calibrated largest magnitudes (I,), by the name of a matrix, for llm-int8.
-        divisors: What smoothquant divides by (I,), by the name of a matrix.
-        tell: Called with the name of each matrix after it was replaced.
-    """
-    done = []
-    for linear in linears:
-        make = functools.partial(
-            int8_linear,
-            scheme,
-            maxima_I=maxima.get(linear.name),
-            divisor_I=divisors.get(linear.name),
-        )
-        done += quantise_matrix(model, linear, make)
-        tell(linear.name)
-    return done
-
-
-def quantise_matrix(
-    model: nn.Module, linear: Linear, make: Callable[[Tensor, Tensor | None], nn.Module]
-) -> list[Replaced]:
-    """Put a layer of integers in place of a matrix, wherever the model has it.
-
-    Args:
-        model: Changed in place; the float weight is freed.
-        linear: The matrix, of a kind that can be replaced.
-        make: From its weight (O, I) and a bias (O,) or None to the layer.
+        model: Modified in place; the float weight is freed.
+        linear: A layer for which `can_be_replaced` is true.
+        make_layer: Builds the quantized layer from the weight (O, I) and the bias (O,) or None.
     """
     w_OI = linear.weight.contiguous()
     layers = []
     for name, module in find_modules_sharing_weight(model, linear):
-        layer = make(w_OI, _bias_of(module))
+        layer = make_layer(w_OI, _copy_bias(module))
         layers.append((name, layer))
         is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
-        replace(model, module, IntegerConvolution.like(module, layer) if is_convolution else layer)
-    setattr(linear.module, linear.parameter, None)  # others hold the module, as hooks do
-    return [_replaced(linear, name, w_OI, layer) for name, layer in layers]
+        replace_module(
+            model, module, QuantizedConv.from_conv(module, layer) if is_convolution else layer
+        )
+    setattr(
+        linear.module, linear.parameter, None
+    )  # free the weight; hooks may still hold the module
+    return [_describe_quantized_layer(linear, name, w_OI, layer) for name, layer in layers]
 
 
-def round_others(model: nn.Module) -> None:
-    """Round tables, heads and matrices that are no integers to 16 bit, which they are stored in.
+def round_unquantized_weights(model: nn.Module) -> None:
+    """Round embeddings, heads and unquantized layers to the 16-bit precision they are saved in.
 
-    They stay float32 in memory, where models compute in it.
+    They remain float32 in memory, which is the compute dtype.
     """
-    for parameter in stored_in_half(model):
-        parameter.data.copy_(in_half(parameter.data))
+    for parameter in get_half_precision_params(model):
+        parameter.data.copy_(to_half_precision(parameter.data))
 
 
-def stored_in_half(model: nn.Module) -> list[nn.Parameter]:
-    """Return the parameters that are stored in 16 bit: all but vectors, as gains and biases are."""
-    return [one for one in model.parameters() if one.dim() > 1 and one.is_floating_point()]
+def get_half_precision_params(model: nn.Module) -> list[nn.Parameter]:
+    """Return the parameters that are saved in 16 bits: all except vectors (gains, biases)."""
+    return [param for param in model.parameters() if param.dim() > 1 and param.is_floating_point()]
 
 
-LOOKED_AT_ONCE = 1 << 18
-"""Values of a table: whole copies of it would be the peak of memory."""
+HALF_CHECK_CHUNK_SIZE = 1 << 18
+"""Values converted at a time. Copying a whole embedding table would raise the peak memory."""
 
 
-def in_half(values: Tensor) -> Tensor:
-    """Return values in bfloat16 where it has them all or float16 is too small, else in float16."""
-    parts = torch.split(values.flatten(), LOOKED_AT_ONCE)
-    is_brain = all(torch.equal(one.bfloat16().float(), one.float()) for one in parts) or any(
-        one.half().isinf().any() for one in parts
-    )
-    return values.bfloat16() if is_brain else values.half()
+def to_half_precision(values: Tensor) -> Tensor:
+    """Convert to bfloat16 if that is lossless or float16 would overflow, otherwise to float16."""
+    chunks = torch.split(values.flatten(), HALF_CHECK_CHUNK_SIZE)
+    use_bfloat16 = all(
+        torch.equal(chunk.bfloat16().float(), chunk.float()) for chunk in chunks
+    ) or any(chunk.half().isinf().any() for chunk in chunks)
+    return values.bfloat16() if use_bfloat16 else values.half()
 
 
-def replace(model: nn.Module, old: nn.Module, new: nn.Module) -> None:
-    """Put a module in place of another wherever the model holds it."""
-    replace_all(model, {old: new})
+def replace_module(model: nn.Module, old: nn.Module, new: nn.Module) -> None:
+    """Replace a module under every name that the model holds it."""
+    replace_modules(model, {old: new})
 
 
-def replace_all(model: nn.Module, replacements: Mapping[nn.Module, nn.Module]) -> None:
+def replace_modules(model: nn.Module, replacements: Mapping[nn.Module, nn.Module]) -> None:
     """Replace each key module with its value, under every name that the model holds it."""
     for parent in list(model.modules()):
         for name, child in list(parent._modules.items()):
@@ -192,32 +165,34 @@ def find_modules_sharing_weight(model: nn.Module, linear: Linear) -> list[tuple[
     ]
 
 
-def _bias_of(module: nn.Module) -> Tensor | None:
+def _copy_bias(module: nn.Module) -> Tensor | None:
     bias = getattr(module, "bias", None)
     return None if bias is None else bias.detach().float().clone()
 
 
-def _replaced(linear: Linear, name: str, w_OI: Tensor, layer: nn.Module) -> Replaced:
+def _describe_quantized_layer(
+    linear: Linear, name: str, w_OI: Tensor, layer: nn.Module
+) -> QuantizedLayerInfo:
     weight = layer.weight
-    assert isinstance(weight, Tensor)  # noqa: S101 - all layers of integers have one
+    assert isinstance(weight, Tensor)  # noqa: S101 - every quantized layer has a weight
     num_out, num_in = w_OI.shape
-    biases = num_out if layer.bias is not None else 0
-    return Replaced(
+    num_biases = num_out if layer.bias is not None else 0
+    return QuantizedLayerInfo(
         name=name,
         features_in=num_in,
         features_out=num_out,
         is_transposed=linear.transposed,
         weight_sqnr_db=sqnr_db(w_OI, weight),
-        num_bytes=sum(one.numel() * one.element_size() for one in layer.buffers()),
-        num_bytes_before=4 * (num_out * num_in + biases),
+        num_bytes=sum(buffer.numel() * buffer.element_size() for buffer in layer.buffers()),
+        num_bytes_before=4 * (num_out * num_in + num_biases),
     )
 
 
-RUNTIMES = ("w8a8", "llm-int8", "smoothquant", "w4-group")
-"""Schemes that have a layer of integers."""
+RUNTIME_SCHEMES = ("w8a8", "llm-int8", "smoothquant", "w4-group")
+"""Schemes that `make_quantized_linear` implements with integer weights."""
 
 
-def int8_linear(
+def make_quantized_linear(
     scheme: str,
     w_OI: Tensor,
     bias_O: Tensor | None = None,
@@ -225,28 +200,31 @@ def int8_linear(
     maxima_I: Tensor | None = None,
     divisor_I: Tensor | None = None,
 ) -> nn.Module:
-    """Return a layer that computes as a scheme does, in integers.
+    """Quantize a weight with round-to-nearest and return the layer that implements a scheme.
 
     Args:
-        scheme: One of `RUNTIMES`.
-        w_OI: (O, I) the weight.
-        bias_O: (O,) or None.
-        maxima_I: (I,) calibrated largest magnitude of each input feature, for llm-int8, which can
-            do without, and smoothquant.
-        divisor_I: (I,) smoothquant's, where layers share it; found from maxima otherwise.
+        scheme: One of `RUNTIME_SCHEMES`.
+        w_OI: (O, I) weight.
+        bias_O: (O,) bias, or None.
+        maxima_I: (I,) maximum magnitude of each input feature in calibration. Used by smoothquant,
+            and optional for llm-int8.
+        divisor_I: (I,) SmoothQuant scales shared by several layers. Default: computed from
+            `maxima_I`.
 
     Raises:
-        UserError: The scheme has no such layer.
-        ValueError: smoothquant is given neither maxima nor divisor.
+        UserError: The scheme is unknown.
+        ValueError: The scheme is smoothquant, and both `maxima_I` and `divisor_I` are None.
     """
     if scheme == "w8a8":
-        return Int8Linear.rounded(w_OI, bias_O)
+        return Int8Linear.from_float(w_OI, bias_O)
     if scheme == "llm-int8":
-        return MixedInt8Linear.mixed(w_OI, maxima_I, bias_O)
+        return MixedInt8Linear.from_float_with_outliers(w_OI, maxima_I, bias_O)
     if scheme == "w4-group":
-        return Int4Linear.rounded(w_OI, bias_O, group_of(w_OI.shape[1]))
+        return Int4Linear.from_float(w_OI, bias_O, group_of(w_OI.shape[1]))
     if scheme != "smoothquant":
-        raise unknown_name("scheme", scheme, RUNTIMES, listing=f"schemes: {', '.join(RUNTIMES)}")
+        raise unknown_name(
+            "scheme", scheme, RUNTIME_SCHEMES, listing=f"schemes: {', '.join(RUNTIME_SCHEMES)}"
+        )
     if divisor_I is None:
-        divisor_I = smoothing_scale(need_maxima(maxima_I, scheme), [w_OI.float()])
-    return SmoothedInt8Linear.smoothed(w_OI, divisor_I, bias_O)
+        divisor_I = smoothing_scale(require_maxima(maxima_I, scheme), [w_OI.float()])
+    return SmoothedInt8Linear.from_float_smoothed(w_OI, divisor_I, bias_O)

@@ -1,9 +1,9 @@
-"""Convolutions whose kernels are integers, as matrices over unfolded patches.
+"""Convolutions with quantized kernels, stored as linear layers over unfolded patches.
 
-The kernels are made anew in float32 at every call: that saves memory, not time. Where tokens would
-be rounded to 8 bit, images are, with one scale each.
+The kernels are dequantized to float32 on every call, which saves memory but not time. With 8-bit
+activations, each input sample has one scale.
 
-Shape letters: B images; O output and C input channels; H, W sides; I = C times a kernel's size.
+Shape letters: B batch size; O output and C input channels; H, W spatial size; I = C * kernel size.
 """
 
 from __future__ import annotations
@@ -16,35 +16,35 @@ from torch.nn import functional as F
 from mlscale.quant.runtime.layers import Int8Linear
 from mlscale.quant.schemes.quantizers import round_trip_rows
 
-MATRIX = "matrix"
-"""What a convolution calls its layer of integers."""
+CONV_INNER_LAYER = "matrix"
+"""Name of the submodule that stores a quantized convolution's weight."""
 
 
-class IntegerConvolution(nn.Module):
-    """A convolution without groups, over images or over time.
+class QuantizedConv(nn.Module):
+    """An ungrouped 1-D or 2-D convolution with a quantized kernel.
 
     Args:
-        matrix: A layer of integers of the kernels (O, I), with the bias.
-        kernel: Sides of a kernel.
+        matrix: Quantized linear layer that stores the flattened kernels (O, I) and the bias.
+        kernel: Kernel size.
         options: Stride, padding and dilation.
     """
 
     def __init__(self, matrix: nn.Module, kernel: tuple[int, ...], options: dict[str, Any]) -> None:
         super().__init__()
         self.matrix, self.kernel, self._options = matrix, kernel, options
-        self.stride = options["stride"]  # Whisper asks for it
+        self.stride = options["stride"]  # Whisper reads this attribute
 
     @classmethod
-    def like(cls, module: Any, matrix: nn.Module) -> IntegerConvolution:
-        """Return the convolution that takes the place of an `nn.Conv1d` or `nn.Conv2d`."""
+    def from_conv(cls, module: Any, matrix: nn.Module) -> QuantizedConv:
+        """Build a quantized convolution with the geometry of an `nn.Conv1d` or `nn.Conv2d`."""
         options = {name: getattr(module, name) for name in ("stride", "padding", "dilation")}
         return cls(matrix, module.kernel_size, options)
 
     @property
     def weight(self) -> Tensor:
-        """The kernels (O, C, H, W) float32, made anew."""
+        """The dequantized float32 kernels (O, C, H, W), computed on each access."""
         weight_OI = self.matrix.weight
-        assert isinstance(weight_OI, Tensor)  # noqa: S101 - all layers of integers have one
+        assert isinstance(weight_OI, Tensor)  # noqa: S101 - every quantized layer has a weight
         return weight_OI.view(len(weight_OI), -1, *self.kernel)
 
     @property
@@ -54,7 +54,7 @@ class IntegerConvolution(nn.Module):
         return bias if isinstance(bias, Tensor) else None
 
     def forward(self, x_BCHW: Tensor) -> Tensor:
-        """Return the outputs (B, O, H, W), in the type of the inputs."""
+        """Return the outputs (B, O, H, W) in the input dtype."""
         x = x_BCHW.detach().float()
         if isinstance(self.matrix, Int8Linear):
             x = round_trip_rows(x.flatten(1)).view(x.shape)

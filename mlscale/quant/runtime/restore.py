@@ -1,4 +1,4 @@
-"""From the folder of a quantized model back to the model, ready to run on the CPU."""
+"""Load a quantized model from its directory for CPU inference."""
 
 from __future__ import annotations
 
@@ -20,224 +20,263 @@ from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.build import NoClassError, make_config
 from mlscale.quant.loading.shards import read_index, read_safetensors
 from mlscale.quant.loading.words import listed, printable
-from mlscale.quant.runtime.compressed import in_our_names
-from mlscale.quant.runtime.convert import replace
-from mlscale.quant.runtime.convolution import MATRIX, IntegerConvolution
-from mlscale.quant.runtime.gpt2 import from_twin, is_twin, twin_names
+from mlscale.quant.runtime.compressed import from_compressed_tensors
+from mlscale.quant.runtime.convert import replace_module
+from mlscale.quant.runtime.convolution import CONV_INNER_LAYER, QuantizedConv
+from mlscale.quant.runtime.gpt2 import (
+    from_opt_state_dict,
+    is_exported_as_opt,
+    map_gpt2_to_opt_names,
+)
 from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, MixedInt8Linear, SmoothedInt8Linear
-from mlscale.quant.runtime.stored import DESCRIPTION, FORMATS, LAYERS, NAMES, save_quantised
+from mlscale.quant.runtime.save import (
+    FORMAT_VERSIONS,
+    LAYER_KIND_NAMES,
+    QUANT_METADATA_FILE,
+    WEIGHT_FILE_STEMS,
+    save_quantized,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-SUBFOLDER = "model"
-"""Where a run of `mlscale quant quantize` puts the model."""
-SHARD_BYTES = 4 * 10**9
-AGAIN = "quantise the checkpoint again"
+MODEL_SUBDIR = "model"
+"""Subdirectory of a `mlscale quant quantize` run that contains the model."""
+MAX_SHARD_BYTES = 4 * 10**9
+REQUANTIZE_HINT = "run `mlscale quant quantize` on the checkpoint again"
 
 
 def load_quantized(folder: Path | str) -> PreTrainedModel:
-    """Return the model of integer layers that `mlscale quant quantize` wrote.
+    """Load a model saved by `mlscale quant quantize`, with integer kernels for the CPU.
 
-    It runs as transformers' own do, `generate` included. Nothing that the folder names is run.
-    From now on this process keeps up to 1 GiB that it freed: rounding takes new memory for every
-    layer, and page faults for it would cost a tenth of the time.
+    The result is a regular Transformers model and supports `generate`. No code from the directory
+    is
+    executed. As a side effect, the allocator retains up to 1 GiB of freed memory from then on: each
+    layer
+    allocates to quantize its activations, and the page faults would cost about 10% of the run time.
 
     Args:
-        folder: The model's folder, or that of the run which has it in `model/`.
+        folder: The model directory, or the run directory that contains it as `model/`.
 
     Raises:
-        UserError: There is none, or its files do not go together.
+        UserError: The directory has no quantized model, or its files are corrupt or inconsistent.
     """
-    folder = quantised_folder(Path(folder))
-    description = read_description(folder)
-    tensors = read_tensors(folder, description)
-    for name, same in description["tied"].items():
-        if same in tensors:
-            tensors[name] = tensors[same]
-    model = _empty_model(folder, description)
+    folder = find_quantized_model_dir(Path(folder))
+    metadata = read_quant_metadata(folder)
+    tensors = read_quantized_state_dict(folder, metadata)
+    for name, source in metadata["tied"].items():
+        if source in tensors:
+            tensors[name] = tensors[source]
+    model = _build_empty_model(folder, metadata)
     try:
-        for name, layer in description["layers"].items():
-            _put(model, name, _make_layer(layer, name, tensors))
+        for name, layer in metadata["layers"].items():
+            _install_layer(model, name, _make_layer(layer, name, tensors))
     except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
-        raise _damaged(folder, printable(one_line(error))) from None
-    own = model.state_dict()
-    rest = {name: _widened(tensor) for name, tensor in tensors.items() if name in own}
-    layers = tuple(f"{name}." for name in description["layers"])
-    absent = [name for name in own if name not in rest and not name.startswith(layers)]
-    odd = [name for name in rest if rest[name].shape != own[name].shape]
-    if absent or odd:
-        raise _damaged(folder, f"{listed(absent or odd)} missing or of another shape")
-    model.load_state_dict(rest, strict=False, assign=True)
+        raise _corrupt_model_error(folder, printable(one_line(error))) from None
+    expected = model.state_dict()
+    float_tensors = {
+        name: _upcast_to_float32(tensor) for name, tensor in tensors.items() if name in expected
+    }
+    layer_prefixes = tuple(f"{name}." for name in metadata["layers"])
+    missing = [
+        name
+        for name in expected
+        if name not in float_tensors and not name.startswith(layer_prefixes)
+    ]
+    mismatched = [
+        name for name in float_tensors if float_tensors[name].shape != expected[name].shape
+    ]
+    if missing or mismatched:
+        raise _corrupt_model_error(
+            folder, f"missing tensors or wrong shapes: {listed(missing or mismatched)}"
+        )
+    model.load_state_dict(float_tensors, strict=False, assign=True)
     model.train(False)
     keep_freed_memory()
-    model.save_pretrained = types.MethodType(_saver(description), model)  # type: ignore[method-assign]
+    model.save_pretrained = types.MethodType(_make_save_pretrained(metadata), model)  # type: ignore[method-assign]
     return model
 
 
-def _put(model: nn.Module, name: str, layer: nn.Module) -> None:
-    """Put a layer into its place, or into a convolution that takes that."""
-    owner = model.get_submodule(name.removesuffix(f".{MATRIX}"))
+def _install_layer(model: nn.Module, name: str, layer: nn.Module) -> None:
+    """Replace the named module with a quantized layer, wrapped if the module is a convolution."""
+    owner = model.get_submodule(name.removesuffix(f".{CONV_INNER_LAYER}"))
     is_convolution = isinstance(owner, nn.Conv1d | nn.Conv2d)
-    replace(model, owner, IntegerConvolution.like(owner, layer) if is_convolution else layer)
+    replace_module(model, owner, QuantizedConv.from_conv(owner, layer) if is_convolution else layer)
 
 
-def _saver(description: Mapping[str, Any]) -> Callable[..., None]:
-    """Return what is to save the model in place of transformers' way.
+def _make_save_pretrained(metadata: Mapping[str, Any]) -> Callable[..., None]:
+    """Return a `save_pretrained` method that writes the quantized format.
 
-    That would call the weights `model.safetensors`, and `AutoModel` take random matrices for those
-    it does not find among the integers.
+    The default method would write `model.safetensors`, from which `AutoModel` would load the model
+    with
+    randomly initialized weights in place of the quantized ones.
     """
 
     def save_pretrained(self: Any, save_directory: Path | str, **options: Any) -> None:
-        """Write the model for `load_quantized`, as `mlscale quant quantize` does.
+        """Save the model in the format that `load_quantized` reads.
 
         Raises:
-            UserError: It is to be pushed to the hub, or the folder cannot be written.
+            UserError: `push_to_hub` is set, or the directory is not writable.
         """
         if options.get("push_to_hub"):
             raise UserError(
-                "a quantised model cannot be pushed to the hub", "save it, then upload the folder"
+                "push_to_hub is not supported for quantized models",
+                "save the model, then upload the directory",
             )
-        form = next(one for one, text in FORMATS.items() if text == description["format"])
-        save_quantised(Path(save_directory), self, description, shard_bytes=SHARD_BYTES, form=form)
+        export_format = next(
+            name for name, version in FORMAT_VERSIONS.items() if version == metadata["format"]
+        )
+        save_quantized(
+            Path(save_directory),
+            self,
+            metadata,
+            shard_bytes=MAX_SHARD_BYTES,
+            export_format=export_format,
+        )
         if self.can_generate():
             self.generation_config.save_pretrained(save_directory)
 
     return save_pretrained
 
 
-def quantised_folder(path: Path) -> Path:
-    """Return the folder that holds the model's files: `path`, or `model` in it.
+def find_quantized_model_dir(path: Path) -> Path:
+    """Return the directory that contains the quantized model: `path` or `path/model`.
 
     Raises:
-        UserError: Neither does.
+        UserError: Neither contains one.
     """
-    for folder in (path, path / SUBFOLDER):
-        if (folder / DESCRIPTION).is_file():
+    for folder in (path, path / MODEL_SUBDIR):
+        if (folder / QUANT_METADATA_FILE).is_file():
             return folder
     raise UserError(
-        f"{path} holds no model that mlscale quantised: it has no {DESCRIPTION}",
-        "`mlscale quant quantize` writes it last: was that interrupted?",
+        f"no quantized model found in {path}: {QUANT_METADATA_FILE} is missing",
+        "`mlscale quant quantize` writes this file last; rerun it if it was interrupted",
     )
 
 
-def is_quantised(path: Path) -> bool:
-    """Return whether a path is the folder of a quantized model, or of the run that made it."""
-    return any((folder / DESCRIPTION).is_file() for folder in (path, path / SUBFOLDER))
+def is_quantized_model(path: Path) -> bool:
+    """Return whether a path is a quantized model directory or a run directory that contains one."""
+    return any((folder / QUANT_METADATA_FILE).is_file() for folder in (path, path / MODEL_SUBDIR))
 
 
-def read_description(folder: Path) -> dict[str, Any]:
-    """Return what was done to a model.
+def read_quant_metadata(folder: Path) -> dict[str, Any]:
+    """Read and validate a quantized model's `mlscale_quant.json`.
 
     Raises:
-        UserError: The file cannot be read, or is of another version.
+        UserError: The file is unreadable or has an unsupported format version.
     """
-    description = _read_object(folder / DESCRIPTION)
-    if description.get("format") not in FORMATS.values():
+    metadata = _read_json_object(folder / QUANT_METADATA_FILE)
+    if metadata.get("format") not in FORMAT_VERSIONS.values():
         raise UserError(
-            f"{folder / DESCRIPTION} is of the format "
-            f"{printable(str(description.get('format')))!r}, not {' or '.join(FORMATS.values())}",
-            AGAIN,
+            f"{folder / QUANT_METADATA_FILE} has the unsupported format "
+            f"{printable(str(metadata.get('format')))!r}; expected "
+            f"{' or '.join(FORMAT_VERSIONS.values())}",
+            REQUANTIZE_HINT,
         )
-    if not all(isinstance(description.get(key), dict) for key in ("layers", "tied")):
-        raise _damaged(folder, f"{DESCRIPTION} lacks layers or tied")
-    return description
+    if not all(isinstance(metadata.get(key), dict) for key in ("layers", "tied")):
+        raise _corrupt_model_error(
+            folder, f"{QUANT_METADATA_FILE} needs the objects 'layers' and 'tied'"
+        )
+    return metadata
 
 
-def read_tensors(folder: Path, description: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Return all tensors by the names of our own layers, mapped from their files.
-
-    Args:
-        folder: Of the model.
-        description: What `read_description` returned of it.
+def read_quantized_state_dict(folder: Path, metadata: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Memory-map a quantized model's tensors and convert them to mlscale's names and shapes.
 
     Raises:
-        UserError: A file is missing or damaged.
+        UserError: A file is missing or corrupt.
     """
-    for stem in NAMES.values():
+    for stem in WEIGHT_FILE_STEMS.values():
         weights, index = folder / f"{stem}.safetensors", folder / f"{stem}.safetensors.index.json"
         if not (index.is_file() or weights.is_file()):
             continue
         is_index = index.is_file()
-        found = read_index(index, trust=False).state if is_index else read_safetensors(weights)
-        settings = _read_object(folder / "config.json")
+        state_dict = read_index(index, trust=False).state if is_index else read_safetensors(weights)
+        model_config = _read_json_object(folder / "config.json")
         try:
-            if is_twin(description, settings):
-                found = from_twin(found, twin_names(settings))
+            if is_exported_as_opt(metadata, model_config):
+                state_dict = from_opt_state_dict(state_dict, map_gpt2_to_opt_names(model_config))
         except (KeyError, RuntimeError, TypeError, ValueError) as error:
-            raise _damaged(folder, printable(one_line(error))) from None
-        return in_our_names(found)
-    raise _damaged(folder, f"{NAMES['mlscale']}.safetensors is missing")
+            raise _corrupt_model_error(folder, printable(one_line(error))) from None
+        return from_compressed_tensors(state_dict)
+    raise _corrupt_model_error(folder, f"{WEIGHT_FILE_STEMS['mlscale']}.safetensors is missing")
 
 
-def layer_weight(layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tensor]) -> Tensor:
-    """Return the weight (O, I) float32 that an integer layer stands for.
+def dequantize_stored_weight(
+    layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tensor]
+) -> Tensor:
+    """Return the dequantized float32 weight (O, I) of a stored layer.
 
     Args:
-        layer: Of the description.
-        name: Of the layer.
-        tensors: All of the model's.
+        layer: The layer's entry in `mlscale_quant.json`.
+        name: Layer name.
+        tensors: State dict of the quantized model.
     """
     weight = _make_layer(layer, name, tensors).weight
-    assert isinstance(weight, Tensor)  # noqa: S101 - all layers of integers have one
+    assert isinstance(weight, Tensor)  # noqa: S101 - every quantized layer has a weight
     return weight
 
 
 def _make_layer(layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tensor]) -> nn.Module:
-    def take(part: str) -> Tensor:
+    def get_tensor(part: str) -> Tensor:
         return tensors[f"{name}.{part}"]
 
     bias = tensors.get(f"{name}.bias")
-    bias = None if bias is None else _widened(bias)
-    kind = {text: cls for cls, text in LAYERS.items()}[layer["kind"]]
-    scale = _widened(take("scale"))
-    if kind is Int4Linear:
-        return Int4Linear(take("pairs"), scale, int(layer["in"]), int(layer["group"]), bias)
-    codes = take("codes")
-    if kind is SmoothedInt8Linear:
-        return SmoothedInt8Linear(codes, scale, _widened(take("divisor")), bias)
-    if kind is MixedInt8Linear:
-        kept = take("kept_weight")
-        return MixedInt8Linear(codes, scale, take("kept"), kept, bias, float(layer["threshold"]))
+    bias = None if bias is None else _upcast_to_float32(bias)
+    layer_class = {kind_name: cls for cls, kind_name in LAYER_KIND_NAMES.items()}[layer["kind"]]
+    scale = _upcast_to_float32(get_tensor("scale"))
+    if layer_class is Int4Linear:
+        return Int4Linear(get_tensor("pairs"), scale, int(layer["in"]), int(layer["group"]), bias)
+    codes = get_tensor("codes")
+    if layer_class is SmoothedInt8Linear:
+        return SmoothedInt8Linear(codes, scale, _upcast_to_float32(get_tensor("divisor")), bias)
+    if layer_class is MixedInt8Linear:
+        kept_weight = get_tensor("kept_weight")
+        return MixedInt8Linear(
+            codes, scale, get_tensor("kept"), kept_weight, bias, float(layer["threshold"])
+        )
     return Int8Linear(codes, scale, bias)
 
 
-def _empty_model(folder: Path, description: Mapping[str, Any]) -> PreTrainedModel:
-    """Return the model with memory that was never written to, and so takes none."""
-    settings = _read_object(folder / "config.json")
-    settings.pop("quantization_config", None)
-    if is_twin(description, settings):
-        settings["model_type"] = "gpt2"
-    cls = getattr(transformers, str(description.get("class")), None)
+def _build_empty_model(folder: Path, metadata: Mapping[str, Any]) -> PreTrainedModel:
+    """Build the model without initializing its weights, so that they use no physical memory."""
+    model_config = _read_json_object(folder / "config.json")
+    model_config.pop("quantization_config", None)
+    if is_exported_as_opt(metadata, model_config):
+        model_config["model_type"] = "gpt2"
+    cls = getattr(transformers, str(metadata.get("class")), None)
     if not (isinstance(cls, type) and issubclass(cls, PreTrainedModel)):
-        name = printable(str(description.get("class")))
-        raise UserError(f"transformers {transformers.__version__} has no model {name!r}")
-    has_choice = "add_pooling_layer" in inspect.signature(cls.__init__).parameters
-    options = {"add_pooling_layer": bool(description["has_pooler"])} if has_choice else {}
+        name = printable(str(metadata.get("class")))
+        raise UserError(f"transformers {transformers.__version__} has no model class {name!r}")
+    has_optional_pooler = "add_pooling_layer" in inspect.signature(cls.__init__).parameters
+    options = {"add_pooling_layer": bool(metadata["has_pooler"])} if has_optional_pooler else {}
     try:
-        config = make_config(settings)
+        config = make_config(model_config)
         with quiet_transformers(), no_init_weights(), torch.no_grad():
             return cls(config, **options)
     except (KeyError, NoClassError) as error:
-        raise _damaged(folder, str(error)) from None
-    except Exception as error:  # noqa: BLE001 - settings may be anything
-        raise _damaged(folder, printable(one_line(error))) from None
+        raise _corrupt_model_error(folder, str(error)) from None
+    except Exception as error:  # noqa: BLE001 - an invalid config can raise any exception
+        raise _corrupt_model_error(folder, printable(one_line(error))) from None
 
 
-def _widened(tensor: Tensor) -> Tensor:
+def _upcast_to_float32(tensor: Tensor) -> Tensor:
     return tensor.float() if tensor.is_floating_point() else tensor
 
 
-def _read_object(path: Path) -> dict[str, Any]:
+def _read_json_object(path: Path) -> dict[str, Any]:
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
-        raise UserError(f"{path} cannot be read: {printable(one_line(error))}", AGAIN) from None
+        raise UserError(
+            f"cannot read {path}: {printable(one_line(error))}", REQUANTIZE_HINT
+        ) from None
     if not isinstance(content, dict):
-        raise UserError(f"{path} is damaged: not a JSON object", AGAIN)
+        raise UserError(f"{path} is corrupt: expected a JSON object", REQUANTIZE_HINT)
     return content
 
 
-def _damaged(folder: Path, why: str) -> UserError:
-    return UserError(f"{folder} does not hold a whole quantised model: {why}", AGAIN)
+def _corrupt_model_error(folder: Path, reason: str) -> UserError:
+    return UserError(
+        f"the quantized model in {folder} is incomplete or corrupt: {reason}", REQUANTIZE_HINT
+    )

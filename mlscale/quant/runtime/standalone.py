@@ -1,12 +1,13 @@
-"""Loads the quantized model beside this file into transformers, without mlscale.
+"""Remote code that loads the quantized model in this directory into Transformers, without mlscale.
 
-`AutoModelFor...from_pretrained(FOLDER, trust_remote_code=True)` runs it. Weights stay integers in
-memory and are made floats anew at every call: what it computes is what mlscale's own layers do, but
-those are faster.
+It runs through `AutoModelFor...from_pretrained(DIRECTORY, trust_remote_code=True)`. Weights stay
+quantized in memory and are dequantized on every call. The results match those of mlscale's own
+layers,
+which are faster.
 
-This file is copied into folders as it is, and so imports nothing of mlscale.
+This file is copied verbatim into model directories, so it must not import mlscale.
 
-Shape letters: O output and I input features; G groups of a row; P pairs of a row.
+Shape letters: O output and I input features; P bytes per row of a packed 4-bit weight.
 """
 
 from __future__ import annotations
@@ -24,85 +25,96 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 
-class Matrix(nn.Module):
-    """A linear layer, or the kernels of a convolution, kept as integers.
+class QuantizedLayer(nn.Module):
+    """A linear layer or convolution with quantized weights.
 
     Args:
-        about: What the description says of the layer.
-        tensors: Its own, by name.
-        convolution: The one whose kernels they are, None for a linear layer.
+        about: The layer's entry in `mlscale_quant.json`.
+        tensors: The layer's tensors by name.
+        convolution: The convolution to replace, or None for a linear layer.
     """
 
     def __init__(
-        self, about: dict[str, Any], tensors: dict[str, Tensor], convolution: Any = None
+        self, metadata: dict[str, Any], tensors: dict[str, Tensor], convolution: Any = None
     ) -> None:
         super().__init__()
-        self.about = about
+        self.metadata = metadata
         for name, tensor in ({"bias": None} | tensors).items():
             self.register_buffer(name, tensor)
         self.kernel = () if convolution is None else convolution.kernel_size
         names = ("stride", "padding", "dilation") if self.kernel else ()
         self.options = {name: getattr(convolution, name) for name in names}
-        self.stride = self.options.get("stride")  # Whisper asks for it
+        self.stride = self.options.get("stride")  # Whisper reads this attribute
 
     @property
     def weight(self) -> Tensor:
-        """What inputs that are not rounded are multiplied by, float32, made anew."""
-        own: Any = self
-        weight = self._of_codes()
+        """The dequantized float32 weight, computed on each access."""
+        buffers: Any = self
+        weight = self._dequantize_codes()
         if "divisor" in self._buffers:
-            weight = weight / own.divisor.float()
+            weight = weight / buffers.divisor.float()
         if "kept" in self._buffers:
-            weight = weight.index_copy(1, own.kept, own.kept_weight.float())
+            weight = weight.index_copy(1, buffers.kept, buffers.kept_weight.float())
         return weight.view(len(weight), -1, *self.kernel) if self.kernel else weight
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return the outputs, in the type of the inputs."""
-        own: Any = self
-        given, bias = x.float(), None if own.bias is None else own.bias.float()
+        """Return the layer's outputs in the input dtype."""
+        buffers: Any = self
+        inputs, bias = x.float(), None if buffers.bias is None else buffers.bias.float()
         if self.kernel:
-            if "codes" in self._buffers:  # an image has one scale
-                given = rounded(given.flatten(1)).view(x.shape)
+            if "codes" in self._buffers:  # one activation scale per sample
+                inputs = fake_quantize_rows(inputs.flatten(1)).view(x.shape)
             convolve = F.conv1d if len(self.kernel) == 1 else F.conv2d
-            return convolve(given, self.weight, bias, **self.options).to(x.dtype)
+            return convolve(inputs, self.weight, bias, **self.options).to(x.dtype)
         if "codes" not in self._buffers:
-            return F.linear(given, self.weight, bias).to(x.dtype)
+            return F.linear(inputs, self.weight, bias).to(x.dtype)
         if "divisor" in self._buffers:
-            given = given / own.divisor.float()
-        if "kept" not in self._buffers or not given.numel():
-            return F.linear(rounded(given), self._of_codes(), bias).to(x.dtype)
+            inputs = inputs / buffers.divisor.float()
+        if "kept" not in self._buffers or not inputs.numel():
+            return F.linear(fake_quantize_rows(inputs), self._dequantize_codes(), bias).to(x.dtype)
 
-        # Features with a large value stay apart, in float16 where that holds them
-        large_I = given.flatten(0, -2).abs().amax(0) >= self.about["threshold"]
-        large, halved = given[..., large_I], given[..., large_I].half().float()
-        apart = F.linear(torch.where(halved.isinf(), large, halved), self.weight[:, large_I], bias)
-        rest = rounded(given.masked_fill(large_I, 0.0))
-        return (F.linear(rest, self._of_codes()) + apart).to(x.dtype)
+        # LLM.int8(): multiply outlier features separately, in float16 unless they overflow it
+        is_outlier_I = inputs.flatten(0, -2).abs().amax(0) >= self.metadata["threshold"]
+        outliers, half_outliers = (
+            inputs[..., is_outlier_I],
+            inputs[..., is_outlier_I].half().float(),
+        )
+        outlier_output = F.linear(
+            torch.where(half_outliers.isinf(), outliers, half_outliers),
+            self.weight[:, is_outlier_I],
+            bias,
+        )
+        inliers = fake_quantize_rows(inputs.masked_fill(is_outlier_I, 0.0))
+        return (F.linear(inliers, self._dequantize_codes()) + outlier_output).to(x.dtype)
 
-    def _of_codes(self) -> Tensor:
-        """Return what the integers stand for (O, I) float32."""
-        own: Any = self
+    def _dequantize_codes(self) -> Tensor:
+        """Dequantize the stored integers to a float32 weight (O, I)."""
+        buffers: Any = self
         weight_OI: Tensor
         if "codes" in self._buffers:
-            weight_OI = own.codes.float() * own.scale.float()[:, None]
+            weight_OI = buffers.codes.float() * buffers.scale.float()[:, None]
             return weight_OI
-        num_in = self.about["in"]
-        both_OP2 = torch.stack((own.pairs & 15, own.pairs >> 4), dim=2)  # two to a byte
-        scale_OI = own.scale.float().repeat_interleave(self.about["group"], dim=1)[:, :num_in]
+        num_in = self.metadata["in"]
+        both_OP2 = torch.stack(
+            (buffers.pairs & 15, buffers.pairs >> 4), dim=2
+        )  # two values per byte
+        scale_OI = buffers.scale.float().repeat_interleave(self.metadata["group"], dim=1)[
+            :, :num_in
+        ]
         weight_OI = (both_OP2.flatten(1)[:, :num_in].float() - 8) * scale_OI
         return weight_OI
 
 
-def rounded(x: Tensor) -> Tensor:
-    """Return rows as 8 bit and a scale each leave them."""
+def fake_quantize_rows(x: Tensor) -> Tensor:
+    """Quantize each row to int8 with its own scale, and dequantize it."""
     if not x.numel():
         return x
-    step = (x.abs().amax(-1, keepdim=True) / 127).clamp_min(torch.finfo(torch.float32).tiny)
-    return (x / step).round() * step
+    scale = (x.abs().amax(-1, keepdim=True) / 127).clamp_min(torch.finfo(torch.float32).tiny)
+    return (x / scale).round() * scale
 
 
 def skip_initialization() -> Any:
-    """Return a context in which new weights are not written to, and so take no time or memory."""
+    """Return a context manager that skips weight initialization, saving time and memory."""
     try:
         from transformers.initialization import no_init_weights
     except ImportError:  # another version of transformers
@@ -110,58 +122,63 @@ def skip_initialization() -> Any:
     return no_init_weights()
 
 
+# The `auto_map` of saved models refers to this class by name, so its spelling must not change.
 class QuantisedModel:
-    """What transformers asks for the model; what it gets is of the class that was quantized."""
+    """The `auto_map` entry point. It returns an instance of the original model class."""
 
     @staticmethod
     def register_for_auto_class(auto_class: Any = None) -> None:
-        """Do nothing: a saved model would need this file again."""
+        """Do nothing: Transformers calls this hook, but a re-saved model cannot use this loader."""
 
     @classmethod
     def from_pretrained(cls, folder: str, *_: Any, config: Any = None, **options: Any) -> Any:
-        """Return the model of a folder on this machine, in float32 but for its integers.
+        """Load a quantized model from a local directory, with unquantized weights in float32.
 
         Args:
-            folder: It holds this file.
-            config: The model's, as transformers read it.
-            options: Of transformers; none has a meaning here.
+            folder: The directory that contains this file.
+            config: The model config as read by Transformers.
+            options: Other `from_pretrained` arguments, which are ignored.
         """
-        here = Path(folder)
-        about = json.loads((here / "mlscale_quant.json").read_text(encoding="utf-8"))
+        directory = Path(folder)
+        metadata = json.loads((directory / "mlscale_quant.json").read_text(encoding="utf-8"))
         tensors = {
             name: tensor
-            for file in sorted(here.glob("quantised*.safetensors"))
+            for file in sorted(directory.glob("quantised*.safetensors"))
             for name, tensor in load_file(file).items()
         }
-        tensors |= {name: tensors[same] for name, same in about["tied"].items() if same in tensors}
+        tensors |= {
+            name: tensors[source] for name, source in metadata["tied"].items() if source in tensors
+        }
 
-        # The model without its weights, and integers in place of its matrices
-        base = getattr(transformers, about["class"])
+        # Build an uninitialized model and install the quantized layers
+        model_class = getattr(transformers, metadata["class"])
         config = config or transformers.AutoConfig.from_pretrained(folder)
-        has_choice = "add_pooling_layer" in inspect.signature(base).parameters
-        extra = {"add_pooling_layer": about["has_pooler"]} if has_choice else {}
+        has_optional_pooler = "add_pooling_layer" in inspect.signature(model_class).parameters
+        extra = {"add_pooling_layer": metadata["has_pooler"]} if has_optional_pooler else {}
         with skip_initialization():
-            model = base(config, **extra)
-        for name, layer in about["layers"].items():
-            own = {
+            model = model_class(config, **extra)
+        for name, layer in metadata["layers"].items():
+            layer_tensors = {
                 key.rpartition(".")[2]: tensor
                 for key, tensor in tensors.items()
                 if key.rpartition(".")[0] == name
             }
-            place = name.removesuffix(".matrix")
-            module = model.get_submodule(place)
+            module_name = name.removesuffix(".matrix")
+            module = model.get_submodule(module_name)
             is_convolution = isinstance(module, nn.Conv1d | nn.Conv2d)
-            new = Matrix(layer, own, module if is_convolution else None)
+            replacement = QuantizedLayer(layer, layer_tensors, module if is_convolution else None)
             for parent in list(model.modules()):
-                for key, child in list(parent._modules.items()):  # each of several names
+                for key, child in list(parent._modules.items()):  # a module can have several names
                     if child is module:
-                        setattr(parent, key, new)
+                        setattr(parent, key, replacement)
 
-        # All else as floats
+        # Load the remaining tensors as float32
         for name, tensor in tensors.items():
             tensors[name] = tensor.float() if tensor.is_floating_point() else tensor
         missing, _ = model.load_state_dict(tensors, strict=False)
-        integers = tuple(f"{name.removesuffix('.matrix')}." for name in about["layers"])
-        if absent := [name for name in missing if not name.startswith(integers)]:
-            raise OSError(f"{folder} is not whole: {absent[0]} is missing")
+        quantized_prefixes = tuple(
+            f"{name.removesuffix('.matrix')}." for name in metadata["layers"]
+        )
+        if absent := [name for name in missing if not name.startswith(quantized_prefixes)]:
+            raise OSError(f"the quantized model in {folder} is incomplete: {absent[0]} is missing")
         return model.eval()

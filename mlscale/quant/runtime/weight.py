@@ -1,9 +1,9 @@
-"""The int8 codes of a weight, packed in the order in which a processor multiplies them fastest.
+"""Base module that stores an int8 weight and prepacks it for the fastest CPU backend.
 
-They are packed at the first product on a CPU, in place of the codes and not beside them. The codes
-come back when the module is saved, loaded, copied or moved, and are packed again after that.
+The weight is packed on the first CPU matmul, and the packed form replaces the plain tensor. It is
+unpacked when the module is saved, loaded, copied or moved, and packed again on the next matmul.
 
-Shape letters: T tokens; I input and O output features; K some input features.
+Shape letters: T tokens; I input and O output features; K selected input features.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.quant.runtime.kernels import (
-    finish,
+    apply_token_scales_,
     int_product,
+    pad_row_stride,
     quantise_tokens,
     rescaled,
-    spread_rows,
 )
-from mlscale.quant.runtime.packing import Packed, best_way, packed_columns
+from mlscale.quant.runtime.packing import PackedWeight, gather_packed_columns, select_cpu_backend
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class IntegerWeight(nn.Module):
-    """What layers of int8 weights build on: the weight and its products.
+class Int8WeightModule(nn.Module):
+    """Base class of the int8 linear layers: stores the weight and runs the matmul.
 
     Args:
-        codes: (O, I) int8.
-        scale: (O,) float32, the step of each output feature.
+        codes: (O, I) int8 weight.
+        scale: (O,) float32 per-channel scales.
     """
 
     codes: Tensor | None
@@ -40,61 +40,56 @@ class IntegerWeight(nn.Module):
     def __init__(self, codes: Tensor, scale: Tensor) -> None:
         super().__init__()
         self.out_features, self.in_features = codes.shape
-        self.register_buffer("codes", spread_rows(codes))
+        self.register_buffer("codes", pad_row_stride(codes))
         self.register_buffer("scale", scale)
-        self._packed: Packed | None = None
+        self._packed: PackedWeight | None = None
 
-    def dense_codes(self) -> Tensor:
-        """Return the codes (O, I), however they are kept."""
-        weight = self._kept()
+    def get_int8_weight(self) -> Tensor:
+        """Return the int8 weight (O, I) as a plain tensor, unpacking it if necessary."""
+        weight = self._get_stored_weight()
         return weight if isinstance(weight, Tensor) else weight.unpack()
 
-    def product(self, x_TI: Tensor, bias_O: Tensor | None) -> Tensor:
-        """Return the values (T, O) float32 of the product with tokens, which are rounded.
-
-        Args:
-            x_TI: (T, I) float32.
-            bias_O: (O,) added at the end, or None.
-        """
-        weight = self._weight_for(x_TI)
-        kind = torch.int8 if isinstance(weight, Tensor) else weight.takes
-        codes_TI, scale_T1 = quantise_tokens(x_TI, kind)
+    def matmul(self, x_TI: Tensor, bias_O: Tensor | None) -> Tensor:
+        """Quantize float32 inputs (T, I) per token, multiply by the weight and add the bias."""
+        weight = self._prepare_weight(x_TI)
+        dtype = torch.int8 if isinstance(weight, Tensor) else weight.input_dtype
+        codes_TI, scale_T1 = quantise_tokens(x_TI, dtype)
         if isinstance(weight, Tensor):
             return rescaled(int_product(codes_TI, weight), scale_T1, self.scale, bias_O)
-        return finish(weight.product(codes_TI, self.scale), scale_T1, bias_O)
+        return apply_token_scales_(weight.matmul(codes_TI, self.scale), scale_T1, bias_O)
 
-    def columns(self, features_K: Tensor) -> Tensor:
-        """Return the weights (O, K) of some input features (K,), float32."""
-        weight = self._weight_for(features_K)
+    def dequantize_columns(self, features_K: Tensor) -> Tensor:
+        """Return the dequantized float32 weight columns (O, K) of the given input features."""
+        weight = self._prepare_weight(features_K)
         if isinstance(weight, Tensor):
             return weight[:, features_K] * self.scale[:, None]
-        return packed_columns(features_K, weight, self.in_features, self.scale)
+        return gather_packed_columns(features_K, weight, self.in_features, self.scale)
 
-    def _weight_for(self, other: Tensor) -> Tensor | Packed:
-        """Return the weight to multiply with a tensor, packed from now on where that is faster."""
-        weight = self._kept()
+    def _prepare_weight(self, other: Tensor) -> Tensor | PackedWeight:
+        """Return the weight for a matmul on the device of `other`, prepacked if that is faster."""
+        weight = self._get_stored_weight()
         if not isinstance(weight, Tensor):
             return weight
-        pack = best_way() if other.device.type == "cpu" and weight.numel() else None
-        if pack is None:
+        backend = select_cpu_backend() if other.device.type == "cpu" and weight.numel() else None
+        if backend is None:
             return weight
-        packed = self._packed = pack(weight)
+        packed = self._packed = backend(weight)
         self.codes = None
         return packed
 
-    def _kept(self) -> Tensor | Packed:
-        """Return the codes, or what they were packed into."""
-        codes, packed = self.codes, self._packed  # in this order, for the sake of other threads
+    def _get_stored_weight(self) -> Tensor | PackedWeight:
+        """Return the packed weight if there is one, and the plain int8 tensor otherwise."""
+        codes, packed = self.codes, self._packed  # this read order is thread-safe
         if packed is not None:
             return packed
-        assert codes is not None  # noqa: S101 - they are either packed or not
+        assert codes is not None  # noqa: S101 - exactly one of the two is set
         return codes
 
     def _unpack(self) -> None:
-        """Put the codes back to where torch looks for them; called before it does."""
+        """Restore the `codes` buffer before PyTorch saves, loads, copies or moves the module."""
         if self._packed is not None:
-            with torch.inference_mode(mode=False):  # else they could not be changed later
-                self.codes, self._packed = spread_rows(self._packed.unpack()), None
+            with torch.inference_mode(mode=False):  # inference tensors cannot be modified later
+                self.codes, self._packed = pad_row_stride(self._packed.unpack()), None
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Any:
         self._unpack()
@@ -109,6 +104,6 @@ class IntegerWeight(nn.Module):
         super()._load_from_state_dict(*args)
 
     def __getstate__(self) -> Any:
-        """Return what is copied or pickled."""
+        """Unpack the weight and return the state for copying or pickling."""
         self._unpack()
         return self.__dict__.copy()

@@ -1,1 +1,1 @@
-"""Ways to compute a linear layer with fewer bits, by fake quantization."""
+"""Fake-quantization schemes for linear layers."""

@@ -1,11 +1,12 @@
-"""fp8: weights and activations as eight-bit floating point (e4m3), with scales as w8a8 has them.
+"""FP8 (E4M3) weights and activations, with per-channel and per-token scales as in W8A8.
 
-Small values keep their precision, since steps grow with the value: three bits of it, from 448 down
-to 2^-6. Where a row has a large value, the others lose less than as integers.
+E4M3 has three mantissa bits over the range 2^-6 to 448, so small values keep their relative
+precision.
+In a row with an outlier, the other values lose less precision than in int8.
 
 Shape letters: R rows; C columns; T tokens; I input and O output features.
 
-Source: Micikevicius et al. 2022, FP8 Formats for Deep Learning (the number format).
+Source: Micikevicius et al. 2022, FP8 Formats for Deep Learning.
 """
 
 from __future__ import annotations
@@ -15,38 +16,38 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from mlscale.quant.schemes.quantizers import SMALLEST_SCALE, magnitude
+from mlscale.quant.schemes.quantizers import MIN_SCALE, magnitude
 
-LARGEST = torch.finfo(torch.float8_e4m3fn).max
+FP8_MAX = torch.finfo(torch.float8_e4m3fn).max
 
 
 @dataclass(frozen=True, slots=True)
-class Fp8Tokens:
-    """Tokens rounded to e4m3, each with its own scale.
+class FakeFp8Linear:
+    """A fake-quantized linear layer with per-token E4M3 activations.
 
     Args:
-        weight_OI: (O, I) the weight after its round trip.
+        weight_OI: (O, I) fake-quantized weight.
     """
 
     weight_OI: Tensor
 
     def output(self, x_TI: Tensor) -> Tensor:
-        """Return the product (T, O)."""
-        return round_trip_fp8(x_TI) @ self.weight_OI.T
+        """Quantize the inputs to FP8 and return the layer output (T, O)."""
+        return fake_quantize_fp8(x_TI) @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
 class Fp8:
-    """Weights and activations."""
+    """The fp8 scheme: E4M3 weights and activations."""
 
     name: str = "fp8"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> Fp8Tokens:
-        """Return the weight side; maxima are not used."""
-        return Fp8Tokens(round_trip_fp8(w_OI))
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeFp8Linear:
+        """Fake-quantize the weight to FP8. Calibration maxima are not used."""
+        return FakeFp8Linear(fake_quantize_fp8(w_OI))
 
 
-def round_trip_fp8(x_RC: Tensor) -> Tensor:
-    """Return what e4m3 leaves of values (R, C), the largest of each row at its limit."""
-    scale_R1 = magnitude(x_RC, dim=1, keepdim=True).div_(LARGEST).clamp_min_(SMALLEST_SCALE)
+def fake_quantize_fp8(x_RC: Tensor) -> Tensor:
+    """Fake-quantize values (R, C) to E4M3, scaling each row's maximum to the largest FP8 value."""
+    scale_R1 = magnitude(x_RC, dim=1, keepdim=True).div_(FP8_MAX).clamp_min_(MIN_SCALE)
     return (x_RC / scale_R1).to(torch.float8_e4m3fn).float().mul_(scale_R1)

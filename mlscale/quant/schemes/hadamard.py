@@ -1,13 +1,14 @@
-"""hadamard: features are rotated into one another, then w8a8.
+"""The hadamard scheme: W8A8 after a random orthogonal rotation of the input features.
 
-Every layer's input is rotated by itself, which a runtime would pay for; rotations that go into
-the weights of the layer before are not modelled.
+Each layer's input is rotated online, which would cost time in a real runtime. Rotations folded into
+the preceding layer's weights are not modeled.
 
-A rotation is an orthogonal matrix Q that spreads every feature over all: X W^T = (X Q)(W Q)^T. It
-is a Hadamard matrix with random signs where there is one of the size, as a Kronecker product of
-Sylvester's of a power of two and one of Paley's; a random orthogonal matrix (QR) for other sizes.
+An orthogonal matrix Q spreads outliers over all features and leaves the output unchanged:
+X W^T = (X Q)(W Q)^T. Q is a randomized Hadamard matrix, built as the Kronecker product of a
+Sylvester
+and a Paley matrix. If the size has no such factorization, Q is a random orthogonal matrix (QR).
 
-Shape letters: R rows; I features; A, B features of the two factors, A B = I.
+Shape letters: R rows; I features; A, B sizes of the two factors, with A * B = I.
 
 Source: Ashkboos et al. 2024 (QuaRot); Paley 1933 for the constructions.
 """
@@ -21,64 +22,66 @@ import torch
 from torch import Tensor
 
 from mlscale.quant.equivalence import preserves_product
-from mlscale.quant.schemes.plain import W8A8, Int8Tokens
+from mlscale.quant.schemes.plain import W8A8, FakeInt8Linear
 from mlscale.quant.schemes.quantizers import round_trip_rows
 
 
 @dataclass(frozen=True, slots=True)
-class RotatedTokens:
-    """Tokens rotated, then rounded to int8 with a scale each.
+class FakeRotatedLinear:
+    """A fake-quantized linear layer that rotates its inputs before per-token int8 quantization.
 
     Args:
-        weight_OI: (O, I) the rotated weight after its round trip.
-        rotation: Of the input features.
+        weight_OI: (O, I) rotated and fake-quantized weight.
+        rotation: Rotation of the input features.
     """
 
     weight_OI: Tensor
-    rotation: Hadamard | Dense
+    rotation: HadamardRotation | DenseRotation
 
     def output(self, x_TI: Tensor) -> Tensor:
-        """Return the product (T, O)."""
+        """Rotate and quantize the inputs, and return the layer output (T, O)."""
         return round_trip_rows(self.rotation.apply(x_TI)) @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
 class Rotated:
-    """Weights and activations, rotated.
+    """The hadamard scheme: W8A8 on rotated weights and activations.
 
     Args:
-        seed: Of the random signs, or of the random matrix where there is no Hadamard matrix.
+        seed: Seed for the random signs, or for the random orthogonal matrix.
     """
 
     seed: int = 0
     name: str = "hadamard"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> RotatedTokens | Int8Tokens:
-        """Return the rounded weight, rotated unless that changes the product; maxima are unused."""
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeRotatedLinear | FakeInt8Linear:
+        """Rotate and fake-quantize the weight; use plain W8A8 if rotation changes the output."""
         rotated_OI = self.rotate(w_OI)
         if rotated_OI is None:
             return W8A8().prepare(w_OI, maxima_I)
-        return RotatedTokens(round_trip_rows(rotated_OI), rotation(w_OI.shape[1], self.seed))
+        return FakeRotatedLinear(
+            round_trip_rows(rotated_OI), make_rotation(w_OI.shape[1], self.seed)
+        )
 
     def rotate(self, w_OI: Tensor) -> Tensor | None:
         """Return the rotated weight (O, I), or None if rotation changes the unrounded product."""
-        transform = rotation(w_OI.shape[1], self.seed).apply
+        transform = make_rotation(w_OI.shape[1], self.seed).apply
         rotated_OI = transform(w_OI)
         return rotated_OI if preserves_product(w_OI, rotated_OI, transform) else None
 
 
-LARGEST_PALEY = 512
-"""Orders beyond it are not tried, since the Paley factor is multiplied in full."""
+MAX_PALEY_ORDER = 512
+"""Largest Paley factor to use, since it is applied as a dense matmul."""
 
 
 @dataclass(frozen=True, slots=True)
-class Hadamard:
-    """Random signs, then a Hadamard matrix divided by the root of its order.
+class HadamardRotation:
+    """A randomized Hadamard transform: random sign flips, then a normalized Hadamard matrix.
 
     Args:
-        signs_I: (I,) plus and minus ones.
-        sylvester_AA: (A, A) symmetric, with A a power of two.
-        paley_BB: (B, B), orthogonal after division by the root of B.
+        signs_I: (I,) values of +1 or -1.
+        sylvester_AA: (A, A) normalized Sylvester matrix, which is symmetric; A is a power of two.
+        paley_BB: (B, B) normalized Paley matrix.
     """
 
     signs_I: Tensor
@@ -96,12 +99,8 @@ class Hadamard:
 
 
 @dataclass(frozen=True, slots=True)
-class Dense:
-    """A random orthogonal matrix.
-
-    Args:
-        q_II: (I, I) orthogonal.
-    """
+class DenseRotation:
+    """A rotation by a dense random orthogonal matrix (I, I)."""
 
     q_II: Tensor
     kind: str = "qr"
@@ -112,29 +111,31 @@ class Dense:
 
 
 @functools.lru_cache(maxsize=8)
-def rotation(num_features: int, seed: int = 0) -> Hadamard | Dense:
-    """Return a rotation of so many features; its `kind` is "hadamard" or "qr"."""
+def make_rotation(num_features: int, seed: int = 0) -> HadamardRotation | DenseRotation:
+    """Build a random rotation of `num_features` features; its `kind` is "hadamard" or "qr"."""
     rng = torch.Generator().manual_seed(seed)
-    order = paley_order(num_features)
+    order = find_paley_order(num_features)
     if order is None:
         gaussian_II = torch.randn(num_features, num_features, generator=rng)
         q_II, r_II = torch.linalg.qr(gaussian_II)
-        return Dense(q_II * r_II.diagonal().sign())
+        return DenseRotation(q_II * r_II.diagonal().sign())
     signs_I = 1.0 - 2.0 * torch.randint(2, (num_features,), generator=rng)
     num_a = num_features // order
-    return Hadamard(signs_I, sylvester(num_a) / num_a**0.5, paley(order) / order**0.5)
+    return HadamardRotation(
+        signs_I, make_sylvester_matrix(num_a) / num_a**0.5, make_paley_matrix(order) / order**0.5
+    )
 
 
-def paley_order(num_features: int) -> int | None:
-    """Return the smallest factor that Paley's constructions make and 2^k times which is the size.
+def find_paley_order(num_features: int) -> int | None:
+    """Find the smallest Paley order n such that `num_features` = n * 2^k.
 
     Returns:
-        The order, 1 for a power of two; None where there is none.
+        The order, 1 for a power of two, or None if there is none.
     """
     power_of_two = num_features & -num_features
     factor = num_features // power_of_two
-    while factor <= min(num_features, LARGEST_PALEY):
-        if factor == 1 or _is_first(factor) or _is_second(factor):
+    while factor <= min(num_features, MAX_PALEY_ORDER):
+        if factor == 1 or _is_paley_i_order(factor) or _is_paley_ii_order(factor):
             return factor
         factor *= 2
         if num_features % factor:
@@ -142,29 +143,33 @@ def paley_order(num_features: int) -> int | None:
     return None
 
 
-def sylvester(order: int) -> Tensor:
-    """Return Sylvester's Hadamard matrix of a power of two."""
+def make_sylvester_matrix(order: int) -> Tensor:
+    """Build the Sylvester Hadamard matrix whose order is a power of two."""
     h = torch.ones(1, 1)
     while len(h) < order:
         h = torch.cat((torch.cat((h, h), 1), torch.cat((h, -h), 1)))
     return h
 
 
-def paley(order: int) -> Tensor:
-    """Return Paley's Hadamard matrix of an order that `paley_order` gives.
+def make_paley_matrix(order: int) -> Tensor:
+    """Build the Paley Hadamard matrix of an order returned by `find_paley_order`.
 
     Source: Paley 1933, both constructions over prime fields.
     """
     if order == 1:
         return torch.ones(1, 1)
-    return _first(order - 1) if _is_first(order) else _second(order // 2 - 1)
+    return (
+        _make_paley_i_matrix(order - 1)
+        if _is_paley_i_order(order)
+        else _make_paley_ii_matrix(order // 2 - 1)
+    )
 
 
-def _is_first(order: int) -> bool:
+def _is_paley_i_order(order: int) -> bool:
     return order % 4 == 0 and _is_prime(order - 1)
 
 
-def _is_second(order: int) -> bool:
+def _is_paley_ii_order(order: int) -> bool:
     return order % 4 == 0 and (order // 2 - 1) % 4 == 1 and _is_prime(order // 2 - 1)
 
 
@@ -172,28 +177,30 @@ def _is_prime(number: int) -> bool:
     return number > 1 and all(number % divisor for divisor in range(2, int(number**0.5) + 1))
 
 
-def _jacobsthal(prime: int) -> Tensor:
-    """Return the quadratic characters (p, p) of all differences of residues."""
+def _make_jacobsthal_matrix(prime: int) -> Tensor:
+    """Build the Jacobsthal matrix (p, p): the quadratic character of each difference mod p."""
     squares = {residue * residue % prime for residue in range(1, prime)}
     character = torch.tensor([0.0, *(1.0 if r in squares else -1.0 for r in range(1, prime))])
     index = torch.arange(prime)
     return character[(index[:, None] - index) % prime]
 
 
-def _bordered(prime: int, corner_sign: float) -> Tensor:
-    """Return the characters with a border of ones, its column multiplied by a sign."""
+def _make_conference_matrix(prime: int, corner_sign: float) -> Tensor:
+    """Border the Jacobsthal matrix with a row of ones and a column of `corner_sign`."""
     bordered = torch.zeros(prime + 1, prime + 1)
     bordered[0, 1:] = 1.0
     bordered[1:, 0] = corner_sign
-    bordered[1:, 1:] = _jacobsthal(prime)
+    bordered[1:, 1:] = _make_jacobsthal_matrix(prime)
     return bordered
 
 
-def _first(prime: int) -> Tensor:
-    return torch.eye(prime + 1) + _bordered(prime, -1.0)
+def _make_paley_i_matrix(prime: int) -> Tensor:
+    return torch.eye(prime + 1) + _make_conference_matrix(prime, -1.0)
 
 
-def _second(prime: int) -> Tensor:
-    one = torch.tensor([[1.0, 1.0], [1.0, -1.0]])
+def _make_paley_ii_matrix(prime: int) -> Tensor:
+    off_diagonal = torch.tensor([[1.0, 1.0], [1.0, -1.0]])
     diagonal = torch.tensor([[1.0, -1.0], [-1.0, -1.0]])
-    return torch.kron(_bordered(prime, 1.0), one) + torch.kron(torch.eye(prime + 1), diagonal)
+    return torch.kron(_make_conference_matrix(prime, 1.0), off_diagonal) + torch.kron(
+        torch.eye(prime + 1), diagonal
+    )

@@ -1,13 +1,15 @@
-"""llm-int8: input features with a large value stay in 16 bit, the rest is w8a8.
+"""LLM.int8(): outlier features are multiplied in float16, and the rest in W8A8.
 
-Which features are outliers is decided by the tokens of a call: those where any token reaches the
-threshold. They are left out of the tokens' scales and of the integer product, and are multiplied
-in float16. Values that float16 cannot hold stay what they are, as bfloat16 would hold them.
+Outliers are detected on each call: a feature is an outlier if any token reaches the threshold. They
+are
+excluded from the per-token scales and from the int8 matmul. Values that overflow float16 are left
+unrounded, since bfloat16 would represent them.
 
 Shape letters: T tokens; I input and O output features; K outlier features.
 
-Source: Dettmers et al. 2022, LLM.int8(). Deviation: the scales of the weights cover all features,
-so that weights are rounded once.
+Source: Dettmers et al. 2022, LLM.int8(). Unlike in the paper, the weight scales cover all features,
+so
+the weights are quantized only once.
 """
 
 from __future__ import annotations
@@ -24,12 +26,12 @@ THRESHOLD = 6.0
 
 @dataclass(frozen=True, slots=True)
 class MixedTokens:
-    """Tokens of which some features are kept out of int8.
+    """A fake-quantized LLM.int8() linear layer, which keeps outlier features in float16.
 
     Args:
-        weight_OI: (O, I) the weight after its round trip.
-        full_OI: (O, I) the weight as it was.
-        threshold: Magnitude from which on a feature is an outlier.
+        weight_OI: (O, I) fake-quantized weight.
+        full_OI: (O, I) unquantized weight.
+        threshold: Magnitude at or above which a feature is an outlier.
     """
 
     weight_OI: Tensor
@@ -37,7 +39,7 @@ class MixedTokens:
     threshold: float
 
     def output(self, x_TI: Tensor) -> Tensor:
-        """Return the product (T, O)."""
+        """Return the layer output (T, O): the int8 matmul plus the float16 outlier matmul."""
         outliers_K = outlier_features(x_TI, self.threshold)
         if not len(outliers_K):
             return round_trip_rows(x_TI) @ self.weight_OI.T
@@ -49,28 +51,28 @@ class MixedTokens:
 
 @dataclass(frozen=True, slots=True)
 class LlmInt8:
-    """Weights and activations, outlier features apart.
+    """The llm-int8 scheme: W8A8 with outlier features in float16.
 
     Args:
-        threshold: Magnitude from which on a feature is an outlier.
+        threshold: Magnitude at or above which a feature is an outlier.
     """
 
     threshold: float = THRESHOLD
     name: str = "llm-int8"
 
     def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> MixedTokens:
-        """Return the weight side; maxima are not used."""
+        """Fake-quantize the weight and keep the original for outliers. Maxima are not used."""
         return MixedTokens(round_trip_rows(w_OI), w_OI, self.threshold)
 
 
 def outlier_features(x_TI: Tensor, threshold: float = THRESHOLD) -> Tensor:
-    """Return the features (K,) where any token reaches the threshold; NaN reaches none."""
+    """Return the indices (K,) of features where any token reaches the threshold. NaN never does."""
     if not len(x_TI):
         return torch.empty(0, dtype=torch.int64)
     return (magnitude(x_TI, dim=0) >= threshold).nonzero().flatten()
 
 
 def half(x: Tensor) -> Tensor:
-    """Return what float16 leaves of values, as float32; those beyond it as they are."""
-    halved = x.half().float()
-    return torch.where(halved.isinf(), x, halved)
+    """Round to float16 precision and return float32. Values that overflow are left unchanged."""
+    rounded = x.half().float()
+    return torch.where(rounded.isinf(), x, rounded)

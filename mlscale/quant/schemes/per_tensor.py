@@ -1,7 +1,8 @@
-"""per-tensor: one scale for all tokens, weights in int8 with a scale for each output channel.
+"""The per-tensor scheme: int8 activations with a single scale, and per-channel int8 weights.
 
-With calibrated maxima the scale is fixed beforehand, as in static runtimes, and tokens beyond it
-are cut off; without, it is that of the tokens of the call.
+With calibration maxima, the activation scale is static and larger values are clipped. Without them,
+it
+is computed on each call.
 """
 
 from __future__ import annotations
@@ -10,34 +11,38 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from mlscale.quant.schemes.quantizers import round_trip_rows, round_trip_tensor, row_scales
+from mlscale.quant.schemes.quantizers import (
+    compute_row_scales,
+    fake_quantize_per_tensor,
+    round_trip_rows,
+)
 
 
 @dataclass(frozen=True, slots=True)
-class PerTensorTokens:
-    """Tokens rounded to int8 with one scale.
+class FakePerTensorLinear:
+    """A fake-quantized linear layer with per-tensor int8 activations.
 
     Args:
-        weight_OI: (O, I) the weight after its round trip.
-        scale: (1, 1) the step of the tokens; None to find it from them.
+        weight_OI: (O, I) fake-quantized weight.
+        scale: (1, 1) static activation scale, or None for a dynamic scale.
     """
 
     weight_OI: Tensor
     scale: Tensor | None
 
     def output(self, x_TI: Tensor) -> Tensor:
-        """Return the product (T, O)."""
-        scale = row_scales(x_TI.reshape(1, -1)) if self.scale is None else self.scale
-        return round_trip_tensor(x_TI, scale) @ self.weight_OI.T
+        """Quantize the inputs with a single scale and return the layer output (T, O)."""
+        scale = compute_row_scales(x_TI.reshape(1, -1)) if self.scale is None else self.scale
+        return fake_quantize_per_tensor(x_TI, scale) @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
 class PerTensor:
-    """Weights and activations, the latter as badly as can be."""
+    """The per-tensor scheme: W8A8 with the coarsest activation granularity."""
 
     name: str = "per-tensor"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> PerTensorTokens:
-        """Return the weight side, with the scale of the tokens where maxima (I,) are given."""
-        scale = None if maxima_I is None else row_scales(maxima_I.reshape(1, -1))
-        return PerTensorTokens(round_trip_rows(w_OI), scale)
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakePerTensorLinear:
+        """Fake-quantize the weight, and fix the activation scale if maxima (I,) are given."""
+        scale = None if maxima_I is None else compute_row_scales(maxima_I.reshape(1, -1))
+        return FakePerTensorLinear(round_trip_rows(w_OI), scale)

@@ -1,8 +1,7 @@
-"""Schemes that only round: w8, a8, w8a8, w4-column and w4-group.
+"""Round-to-nearest schemes: w8, a8, w8a8, w4-column and w4-group.
 
-Weights have a scale for each output channel, or for every few features of a row (the usual
-round-to-nearest; Ahmadian et al. have no groups). Tokens are in int8, each with its own scale found
-as it comes, or stay in float32.
+Weights have per-channel or group-wise scales (Ahmadian et al. do not use groups). Activations are
+either quantized to int8 with dynamic per-token scales, or left in float32.
 
 Source: Ahmadian et al. 2023, equation 1; Dettmers et al. 2022 (vector-wise quantization).
 """
@@ -17,102 +16,94 @@ from mlscale.quant.schemes.quantizers import quantise_groups, round_trip_rows
 
 
 @dataclass(frozen=True, slots=True)
-class FloatTokens:
-    """Tokens as they are.
-
-    Args:
-        weight_OI: (O, I) the weight after its round trip.
-    """
+class FakeWeightOnlyLinear:
+    """A linear layer with a fake-quantized weight (O, I) and float32 activations."""
 
     weight_OI: Tensor
 
     def output(self, x_TI: Tensor) -> Tensor:
-        """Return the product (T, O)."""
+        """Return the layer output (T, O) without quantizing the inputs."""
         return x_TI @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
-class Int8Tokens:
-    """Tokens rounded to int8, each with its own scale.
-
-    Args:
-        weight_OI: (O, I) the weight, after its round trip if it has one.
-    """
+class FakeInt8Linear:
+    """A linear layer with per-token int8 activations; its weight (O, I) may be fake-quantized."""
 
     weight_OI: Tensor
 
     def output(self, x_TI: Tensor) -> Tensor:
-        """Return the product (T, O)."""
+        """Quantize the inputs per token and return the layer output (T, O)."""
         return round_trip_rows(x_TI) @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
 class W8:
-    """Weights only."""
+    """The w8 scheme: per-channel int8 weights and float32 activations."""
 
     name: str = "w8"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FloatTokens:
-        """Return the weight side; maxima are not used."""
-        return FloatTokens(round_trip_rows(w_OI))
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeWeightOnlyLinear:
+        """Fake-quantize the weight to int8. Calibration maxima are not used."""
+        return FakeWeightOnlyLinear(round_trip_rows(w_OI))
 
 
 @dataclass(frozen=True, slots=True)
 class A8:
-    """Activations only."""
+    """The a8 scheme: per-token int8 activations and float32 weights."""
 
     name: str = "a8"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> Int8Tokens:
-        """Return the weight side; maxima are not used."""
-        return Int8Tokens(w_OI)
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeInt8Linear:
+        """Return a layer that quantizes only its inputs. Calibration maxima are not used."""
+        return FakeInt8Linear(w_OI)
 
 
 @dataclass(frozen=True, slots=True)
 class W8A8:
-    """Weights and activations."""
+    """The w8a8 scheme: per-channel int8 weights and per-token int8 activations."""
 
     name: str = "w8a8"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> Int8Tokens:
-        """Return the weight side; maxima are not used."""
-        return Int8Tokens(round_trip_rows(w_OI))
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeInt8Linear:
+        """Fake-quantize the weight to int8. Calibration maxima are not used."""
+        return FakeInt8Linear(round_trip_rows(w_OI))
 
 
 @dataclass(frozen=True, slots=True)
 class W4Column:
-    """Weights only, four bits."""
+    """The w4-column scheme: per-channel 4-bit weights and float32 activations."""
 
     name: str = "w4-column"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FloatTokens:
-        """Return the weight side; maxima are not used."""
-        return FloatTokens(round_trip_rows(w_OI, bits=4))
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeWeightOnlyLinear:
+        """Fake-quantize the weight to 4 bits per output channel. Maxima are not used."""
+        return FakeWeightOnlyLinear(round_trip_rows(w_OI, bits=4))
 
 
 GROUP = 64
 
 
-def group_of(num_in: int, most: int = GROUP) -> int:
-    """Return how many input features of a matrix share a scale of four-bit weights.
+def group_of(num_in: int, max_size: int = GROUP) -> int:
+    """Choose the 4-bit group size: the largest divisor of `num_in` between 16 and `max_size`.
 
-    All groups are of that size, as other tools want them.
+    Other tools require equal groups. Without such a divisor, the whole row is one group.
     """
-    return next((size for size in range(most, 15, -1) if num_in % size == 0), num_in)
+    return next((size for size in range(max_size, 15, -1) if num_in % size == 0), num_in)
 
 
 @dataclass(frozen=True, slots=True)
 class W4Group:
-    """Weights only, four bits.
+    """The w4-group scheme: group-wise 4-bit weights and float32 activations.
 
     Args:
-        group: Input features that share a scale, at most.
+        group: Maximum number of input features that share a scale.
     """
 
     group: int = GROUP
     name: str = "w4-group"
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FloatTokens:
-        """Return the weight side; maxima are not used."""
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeWeightOnlyLinear:
+        """Fake-quantize the weight to 4 bits in groups. Calibration maxima are not used."""
         group = group_of(w_OI.shape[1], self.group)
-        return FloatTokens(quantise_groups(w_OI, group).dequantise())
+        return FakeWeightOnlyLinear(quantise_groups(w_OI, group).dequantise())

@@ -1,7 +1,8 @@
-"""Ways to compute a linear layer with fewer bits: what every scheme offers, and all by name.
+"""The interface of fake-quantization schemes, and the registry of schemes by name.
 
-Fake quantization: a weight is prepared once, values are rounded as integers would be and multiplied
-in float32.
+In fake quantization, values are rounded to the integer grid but multiplied in float32. Each weight
+is
+prepared once.
 
 Shape letters, here and in all schemes: T tokens; I input and O output features.
 """
@@ -21,34 +22,34 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-class Prepared(Protocol):
-    """A weight as a scheme keeps it."""
+class FakeQuantLinear(Protocol):
+    """A linear layer whose weight was prepared by a fake-quantization scheme."""
 
     def output(self, x_TI: Tensor) -> Tensor:
-        """Return the product (T, O) of tokens and weight, without bias, in float32."""
+        """Return the float32 layer output (T, O) for inputs (T, I), without bias."""
 
 
 class Scheme(Protocol):
-    """A way to compute a linear layer with fewer bits."""
+    """A fake-quantization scheme for linear layers."""
 
     @property
     def name(self) -> str:
-        """What flags and tables call it."""
+        """The scheme's name in flags and result tables."""
 
-    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> Prepared:
-        """Return the weight side of the product.
+    def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> FakeQuantLinear:
+        """Fake-quantize a weight and return the layer that applies the scheme.
 
         Args:
-            w_OI: (O, I) the weight, float32.
-            maxima_I: (I,) calibrated largest magnitude of each input feature; None when there is
-                no calibration, which only smoothquant cannot do without.
+            w_OI: (O, I) float32 weight.
+            maxima_I: (I,) maximum magnitude of each input feature in calibration, or None. Only
+                smoothquant requires it.
 
         Raises:
-            ValueError: The scheme needs maxima and there are none.
+            ValueError: The scheme requires `maxima_I` and it is None.
         """
 
 
-_ALL: tuple[Scheme, ...] = (
+_ALL_SCHEMES: tuple[Scheme, ...] = (
     W8(),
     A8(),
     W8A8(),
@@ -60,6 +61,6 @@ _ALL: tuple[Scheme, ...] = (
     W4Column(),
     W4Group(),
 )
-SCHEMES: dict[str, Scheme] = {scheme.name: scheme for scheme in _ALL}
+SCHEMES: dict[str, Scheme] = {scheme.name: scheme for scheme in _ALL_SCHEMES}
 DEFAULT_SCHEMES = ("w8", "a8", "w8a8", "llm-int8", "smoothquant")
 FULL_SCHEMES = (*DEFAULT_SCHEMES, "per-tensor", "hadamard", "fp8", "w4-column", "w4-group")

@@ -1,13 +1,15 @@
-"""smoothquant: input features are made smaller and their weights larger, then w8a8.
+"""SmoothQuant: migrate quantization difficulty from activations to weights, then apply W8A8.
 
-Feature j is divided by s_j = max|X_j|^alpha / max_o|W_oj|^(1 - alpha), which makes no difference
-before rounding: X W^T = (X / s)(W s)^T. Layers fed by the same norm must share s, so that it can go
-into the norm's gains; their weights' largest magnitudes count together.
+Input feature j is divided by s_j = max|X_j|^alpha / max_o|W_oj|^(1 - alpha), which leaves the
+unquantized output unchanged: X W^T = (X / s)(W s)^T. Layers that read the same norm must share s so
+that
+it can be folded into the norm's gain, and their weight maxima are pooled.
 
 Shape letters: T tokens; I input and O output features.
 
-Source: Xiao et al. 2022, SmoothQuant; the floor of s is its authors' code's. A feature that
-never was anything but zero has s = 1 here.
+Source: Xiao et al. 2022, SmoothQuant; the lower bound on s follows the authors' code. Here, a
+feature
+that is always zero has s = 1.
 """
 
 from __future__ import annotations
@@ -25,34 +27,34 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ALPHA = 0.5
-SMALLEST = 1e-5
+MIN_SMOOTHING_SCALE = 1e-5
 
 
 @dataclass(frozen=True, slots=True)
 class SmoothedTokens:
-    """Tokens divided feature by feature, then rounded to int8 with a scale each.
+    """A fake-quantized linear layer that smooths its inputs before per-token int8 quantization.
 
     Args:
-        weight_OI: (O, I) the weight, multiplied by `scale_I` and after its round trip.
-        scale_I: (I,) what each feature is divided by.
+        weight_OI: (O, I) weight, multiplied by `scale_I` and fake-quantized.
+        scale_I: (I,) smoothing scales that divide the inputs.
     """
 
     weight_OI: Tensor
     scale_I: Tensor
 
     def output(self, x_TI: Tensor) -> Tensor:
-        """Return the product (T, O)."""
+        """Smooth and quantize the inputs, and return the layer output (T, O)."""
         return round_trip_rows(x_TI / self.scale_I) @ self.weight_OI.T
 
 
 @dataclass(frozen=True, slots=True)
 class Smoothquant:
-    """Weights and activations, smoothed.
+    """The smoothquant scheme: W8A8 on smoothed weights and activations.
 
     Args:
-        scale_I: (I,) s, shared by the layers that one norm feeds; None to find it from the layer's
-            own weight and calibrated maxima.
-        alpha: How much of the difficulty goes from tokens to weights, 0 to 1.
+        scale_I: (I,) smoothing scales shared by the layers that read one norm. Default: computed
+            from the layer's own weight and calibration maxima.
+        alpha: Migration strength in [0, 1]; higher values shift difficulty to the weights.
     """
 
     scale_I: Tensor | None = None
@@ -60,39 +62,41 @@ class Smoothquant:
     name: str = "smoothquant"
 
     def prepare(self, w_OI: Tensor, maxima_I: Tensor | None) -> SmoothedTokens:
-        """Return the weight side.
+        """Smooth and fake-quantize the weight.
 
         Raises:
-            ValueError: There are neither a shared scale nor maxima.
+            ValueError: Both `scale_I` and `maxima_I` are None.
         """
         scale_I = self.scale_I
         if scale_I is None:
-            scale_I = smoothing_scale(need_maxima(maxima_I, self.name), [w_OI], self.alpha)
+            scale_I = smoothing_scale(require_maxima(maxima_I, self.name), [w_OI], self.alpha)
         return SmoothedTokens(round_trip_rows(w_OI * scale_I), scale_I)
 
 
 def smoothing_scale(maxima_I: Tensor, weights: Sequence[Tensor], alpha: float = ALPHA) -> Tensor:
-    """Return s (I,), what each input feature is divided by.
+    """Compute the SmoothQuant scales (I,) that divide the input features.
 
     Args:
-        maxima_I: (I,) largest magnitude of each feature over the calibration text.
-        weights: The weights (O, I) of all layers that are fed the same, O may differ.
-        alpha: 0 leaves the tokens, 1 makes all features equally large.
+        maxima_I: (I,) maximum magnitude of each input feature in calibration.
+        weights: Weights (O, I) of all layers that share this input; O may differ.
+        alpha: Migration strength: 0 equalizes the weight columns, and 1 the activation features.
 
     Source: Xiao et al. 2022, SmoothQuant.
     """
     largest_I = functools.reduce(
         torch.maximum, (magnitude(w_OI, dim=0) for w_OI in weights)
-    ).clamp_min(SMALLEST)
-    scale_I = (maxima_I.float().pow(alpha) / largest_I.pow(1 - alpha)).clamp_min(SMALLEST)
+    ).clamp_min(MIN_SMOOTHING_SCALE)
+    scale_I = (maxima_I.float().pow(alpha) / largest_I.pow(1 - alpha)).clamp_min(
+        MIN_SMOOTHING_SCALE
+    )
     return torch.where(maxima_I == 0, 1.0, scale_I)
 
 
-def need_maxima(maxima_I: Tensor | None, name: str) -> Tensor:
-    """Return the calibrated maxima (I,).
+def require_maxima(maxima_I: Tensor | None, name: str) -> Tensor:
+    """Return the calibration maxima (I,) that a scheme requires.
 
     Raises:
-        ValueError: There are none.
+        ValueError: `maxima_I` is None.
     """
     if maxima_I is None:
         raise ValueError(f"{name} needs calibrated maxima, got None")

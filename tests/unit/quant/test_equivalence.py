@@ -1,4 +1,4 @@
-"""The relative error that all numerical checks rely on never hides a difference."""
+"""Tests for the numerical equivalence checks."""
 
 from __future__ import annotations
 
@@ -43,6 +43,8 @@ def test_preserves_product_needs_matching_transforms() -> None:
 def test_rotation_is_skipped_if_it_is_not_orthogonal(monkeypatch: pytest.MonkeyPatch) -> None:
     w_OI, x_TI = torch.randn(5, 8), torch.randn(3, 8)
     assert hadamard.Rotated().rotate(w_OI) is not None
-    monkeypatch.setattr(hadamard, "rotation", lambda *_: hadamard.Dense(torch.ones(8, 8).triu()))
+    monkeypatch.setattr(
+        hadamard, "make_rotation", lambda *_: hadamard.DenseRotation(torch.ones(8, 8).triu())
+    )
     actual = hadamard.Rotated().prepare(w_OI, None).output(x_TI)
     assert torch.equal(actual, W8A8().prepare(w_OI, None).output(x_TI))

@@ -1,4 +1,4 @@
-"""Advice, `--keep` and size targets never split the layers that vLLM fuses."""
+"""Tests that probe advice, `--keep` and targets never split the layers that vLLM fuses."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_expand_to_groups_appends_the_missing_members() -> None:
 
 @pytest.fixture(autouse=True)
 def checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Save a Llama in which int8 damages a single v_proj."""
+    """Save a Llama in which a single v_proj is sensitive to int8 quantization."""
     monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)
     config = LlamaConfig(
@@ -86,7 +86,7 @@ def checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run_quant(command: str, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
-    arguments = f"quant {command} --ckpt llama --sequences 2 --length 16 --json"
+    arguments = f"quant {command} --ckpt llama --num-sequences 2 --seq-len 16 --json"
     assert run_command(arguments.split()) == 0
     result: dict[str, Any] = json.loads(capsys.readouterr().out)
     return result
@@ -103,12 +103,12 @@ def read_bits(folder: Path) -> Mapping[str, int]:
 
 
 @pytest.mark.parametrize("options", ["", "--target-kl 0.002"])
-def test_probe_advice_names_whole_groups(
+def test_probe_advice_lists_whole_fused_groups(
     options: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     result = run_quant(f"probe --config quick.json --out probe {options}", capsys)
-    damaged = [row["name"] for row in result["tables"]["layers"] if row["remedy"] != "none"]
-    assert damaged == [QKV[2]]
+    sensitive = [row["name"] for row in result["tables"]["layers"] if row["remedy"] != "none"]
+    assert sensitive == [QKV[2]]
     paths = list((tmp_path / "probe" / "advice").iterdir())
     assert len(paths) == 4
     for path in paths:
@@ -116,7 +116,9 @@ def test_probe_advice_names_whole_groups(
         assert [name for group in GROUPS for name in group if name in text] == QKV
 
 
-def test_keep_is_widened_to_the_group(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keep_expands_to_whole_fused_group(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     result = run_quant(f"quantize --keep {QKV[2]} --out small", capsys)
     assert result["tables"]["kept"] == QKV
     assert [name for name, bits in read_bits(tmp_path / "small").items() if bits == 16] == QKV
@@ -124,7 +126,7 @@ def test_keep_is_widened_to_the_group(tmp_path: Path, capsys: pytest.CaptureFixt
 
 
 @pytest.mark.parametrize("target", ["--target-mb 0.055", "--target-kl 0.05"])
-def test_targets_give_each_group_one_bit_width(
+def test_target_assigns_one_bit_width_per_fused_group(
     target: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run_quant(f"quantize {target} --out small", capsys)

@@ -19,7 +19,7 @@ from mlscale.quant.loading.gguf_config import compute_yarn_attention_factor
 if TYPE_CHECKING:
     from torch import Tensor
 
-ARCHITECTURES = {
+GGUF_ARCHITECTURES = {
     "llama": "llama",
     "mistral": "llama",
     "qwen2": "qwen2",
@@ -27,16 +27,22 @@ ARCHITECTURES = {
     "gpt2": "gpt2",
 }
 """llama.cpp's architecture name for each transformers model type."""
-OTHER_FORMAT_HINT = "use --format compressed-tensors or --format mlscale"
-SILU = ("silu", "swish")
-TANH_GELU = ("gelu_new", "gelu_fast", "gelu_accurate", "gelu_pytorch_tanh", "gelu_python_tanh")
-EXACT_GELU = ("gelu", "gelu_python")
-GPT2_SETTINGS = {
+USE_OTHER_FORMAT_HINT = "use --format compressed-tensors or --format mlscale"
+SILU_NAMES = ("silu", "swish")
+TANH_GELU_NAMES = (
+    "gelu_new",
+    "gelu_fast",
+    "gelu_accurate",
+    "gelu_pytorch_tanh",
+    "gelu_python_tanh",
+)
+EXACT_GELU_NAMES = ("gelu", "gelu_python")
+REQUIRED_GPT2_SETTINGS = {
     "scale_attn_weights": True,
     "scale_attn_by_inverse_layer_idx": False,
     "add_cross_attention": False,
 }
-YARN_SETTINGS = {"beta_fast": 32, "beta_slow": 1, "truncate": True}
+REQUIRED_YARN_SETTINGS = {"beta_fast": 32, "beta_slow": 1, "truncate": True}
 MIN_CONTEXT_LENGTH = 1024
 """The smallest sliding window that is exported by limiting the context length to the window."""
 
@@ -48,29 +54,31 @@ def check_architecture(model: Any) -> list[str]:
         UserError: The architecture or one of its settings is not supported.
     """
     config = model.config
-    if config.model_type not in ARCHITECTURES or model.get_output_embeddings() is None:
+    if config.model_type not in GGUF_ARCHITECTURES or model.get_output_embeddings() is None:
         raise UserError(
             f"GGUF export does not support {type(model).__name__}",
-            f"it supports causal language models of these types: {', '.join(ARCHITECTURES)}",
+            f"it supports causal language models of these types: {', '.join(GGUF_ARCHITECTURES)}",
         )
     if getattr(config, "is_causal", True) is False:
-        raise _unsupported("is_causal=False")
+        raise _unsupported_setting_error("is_causal=False")
     if config.model_type == "gpt2":
         return _check_gpt2(config)
-    if config.hidden_act not in SILU:
-        raise _unsupported(f"hidden_act={config.hidden_act!r}")
+    if config.hidden_act not in SILU_NAMES:
+        raise _unsupported_setting_error(f"hidden_act={config.hidden_act!r}")
     if config.model_type == "qwen3" and config.attention_bias:
-        raise _unsupported("attention_bias=True in Qwen3")
+        raise _unsupported_setting_error("attention_bias=True in Qwen3")
     attention_width = _get_head_dim(config) * config.num_attention_heads
     if config.model_type == "qwen2" and attention_width != config.hidden_size:
-        raise _unsupported("a head_dim other than hidden_size / num_attention_heads in Qwen2")
+        raise _unsupported_setting_error(
+            "a head_dim other than hidden_size / num_attention_heads in Qwen2"
+        )
     _check_rope(config)
     return _check_sliding_window(config)
 
 
 def uses_exact_gelu(config: Any) -> bool:
     """Return whether the model uses the erf GELU, which llama.cpp approximates with tanh."""
-    return config.model_type == "gpt2" and config.activation_function in EXACT_GELU
+    return config.model_type == "gpt2" and config.activation_function in EXACT_GELU_NAMES
 
 
 def get_context_length(config: Any) -> int:
@@ -118,8 +126,8 @@ def compute_rope_factors(model: Any) -> Tensor | None:
     return factors
 
 
-def _unsupported(setting: str) -> UserError:
-    return UserError(f"GGUF export does not support {setting}", OTHER_FORMAT_HINT)
+def _unsupported_setting_error(setting: str) -> UserError:
+    return UserError(f"GGUF export does not support {setting}", USE_OTHER_FORMAT_HINT)
 
 
 def _get_head_dim(config: Any) -> int:
@@ -139,26 +147,26 @@ def _get_rope_factor(config: Any) -> float:
 
 
 def _check_gpt2(config: Any) -> list[str]:
-    for name, required in GPT2_SETTINGS.items():
+    for name, required in REQUIRED_GPT2_SETTINGS.items():
         if getattr(config, name, required) != required:
-            raise _unsupported(f"{name}={getattr(config, name)}")
+            raise _unsupported_setting_error(f"{name}={getattr(config, name)}")
     if uses_exact_gelu(config):
         return ["llama.cpp computes this model's GELU with the tanh approximation (error < 0.0005)"]
-    if config.activation_function not in TANH_GELU:
-        raise _unsupported(f"activation_function={config.activation_function!r}")
+    if config.activation_function not in TANH_GELU_NAMES:
+        raise _unsupported_setting_error(f"activation_function={config.activation_function!r}")
     return []
 
 
 def _check_rope(config: Any) -> None:
     rope, rope_type = config.rope_parameters, _get_rope_type(config)
     if rope.get("partial_rotary_factor") not in (None, 1):
-        raise _unsupported(f"partial_rotary_factor={rope['partial_rotary_factor']}")
+        raise _unsupported_setting_error(f"partial_rotary_factor={rope['partial_rotary_factor']}")
     if rope_type == "yarn":
-        for name, required in YARN_SETTINGS.items():
+        for name, required in REQUIRED_YARN_SETTINGS.items():
             if rope.get(name) not in (None, required):
-                raise _unsupported(f"YaRN with {name}={rope[name]}")
+                raise _unsupported_setting_error(f"YaRN with {name}={rope[name]}")
         if _get_rope_factor(config) < 1:
-            raise _unsupported("YaRN with a factor below 1")
+            raise _unsupported_setting_error("YaRN with a factor below 1")
     elif rope_type not in ("default", "linear"):
         is_static = rope_type == "llama3" or (
             rope_type == "longrope"
@@ -166,8 +174,10 @@ def _check_rope(config: Any) -> None:
             and rope.get("attention_factor") == 1
         )
         # Only the llama architecture reads per-frequency factors.
-        if not is_static or ARCHITECTURES[config.model_type] != "llama":
-            raise _unsupported(f"rope_type={rope_type!r} in {config.model_type} models")
+        if not is_static or GGUF_ARCHITECTURES[config.model_type] != "llama":
+            raise _unsupported_setting_error(
+                f"rope_type={rope_type!r} in {config.model_type} models"
+            )
 
 
 def _check_sliding_window(config: Any) -> list[str]:
@@ -175,7 +185,9 @@ def _check_sliding_window(config: Any) -> list[str]:
     if context_length == config.max_position_embeddings:
         return []
     if context_length < MIN_CONTEXT_LENGTH:
-        raise _unsupported(f"sliding-window attention (sliding_window={context_length})")
+        raise _unsupported_setting_error(
+            f"sliding-window attention (sliding_window={context_length})"
+        )
     return [
         f"llama.cpp has no sliding-window attention for {config.model_type} models, so the GGUF "
         f"file's context length is the window, {context_length:,} tokens, instead of "

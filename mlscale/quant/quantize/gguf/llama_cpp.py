@@ -19,12 +19,12 @@ from mlscale.quant.loading.words import printable
 if TYPE_CHECKING:
     from torch import Tensor
 
-TIMEOUT_SECONDS = 900
-USAGE_ERROR = re.compile(r"invalid argument|unknown option|error while handling argument")
+LLAMA_CPP_TIMEOUT_SECONDS = 900
+USAGE_ERROR_PATTERN = re.compile(r"invalid argument|unknown option|error while handling argument")
 
 
 class ProgramUnavailable(Exception):
-    """A program is missing or does not work, which says nothing about the file."""
+    """A llama.cpp program is missing or broken, so the GGUF file could not be checked."""
 
 
 def tokenize(path: Path, text: str) -> list[int]:
@@ -34,7 +34,9 @@ def tokenize(path: Path, text: str) -> list[int]:
         ProgramUnavailable: The program is missing or does not work.
         WorkFailed: llama.cpp rejects the file.
     """
-    output = _run("llama-tokenize", ["-m", str(path), "--ids", "--no-escape", "--stdin"], text)
+    output = _run_program(
+        "llama-tokenize", ["-m", str(path), "--ids", "--no-escape", "--stdin"], text
+    )
     match = re.search(r"^\[[\d, ]*\]\s*$", output, re.MULTILINE)
     if match is None:
         raise ProgramUnavailable("llama-tokenize printed no token IDs")
@@ -60,7 +62,7 @@ def compute_logits(path: Path, text: str) -> tuple[Tensor, Tensor]:
         arguments += ["--device", "none", "--threads", str(torch.get_num_threads())]
         # A float32 KV cache without flash attention is the closest to PyTorch's computation.
         arguments += ["--flash-attn", "off", "--cache-type-k", "f32", "--cache-type-v", "f32"]
-        _run("llama-results", arguments)
+        _run_program("llama-results", arguments)
         if not output.is_file():
             raise ProgramUnavailable("llama-results wrote no logits")
         tensors = {item.name: torch.tensor(item.data) for item in gguf.GGUFReader(output).tensors}
@@ -68,7 +70,7 @@ def compute_logits(path: Path, text: str) -> tuple[Tensor, Tensor]:
     return token_ids, tensors["logits"].reshape(len(token_ids), -1)
 
 
-def _run(program: str, arguments: list[str], stdin: str = "") -> str:
+def _run_program(program: str, arguments: list[str], stdin: str = "") -> str:
     executable = shutil.which(program)
     if executable is None:
         raise ProgramUnavailable(f"{program} is not on PATH")
@@ -79,7 +81,7 @@ def _run(program: str, arguments: list[str], stdin: str = "") -> str:
     lines = log.strip().splitlines() or [f"exit code {process.returncode}"]
     errors = [line for line in lines if re.search(r"(?i)\berror\b|GGML_ASSERT", line)]
     reason = printable((errors or lines[-1:])[0].strip(), 200)
-    if USAGE_ERROR.search(log) or _execute([executable, "--help"]).returncode != 0:
+    if USAGE_ERROR_PATTERN.search(log) or _execute([executable, "--help"]).returncode != 0:
         raise ProgramUnavailable(f"{program} does not run ({reason})")
     raise WorkFailed(
         f"llama.cpp cannot load the GGUF file: {reason}",
@@ -96,11 +98,11 @@ def _execute(command: list[str], stdin: str = "") -> subprocess.CompletedProcess
             input=stdin.encode(),
             capture_output=True,
             env=env,
-            timeout=TIMEOUT_SECONDS,
+            timeout=LLAMA_CPP_TIMEOUT_SECONDS,
             check=False,
         )
     except subprocess.TimeoutExpired:
-        reason = f"timed out after {TIMEOUT_SECONDS} s"
+        reason = f"timed out after {LLAMA_CPP_TIMEOUT_SECONDS} s"
     except OSError as error:
         reason = f"does not run ({error.strerror})"
     raise ProgramUnavailable(f"{Path(command[0]).name} {reason}")

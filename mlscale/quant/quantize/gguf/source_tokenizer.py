@@ -16,18 +16,18 @@ from mlscale.core.tokenizer_files import read_tokenizer_json
 from mlscale.quant.loading.gguf import APPROXIMATION_ATTRIBUTE
 from mlscale.quant.loading.gguf_vocabulary import SPACE_MARKER
 from mlscale.quant.loading.words import printable
-from mlscale.quant.quantize.gguf.architecture import OTHER_FORMAT_HINT
+from mlscale.quant.quantize.gguf.architecture import USE_OTHER_FORMAT_HINT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-PROSE = (
+PROBE_PROSE = (
     "The river rose three feet in the night, and by morning the lower road was under water. "
     "Nobody in the village could remember a wetter spring. The school stayed closed for 12 days, "
     "the baker delivered bread by boat, and the children counted the steps that were still dry. "
     "When the water finally fell, it left a line on every wall to show how high it had been."
 )
-EDGE_CASES = (
+EDGE_CASE_TEXTS = (
     "1 22 333 4444 1234567890 in 2024, 3.14159 or 1,000,000; x2 a1b22  7\n\n42 \u00b2\u00bd\u0663",
     "two  spaces   three    four" + " " * 37 + "many\ttab\t\t\n\n\n \n  indented\r\nend \n",
     "I'm sure it's they're we've he'll she'd DON'T I'M 'quoted' o'clock",
@@ -37,13 +37,13 @@ EDGE_CASES = (
     "\ud55c\uad6d\uc5b4 \u0645\u0631\u062d\u0628\u0627 \u0928\u092e\u0938\u094d\u0924\u0947 "
     "\U0001f600\U0001f44d\U0001f3fd\u200d\u2764\ufe0f",
 )
-TEXT_STARTS = (" leading space", "\n\n  12 trailing spaces  ")
+TEXT_START_CASES = (" leading space", "\n\n  12 trailing spaces  ")
 """Encoded separately, because a space prefix and BOS only show at the start of a text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
-    """Inputs that llama.cpp tokenizes unlike `tokenizer.json`, whatever the file contains.
+class TokenizerLimitations:
+    """Inputs that llama.cpp tokenizes differently from `tokenizer.json`, for any GGUF file.
 
     Args:
         requires_nfc: Text that is not in Unicode normal form C. llama.cpp does not normalize.
@@ -88,7 +88,7 @@ class Limits:
         return notes
 
     def restrict(self, text: str) -> str:
-        """Remove from a text whatever these limits exclude."""
+        """Remove the parts of a text that llama.cpp is known to tokenize differently."""
         if self.requires_nfc:
             text = unicodedata.normalize("NFC", text)
         text = "".join(char for char in text if self.missing_bytes.isdisjoint(char.encode()))
@@ -97,9 +97,9 @@ class Limits:
         return text.lstrip(f" {SPACE_MARKER}") if self.leading_space else text
 
 
-def unsupported_tokenizer(reason: str) -> UserError:
+def unsupported_tokenizer_error(reason: str) -> UserError:
     """Return the error for a tokenizer that llama.cpp cannot reproduce."""
-    return UserError(f"llama.cpp cannot reproduce this tokenizer: {reason}", OTHER_FORMAT_HINT)
+    return UserError(f"llama.cpp cannot reproduce this tokenizer: {reason}", USE_OTHER_FORMAT_HINT)
 
 
 def load_source_backend(tokenizer: Any) -> Tokenizer:
@@ -126,7 +126,7 @@ def load_source_backend(tokenizer: Any) -> Tokenizer:
     elif hasattr(tokenizer, "backend_tokenizer"):
         backend = Tokenizer.from_str(tokenizer.backend_tokenizer.to_str())
     else:
-        raise unsupported_tokenizer(f"{type(tokenizer).__name__} has no tokenizer.json")
+        raise unsupported_tokenizer_error(f"{type(tokenizer).__name__} has no tokenizer.json")
     backend.no_truncation()
     backend.no_padding()
     # tokenizer_config.json may declare added tokens that tokenizer.json lacks.
@@ -135,7 +135,9 @@ def load_source_backend(tokenizer: Any) -> Tokenizer:
         if token_id not in known:
             backend.add_tokens([token])
             if backend.token_to_id(token.content) != token_id:
-                raise unsupported_tokenizer(f"its files disagree on the ID of {token.content!r}")
+                raise unsupported_tokenizer_error(
+                    f"its files disagree on the ID of {token.content!r}"
+                )
     return backend
 
 
@@ -170,27 +172,27 @@ def check_sentencepiece_model(tokenizer: Any, backend: Tokenizer) -> None:
         processor = SentencePieceProcessor(model_file=str(path))
     except (OSError, RuntimeError) as error:
         raise UserError(f"cannot read {path}: {printable(one_line(error), 200)}") from None
-    for text in (PROSE, *TEXT_STARTS, *EDGE_CASES[-2:]):
+    for text in (PROBE_PROSE, *TEXT_START_CASES, *EDGE_CASE_TEXTS[-2:]):
         expected = processor.encode(text)
         actual = backend.encode(text, add_special_tokens=False).ids
         if actual != expected:
             difference = describe_difference(backend, expected, actual)
-            raise unsupported_tokenizer(f"compared with tokenizer.model, {difference}")
+            raise unsupported_tokenizer_error(f"compared with tokenizer.model, {difference}")
 
 
-def get_spec(backend: Tokenizer) -> dict[str, Any]:
+def get_tokenizer_spec(backend: Tokenizer) -> dict[str, Any]:
     """Return the contents of a backend's `tokenizer.json`, with every default filled in."""
     spec: dict[str, Any] = json.loads(backend.to_str())
     return spec
 
 
-def build_probe_texts(added_tokens: Sequence[str], limits: Limits) -> list[str]:
+def build_probe_texts(added_tokens: Sequence[str], limits: TokenizerLimitations) -> list[str]:
     """Build texts with digits, whitespace runs, non-ASCII characters and every added token."""
-    text = limits.restrict("\n".join([PROSE, *EDGE_CASES]))
+    text = limits.restrict("\n".join([PROBE_PROSE, *EDGE_CASE_TEXTS]))
     contexts = ("", "word", " word ", "\n", "  ", "1")
     for context in contexts[:1] if limits.text_after_added_token else contexts:
         text += "".join(token + limits.restrict(context) for token in added_tokens)
-    texts = [text, *(limits.restrict(start) for start in TEXT_STARTS)]
+    texts = [text, *(limits.restrict(start) for start in TEXT_START_CASES)]
     return [text for text in texts if text]
 
 

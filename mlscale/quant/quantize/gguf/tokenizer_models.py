@@ -18,7 +18,10 @@ from mlscale.quant.loading.gguf_vocabulary import (
     SPACE_MARKER,
 )
 from mlscale.quant.loading.words import printable
-from mlscale.quant.quantize.gguf.source_tokenizer import Limits, unsupported_tokenizer
+from mlscale.quant.quantize.gguf.source_tokenizer import (
+    TokenizerLimitations,
+    unsupported_tokenizer_error,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -41,28 +44,30 @@ class TokenizerModel:
     merges: list[Merge] = field(default_factory=list)
     scores: dict[str, float] = field(default_factory=dict)
     add_space_prefix: bool = False
-    limits: Limits
+    limits: TokenizerLimitations
 
 
-def convert_model(spec: Mapping[str, Any]) -> TokenizerModel:
+def convert_tokenizer_model(spec: Mapping[str, Any]) -> TokenizerModel:
     """Find the llama.cpp tokenizer that is equivalent to the contents of a `tokenizer.json`.
 
     Raises:
-        UserError: There is none.
+        UserError: llama.cpp has no equivalent tokenizer.
     """
     model = spec["model"]
     if model["type"] != "BPE":
-        raise unsupported_tokenizer(f"it is a {model['type']} model, and GGUF export requires BPE")
+        raise unsupported_tokenizer_error(
+            f"it is a {model['type']} model, and GGUF export requires BPE"
+        )
     for option in ("dropout", "continuing_subword_prefix", "end_of_word_suffix"):
         if model.get(option):
-            raise unsupported_tokenizer(f"it sets the BPE option {option}")
+            raise unsupported_tokenizer_error(f"it sets the BPE option {option}")
     normalizers = _flatten(spec["normalizer"], "normalizers")
     pre_tokenizers = _flatten(spec["pre_tokenizer"], "pretokenizers")
     requires_nfc = normalizers[:1] == [{"type": "NFC"}]
     normalizers = normalizers[requires_nfc:]
     if any(step["type"] == "ByteLevel" for step in pre_tokenizers):
         if normalizers:
-            raise unsupported_tokenizer(f"it has a {normalizers[0]['type']} normalizer")
+            raise unsupported_tokenizer_error(f"it has a {normalizers[0]['type']} normalizer")
         return _convert_byte_level(spec, pre_tokenizers, requires_nfc=requires_nfc)
     return _convert_sentencepiece(spec, normalizers, pre_tokenizers, requires_nfc=requires_nfc)
 
@@ -104,18 +109,18 @@ def _convert_byte_level(
     model = spec["model"]
     merges = _get_merges(model)
     if not merges:
-        raise unsupported_tokenizer("it has no merges")
+        raise unsupported_tokenizer_error("it has no merges")
     alphabet: dict[int, str] = bytes_to_unicode()  # type: ignore[no-untyped-call]
     missing_bytes = frozenset(byte for byte in UTF8_BYTES if alphabet[byte] not in model["vocab"])
     if missing_bytes and (model["unk_token"] or model["byte_fallback"]):
-        raise unsupported_tokenizer(
+        raise unsupported_tokenizer_error(
             f"{len(missing_bytes)} byte values are unknown to it, and llama.cpp would drop them"
         )
     return TokenizerModel(
         model=BYTE_LEVEL,
         pre_tokenizer=_find_pre_tokenizer(spec, _get_patterns(steps), merges),
         merges=merges,
-        limits=Limits(requires_nfc=requires_nfc, missing_bytes=missing_bytes),
+        limits=TokenizerLimitations(requires_nfc=requires_nfc, missing_bytes=missing_bytes),
     )
 
 
@@ -123,9 +128,9 @@ def _get_patterns(steps: list[Mapping[str, Any]]) -> tuple[str, ...]:
     """Return the regular expressions by which a byte-level pre-tokenizer splits text."""
     *splits, last = steps
     if last["type"] != "ByteLevel":
-        raise unsupported_tokenizer(f"its {last['type']} pre-tokenizer runs after ByteLevel")
+        raise unsupported_tokenizer_error(f"its {last['type']} pre-tokenizer runs after ByteLevel")
     if last["add_prefix_space"]:
-        raise unsupported_tokenizer("its ByteLevel pre-tokenizer sets add_prefix_space")
+        raise unsupported_tokenizer_error("its ByteLevel pre-tokenizer sets add_prefix_space")
     patterns = []
     for step in splits:
         pattern = step.get("pattern", {}).get("Regex")
@@ -139,7 +144,7 @@ def _get_patterns(steps: list[Mapping[str, Any]]) -> tuple[str, ...]:
         elif step["type"] == "Split" and pattern and (mode[0] == "Isolated" or keeps_all_text):
             patterns.append(pattern)
         else:
-            raise unsupported_tokenizer(f"its {step['type']} pre-tokenizer has no equivalent")
+            raise unsupported_tokenizer_error(f"its {step['type']} pre-tokenizer has no equivalent")
     return (*patterns, GPT2_PATTERN) if last["use_regex"] else tuple(patterns)
 
 
@@ -148,7 +153,7 @@ def _find_pre_tokenizer(
 ) -> str:
     names = [name for name, known in PRE_TOKENIZERS.items() if known.patterns == patterns]
     if not names:
-        raise unsupported_tokenizer(
+        raise unsupported_tokenizer_error(
             "its pre-tokenizer splits text unlike those of GPT-2, SmolLM, Llama 3 and Qwen"
         )
     ignore_merges = bool(spec["model"].get("ignore_merges"))
@@ -161,7 +166,9 @@ def _find_pre_tokenizer(
     for name in names:
         if PRE_TOKENIZERS[name].ignore_merges == ignore_merges:
             return name
-    raise unsupported_tokenizer(f"it sets ignore_merges, and the {names[0]} pre-tokenizer does not")
+    raise unsupported_tokenizer_error(
+        f"it sets ignore_merges, and the {names[0]} pre-tokenizer does not"
+    )
 
 
 def _convert_sentencepiece(
@@ -173,19 +180,21 @@ def _convert_sentencepiece(
 ) -> TokenizerModel:
     model = spec["model"]
     if not model["byte_fallback"] or not model["vocab"].keys() >= BYTE_TOKENS:
-        raise unsupported_tokenizer("it is neither byte-level nor has byte fallback for all bytes")
+        raise unsupported_tokenizer_error(
+            "it is neither byte-level nor has byte fallback for all bytes"
+        )
     if model.get("ignore_merges"):
-        raise unsupported_tokenizer("it combines byte fallback with ignore_merges")
+        raise unsupported_tokenizer_error("it combines byte fallback with ignore_merges")
     for step in normalizers:
         if step not in (PREPEND_SPACE, REPLACE_SPACES):
-            raise unsupported_tokenizer(f"it has a {step['type']} normalizer")
+            raise unsupported_tokenizer_error(f"it has a {step['type']} normalizer")
     prepend_scheme = _get_prepend_scheme(spec, steps)
     if not steps and REPLACE_SPACES not in normalizers:
-        raise unsupported_tokenizer(f"it does not replace spaces with {SPACE_MARKER}")
+        raise unsupported_tokenizer_error(f"it does not replace spaces with {SPACE_MARKER}")
     is_prepended = PREPEND_SPACE in normalizers
     normalized = [token["content"] for token in spec["added_tokens"] if token["normalized"]]
     if is_prepended and normalized:
-        raise unsupported_tokenizer(
+        raise unsupported_tokenizer_error(
             f'its added token {normalized[0]!r} has "normalized": true, so it only matches at the '
             "start of a word"
         )
@@ -195,7 +204,7 @@ def _convert_sentencepiece(
         model=SENTENCEPIECE,
         scores=_compute_scores(spec),
         add_space_prefix=is_prepended or uses_metaspace_prefix,
-        limits=Limits(
+        limits=TokenizerLimitations(
             requires_nfc=requires_nfc,
             leading_space=uses_metaspace_prefix,
             text_after_added_token=uses_metaspace_prefix and prepend_scheme == "first",
@@ -210,10 +219,14 @@ def _get_prepend_scheme(spec: Mapping[str, Any], steps: list[Mapping[str, Any]])
     """Check that the pre-tokenizer is absent or a Metaspace, and return its `prepend_scheme`."""
     for index, step in enumerate(steps):
         if index or step["type"] != "Metaspace" or step["replacement"] != SPACE_MARKER:
-            raise unsupported_tokenizer(f"it has byte fallback and a {step['type']} pre-tokenizer")
+            raise unsupported_tokenizer_error(
+                f"it has byte fallback and a {step['type']} pre-tokenizer"
+            )
         # llama.cpp does not split into words, which matters only if a token can span two.
         if step["split"] and any(SPACE_MARKER in token[1:] for token in _get_regular_tokens(spec)):
-            raise unsupported_tokenizer("it splits text into words, but has multi-word tokens")
+            raise unsupported_tokenizer_error(
+                "it splits text into words, but has multi-word tokens"
+            )
     return str(steps[0]["prepend_scheme"]) if steps else "never"
 
 
@@ -229,6 +242,6 @@ def _compute_scores(spec: Mapping[str, Any]) -> dict[str, float]:
         symbols, rank = _apply_merges(token, ranks)
         if len(symbols) == 2:
             # llama.cpp merges any two symbols that form a token.
-            raise unsupported_tokenizer(f"no merge produces its token '{printable(token)}'")
+            raise unsupported_tokenizer_error(f"no merge produces its token '{printable(token)}'")
         scores[token] = -float(rank + 1 if len(symbols) == 1 else len(ranks) + 1)
     return scores

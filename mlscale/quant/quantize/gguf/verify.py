@@ -18,25 +18,25 @@ from mlscale.quant.loading.gguf_vocabulary import read_vocabulary
 from mlscale.quant.loading.words import listed
 from mlscale.quant.quantize.gguf import llama_cpp
 from mlscale.quant.quantize.gguf.architecture import (
-    OTHER_FORMAT_HINT,
+    USE_OTHER_FORMAT_HINT,
     get_context_length,
     uses_exact_gelu,
 )
-from mlscale.quant.quantize.gguf.source_tokenizer import PROSE, describe_difference
+from mlscale.quant.quantize.gguf.source_tokenizer import PROBE_PROSE, describe_difference
 from mlscale.quant.quantize.gguf.vocabulary import ConvertedTokenizer, convert_tokenizer
-from mlscale.quant.quantize.gguf.writer import BLOCK, FILE
+from mlscale.quant.quantize.gguf.writer import GGUF_BLOCK_SIZE, GGUF_FILE_NAME
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from torch import Tensor, nn
 
-NUM_TOKENS = 64
+NUM_VERIFICATION_TOKENS = 64
 TRANSFORMERS_TOLERANCE = 1e-3
 """Relative error of the logits. The weights are equal, so only float32 rounding remains."""
 APPROXIMATION_TOLERANCE = 1e-2
-"""The same where float16 intermediates or the tanh approximation of GELU are involved."""
-NOISE_MARGIN = 3.0
+"""Relative logit error allowed with float16 intermediates or the tanh approximation of GELU."""
+ACTIVATION_NOISE_MARGIN = 3.0
 """llama.cpp may deviate by this multiple of the error that int8 activations cause in PyTorch."""
 
 
@@ -48,7 +48,8 @@ class GgufVerification:
         loaders: The libraries that reloaded the file.
         checks: The comparisons that passed, e.g. "token IDs in llama.cpp".
         relative_error: Relative L2 error of the logits in transformers; None if not compared.
-        llama_cpp_relative_error: The same in llama.cpp, which also quantizes activations.
+        llama_cpp_relative_error: Relative L2 error of the logits in llama.cpp, which also quantizes
+            activations.
         notes: What could not be checked, and why.
     """
 
@@ -75,7 +76,7 @@ def verify_gguf(folder: Path, model: Any, tokenizer: Any | None) -> GgufVerifica
     Raises:
         WorkFailed: A loader rejects the file, or its token IDs or logits differ from the source's.
     """
-    path = (folder / FILE).absolute()
+    path = (folder / GGUF_FILE_NAME).absolute()
     loaders: list[str] = []
     checks: list[str] = []
     notes: list[str] = []
@@ -118,22 +119,22 @@ def verify_gguf(folder: Path, model: Any, tokenizer: Any | None) -> GgufVerifica
     )
 
 
-def _mismatch(detail: str) -> WorkFailed:
-    return WorkFailed(f"the GGUF file does not match its source: {detail}", OTHER_FORMAT_HINT)
+def _mismatch_error(detail: str) -> WorkFailed:
+    return WorkFailed(f"the GGUF file does not match its source: {detail}", USE_OTHER_FORMAT_HINT)
 
 
 def _compare_stored_vocabulary(path: Path, converted: ConvertedTokenizer) -> None:
     try:
         stored = read_vocabulary(read_header(path))
     except UserError as error:
-        raise _mismatch(error.message) from None
+        raise _mismatch_error(error.message) from None
     if stored is None:
-        raise _mismatch("it has no readable vocabulary")
+        raise _mismatch_error("it has no readable vocabulary")
     if difference := converted.find_difference(stored):
-        raise _mismatch(f"token IDs differ: {difference}")
+        raise _mismatch_error(f"token IDs differ: {difference}")
     for field in dataclasses.fields(stored):
         if getattr(stored, field.name) != getattr(converted.vocabulary, field.name):
-            raise _mismatch(f"the stored vocabulary differs in {field.name}")
+            raise _mismatch_error(f"the stored vocabulary differs in {field.name}")
 
 
 def _compare_llama_cpp_tokens(path: Path, converted: ConvertedTokenizer) -> None:
@@ -145,12 +146,12 @@ def _compare_llama_cpp_tokens(path: Path, converted: ConvertedTokenizer) -> None
             continue
         if actual != expected:
             difference = describe_difference(converted.source, expected, actual)
-            raise _mismatch(f"token IDs differ in llama.cpp: {difference}")
+            raise _mismatch_error(f"token IDs differ in llama.cpp: {difference}")
 
 
 def _compare_llama_cpp_logits(path: Path, model: Any, converted: ConvertedTokenizer) -> float:
-    text = converted.limits.restrict(PROSE)
-    max_tokens = min(NUM_TOKENS, get_context_length(model.config))
+    text = converted.limits.restrict(PROBE_PROSE)
+    max_tokens = min(NUM_VERIFICATION_TOKENS, get_context_length(model.config))
     while len(text) > 1 and len(converted.source.encode(text).ids) > max_tokens:
         text = text[: len(text) * 3 // 4]
     token_ids_T, actual_TV = llama_cpp.compute_logits(path, text)
@@ -167,7 +168,7 @@ def _compare_llama_cpp_logits(path: Path, model: Any, converted: ConvertedTokeni
     finally:
         for hook in hooks:
             hook.remove()
-    tolerance = max(NOISE_MARGIN * noise, APPROXIMATION_TOLERANCE)
+    tolerance = max(ACTIVATION_NOISE_MARGIN * noise, APPROXIMATION_TOLERANCE)
     return _compare_logits("llama.cpp", expected_TV, actual_TV, tolerance)
 
 
@@ -176,7 +177,7 @@ def _compare_transformers_logits(path: Path, model: Any) -> tuple[float, tuple[s
     try:
         reloaded = read_gguf(path)
     except UserError as error:
-        raise _mismatch(error.message) from None
+        raise _mismatch_error(error.message) from None
     config = model.config
     if config.model_type != "gpt2":
         # RoPE scaling mostly changes low frequencies, which barely affect a short sequence.
@@ -185,8 +186,8 @@ def _compare_transformers_logits(path: Path, model: Any) -> tuple[float, tuple[s
             for item in (model, reloaded.model)
         )
         if expected.shape != actual.shape or not actual.allclose(expected, rtol=1e-4, atol=0):
-            raise _mismatch("the RoPE frequencies differ")
-    num_tokens = min(NUM_TOKENS, get_context_length(config))
+            raise _mismatch_error("the RoPE frequencies differ")
+    num_tokens = min(NUM_VERIFICATION_TOKENS, get_context_length(config))
     generator = torch.Generator().manual_seed(0)
     token_ids_T = torch.randint(config.vocab_size, (num_tokens,), generator=generator)
     expected_TV = _compute_logits(model, token_ids_T)
@@ -199,7 +200,7 @@ def _compare_transformers_logits(path: Path, model: Any) -> tuple[float, tuple[s
 def _round_activations(_: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
     import gguf
 
-    if inputs[0].shape[-1] % BLOCK:
+    if inputs[0].shape[-1] % GGUF_BLOCK_SIZE:
         return inputs
     q8_0 = gguf.GGMLQuantizationType.Q8_0
     blocks = gguf.quants.quantize(inputs[0].contiguous().numpy(), q8_0)
@@ -222,10 +223,10 @@ def _compute_relative_error(expected_TV: Tensor, actual_TV: Tensor) -> float:
 
 def _compare_logits(loader: str, expected_TV: Tensor, actual_TV: Tensor, tolerance: float) -> float:
     if actual_TV.shape != expected_TV.shape:
-        raise _mismatch(f"{loader} computes logits of shape {tuple(actual_TV.shape)}")
+        raise _mismatch_error(f"{loader} computes logits of shape {tuple(actual_TV.shape)}")
     error = _compute_relative_error(expected_TV, actual_TV)
     if not error <= tolerance:  # also catches NaN
-        raise _mismatch(
+        raise _mismatch_error(
             f"the logits in {loader} have a relative error of {error:.2g} "
             f"(tolerance: {tolerance:.2g})"
         )

@@ -21,15 +21,19 @@ from mlscale.quant.loading.gguf_vocabulary import (
 )
 from mlscale.quant.loading.words import listed
 from mlscale.quant.quantize.gguf.source_tokenizer import (
-    Limits,
+    TokenizerLimitations,
     build_probe_texts,
     check_sentencepiece_model,
     describe_difference,
-    get_spec,
+    get_tokenizer_spec,
     load_source_backend,
-    unsupported_tokenizer,
+    unsupported_tokenizer_error,
 )
-from mlscale.quant.quantize.gguf.tokenizer_models import BYTE_TOKENS, TokenizerModel, convert_model
+from mlscale.quant.quantize.gguf.tokenizer_models import (
+    BYTE_TOKENS,
+    TokenizerModel,
+    convert_tokenizer_model,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -78,7 +82,7 @@ class ConvertedTokenizer:
 
     vocabulary: Vocabulary
     source: Tokenizer
-    limits: Limits
+    limits: TokenizerLimitations
     notes: list[str]
 
     def get_added_tokens(self) -> list[str]:
@@ -109,8 +113,8 @@ def convert_tokenizer(tokenizer: Any, model: Any) -> ConvertedTokenizer:
     # Stop tokens may be declared only in tokenizer_config.json, where AutoTokenizer finds them.
     tokenizer = get_auto_tokenizer(tokenizer)
     source = load_source_backend(tokenizer)
-    spec = get_spec(source)
-    converted = convert_model(spec)
+    spec = get_tokenizer_spec(source)
+    converted = convert_tokenizer_model(spec)
     vocab_size = model.config.vocab_size
     hidden = _find_hidden_tokens(source, spec)
     tokens, token_types = _list_tokens(spec, converted, vocab_size, hidden)
@@ -150,11 +154,11 @@ def check_tokenizer(tokenizer: Any, model: Any) -> list[str]:
     """Check that llama.cpp can reproduce a tokenizer, and return notes on known differences.
 
     Raises:
-        UserError: It cannot.
+        UserError: llama.cpp cannot reproduce the tokenizer.
     """
     converted = convert_tokenizer(tokenizer, model)
     if difference := converted.find_difference(converted.vocabulary):
-        raise unsupported_tokenizer(f"on a test text, {difference}")
+        raise unsupported_tokenizer_error(f"on a test text, {difference}")
     if converted.limits.leading_space:
         check_sentencepiece_model(tokenizer, build_backend(converted.vocabulary))
     _check_overlaps(converted.source, converted.get_added_tokens())
@@ -188,7 +192,9 @@ def _find_hidden_tokens(source: Tokenizer, spec: Mapping[str, Any]) -> set[str]:
     for token in sorted(hidden):
         words = source.pre_tokenizer.pre_tokenize_str(token) if source.pre_tokenizer else [token]
         if len(words) == 1 and len(source.model.tokenize(token)) == 1:
-            raise unsupported_tokenizer(f"it would treat the regular token {token} as special")
+            raise unsupported_tokenizer_error(
+                f"it would treat the regular token {token} as special"
+            )
     return hidden
 
 
@@ -215,7 +221,9 @@ def _list_tokens(
         if token_id >= vocab_size or token in hidden or is_padding:
             continue
         if not token or "\0" in token or token_types[token_id] != TokenType.UNUSED:
-            raise unsupported_tokenizer(f"token {token_id} is empty, duplicated or contains NUL")
+            raise unsupported_tokenizer_error(
+                f"token {token_id} is empty, duplicated or contains NUL"
+            )
         tokens[token_id] = token
         if is_sentencepiece and token in BYTE_TOKENS:
             token_types[token_id] = TokenType.BYTE
@@ -230,7 +238,7 @@ def _list_tokens(
 def _get_added_type(token: Mapping[str, Any], *, is_unknown: bool) -> TokenType:
     for option in ("lstrip", "rstrip", "single_word"):
         if token[option]:
-            raise unsupported_tokenizer(f"its added token {token['content']!r} sets {option}")
+            raise unsupported_tokenizer_error(f"its added token {token['content']!r} sets {option}")
     if is_unknown:
         return TokenType.UNKNOWN
     return TokenType.CONTROL if token["special"] else TokenType.USER_DEFINED
@@ -244,12 +252,12 @@ def _find_inserted_ids(source: Tokenizer, vocab_size: int) -> tuple[int | None, 
     encoding = source.encode("a test")
     positions = [index for index, sequence in enumerate(encoding.sequence_ids) if sequence == 0]
     if not positions:
-        raise unsupported_tokenizer("it encodes the text 'a test' as no tokens")
+        raise unsupported_tokenizer_error("it encodes the text 'a test' as no tokens")
     prefix, suffix = encoding.ids[: positions[0]], encoding.ids[positions[-1] + 1 :]
     if len(prefix) > 1 or len(suffix) > 1:
-        raise unsupported_tokenizer("it inserts more than one token before or after the text")
+        raise unsupported_tokenizer_error("it inserts more than one token before or after the text")
     if any(token_id >= vocab_size for token_id in prefix + suffix):
-        raise unsupported_tokenizer("it inserts a token that has no embedding")
+        raise unsupported_tokenizer_error("it inserts a token that has no embedding")
     return next(iter(prefix), None), next(iter(suffix), None)
 
 
@@ -325,7 +333,7 @@ def _check_overlaps(source: Tokenizer, added_tokens: Sequence[str]) -> None:
         ids = source.encode(text, add_special_tokens=False).ids
         expected = [token for token in map(source.id_to_token, ids) if token in added]
         if _match_in_order(text, ordered) != expected:
-            raise unsupported_tokenizer(f"its added tokens overlap ambiguously in {text!r}")
+            raise unsupported_tokenizer_error(f"its added tokens overlap ambiguously in {text!r}")
 
 
 def _match_in_order(text: str, tokens: Sequence[str]) -> list[str]:

@@ -23,8 +23,8 @@ from mlscale.quant.loading.gguf_header import ROPE_FACTORS
 from mlscale.quant.loading.words import printable
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.quantize.gguf.architecture import (
-    ARCHITECTURES,
-    OTHER_FORMAT_HINT,
+    GGUF_ARCHITECTURES,
+    USE_OTHER_FORMAT_HINT,
     check_architecture,
     compute_rope_factors,
     write_hyperparameters,
@@ -34,7 +34,7 @@ from mlscale.quant.quantize.gguf.vocabulary import (
     convert_tokenizer,
     write_vocabulary,
 )
-from mlscale.quant.runtime.convert import Replaced
+from mlscale.quant.runtime.convert import QuantizedLayerInfo
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 
     from mlscale.quant.linears import Linear
 
-TYPES = {"w8a8": "Q8_0", "w4-group": "Q4_0"}
+GGUF_TENSOR_TYPES = {"w8a8": "Q8_0", "w4-group": "Q4_0"}
 """The GGUF tensor type of each supported scheme."""
-BLOCK = 32
-FILE = "model.gguf"
+GGUF_BLOCK_SIZE = 32
+GGUF_FILE_NAME = "model.gguf"
 MAX_FLOAT16_ERROR = 1e-5
 """Relative error up to which bfloat16 weights are stored as F16, which more backends support."""
 WEIGHT_SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".safetensors", ".gguf")
@@ -65,16 +65,19 @@ def check_gguf(model: Any, scheme: str, tokenizer: Any | None = None) -> list[st
         raise UserError("GGUF export requires the gguf package", "pip install 'mlscale[gguf]'")
     notes = check_architecture(model)
     _map_tensor_names(model)
-    if scheme not in TYPES:
+    if scheme not in GGUF_TENSOR_TYPES:
         raise UserError(
-            f"GGUF export does not support --scheme {scheme}", f"use --scheme {' or '.join(TYPES)}"
+            f"GGUF export does not support --scheme {scheme}",
+            f"use --scheme {' or '.join(GGUF_TENSOR_TYPES)}",
         )
     if tokenizer is None:
         return [*notes, "the GGUF file has no tokenizer, so llama.cpp cannot run it on text"]
     return notes + check_tokenizer(tokenizer, model)
 
 
-def round_as_gguf(linears: Sequence[Linear], scheme: str) -> tuple[list[Replaced], list[str]]:
+def round_as_gguf(
+    linears: Sequence[Linear], scheme: str
+) -> tuple[list[QuantizedLayerInfo], list[str]]:
     """Quantize and dequantize the weights of linear layers in place.
 
     Returns:
@@ -83,18 +86,18 @@ def round_as_gguf(linears: Sequence[Linear], scheme: str) -> tuple[list[Replaced
     """
     import gguf
 
-    tensor_type = gguf.GGMLQuantizationType[TYPES[scheme]]
+    tensor_type = gguf.GGMLQuantizationType[GGUF_TENSOR_TYPES[scheme]]
     replaced, skipped = [], []
     for linear in linears:
         w_OI = linear.weight
-        if w_OI.shape[1] % BLOCK:
+        if w_OI.shape[1] % GGUF_BLOCK_SIZE:
             skipped.append(linear.name)
             continue
         before_OI = w_OI.clone()
         blocks = gguf.quants.quantize(before_OI.contiguous().numpy(), tensor_type)
         w_OI.copy_(torch.from_numpy(gguf.quants.dequantize(blocks, tensor_type)))
         replaced.append(
-            Replaced(
+            QuantizedLayerInfo(
                 name=linear.name,
                 features_in=w_OI.shape[1],
                 features_out=w_OI.shape[0],
@@ -133,20 +136,22 @@ def write_gguf(
     import gguf
 
     check_architecture(model)
-    architecture = ARCHITECTURES[model.config.model_type]
-    temporary = folder / f".{FILE}.tmp"
+    architecture = GGUF_ARCHITECTURES[model.config.model_type]
+    temporary = folder / f".{GGUF_FILE_NAME}.tmp"
     writer = gguf.GGUFWriter(temporary, architecture)
     writer.add_string("general.type", "model")
     writer.add_name(_get_model_name(name or model.config.name_or_path, model.config.model_type))
-    writer.add_file_type(gguf.LlamaFileType[f"MOSTLY_{TYPES[scheme] if quantized else 'F16'}"])
+    writer.add_file_type(
+        gguf.LlamaFileType[f"MOSTLY_{GGUF_TENSOR_TYPES[scheme] if quantized else 'F16'}"]
+    )
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     write_hyperparameters(writer, model)
     if tokenizer is None:
         writer.add_tokenizer_model("no_vocab")
     else:
         write_vocabulary(writer, convert_tokenizer(tokenizer, model).vocabulary)
-    _add_tensors(writer, model, TYPES[scheme], set(quantized))
-    with writing(folder / FILE):
+    _add_tensors(writer, model, GGUF_TENSOR_TYPES[scheme], set(quantized))
+    with writing(folder / GGUF_FILE_NAME):
         folder.mkdir(parents=True, exist_ok=True)
         try:
             writer.write_header_to_file()
@@ -154,8 +159,8 @@ def write_gguf(
             writer.write_tensors_to_file()
         finally:
             writer.close()
-        temporary.replace(folder / FILE)
-    return [FILE]
+        temporary.replace(folder / GGUF_FILE_NAME)
+    return [GGUF_FILE_NAME]
 
 
 def interleave_rotary_halves(tensor: Tensor, num_heads: int) -> Tensor:
@@ -188,7 +193,7 @@ def _map_tensor_names(model: Any) -> dict[str, str]:
     """
     import gguf
 
-    architecture = ARCHITECTURES[model.config.model_type]
+    architecture = GGUF_ARCHITECTURES[model.config.model_type]
     key = next(key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
     name_map = gguf.get_tensor_name_map(key, model.config.num_hidden_layers)
     embedding = model.get_input_embeddings().weight
@@ -198,7 +203,9 @@ def _map_tensor_names(model: Any) -> dict[str, str]:
             continue
         gguf_name = name_map.get_name(name, try_suffixes=(".weight", ".bias"))
         if gguf_name is None:
-            raise UserError(f"GGUF export does not support the parameter {name}", OTHER_FORMAT_HINT)
+            raise UserError(
+                f"GGUF export does not support the parameter {name}", USE_OTHER_FORMAT_HINT
+            )
         names[name] = gguf_name
     return names
 
@@ -208,7 +215,7 @@ def _add_tensors(writer: Any, model: Any, quantized_type: str, quantized: set[st
 
     config = model.config
     num_rotary_heads = {}
-    if ARCHITECTURES[config.model_type] == "llama":
+    if GGUF_ARCHITECTURES[config.model_type] == "llama":
         num_rotary_heads["q_proj"] = config.num_attention_heads
         num_rotary_heads["k_proj"] = config.num_key_value_heads
     if (rope_factors := compute_rope_factors(model)) is not None:

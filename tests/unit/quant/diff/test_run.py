@@ -1,4 +1,4 @@
-"""What changed: numbers counted by hand, quantized models against their source, and probes."""
+"""Tests for `quant diff` on checkpoints, quantized models and probe runs."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import torch
+from quantized_models import quantize_model
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from mlscale.core.errors import UserError
@@ -15,8 +16,7 @@ from mlscale.core.runs import Run
 from mlscale.quant.diff import run as diff
 from mlscale.quant.diff.config import DiffConfig
 from mlscale.quant.linears import find_linears
-from mlscale.quant.runtime.convert import quantise_model
-from mlscale.quant.runtime.stored import save_quantised
+from mlscale.quant.runtime.save import save_quantized
 from mlscale.quant.schemes.quantizers import round_trip_rows
 
 if TYPE_CHECKING:
@@ -31,19 +31,19 @@ def offline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
 
 
-def compared(first: Path, second: Path) -> tuple[Result, Run]:
+def run_diff(first: Path, second: Path) -> tuple[Result, Run]:
     config = DiffConfig(first=first, second=second)
     run = Run("quant.diff", config)
     return diff.run(config, run), run
 
 
-def save(path: Path, **tensors: torch.Tensor) -> Path:
+def save_tensors(path: Path, **tensors: torch.Tensor) -> Path:
     torch.save({name.replace("_", "."): tensor for name, tensor in tensors.items()}, path)
     return path
 
 
-def test_changes_counted_by_hand(tmp_path: Path) -> None:
-    first = save(
+def test_diff_metrics_match_hand_computed_values(tmp_path: Path) -> None:
+    first = save_tensors(
         tmp_path / "a.pt",
         same_weight=torch.ones(2, 2),
         moved_weight=torch.tensor([[3.0, 4.0]]),
@@ -51,7 +51,7 @@ def test_changes_counted_by_hand(tmp_path: Path) -> None:
         shape_weight=torch.ones(2, 3),
         kind_weight=torch.tensor([[1.0, 2.0]]),
     )
-    second = save(
+    second = save_tensors(
         tmp_path / "b.pt",
         same_weight=torch.ones(2, 2),
         moved_weight=torch.tensor([[3.0, 4.5]]),
@@ -59,7 +59,7 @@ def test_changes_counted_by_hand(tmp_path: Path) -> None:
         shape_weight=torch.ones(3, 2),
         kind_weight=torch.tensor([[1.0, 2.0]], dtype=torch.bfloat16),
     )
-    result, _ = compared(first, second)
+    result, _ = run_diff(first, second)
     rows = {row["name"]: row for row in result.tables["tensors"]}
     assert [row["status"] for row in result.tables["tensors"]] == [
         "reshaped",
@@ -78,55 +78,57 @@ def test_changes_counted_by_hand(tmp_path: Path) -> None:
         "bfloat16",
     )
     assert (rows["shape.weight"]["shape"], rows["shape.weight"]["second_shape"]) == ([2, 3], [3, 2])
-    # All that both have: squares 4 + 25 + 5, changes 0.25.
+    # Shared tensors: squared norms 4 + 25 + 5, squared change 0.25.
     assert result.metrics["relative_change"].value == pytest.approx(math.sqrt(0.25 / 34))
     counts = {name: result.metrics[name].value for name in ("same", "changed", "added")}
     assert counts == {"same": 2, "changed": 1, "added": 1}
 
 
-def test_a_checkpoint_and_itself(tmp_path: Path) -> None:
-    first = save(tmp_path / "a.pt", one_weight=torch.randn(3, 3), zero_weight=torch.zeros(2, 2))
-    result, _ = compared(first, first)
+def test_diff_of_checkpoint_with_itself_is_zero(tmp_path: Path) -> None:
+    first = save_tensors(
+        tmp_path / "a.pt", one_weight=torch.randn(3, 3), zero_weight=torch.zeros(2, 2)
+    )
+    result, _ = run_diff(first, first)
     assert {row["status"] for row in result.tables["tensors"]} == {"same"}
     assert result.metrics["relative_change"].value == 0
 
 
-def test_from_nothing_to_something(tmp_path: Path) -> None:
-    first = save(tmp_path / "a.pt", zero_weight=torch.zeros(2, 2))
-    second = save(tmp_path / "b.pt", zero_weight=torch.ones(2, 2))
-    (row,) = compared(first, second)[0].tables["tensors"]
+def test_diff_from_zero_tensor_has_infinite_relative_change(tmp_path: Path) -> None:
+    first = save_tensors(tmp_path / "a.pt", zero_weight=torch.zeros(2, 2))
+    second = save_tensors(tmp_path / "b.pt", zero_weight=torch.ones(2, 2))
+    (row,) = run_diff(first, second)[0].tables["tensors"]
     assert row["relative_change"] == math.inf
     assert row["sqnr_db"] == -math.inf
 
 
-def test_nothing_in_common_is_said(tmp_path: Path) -> None:
-    first = save(tmp_path / "a.pt", a_weight=torch.ones(2, 2))
-    second = save(tmp_path / "b.pt", b_weight=torch.ones(2, 2))
-    result, run = compared(first, second)
+def test_diff_notes_when_checkpoints_share_no_tensor(tmp_path: Path) -> None:
+    first = save_tensors(tmp_path / "a.pt", a_weight=torch.ones(2, 2))
+    second = save_tensors(tmp_path / "b.pt", b_weight=torch.ones(2, 2))
+    result, run = run_diff(first, second)
     assert result.metrics["relative_change"].value is None
-    assert any("are they of one architecture?" in note for note in run.notes)
+    assert any("architectures may differ" in note for note in run.notes)
 
 
 @pytest.mark.parametrize("scheme", ["w8a8", "w4-group", "smoothquant", "llm-int8"])
-def test_a_quantized_model_against_its_source(scheme: str, tmp_path: Path) -> None:
+def test_diff_dequantizes_model_before_comparing_with_source(scheme: str, tmp_path: Path) -> None:
     torch.manual_seed(0)
     model = GPT2LMHeadModel(
         GPT2Config(vocab_size=40, n_embd=32, n_layer=1, n_head=4, n_positions=32)
     )
     model.save_pretrained(tmp_path / "source")
     linears = find_linears(model).linears
-    weights = {one.name: one.weight.clone() for one in linears}
-    chosen = [one for one in linears if not one.name.endswith("mlp.c_fc")]
-    maxima = {one.name: torch.ones(one.weight.shape[1]) for one in linears}
-    by_width = {width: 1 + torch.arange(width) / 9 for width in (32, 128)}  # shared, as by a norm
+    weights = {layer.name: layer.weight.clone() for layer in linears}
+    chosen = [layer for layer in linears if not layer.name.endswith("mlp.c_fc")]
+    maxima = {layer.name: torch.ones(layer.weight.shape[1]) for layer in linears}
+    by_width = {width: 1 + torch.arange(width) / 9 for width in (32, 128)}  # shared within a norm
     divisors = {name: by_width[len(ones)] for name, ones in maxima.items()}
-    quantise_model(model, chosen, scheme, maxima=maxima, divisors=divisors)
-    described = {"scheme": scheme, "transposed": [one.name for one in chosen]}
-    save_quantised(tmp_path / "made", model, described, shard_bytes=1 << 30)
-    result, _ = compared(tmp_path / "source", tmp_path / "made")
+    quantize_model(model, chosen, scheme, maxima=maxima, divisors=divisors)
+    metadata = {"scheme": scheme, "transposed": [layer.name for layer in chosen]}
+    save_quantized(tmp_path / "made", model, metadata, shard_bytes=1 << 30)
+    result, _ = run_diff(tmp_path / "source", tmp_path / "made")
     rows = {row["name"]: row for row in result.tables["tensors"]}
     changed = {name for name, row in rows.items() if row["status"] != "same"}
-    assert changed == {f"{one.name}.weight" for one in chosen}
+    assert changed == {f"{layer.name}.weight" for layer in chosen}
     square = rows["transformer.h.0.attn.c_proj.weight"]
     assert square["second_dtype"] == (
         "int4 grouped"
@@ -140,8 +142,8 @@ def test_a_quantized_model_against_its_source(scheme: str, tmp_path: Path) -> No
     assert 0.001 < square["relative_change"] < (0.2 if scheme == "w4-group" else 0.03)
 
 
-def probe(folder: Path, **changes: Any) -> Path:
-    """Write what a probe writes, as far as it is compared."""
+def write_probe_result(folder: Path, **changes: Any) -> Path:
+    """Write a minimal probe result, with overrides given as `key__subkey=value`."""
     folder.mkdir()
     layers = [
         {
@@ -182,9 +184,9 @@ def probe(folder: Path, **changes: Any) -> Path:
     return folder
 
 
-def test_probes_are_compared_matrix_by_matrix(tmp_path: Path) -> None:
-    first = probe(tmp_path / "first")
-    second = probe(
+def test_diff_compares_probe_runs_layer_by_layer(tmp_path: Path) -> None:
+    first = write_probe_result(tmp_path / "first")
+    second = write_probe_result(
         tmp_path / "second",
         tables__layers__0__sqnr_db={"w8a8": 31.0},
         tables__layers__1__sqnr_db={"w8a8": 20.0},
@@ -192,7 +194,7 @@ def test_probes_are_compared_matrix_by_matrix(tmp_path: Path) -> None:
         tables__layers__2__name="d",
         tables__model__0__kl=0.05,
     )
-    result, run = compared(first, second)
+    result, run = run_diff(first, second)
     assert [row["name"] for row in result.tables["layers"]] == ["b", "a"]
     worst = result.tables["layers"][0]
     assert worst["sqnr_db"] == {"w8a8": {"first": 35.0, "second": 20.0, "change": -15.0}}
@@ -204,24 +206,28 @@ def test_probes_are_compared_matrix_by_matrix(tmp_path: Path) -> None:
     assert result.tables["only"] == {"first": ["c"], "second": ["d"]}
     assert result.metrics["mean_sqnr_change"].value == pytest.approx(-7)
     assert result.metrics["least_sqnr_change"].value == pytest.approx(-15)
-    assert run.notes == ["matrices of the first only: c", "matrices of the second only: d"]
+    assert [note.partition(" only in the ")[2] for note in run.notes] == [
+        "first run: c",
+        "second run: d",
+    ]
 
 
-def test_other_tokens_are_said(tmp_path: Path) -> None:
-    first = probe(tmp_path / "first")
-    second = probe(tmp_path / "second", protocol__text__sha256="2")
-    _, run = compared(first, second / "result.json")
-    assert run.notes == ["the two ran on different tokens: part of the change is due to the text"]
+def test_diff_notes_different_calibration_tokens(tmp_path: Path) -> None:
+    first = write_probe_result(tmp_path / "first")
+    second = write_probe_result(tmp_path / "second", protocol__text__sha256="2")
+    _, run = run_diff(first, second / "result.json")
+    (note,) = run.notes
+    assert "different calibration tokens" in note
 
 
-def test_what_cannot_be_compared(tmp_path: Path) -> None:
-    first = probe(tmp_path / "first")
-    weights = save(tmp_path / "a.pt", a_weight=torch.ones(2, 2))
-    with pytest.raises(UserError, match=r"is a probe's run and .* is none"):
-        compared(weights, first)
-    with pytest.raises(UserError, match="a probe that is unfinished"):
-        compared(first, probe(tmp_path / "second", status="unfinished"))
-    with pytest.raises(UserError, match="of weights only"):
-        compared(first, probe(tmp_path / "third", tables={"weights": []}))
-    with pytest.raises(UserError, match="not the result of a probe: KeyError"):
-        compared(first, probe(tmp_path / "fourth", protocol={}))
+def test_diff_rejects_incomparable_inputs(tmp_path: Path) -> None:
+    first = write_probe_result(tmp_path / "first")
+    weights = save_tensors(tmp_path / "a.pt", a_weight=torch.ones(2, 2))
+    with pytest.raises(UserError, match=r"a\.pt, which is not a probe run"):
+        run_diff(weights, first)
+    with pytest.raises(UserError, match="status: unfinished"):
+        run_diff(first, write_probe_result(tmp_path / "second", status="unfinished"))
+    with pytest.raises(UserError, match="only weights"):
+        run_diff(first, write_probe_result(tmp_path / "third", tables={"weights": []}))
+    with pytest.raises(UserError, match="invalid probe result: KeyError"):
+        run_diff(first, write_probe_result(tmp_path / "fourth", protocol={}))

@@ -1,4 +1,4 @@
-"""Small models in folders, quantized by one call."""
+"""Small models, and a fixture that saves and quantizes them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
 
-SIZES: dict[str, Any] = {
+MODEL_SIZES: dict[str, Any] = {
     "vocab_size": 40,
     "hidden_size": 32,
     "intermediate_size": 48,
@@ -40,7 +40,7 @@ SIZES: dict[str, Any] = {
     "num_attention_heads": 4,
     "max_position_embeddings": 64,
 }
-T5: dict[str, Any] = {
+T5_SIZES: dict[str, Any] = {
     "vocab_size": 40, "d_model": 32, "d_kv": 8, "d_ff": 64, "num_layers": 2, "num_heads": 4,
     "decoder_start_token_id": 0, "eos_token_id": 1, "pad_token_id": 0,
 }  # fmt: skip
@@ -52,18 +52,18 @@ def one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
 
 
-def _make(name: str) -> Any:
+def _build_model(name: str) -> Any:
     torch.manual_seed(0)
     makers: dict[str, Callable[[], Any]] = {
-        "llama": lambda: LlamaForCausalLM(LlamaConfig(**SIZES)),
+        "llama": lambda: LlamaForCausalLM(LlamaConfig(**MODEL_SIZES)),
         "gemma3": lambda: Gemma3ForCausalLM(
-            Gemma3TextConfig(**SIZES, head_dim=8, num_key_value_heads=2)
+            Gemma3TextConfig(**MODEL_SIZES, head_dim=8, num_key_value_heads=2)
         ),
         "gpt2": lambda: GPT2LMHeadModel(
             GPT2Config(vocab_size=40, n_embd=32, n_layer=2, n_head=4, n_positions=64)
         ),
-        "bert": lambda: BertForSequenceClassification(BertConfig(**SIZES, num_labels=3)),
-        "t5": lambda: T5ForConditionalGeneration(T5Config(**T5)),
+        "bert": lambda: BertForSequenceClassification(BertConfig(**MODEL_SIZES, num_labels=3)),
+        "t5": lambda: T5ForConditionalGeneration(T5Config(**T5_SIZES)),
     }
     model = makers[name]()
     for parameter in model.parameters():
@@ -73,8 +73,8 @@ def _make(name: str) -> Any:
 
 
 @pytest.fixture
-def make() -> Callable[[str], Any]:
-    return _make
+def make_model() -> Callable[[str], Any]:
+    return _build_model
 
 
 @pytest.fixture
@@ -87,25 +87,25 @@ def make_prober() -> Callable[[Any], Prober]:
 
 
 @pytest.fixture
-def ids(tmp_path: Path) -> Path:
+def ids_file(tmp_path: Path) -> Path:
     path = tmp_path / "ids.npy"
     np.save(path, np.random.default_rng(0).integers(0, 40, (4, 24)))
     return path
 
 
 @pytest.fixture
-def quantise(tmp_path: Path, ids: Path) -> Callable[..., tuple[Result, Run]]:
-    """Return a function that saves a model, quantizes it, and returns result and run."""
+def run_quantize(tmp_path: Path, ids_file: Path) -> Callable[..., tuple[Result, Run]]:
+    """Return a function that saves and quantizes a model, and returns the result and the run."""
 
     def run(
         name: str = "llama", out: str = "run", model: Any = None, **settings: Any
     ) -> tuple[Result, Run]:
         folder = tmp_path / name
-        (model or _make(name)).save_pretrained(folder)
+        (model or _build_model(name)).save_pretrained(folder)
         (folder / "vocab.txt").write_text("not a tokenizer, and copied all the same")
-        given = {"text": str(ids), "length": 24, "check_sequences": 2} | settings
-        config = QuantizeConfig(ckpt=folder, **given)
-        made = open_run("quant.quantize", config, out=tmp_path / out)
-        return quantize.run(config, made), made
+        options = {"text": str(ids_file), "length": 24, "check_sequences": 2} | settings
+        config = QuantizeConfig(ckpt=folder, **options)
+        opened_run = open_run("quant.quantize", config, out=tmp_path / out)
+        return quantize.run(config, opened_run), opened_run
 
     return run

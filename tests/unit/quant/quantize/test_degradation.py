@@ -1,4 +1,4 @@
-"""Each kind of model output has a metric that triggers the warning of severe degradation."""
+"""Tests for the severe degradation warning, with one metric per kind of model output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Folding SmoothQuant scales into norms preserves the model's function, or is skipped."""
+"""Tests that folding SmoothQuant scales into norms preserves the output or is skipped."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.quant.quantize import fold
-from mlscale.quant.quantize.transforms import Reference
+from mlscale.quant.quantize.transforms import ReferenceOutput
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,8 +36,8 @@ def fold_and_compare(prober: Prober, keep: str = "nothing") -> dict[str, str]:
     chosen = [linear for linear in prober.coverage.linears if not linear.name.endswith(keep)]
     with torch.no_grad():
         expected = model(IDS).logits
-    reference = Reference(prober)
-    plan = fold.plan_folds(prober, chosen, prober.calibrate().scales, reference)
+    reference = ReferenceOutput(prober)
+    plan = fold.plan_norm_folds(prober, chosen, prober.calibrate().scales, reference)
     assert all(torch.equal(tensor, state[name]) for name, tensor in model.state_dict().items())
     fold.apply_folds(plan.folds, reference)
     with torch.no_grad():
@@ -46,64 +46,72 @@ def fold_and_compare(prober: Prober, keep: str = "nothing") -> dict[str, str]:
     for linear in chosen:
         is_unchanged = torch.equal(linear.tensor, state[f"{linear.name}.weight"])
         assert is_unchanged == (linear.name in reasons)
-    return {name: reason for name, reason in reasons.items() if reason != fold.NO_NORM}
+    return {name: reason for name, reason in reasons.items() if reason != fold.NO_PRECEDING_NORM}
 
 
 @pytest.mark.parametrize("name", ["llama", "gpt2", "gemma3"])
-def test_folds_cover_every_norm_of_a_pre_norm_model(
-    name: str, make: Make, make_prober: MakeProber
+def test_norm_folds_cover_every_norm_of_pre_norm_model(
+    name: str, make_model: Make, make_prober: MakeProber
 ) -> None:
-    prober = make_prober(perturb_norms(make(name)))
+    prober = make_prober(perturb_norms(make_model(name)))
     assert len(prober.wiring.gains) == 4
     assert fold_and_compare(prober) == {}
 
 
-def test_folds_skip_norms_that_feed_the_residual_stream(
-    make: Make, make_prober: MakeProber
+def test_norm_folds_skip_norms_that_feed_residual_stream(
+    make_model: Make, make_prober: MakeProber
 ) -> None:
-    reasons = fold_and_compare(make_prober(perturb_norms(make("bert"))))
-    assert list(reasons.values()) == [fold.FEEDS_MORE] * 8
+    reasons = fold_and_compare(make_prober(perturb_norms(make_model("bert"))))
+    assert list(reasons.values()) == [fold.FOLD_CHANGES_OUTPUT] * 8
 
 
-def test_folds_skip_only_the_norm_with_a_side_branch(make: Make, make_prober: MakeProber) -> None:
-    model = perturb_norms(make("llama"))
+def test_norm_folds_skip_only_norm_with_side_branch(
+    make_model: Make, make_prober: MakeProber
+) -> None:
+    model = perturb_norms(make_model("llama"))
     model.model.layers[1].mlp.register_forward_hook(lambda _, args, output: output + 0.1 * args[0])
     names = [f"model.layers.1.mlp.{part}_proj" for part in ("gate", "up")]
-    assert fold_and_compare(make_prober(model)) == dict.fromkeys(names, fold.FEEDS_MORE)
+    assert fold_and_compare(make_prober(model)) == dict.fromkeys(names, fold.FOLD_CHANGES_OUTPUT)
 
 
-def test_folds_skip_a_norm_that_is_nonlinear_in_its_weight(
-    make: Make, make_prober: MakeProber
+def test_norm_folds_skip_norm_that_is_nonlinear_in_its_weight(
+    make_model: Make, make_prober: MakeProber
 ) -> None:
     class ExpNorm(nn.RMSNorm):
         def forward(self, x: Tensor) -> Tensor:
             return nn.functional.rms_norm(x, (32,)) * self.weight.exp()
 
-    model = make("llama")
+    model = make_model("llama")
     model.model.layers[0].input_layernorm = ExpNorm(32)
     names = [f"model.layers.0.self_attn.{part}_proj" for part in "qkv"]
-    assert fold_and_compare(make_prober(model)) == dict.fromkeys(names, fold.NOT_LINEAR_IN_GAIN)
+    assert fold_and_compare(make_prober(model)) == dict.fromkeys(
+        names, fold.NORM_NOT_LINEAR_IN_GAIN
+    )
 
 
-def test_folds_skip_layers_with_tied_weights(make: Make, make_prober: MakeProber) -> None:
-    model = perturb_norms(make("llama"))
+def test_norm_folds_skip_layers_with_tied_weights(
+    make_model: Make, make_prober: MakeProber
+) -> None:
+    model = perturb_norms(make_model("llama"))
     first, second = model.model.layers
     second.mlp.up_proj.weight = first.mlp.up_proj.weight
     reasons = fold_and_compare(make_prober(model))
-    assert reasons["model.layers.0.mlp.up_proj"] == fold.FEEDS_MORE
+    assert reasons["model.layers.0.mlp.up_proj"] == fold.FOLD_CHANGES_OUTPUT
     assert not any("self_attn" in name for name in reasons)
 
 
-def test_folds_skip_a_norm_that_feeds_a_kept_layer(make: Make, make_prober: MakeProber) -> None:
-    reasons = fold_and_compare(make_prober(make("llama")), keep="0.mlp.up_proj")
-    assert reasons == {"model.layers.0.mlp.gate_proj": fold.FEEDS_KEPT_LAYER}
+def test_norm_folds_skip_norm_that_feeds_unquantized_layer(
+    make_model: Make, make_prober: MakeProber
+) -> None:
+    reasons = fold_and_compare(make_prober(make_model("llama")), keep="0.mlp.up_proj")
+    assert reasons == {"model.layers.0.mlp.gate_proj": fold.NORM_FEEDS_KEPT_LAYER}
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma3"])
 def test_folded_norms_are_exact_in_both_16_bit_dtypes(
-    name: str, make: Make, make_prober: MakeProber
+    name: str, make_model: Make, make_prober: MakeProber
 ) -> None:
-    model = perturb_norms(make(name))
+    model = perturb_norms(make_model(name))
     layer = model.model.layers[0]
     offset = 1.0 if name == "gemma3" else 0.0
     layer.input_layernorm.weight.data[0] = -offset  # a gain of zero

@@ -1,4 +1,4 @@
-"""Modules are replaced only if a plain linear layer in their place preserves the model's output."""
+"""Tests that a module is replaced only if a plain linear layer preserves the model's output."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from mlscale.core.runs import Run
 from mlscale.quant.quantize import replacement
 from mlscale.quant.quantize.config import PRESETS
-from mlscale.quant.quantize.keep import FUSED_WITH_SKIPPED, choose
-from mlscale.quant.quantize.transforms import Reference, find_failures
+from mlscale.quant.quantize.keep import FUSED_WITH_SKIPPED, select_layers
+from mlscale.quant.quantize.transforms import ReferenceOutput, find_failures
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -77,29 +77,29 @@ CASES: dict[str, tuple[type[nn.Linear], Callable[[Any, Tensor], Tensor], str | N
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_find_irreplaceable_names_exactly_the_unusual_layer(
-    case: str, make: Make, make_prober: MakeProber
+def test_find_irreplaceable_layers_reports_only_the_unusual_layer(
+    case: str, make_model: Make, make_prober: MakeProber
 ) -> None:
     layer_class, compute, reason = CASES[case]
-    model = make("llama")
+    model = make_model("llama")
     model.model.layers[1].mlp = Parent(layer_class(32, 32), compute)
     modules = list(model.modules())
     prober = make_prober(model)
-    skipped = replacement.find_irreplaceable(prober, Reference(prober))
+    skipped = replacement.find_irreplaceable_layers(prober, ReferenceOutput(prober))
     expected = {"model.layers.1.mlp.layer": reason} if reason else {}
     assert {layer.name: layer.reason for layer in skipped} == expected
     assert list(model.modules()) == modules
 
 
-def test_choose_keeps_the_fused_group_of_an_irreplaceable_layer(
-    make: Make, make_prober: MakeProber
+def test_select_layers_keeps_fused_group_of_irreplaceable_layer(
+    make_model: Make, make_prober: MakeProber
 ) -> None:
-    model = make("llama")
+    model = make_model("llama")
     model.model.layers[0].self_attn.k_proj = ScaledLinear(32, 32)
     prober = make_prober(model)
-    irreplaceable = replacement.find_irreplaceable(prober, Reference(prober))
+    irreplaceable = replacement.find_irreplaceable_layers(prober, ReferenceOutput(prober))
     run = Run("quant.quantize", PRESETS["tiny"]())
-    chosen, kept, skipped = choose(prober, ["*.0.self_attn.k_proj"], irreplaceable, run)
+    chosen, kept, skipped = select_layers(prober, ["*.0.self_attn.k_proj"], irreplaceable, run)
     assert kept == [f"model.layers.0.self_attn.{part}_proj" for part in "qkv"]
     assert [layer.reason for layer in skipped[1:]] == [FUSED_WITH_SKIPPED] * 2
     assert len(chosen) == 11

@@ -1,4 +1,4 @@
-"""Quantizing a checkpoint from the file to the model that is written, and what stays as it is."""
+"""Tests for `quant quantize` from checkpoint to export, and for `--keep`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import PRESETS, QuantizeConfig
 from mlscale.quant.quantize.keep import kept_names
 from mlscale.quant.runtime.layers import Int8Linear, MixedInt8Linear, SmoothedInt8Linear
-from mlscale.quant.runtime.restore import load_quantized, read_description
+from mlscale.quant.runtime.restore import load_quantized, read_quant_metadata
 from mlscale.quant.schemes.smoothquant import smoothing_scale
 
 if TYPE_CHECKING:
@@ -40,196 +40,213 @@ if TYPE_CHECKING:
     Make = Callable[[str], Any]
 
 
-def logits(model: Any, ids: Path, num_sequences: int = 4) -> torch.Tensor:
+def compute_logits(model: Any, ids: Path, num_sequences: int = 4) -> torch.Tensor:
     with torch.inference_mode():
-        found: torch.Tensor = model(input_ids=torch.from_numpy(np.load(ids)[:num_sequences])).logits
-    return found
+        logits: torch.Tensor = model(
+            input_ids=torch.from_numpy(np.load(ids)[:num_sequences])
+        ).logits
+    return logits
 
 
 @pytest.mark.parametrize("name", ["llama", "gpt2"])
 @pytest.mark.parametrize("scheme", ["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"])
-def test_the_model_that_is_written_is_the_one_that_was_measured(
-    make: Make, name: str, scheme: str, quantise: Quantise, ids: Path, tmp_path: Path
+def test_exported_model_reproduces_reported_kl(
+    make_model: Make, name: str, scheme: str, run_quantize: Quantise, ids_file: Path, tmp_path: Path
 ) -> None:
-    result, run = quantise(name, scheme=scheme)
+    result, run = run_quantize(name, scheme=scheme)
     restored = load_quantized(tmp_path / "run")
-    exact_SNV, found_SNV = logits(make(name), ids, 2), logits(restored, ids, 2)
-    kl = float(kl_rows(exact_SNV.flatten(0, 1), found_SNV.flatten(0, 1)).mean())
+    reference_SNV, actual_SNV = (
+        compute_logits(make_model(name), ids_file, 2),
+        compute_logits(restored, ids_file, 2),
+    )
+    kl = float(kl_rows(reference_SNV.flatten(0, 1), actual_SNV.flatten(0, 1)).mean())
     assert result.metrics["kl"].value == pytest.approx(kl, rel=1e-4, abs=1e-9)
     assert 0 < kl < (1 if scheme in ("w4-group", "gptq") else 0.05)
     assert len(result.tables["layers"]) == {"llama": 14, "gpt2": 8}[name]
-    ratios = [row["weight_sqnr_db"] for row in result.tables["layers"]]
-    assert ratios == sorted(ratios)
+    sqnrs = [row["weight_sqnr_db"] for row in result.tables["layers"]]
+    assert sqnrs == sorted(sqnrs)
     stem = "quantised" if scheme == "llm-int8" else "model"
     assert f"model/{stem}.safetensors" in run.artifacts
     assert "model/vocab.txt" in run.artifacts
-    assert all((tmp_path / "run" / each).is_file() for each in run.artifacts)
+    assert all((tmp_path / "run" / artifact).is_file() for artifact in run.artifacts)
     before, after = result.metrics["bytes_before"].value, result.metrics["bytes"].value
     assert before is not None
     assert after is not None
     assert 0.1 * before < after < 0.75 * before
 
 
-def test_a_run_is_read_as_the_model_that_it_wrote(quantise: Quantise, tmp_path: Path) -> None:
-    result, run = quantise("llama", scheme="w4-group")
+def test_load_checkpoint_reads_quantize_run_directory(
+    run_quantize: Quantise, tmp_path: Path
+) -> None:
+    result, run = run_quantize("llama", scheme="w4-group")
     run.finish(result)
     checkpoint = load_checkpoint(tmp_path / "run")
     assert type(checkpoint.model).__name__ == "LlamaForCausalLM"
     assert "compressed-tensors" in checkpoint.weights_note
 
 
-def test_weights_beside_a_result_come_before_a_folder_model(make: Make, tmp_path: Path) -> None:
-    make("gpt2").save_pretrained(tmp_path)
+def test_load_checkpoint_prefers_top_level_weights_to_model_subdir(
+    make_model: Make, tmp_path: Path
+) -> None:
+    make_model("gpt2").save_pretrained(tmp_path)
     (tmp_path / "model").mkdir()
     (tmp_path / "result.json").write_text("{}")
     assert type(load_checkpoint(tmp_path).model).__name__ == "GPT2LMHeadModel"
 
 
-def test_llm_int8_keeps_what_calibration_found_large(quantise: Quantise, tmp_path: Path) -> None:
-    quantise("gpt2", scheme="llm-int8")
-    model = load_quantized(tmp_path / "run")
-    fed = model.get_submodule("transformer.h.1.mlp.c_proj")
-    assert isinstance(fed, MixedInt8Linear)
-    described = read_description(tmp_path / "run" / "model")
-    layer = described["layers"]["transformer.h.1.mlp.c_proj"]
-    assert layer["kept_features"] == fed.kept.tolist()
-    assert described["threshold"] == 6.0
-    assert described["calibration"]["num_tokens"] == 48
-
-
-def test_smoothquant_divides_what_one_norm_feeds_by_the_same(
-    make: Make, quantise: Quantise, ids: Path, tmp_path: Path
+def test_llm_int8_stores_calibrated_outlier_features(
+    run_quantize: Quantise, tmp_path: Path
 ) -> None:
-    quantise("llama", scheme="smoothquant", alpha=0.7, format="mlscale")
-    model, exact = load_quantized(tmp_path / "run"), make("llama")
-    fed = {}
-    attention = exact.model.layers[0].self_attn
-    attention.q_proj.register_forward_hook(lambda _, x, y: fed.update(x=x[0].flatten(0, 1)))
-    logits(exact, ids)
+    run_quantize("gpt2", scheme="llm-int8")
+    model = load_quantized(tmp_path / "run")
+    module = model.get_submodule("transformer.h.1.mlp.c_proj")
+    assert isinstance(module, MixedInt8Linear)
+    metadata = read_quant_metadata(tmp_path / "run" / "model")
+    layer = metadata["layers"]["transformer.h.1.mlp.c_proj"]
+    assert layer["kept_features"] == module.kept.tolist()
+    assert metadata["threshold"] == 6.0
+    assert metadata["calibration"]["num_tokens"] == 48
+
+
+def test_smoothquant_shares_scales_among_layers_fed_by_one_norm(
+    make_model: Make, run_quantize: Quantise, ids_file: Path, tmp_path: Path
+) -> None:
+    run_quantize("llama", scheme="smoothquant", alpha=0.7, format="mlscale")
+    model, original = load_quantized(tmp_path / "run"), make_model("llama")
+    captured = {}
+    attention = original.model.layers[0].self_attn
+    attention.q_proj.register_forward_hook(lambda _, x, y: captured.update(x=x[0].flatten(0, 1)))
+    compute_logits(original, ids_file)
     weights = [getattr(attention, f"{letter}_proj").weight.detach() for letter in "qkv"]
-    calibrated = fed["x"][2 * 24 :]  # the first two sequences are for comparing
+    calibrated = captured["x"][2 * 24 :]  # the first two sequences are held out
     expected_I = smoothing_scale(calibrated.abs().amax(dim=0), weights, 0.7)
     for letter in "qkv":
         layer = model.get_submodule(f"model.layers.0.self_attn.{letter}_proj")
         assert isinstance(layer, SmoothedInt8Linear)
         torch.testing.assert_close(layer.divisor, expected_I)
-    assert read_description(tmp_path / "run" / "model")["alpha"] == 0.7
+    assert read_quant_metadata(tmp_path / "run" / "model")["alpha"] == 0.7
 
 
-def test_what_is_kept_is_rounded_to_16_bit(make: Make, quantise: Quantise, tmp_path: Path) -> None:
-    result, _ = quantise("llama", keep=("*.down_proj", "model.layers.0.mlp.up_proj"))
-    model, exact = load_quantized(tmp_path / "run"), make("llama")
+def test_kept_layers_are_rounded_to_16_bits(
+    make_model: Make, run_quantize: Quantise, tmp_path: Path
+) -> None:
+    result, _ = run_quantize("llama", keep=("*.down_proj", "model.layers.0.mlp.up_proj"))
+    model, original = load_quantized(tmp_path / "run"), make_model("llama")
     kept = [f"model.layers.{n}.mlp.down_proj" for n in (0, 1)]
     kept += ["model.layers.0.mlp.up_proj", "model.layers.0.mlp.gate_proj"]
     assert sorted(result.tables["kept"]) == sorted(kept)
     for name in kept:
         layer = model.get_submodule(name)
         assert isinstance(layer, torch.nn.Linear)
-        assert torch.equal(layer.weight, exact.get_submodule(name).weight.half().float())
+        assert torch.equal(layer.weight, original.get_submodule(name).weight.half().float())
     assert isinstance(model.get_submodule("model.layers.1.mlp.up_proj"), Int8Linear)
-    assert read_description(tmp_path / "run" / "model")["kept"] == result.tables["kept"]
+    assert read_quant_metadata(tmp_path / "run" / "model")["kept"] == result.tables["kept"]
 
 
-def test_a_model_that_is_mostly_tables_is_not_larger_than_float16(
-    make: Make, quantise: Quantise, tmp_path: Path
+def test_mostly_unquantized_export_is_no_larger_than_float16(
+    make_model: Make, run_quantize: Quantise, tmp_path: Path
 ) -> None:
-    result, _ = quantise("llama", keep=("*.self_attn.*", "*.up_proj"))
-    model = make("llama")
-    in_half = 2 * sum(one.numel() for one in model.parameters())
-    vectors = sum(one.numel() for one in model.parameters() if one.dim() == 1)
-    assert result.metrics["bytes"].value <= in_half + 2 * vectors
+    result, _ = run_quantize("llama", keep=("*.self_attn.*", "*.up_proj"))
+    model = make_model("llama")
+    half_bytes = 2 * sum(tensor.numel() for tensor in model.parameters())
+    vectors = sum(tensor.numel() for tensor in model.parameters() if tensor.dim() == 1)
+    assert result.metrics["bytes"].value <= half_bytes + 2 * vectors
     tensors = load_file(tmp_path / "run" / "model" / "model.safetensors")
-    assert sum(one.nbytes for one in tensors.values()) <= result.metrics["bytes"].value
+    assert sum(tensor.nbytes for tensor in tensors.values()) <= result.metrics["bytes"].value
 
 
-def test_a_full_disk_is_one_line_and_leaves_no_half_a_model(
-    quantise: Quantise, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_export_on_full_disk_fails_cleanly_without_partial_model(
+    run_quantize: Quantise, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(tensors: object, path: Path, **more: object) -> None:
+    def fail_with_enospc(tensors: object, path: Path, **kwargs: object) -> None:
         path.write_bytes(b"half")
         text = "Error while serializing: I/O error: No space left on device (os error 28)"
         raise SafetensorError(text)
 
-    monkeypatch.setattr("safetensors.torch.save_file", full)
-    with pytest.raises(WorkFailed, match=r"cannot write .*: No space left on device$"):
-        quantise("llama")
+    monkeypatch.setattr("safetensors.torch.save_file", fail_with_enospc)
+    with pytest.raises(WorkFailed, match=r"No space left on device$"):
+        run_quantize("llama")
     assert not [path for path in (tmp_path / "run").iterdir() if path.is_dir()]
 
 
-def test_keeping_more_changes_less(quantise: Quantise) -> None:
-    damages = []
+def test_keeping_more_layers_lowers_kl(run_quantize: Quantise) -> None:
+    kl_values = []
     for keep in ((), ("model.layers.0",), ("model.layers.0", "model.layers.1.mlp")):
-        result, _ = quantise("llama", f"run {len(keep)}", keep=keep, scheme="w4-group")
-        damages.append(result.metrics["kl"].value)
-    assert damages == sorted(damages, reverse=True)
-    assert len(set(damages)) == 3
+        result, _ = run_quantize("llama", f"run {len(keep)}", keep=keep, scheme="w4-group")
+        kl_values.append(result.metrics["kl"].value)
+    assert kl_values == sorted(kl_values, reverse=True)
+    assert len(set(kl_values)) == 3
 
 
-def test_shards_and_no_comparison(quantise: Quantise, tmp_path: Path, ids: Path) -> None:
-    result, run = quantise("llama", shard_gb=1e-5, check_sequences=0)
+def test_quantize_writes_shards_without_evaluation(
+    run_quantize: Quantise, tmp_path: Path, ids_file: Path
+) -> None:
+    result, run = run_quantize("llama", shard_gb=1e-5, check_sequences=0)
     assert "kl" not in result.metrics
     assert result.tables["model"] is None
     assert "model/model.safetensors.index.json" in run.artifacts
-    assert logits(load_quantized(tmp_path / "run"), ids).shape == (4, 24, 40)
+    assert compute_logits(load_quantized(tmp_path / "run"), ids_file).shape == (4, 24, 40)
 
 
-def test_keeping_all_is_refused(quantise: Quantise) -> None:
+def test_quantize_rejects_keeping_every_layer(run_quantize: Quantise) -> None:
     with pytest.raises(UserError, match="no layer is left to quantize"):
-        quantise("llama", keep=("*",))
+        run_quantize("llama", keep=("*",))
 
 
-def test_weights_without_a_model_are_refused(tmp_path: Path) -> None:
+def test_quantize_rejects_weights_without_architecture(tmp_path: Path) -> None:
     torch.save({"a.weight": torch.ones(4, 4)}, tmp_path / "model.pt")
     config = QuantizeConfig(ckpt=tmp_path / "model.pt")
-    with pytest.raises(UserError, match=r"model\.pt cannot be quantised without its model: "):
+    with pytest.raises(UserError, match=r"model\.pt because its model could not be built"):
         quantize.run(config, Run("quant.quantize", config))
 
 
-def test_nothing_is_written_without_a_folder(make: Make, tmp_path: Path, ids: Path) -> None:
-    make("llama").save_pretrained(tmp_path / "llama")
-    config = QuantizeConfig(ckpt=tmp_path / "llama", text=str(ids), length=24)
+def test_quantize_without_run_directory_writes_nothing(
+    make_model: Make, tmp_path: Path, ids_file: Path
+) -> None:
+    make_model("llama").save_pretrained(tmp_path / "llama")
+    config = QuantizeConfig(ckpt=tmp_path / "llama", text=str(ids_file), length=24)
     run = Run("quant.quantize", config)
     assert quantize.run(config, run).metrics["kl"].value is not None
     assert run.artifacts == []
 
 
-def test_the_preset_and_the_protocol(quantise: Quantise) -> None:
+def test_quantize_protocol_records_model_and_token_counts(run_quantize: Quantise) -> None:
     assert PRESETS["tiny"]().sequences == 2
-    result, _ = quantise("gpt2", scheme="smoothquant")
+    result, _ = run_quantize("gpt2", scheme="smoothquant")
     protocol = json.loads(json.dumps(result.protocol))
     assert protocol["model"] == "GPT2LMHeadModel"
     assert protocol["compared_on"]["num_tokens"] == 48
     assert protocol["calibration"]["num_tokens"] == 48
 
 
-def test_a_text_of_few_sequences_serves_for_both(quantise: Quantise) -> None:
-    result, run = quantise("gpt2", scheme="smoothquant", check_sequences=4)
+def test_short_text_is_reused_for_calibration_and_evaluation(run_quantize: Quantise) -> None:
+    result, run = run_quantize("gpt2", scheme="smoothquant", check_sequences=4)
     assert result.protocol["calibration"]["num_tokens"] == 96
-    assert any("too short to be calibrated and compared" in note for note in run.notes)
+    assert any("too short to hold out" in note for note in run.notes)
 
 
-NAMES = ["layers.0.up", "layers.0.down", "layers.1.up", "layers.1.down", "layers.10.up"]
+LAYER_NAMES = ["layers.0.up", "layers.0.down", "layers.1.up", "layers.1.down", "layers.10.up"]
 
 
-def kept(*wanted: str) -> list[str]:
-    return kept_names(wanted, NAMES, ["lm_head"])
+def resolve_keep(*wanted: str) -> list[str]:
+    return kept_names(wanted, LAYER_NAMES, ["lm_head"])
 
 
 @pytest.mark.parametrize(
-    ("wanted", "found"),
+    ("wanted", "expected"),
     [
         ([], []),
         (["layers.1.up"], ["layers.1.up"]),
         (["layers.1.down", "layers.0.up"], ["layers.0.up", "layers.1.down"]),
         (["*.down"], ["layers.0.down", "layers.1.down"]),
         (["layers.1"], ["layers.1.up", "layers.1.down"]),  # and not layers.10
-        (["*"], NAMES),
+        (["*"], LAYER_NAMES),
         (["lm_head"], []),
         (["layers.[01].up", "lm_head"], ["layers.0.up", "layers.1.up"]),
     ],
 )
-def test_names_and_patterns(wanted: list[str], found: list[str]) -> None:
-    assert kept(*wanted) == found
+def test_keep_matches_names_prefixes_and_globs(wanted: list[str], expected: list[str]) -> None:
+    assert resolve_keep(*wanted) == expected
 
 
 @pytest.mark.parametrize(
@@ -240,33 +257,33 @@ def test_names_and_patterns(wanted: list[str], found: list[str]) -> None:
         *(settings_of(tool, ["layers.0.down", "layers.1.up", "lm_head"]) for tool in TOOLS),
     ],
 )
-def test_files_of_a_probe_and_lists(content: object, tmp_path: Path) -> None:
+def test_keep_reads_json_lists_and_probe_advice_files(content: object, tmp_path: Path) -> None:
     path = tmp_path / "keep.json"
     path.write_text(json.dumps(content))
-    assert kept(str(path)) == ["layers.0.down", "layers.1.up"]
-    assert kept(str(path), "layers.0.up") == ["layers.0.up", "layers.0.down", "layers.1.up"]
+    assert resolve_keep(str(path)) == ["layers.0.down", "layers.1.up"]
+    assert resolve_keep(str(path), "layers.0.up") == ["layers.0.up", "layers.0.down", "layers.1.up"]
 
 
-def test_a_name_of_nothing() -> None:
-    with pytest.raises(UserError, match=r"no matrix is called 'layers\.0\.dwn'") as caught:
-        kept("layers.0.dwn")
+def test_keep_rejects_unknown_layer_with_suggestion() -> None:
+    with pytest.raises(UserError, match=r"'layers\.0\.dwn' matches no") as caught:
+        resolve_keep("layers.0.dwn")
     assert caught.value.hint == "did you mean 'layers.0.down'?"
     with pytest.raises(UserError) as caught:
-        kept("zzz*")
-    assert caught.value.hint == "they are called as in layers.0.up"
+        resolve_keep("zzz*")
+    assert "layers.0.up" in caught.value.hint
 
 
 @pytest.mark.parametrize("content", ["{", '{"other": 1}', "[1, 2]", "3"])
-def test_files_that_name_nothing(content: str, tmp_path: Path) -> None:
+def test_keep_rejects_invalid_or_missing_json_file(content: str, tmp_path: Path) -> None:
     path = tmp_path / "keep.json"
     path.write_text(content)
-    with pytest.raises(UserError, match=r"cannot be read|names no matrices"):
-        kept(str(path))
-    with pytest.raises(UserError, match="no such file"):
-        kept(str(tmp_path / "none.json"))
+    with pytest.raises(UserError, match=r"cannot read .*keep\.json|keep\.json does not contain"):
+        resolve_keep(str(path))
+    with pytest.raises(UserError, match=r"not found: .*none\.json"):
+        resolve_keep(str(tmp_path / "none.json"))
 
 
-def test_a_convolution_of_patches_stays_and_all_else_is_for_others(tmp_path: Path) -> None:
+def test_vit_keeps_patch_convolution_to_allow_compressed_tensors(tmp_path: Path) -> None:
     torch.manual_seed(0)
     sizes: dict[str, Any] = {"hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4}
     vit = ViTForImageClassification(
@@ -281,8 +298,10 @@ def test_a_convolution_of_patches_stays_and_all_else_is_for_others(tmp_path: Pat
     assert result.protocol["format"] == "compressed-tensors"
     assert result.tables["kept"] == ["vit.embeddings.patch_embeddings.projection"]
     assert "model/preprocessor_config.json" in run.artifacts
-    whole = QuantizeConfig(ckpt=tmp_path / "vit", sequences=2, check_sequences=2, format="mlscale")
-    assert quantize.run(whole, Run("quant.quantize", whole)).tables["kept"] == []
+    mlscale_config = QuantizeConfig(
+        ckpt=tmp_path / "vit", sequences=2, check_sequences=2, format="mlscale"
+    )
+    assert quantize.run(mlscale_config, Run("quant.quantize", mlscale_config)).tables["kept"] == []
 
 
 def test_select_format_uses_mlscale_if_transformers_splits_weights(tmp_path: Path) -> None:
@@ -296,4 +315,4 @@ def test_select_format_uses_mlscale_if_transformers_splits_weights(tmp_path: Pat
     config = QuantizeConfig(ckpt=tmp_path, sequences=1, check_sequences=1)
     run = Run("quant.quantize", config)
     assert quantize.run(config, run).protocol["format"] == "mlscale"
-    assert "transformers does not read Dinov2Model quantised" in run.notes[-1]
+    assert "cannot load a quantized Dinov2Model" in run.notes[-1]

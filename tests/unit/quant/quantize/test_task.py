@@ -1,4 +1,4 @@
-"""Accuracy and perplexity before and after, on rows that people wrote."""
+"""Tests for `--task` evaluation: accuracy and perplexity before and after quantization."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from transformers import PreTrainedTokenizerFast
 from mlscale.core.errors import UserError
 from mlscale.core.intervals import paired_accuracy_interval
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.quantize.task import Trial, metrics_of, read_task
+from mlscale.quant.quantize.task import TaskEvaluator, build_task_metrics, read_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     Make = Callable[[str], Any]
 
 
-def checkpoint(model: Any, path: Path) -> Any:
+def make_checkpoint(model: Any, path: Path) -> Any:
     words = {f"w{number}": number for number in range(40)}
     plain = Tokenizer(models.WordLevel(words, unk_token="w3"))
     plain.pre_tokenizer = pre_tokenizers.Whitespace()
@@ -30,68 +30,76 @@ def checkpoint(model: Any, path: Path) -> Any:
     return SimpleNamespace(model=model, tokenizer=tokenizer, path=path)
 
 
-def table(tmp_path: Path, text: str) -> Path:
+def write_table(tmp_path: Path, text: str) -> Path:
     (tmp_path / "task.csv").write_text(text)
     return tmp_path / "task.csv"
 
 
-def test_a_classifier_is_asked_for_classes(make: Make, tmp_path: Path) -> None:
-    model = make("bert")
+def test_task_evaluator_measures_classifier_accuracy(make_model: Make, tmp_path: Path) -> None:
+    model = make_model("bert")
     model.config.id2label = {0: "Bad", 1: "Good", 2: "LABEL_2"}
     rows = "1;w5 w6;good\n2;w7;2\n3;;bad\n4;w1 w2 w4; Bad \n5;w9;GOOD\n"
-    path = table(tmp_path, f"id;text;label\n{rows}")
-    task = read_task(path, checkpoint(model, tmp_path), 20)
+    path = write_table(tmp_path, f"id;text;label\n{rows}")
+    task = read_task(path, make_checkpoint(model, tmp_path), 20)
     assert task.labels == (1, 2, 0, 1)
 
-    def always(number: int) -> None:
+    def predict_always(number: int) -> None:
         model.classifier.weight.data.zero_()
         model.classifier.bias.data = torch.eye(3)[number]
 
-    always(2)
-    trial = Trial(task, make_forward(model))
-    always(1)
-    row = trial.row()
+    predict_always(2)
+    evaluator = TaskEvaluator(task, make_forward(model))
+    predict_always(1)
+    row = evaluator.compare()
     assert (row["measured"], row["texts"]) == ("accuracy", 4)
     assert (row["before"], row["after"], row["change"]) == (0.25, 0.5, 0.25)
     assert row["ci95"] == paired_accuracy_interval(num_gained=2, num_lost=1, num_examples=4)
-    assert metrics_of(row)["task_accuracy_change"].value == 0.25
+    assert build_task_metrics(row)["task_accuracy_change"].value == 0.25
 
 
-def test_a_language_model_is_asked_for_words(make: Make, tmp_path: Path) -> None:
-    model = make("llama")
-    path = table(tmp_path, "text\nw5 w6 w7\nw8 w9\n")
-    trial = Trial(read_task(path, checkpoint(model, tmp_path), 20), make_forward(model))
+def test_task_evaluator_measures_language_model_perplexity(
+    make_model: Make, tmp_path: Path
+) -> None:
+    model = make_model("llama")
+    path = write_table(tmp_path, "text\nw5 w6 w7\nw8 w9\n")
+    evaluator = TaskEvaluator(
+        read_task(path, make_checkpoint(model, tmp_path), 20), make_forward(model)
+    )
     with torch.inference_mode():
         losses = [
             model(input_ids=ids, labels=ids).loss * (ids.shape[1] - 1)
             for ids in (torch.tensor([[5, 6, 7]]), torch.tensor([[8, 9]]))
         ]
-    row = trial.row()
+    row = evaluator.compare()
     assert row["before"] == row["after"] == pytest.approx(float((sum(losses) / 3).exp()), rel=1e-4)
     assert row["change"] == 0
 
 
-def test_a_model_that_answers_is_asked_for_answers(make: Make, tmp_path: Path) -> None:
-    model = make("t5")
-    path = table(tmp_path, "question,answer\nw5 w6 w7,w8 w9\n")
-    trial = Trial(read_task(path, checkpoint(model, tmp_path), 20), make_forward(model))
+def test_task_evaluator_measures_seq2seq_target_perplexity(
+    make_model: Make, tmp_path: Path
+) -> None:
+    model = make_model("t5")
+    path = write_table(tmp_path, "question,answer\nw5 w6 w7,w8 w9\n")
+    evaluator = TaskEvaluator(
+        read_task(path, make_checkpoint(model, tmp_path), 20), make_forward(model)
+    )
     with torch.inference_mode():
         loss = model(input_ids=torch.tensor([[5, 6, 7]]), labels=torch.tensor([[8, 9]])).loss
-    assert trial.row()["before"] == pytest.approx(float(loss.exp()), rel=1e-4)
+    assert evaluator.compare()["before"] == pytest.approx(float(loss.exp()), rel=1e-4)
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "said"),
+    ("name", "text", "message"),
     [
-        ("bert", "text,label\nw1,great\n", "the model has no class 'great'"),
-        ("bert", "text\nw1\n", "no column of labels for a BertForSequenceClassification"),
-        ("llama", "a,b\n1,2\n", "no column of texts"),
-        ("t5", "text\nw1 w2\n", "has no texts with answers, which a T5For"),
+        ("bert", "text,label\nw1,great\n", "unknown label 'great'"),
+        ("bert", "text\nw1\n", "no label column.*BertForSequenceClassification"),
+        ("llama", "a,b\n1,2\n", "no text column"),
+        ("t5", "text\nw1 w2\n", "no source and target text columns.*T5For"),
         ("llama", "text\n", "task.csv"),
     ],
 )
-def test_tables_that_do_not_fit(
-    name: str, text: str, said: str, make: Make, tmp_path: Path
+def test_read_task_rejects_unsuitable_table(
+    name: str, text: str, message: str, make_model: Make, tmp_path: Path
 ) -> None:
-    with pytest.raises(UserError, match=said):
-        read_task(table(tmp_path, text), checkpoint(make(name), tmp_path), 20)
+    with pytest.raises(UserError, match=message):
+        read_task(write_table(tmp_path, text), make_checkpoint(make_model(name), tmp_path), 20)

@@ -7,7 +7,7 @@ from mlscale.core.runs import open_run
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import QuantizeConfig
-from mlscale.quant.recipe.text import _encoded
+from mlscale.quant.recipe.text import _tokenize_splits
 
 
 def test_quantize_uses_and_exports_tokenizer_json(tmp_path):
@@ -33,5 +33,7 @@ def test_quantize_uses_and_exports_tokenizer_json(tmp_path):
 
 def test_recipe_ignores_stored_truncation_and_padding(tmp_path):
     expected = encode(write_tokenizer(tmp_path), add_special_tokens=False)
-    train_ids, validation_ids, _ = _encoded(tmp_path, [TEXTS[2].encode()], [TEXTS[0].encode()])
+    train_ids, validation_ids, _ = _tokenize_splits(
+        tmp_path, [TEXTS[2].encode()], [TEXTS[0].encode()]
+    )
     assert (train_ids.tolist(), validation_ids.tolist()) == (expected[2], expected[0])

@@ -66,99 +66,103 @@ def use_4_bit_activations(settings: dict[str, Any]) -> None:
     settings["quantization_config"]["config_groups"]["group_0"]["input_activations"]["num_bits"] = 4
 
 
-CT, OWN = {"format": "compressed-tensors"}, {"format": "mlscale"}
+COMPRESSED, MLSCALE = {"format": "compressed-tensors"}, {"format": "mlscale"}
 FAULTS: dict[str, tuple[dict[str, Any], Fault, str]] = {
-    "one int8 code": (CT, edit_tensor(f"{UP}.weight", flip_lowest_bit), f"{UP}.weight"),
+    "one int8 code": (COMPRESSED, edit_tensor(f"{UP}.weight", flip_lowest_bit), f"{UP}.weight"),
     "one int4 code": (
-        CT | {"scheme": "w4-group"},
+        COMPRESSED | {"scheme": "w4-group"},
         edit_tensor(f"{UP}.weight_packed", flip_lowest_bit),
         UP,
     ),
-    "scale": (CT, edit_tensor(f"{UP}.weight_scale", lambda scale: scale.mul_(1.01)), UP),
+    "scale": (COMPRESSED, edit_tensor(f"{UP}.weight_scale", lambda scale: scale.mul_(1.01)), UP),
     "missing norm": (
-        CT | {"scheme": "smoothquant"},
+        COMPRESSED | {"scheme": "smoothquant"},
         edit_tensor("model.layers.0.input_layernorm.weight", None),
         "input_layernorm.weight",
     ),
     "one embedding value": (
-        CT,
+        COMPRESSED,
         edit_tensor("model.embed_tokens.weight", lambda table: table[39, 0].add_(1)),
         "embed",
     ),
     "rope base": (
-        CT | {"check_sequences": 0},
+        COMPRESSED | {"check_sequences": 0},
         edit_config(lambda settings: settings["rope_parameters"].update(rope_theta=20000.0)),
         "its output has relative error",
     ),
-    "activation bits": (CT, edit_config(use_4_bit_activations), "the output of model.layers"),
+    "activation bits": (
+        COMPRESSED,
+        edit_config(use_4_bit_activations),
+        "the output of model.layers",
+    ),
     "ignore list": (
-        CT,
+        COMPRESSED,
         edit_config(lambda settings: settings["quantization_config"].update(ignore=[])),
         "load",
     ),
     "truncated file": (
-        CT,
+        COMPRESSED,
         lambda folder: (folder / "model.safetensors").write_bytes(b"0"),
         "does not load",
     ),
     "OPT activation": (
-        CT | {"name": "gpt2"},
+        COMPRESSED | {"name": "gpt2"},
         edit_config(lambda settings: settings.update(do_layer_norm_before=False)),
         "transformers",
     ),
     "divisor": (
-        OWN | {"scheme": "smoothquant"},
+        MLSCALE | {"scheme": "smoothquant"},
         edit_tensor(f"{DOWN}.divisor", lambda divisor: divisor[0].mul_(2)),
         DOWN,
     ),
-    "remote code": (OWN, edit_code("/ 127", "/ 7"), "remote code"),
-    "auto map": (OWN, edit_config(lambda settings: settings.pop("auto_map")), "remote code"),
+    "remote code": (MLSCALE, edit_code("/ 127", "/ 7"), "remote code"),
+    "auto map": (MLSCALE, edit_config(lambda settings: settings.pop("auto_map")), "remote code"),
 }
 
 
 def inject_after_saving(monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:
-    save = export.save_quantised
+    save = export.save_quantized
 
     def save_and_corrupt(folder: Path, *args: Any, **kwargs: Any) -> None:
         save(folder, *args, **kwargs)
         fault(folder)
 
-    monkeypatch.setattr(export, "save_quantised", save_and_corrupt)
+    monkeypatch.setattr(export, "save_quantized", save_and_corrupt)
 
 
 @pytest.mark.parametrize("case", FAULTS)
 def test_verification_catches_a_corrupted_export(
-    case: str, quantise: Quantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    case: str, run_quantize: Quantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings, fault, cause = FAULTS[case]
-    if settings["format"] == CT["format"]:
+    if settings["format"] == COMPRESSED["format"]:
         pytest.importorskip("compressed_tensors")
     inject_after_saving(monkeypatch, fault)
     with pytest.raises(WorkFailed, match=cause) as caught:
-        quantise(**settings)
+        run_quantize(**settings)
     assert caught.value.partial.tables["verification"]["status"] == "failed"
     assert not [path for path in (tmp_path / "run").iterdir() if path.is_dir()]
 
 
-def test_verification_without_compressed_tensors_says_so_and_uses_load_quantized(
-    quantise: Quantize, monkeypatch: pytest.MonkeyPatch
+def test_verification_falls_back_to_load_quantized_without_compressed_tensors(
+    run_quantize: Quantize, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "compressed_tensors", None)
-    result, run = quantise()
+    result, run = run_quantize()
     statuses = {row["loader"]: row["status"] for row in result.tables["verification"]["loaders"]}
     assert statuses == {"transformers": "skipped", "load_quantized": "passed"}
     assert "compressed-tensors is not installed" in run.notes[-1]
     inject_after_saving(monkeypatch, FAULTS["scale"][1])
     with pytest.raises(WorkFailed, match="load_quantized"):
-        quantise(out="corrupt")
+        run_quantize(out="corrupt")
 
 
 def test_verification_leaves_no_remote_code_in_the_cache_or_the_process(
-    quantise: Quantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run_quantize: Quantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dynamic_module_utils, "HF_MODULES_CACHE", str(tmp_path / "cache"))
     path, modules = list(sys.path), set(sys.modules)
-    result, _ = quantise(scheme="llm-int8")
+    result, _ = run_quantize(scheme="llm-int8")
     assert [row["status"] for row in result.tables["verification"]["loaders"]] == ["passed"] * 2
     assert not (tmp_path / "cache").exists()
     assert sys.path == path
@@ -166,23 +170,23 @@ def test_verification_leaves_no_remote_code_in_the_cache_or_the_process(
 
 
 def test_gpt2_is_not_written_as_opt_if_that_changes_its_output(
-    quantise: Quantize, make: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
+    run_quantize: Quantize, make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gpt2, "FIXED", {})  # as if the setting were new and unknown
-    model = make("gpt2")
+    monkeypatch.setattr(gpt2, "REQUIRED_GPT2_CONFIG", {})  # as if the setting were new and unknown
+    model = make_model("gpt2")
     model.config.layer_norm_epsilon = 0.1
-    result, run = quantise("gpt2", model=model)
+    result, run = run_quantize("gpt2", model=model)
     assert result.protocol["format"] == "mlscale"
     assert any("different function when written as OPT" in note for note in run.notes)
 
 
 @pytest.mark.parametrize(("factor", "cause"), [(1e10, "GPTQ Hessian"), (1e22, "input")])
-def test_overflow_is_an_error_that_names_the_layer(
-    factor: float, cause: str, quantise: Quantize, make: Callable[[str], Any]
+def test_quantize_overflow_error_names_the_layer(
+    factor: float, cause: str, run_quantize: Quantize, make_model: Callable[[str], Any]
 ) -> None:
-    model = make("llama")
+    model = make_model("llama")
     mlp = model.model.layers[0].mlp
     mlp.gate_proj.weight.data *= factor
     mlp.up_proj.weight.data *= factor
     with pytest.raises(WorkFailed, match=rf"{cause} of model\.layers\.0\.mlp\.down_proj is NaN"):
-        quantise(model=model, scheme="gptq")
+        run_quantize(model=model, scheme="gptq")

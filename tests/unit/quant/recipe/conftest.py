@@ -1,4 +1,4 @@
-"""A grid of models that train in a moment, and a text for them."""
+"""A tiny recipe config and a corpus to train on."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from mlscale.quant.recipe.config import RecipeConfig
-from mlscale.quant.recipe.text import Tokens
+from mlscale.quant.recipe.text import TokenizedCorpus
 
 
 @pytest.fixture(autouse=True)
@@ -45,8 +45,8 @@ def config(text_folder: Path) -> RecipeConfig:
 
 
 @pytest.fixture
-def tokens() -> Tokens:
+def tokens() -> TokenizedCorpus:
     rng = np.random.default_rng(0)
-    return Tokens(
+    return TokenizedCorpus(
         rng.integers(0, 256, 2000).astype(np.uint8), rng.integers(0, 256, 400).astype(np.uint8)
     )

@@ -1,4 +1,4 @@
-"""The paper's axes, and every combination."""
+"""Tests for the conditions of one-factor ablations and of the full grid."""
 
 import dataclasses
 import itertools
@@ -7,19 +7,19 @@ import pytest
 
 from mlscale.quant.recipe.conditions import (
     Condition,
-    axes,
-    beside,
-    condition_of,
-    control,
-    level,
+    format_factor_level,
+    get_control_condition,
+    label_relative_to_control,
+    make_ablation_axes,
     make_conditions,
+    parse_condition,
 )
 from mlscale.quant.recipe.config import RecipeConfig
 
 
-def test_the_default_grid_has_the_papers_rows() -> None:
-    found = make_conditions(RecipeConfig())
-    # Its table of the 6B models: weight decay, clipping, dropout, format of each row.
+def test_default_conditions_include_all_recipes_of_the_paper() -> None:
+    conditions = make_conditions(RecipeConfig())
+    # The paper's table of 6B models: weight decay, clipping, dropout and dtype.
     rows = [
         (0.1, 0, 0, "bfloat16"),
         (0.01, 0, 0, "bfloat16"),
@@ -33,18 +33,22 @@ def test_the_default_grid_has_the_papers_rows() -> None:
         (0.1, 1, 0.4, "bfloat16"),
         (0.1, 1, 0.8, "bfloat16"),
     ]
-    ours = [(0.1, 1, 0, "float32"), (0.01, 1, 0, "float32")]
-    assert {dataclasses.astuple(one) for one in found} == set(rows + ours)
-    assert found[0] == control(RecipeConfig()) == Condition(0.1, 1.0, 0.0, "bfloat16")
-    assert len(set(found)) == len(found) == 13
+    extra_rows = [(0.1, 1, 0, "float32"), (0.01, 1, 0, "float32")]
+    assert {dataclasses.astuple(condition) for condition in conditions} == set(rows + extra_rows)
+    assert (
+        conditions[0]
+        == get_control_condition(RecipeConfig())
+        == Condition(0.1, 1.0, 0.0, "bfloat16")
+    )
+    assert len(set(conditions)) == len(conditions) == 13
 
 
-def test_each_axis_varies_one_factor_and_number_formats_two() -> None:
-    for name, members in axes(RecipeConfig()).items():
+def test_ablation_axes_vary_only_their_own_factors() -> None:
+    for name, members in make_ablation_axes(RecipeConfig()).items():
         varied = [
             field.name
             for field in dataclasses.fields(Condition)
-            if len({getattr(one, field.name) for one in members}) > 1
+            if len({getattr(condition, field.name) for condition in members}) > 1
         ]
         expected = {
             "weight decay": ["weight_decay"],
@@ -55,34 +59,42 @@ def test_each_axis_varies_one_factor_and_number_formats_two() -> None:
         assert varied == expected[name]
 
 
-def test_the_full_grid_has_every_combination_once() -> None:
+def test_full_grid_contains_each_combination_once() -> None:
     config = RecipeConfig(weight_decays=(0.1, 0.0), dropouts=(0.0, 0.1), grid="full")
-    found = make_conditions(config)
-    every = itertools.product(config.weight_decays, config.clips, config.dropouts, config.formats)
-    assert {dataclasses.astuple(one) for one in found} == set(every)
-    assert len(found) == 2 * 2 * 2 * 3
+    conditions = make_conditions(config)
+    combinations = itertools.product(
+        config.weight_decays, config.clips, config.dropouts, config.formats
+    )
+    assert {dataclasses.astuple(condition) for condition in conditions} == set(combinations)
+    assert len(conditions) == 2 * 2 * 2 * 3
 
 
-def test_a_grid_of_single_values_is_the_control() -> None:
+def test_single_valued_factors_give_only_the_control_condition() -> None:
     config = RecipeConfig(weight_decays=(0.1,), clips=(1.0,), dropouts=(0.0,), formats=("float32",))
-    assert make_conditions(config) == (control(config),)
+    assert make_conditions(config) == (get_control_condition(config),)
 
 
-def test_names() -> None:
+def test_condition_label_and_dict_round_trip() -> None:
     condition = Condition(0.001, 0.0, 0.4, "float16")
     assert condition.label == "decay 0.001, no clipping, dropout 0.4, float16"
-    assert condition_of({**condition.to_dict(), "seed": 3}) == condition
+    assert parse_condition({**condition.to_dict(), "seed": 3}) == condition
 
 
-def test_short_names_say_what_differs() -> None:
+def test_relative_label_lists_factors_that_differ_from_control() -> None:
     base = Condition(0.1, 1.0, 0.0, "bfloat16")
-    assert beside(base, base) == "control"
-    assert beside(Condition(0.01, 0.0, 0.0, "bfloat16"), base) == "decay 0.01, no clipping"
-    assert beside(Condition(0.1, 1.0, 0.4, "float16"), base) == "dropout 0.4, float16"
+    assert label_relative_to_control(base, base) == "control"
+    assert (
+        label_relative_to_control(Condition(0.01, 0.0, 0.0, "bfloat16"), base)
+        == "decay 0.01, no clipping"
+    )
+    assert (
+        label_relative_to_control(Condition(0.1, 1.0, 0.4, "float16"), base)
+        == "dropout 0.4, float16"
+    )
 
 
 @pytest.mark.parametrize(
-    ("factor", "value", "words"),
+    ("factor", "value", "expected"),
     [
         ("clip", 0.0, "no clipping"),
         ("clip", 1.0, "clipping at 1"),
@@ -91,5 +103,7 @@ def test_short_names_say_what_differs() -> None:
         ("number_format", "float16", "float16"),
     ],
 )
-def test_levels_in_words(factor: str, value: object, words: str) -> None:
-    assert level(factor, value) == words
+def test_format_factor_level_returns_readable_label(
+    factor: str, value: object, expected: str
+) -> None:
+    assert format_factor_level(factor, value) == expected

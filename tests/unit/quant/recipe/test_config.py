@@ -1,4 +1,4 @@
-"""What settings are refused, and in which words."""
+"""Tests for the validation, derived values and presets of `RecipeConfig`."""
 
 from typing import Any
 
@@ -12,23 +12,22 @@ from mlscale.quant.recipe.config import PRESETS, RecipeConfig
 @pytest.mark.parametrize(
     ("changed", "message"),
     [
-        ({"weight_decays": (0.1, 0.1)}, "--weight-decays must name one value or more, each once"),
-        ({"formats": ()}, "--formats must name one value or more, each once"),
-        ({"formats": ("bf16",)}, "--formats cannot be 'bf16'"),
-        ({"dropouts": (0.0, 0.99)}, "--dropouts must be at most 0.95, got 0.99"),
-        ({"width": 66}, "a width of 66 cannot be split among 4 heads"),
-        ({"vocabulary": 100}, "vocabulary must be at least 256, the values of a byte"),
-        ({"device": "gpu"}, "unknown device 'gpu'"),
-        ({"clips": (-1.0,)}, "--clips must be at least 0, got -1.0"),
+        ({"weight_decays": (0.1, 0.1)}, "--weight-decays .*no duplicates"),
+        ({"formats": ()}, "--dtypes .*at least one value"),
+        ({"formats": ("bf16",)}, "--dtypes.*'bf16'"),
+        ({"dropouts": (0.0, 0.99)}, r"--dropouts .*0\.95, got 0\.99"),
+        ({"width": 66}, r"--width 66 .*heads \(4\)"),
+        ({"vocabulary": 100}, "vocabulary must be at least 256.*got 100"),
+        ({"device": "gpu"}, "'gpu'"),
+        ({"clips": (-1.0,)}, r"--max-grad-norms .*0, got -1\.0"),
     ],
 )
-def test_refused(changed: dict[str, Any], message: str) -> None:
-    with pytest.raises(UserError) as caught:
+def test_recipe_config_rejects_invalid_value(changed: dict[str, Any], message: str) -> None:
+    with pytest.raises(UserError, match=message):
         RecipeConfig(**changed)
-    assert caught.value.message == message
 
 
-def test_sums() -> None:
+def test_recipe_config_derives_token_count_log_interval_and_vocab_size() -> None:
     config = RecipeConfig(steps=7, batch=3, length=5)
     assert config.tokens == 105
     assert config.record_steps == 1
@@ -37,6 +36,6 @@ def test_sums() -> None:
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_presets_are_read_back(name: str) -> None:
+def test_recipe_preset_round_trips_through_dict(name: str) -> None:
     preset = PRESETS[name]()
     assert from_dict(RecipeConfig, to_dict(preset), where="x") == preset

@@ -1,4 +1,4 @@
-"""Losses and divergences after quantization against a model whose matrices were rounded by hand."""
+"""Tests for recipe evaluation against explicitly quantized reference models."""
 
 import copy
 import math
@@ -14,20 +14,26 @@ from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.metrics.values import crest_rows, kurtosis_rows, spectral_norm
 from mlscale.quant.recipe import evaluate
 from mlscale.quant.recipe.config import RecipeConfig
-from mlscale.quant.recipe.evaluate import measure, quantised_losses
-from mlscale.quant.recipe.model import block_norms, logits_of, make_model
-from mlscale.quant.recipe.quantities import DAMAGE, LOSSES, OUTLIERS, PAPERS, SHAPE
+from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization
+from mlscale.quant.recipe.model import compute_logits, get_block_norms, make_model
+from mlscale.quant.recipe.quantities import (
+    DISTRIBUTION_METRICS,
+    LOSS_METRICS,
+    OUTLIER_METRICS,
+    PAPER_METRICS,
+    QUANTIZATION_ERROR_METRICS,
+)
 from mlscale.quant.schemes.quantizers import quantise_rows
 
 
 @pytest.fixture
 def model(config: RecipeConfig) -> nn.Module:
-    made = make_model(config, 256, dropout=0.0, seed=0).eval()
-    made.set_attn_implementation("eager")
+    gpt2 = make_model(config, 256, dropout=0.0, seed=0).eval()
+    gpt2.set_attn_implementation("eager")
     with torch.no_grad():
-        for one in made.parameters():
-            one.mul_(4)  # far enough from zero for rounding to show
-    return made
+        for param in gpt2.parameters():
+            param.mul_(4)  # large enough for quantization error to be measurable
+    return gpt2
 
 
 @pytest.fixture
@@ -35,12 +41,14 @@ def windows() -> torch.Tensor:
     return torch.from_numpy(np.random.default_rng(0).integers(0, 256, (8, 17)))
 
 
-def by_hand(exact: nn.Module, other: nn.Module, windows: torch.Tensor) -> tuple[float, ...]:
-    """Return loss, divergence and agreement, position by position in float64."""
+def compute_reference_metrics(
+    original: nn.Module, quantized: nn.Module, windows: torch.Tensor
+) -> tuple[float, ...]:
+    """Compute the loss, KL divergence and top-1 agreement per position in float64."""
     nll, kl, agreed = [], [], []
     for window in windows:
-        p = F.log_softmax(logits_of(exact, window[None, :-1])[0].double(), dim=1)
-        q = F.log_softmax(logits_of(other, window[None, :-1])[0].double(), dim=1)
+        p = F.log_softmax(compute_logits(original, window[None, :-1])[0].double(), dim=1)
+        q = F.log_softmax(compute_logits(quantized, window[None, :-1])[0].double(), dim=1)
         nll += [-float(q[k, window[k + 1]]) for k in range(16)]
         kl += (p.exp() * (p - q)).sum(dim=1).tolist()
         agreed += [int(p[k].argmax() == q[k].argmax()) for k in range(16)]
@@ -48,24 +56,26 @@ def by_hand(exact: nn.Module, other: nn.Module, windows: torch.Tensor) -> tuple[
 
 
 @torch.no_grad()
-def test_four_bits_are_those_of_rounded_weights(model: nn.Module, windows: torch.Tensor) -> None:
-    rounded = copy.deepcopy(model)
-    for linear in find_linears(rounded).linears:
+def test_w4_metrics_match_explicitly_quantized_model(
+    model: nn.Module, windows: torch.Tensor
+) -> None:
+    quantized = copy.deepcopy(model)
+    for linear in find_linears(quantized).linears:
         weight_OI = quantise_rows(linear.weight, bits=4).dequantise()
-        linear.tensor.copy_(weight_OI.T)  # Conv1D keeps (I, O)
-    loss, kl, agreed = by_hand(model, rounded, windows)
-    before, _, _ = by_hand(model, model, windows)
-    found = quantised_losses(model, model, "float32", windows)
-    assert found["loss"] == pytest.approx(before, rel=1e-6)
-    assert found["loss_w4"] == pytest.approx(loss, rel=1e-5)
-    assert found["w4_change"] == pytest.approx((loss - before) / before, rel=1e-3)
-    assert found["w4_kl"] == pytest.approx(kl, rel=1e-3)
-    assert found["w4_top1"] == pytest.approx(agreed)
-    assert agreed < 1 < found["w4_kl"] * 1e5
+        linear.tensor.copy_(weight_OI.T)  # Conv1D stores (I, O)
+    loss, kl, agreed = compute_reference_metrics(model, quantized, windows)
+    before, _, _ = compute_reference_metrics(model, model, windows)
+    metrics = evaluate_quantization(model, model, "float32", windows)
+    assert metrics["loss"] == pytest.approx(before, rel=1e-6)
+    assert metrics["loss_w4"] == pytest.approx(loss, rel=1e-5)
+    assert metrics["w4_change"] == pytest.approx((loss - before) / before, rel=1e-3)
+    assert metrics["w4_kl"] == pytest.approx(kl, rel=1e-3)
+    assert metrics["w4_top1"] == pytest.approx(agreed)
+    assert agreed < 1 < metrics["w4_kl"] * 1e5
 
 
-class RoundedConv(nn.Module):
-    """Both sides in eight bits, by integers."""
+class ReferenceInt8Conv1D(nn.Module):
+    """A W8A8 reference for GPT-2's `Conv1D` that multiplies the integer codes."""
 
     def __init__(self, conv: nn.Module) -> None:
         super().__init__()
@@ -79,40 +89,42 @@ class RoundedConv(nn.Module):
 
 
 @torch.no_grad()
-def test_eight_bits_are_those_of_integer_products(model: nn.Module, windows: torch.Tensor) -> None:
-    rounded = copy.deepcopy(model)
-    for linear in find_linears(rounded).linears:
+def test_w8a8_metrics_match_integer_matmul_reference(
+    model: nn.Module, windows: torch.Tensor
+) -> None:
+    quantized = copy.deepcopy(model)
+    for linear in find_linears(quantized).linears:
         parent, _, child = linear.name.rpartition(".")
-        setattr(rounded.get_submodule(parent), child, RoundedConv(linear.module))
-    loss, kl, agreed = by_hand(model, rounded, windows)
-    found = quantised_losses(model, model, "float32", windows)
-    assert found["loss_w8a8"] == pytest.approx(loss, rel=1e-5)
-    assert found["w8a8_kl"] == pytest.approx(kl, rel=0.02)
-    assert found["w8a8_top1"] == pytest.approx(agreed, abs=0.01)
-    assert 0 < found["w8a8_kl"] < found["w4_kl"]
+        setattr(quantized.get_submodule(parent), child, ReferenceInt8Conv1D(linear.module))
+    loss, kl, agreed = compute_reference_metrics(model, quantized, windows)
+    metrics = evaluate_quantization(model, model, "float32", windows)
+    assert metrics["loss_w8a8"] == pytest.approx(loss, rel=1e-5)
+    assert metrics["w8a8_kl"] == pytest.approx(kl, rel=0.02)
+    assert metrics["w8a8_top1"] == pytest.approx(agreed, abs=0.01)
+    assert 0 < metrics["w8a8_kl"] < metrics["w4_kl"]
 
 
-def test_the_format_is_that_of_the_trained_model(model: nn.Module, windows: torch.Tensor) -> None:
+def test_training_dtype_loss_uses_the_16_bit_model(model: nn.Module, windows: torch.Tensor) -> None:
     half = copy.deepcopy(model).bfloat16()
-    found = quantised_losses(model, half, "bfloat16", windows)
-    assert found.keys() == {*LOSSES, *DAMAGE}
-    assert found["loss_format"] == pytest.approx(found["loss"], rel=0.02)
-    assert found["loss_format"] != found["loss"]
-    assert found["format_change"] == pytest.approx(found["loss_format"] / found["loss"] - 1)
-    same = quantised_losses(model, model, "float32", windows)
+    metrics = evaluate_quantization(model, half, "bfloat16", windows)
+    assert metrics.keys() == {*LOSS_METRICS, *QUANTIZATION_ERROR_METRICS}
+    assert metrics["loss_format"] == pytest.approx(metrics["loss"], rel=0.02)
+    assert metrics["loss_format"] != metrics["loss"]
+    assert metrics["format_change"] == pytest.approx(metrics["loss_format"] / metrics["loss"] - 1)
+    same = evaluate_quantization(model, model, "float32", windows)
     assert same["format_change"] == 0
 
 
-def test_batches_make_no_difference(
+def test_evaluate_quantization_is_independent_of_batch_size(
     model: nn.Module, windows: torch.Tensor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    whole = quantised_losses(model, model, "float32", windows)
-    monkeypatch.setattr(evaluate, "MOST_LOGITS", 1)
-    assert quantised_losses(model, model, "float32", windows) == pytest.approx(whole, rel=1e-4)
+    whole = evaluate_quantization(model, model, "float32", windows)
+    monkeypatch.setattr(evaluate, "MAX_LOGITS_PER_BATCH", 1)
+    assert evaluate_quantization(model, model, "float32", windows) == pytest.approx(whole, rel=1e-4)
 
 
 @torch.no_grad()
-def test_inputs_are_measured_where_matrices_take_them(
+def test_model_statistics_match_hooked_layer_inputs(
     model: nn.Module, windows: torch.Tensor
 ) -> None:
     seen: dict[str, list[torch.Tensor]] = {}
@@ -125,52 +137,54 @@ def test_inputs_are_measured_where_matrices_take_them(
         )
         for linear in linears
     ]
-    logits_of(model, windows[:, :-1])
+    compute_logits(model, windows[:, :-1])
     for hook in hooks:
         hook.remove()
-    found = measure(model, windows)
-    assert {*PAPERS, *SHAPE, *OUTLIERS} <= found.keys()
+    stats = compute_model_statistics(model, windows)
+    assert {*PAPER_METRICS, *DISTRIBUTION_METRICS, *OUTLIER_METRICS} <= stats.keys()
     inputs = {name: torch.cat(tensors) for name, tensors in seen.items()}
-    assert found["crest"] == pytest.approx(
+    assert stats["crest"] == pytest.approx(
         np.mean([float(crest_rows(x).mean()) for x in inputs.values()]), rel=1e-5
     )
-    assert found["kurtosis"] == pytest.approx(
+    assert stats["kurtosis"] == pytest.approx(
         np.mean([float(kurtosis_rows(x).nanmean()) for x in inputs.values()]), rel=1e-5
     )
-    assert found["max_abs"] == pytest.approx(max(float(x.abs().max()) for x in inputs.values()))
+    assert stats["max_abs"] == pytest.approx(max(float(x.abs().max()) for x in inputs.values()))
     first = inputs["transformer.h.0.attn.c_attn"]
-    assert found["token_std/attention in"] == pytest.approx(
+    assert stats["token_std/attention in"] == pytest.approx(
         float(first.std(dim=1, correction=0).mean()), rel=1e-5
     )
     weight_OI = linears[0].weight
     error = first - quantise_rows(first).dequantise()
-    assert found["rmse/attention in"] == pytest.approx(
+    assert stats["rmse/attention in"] == pytest.approx(
         float(error.square().mean().sqrt()), rel=1e-4
     )
     rounded = quantise_rows(first).dequantise() @ quantise_rows(weight_OI).dequantise().T
-    assert found["sqnr_db/attention in"] == pytest.approx(
+    assert stats["sqnr_db/attention in"] == pytest.approx(
         sqnr_db(first @ weight_OI.T, rounded), abs=0.01
     )
-    assert found["spectral_norm"] == pytest.approx(
-        np.mean([float(torch.linalg.matrix_norm(one.weight, 2)) for one in linears]), rel=1e-4
+    assert stats["spectral_norm"] == pytest.approx(
+        np.mean([float(torch.linalg.matrix_norm(layer.weight, 2)) for layer in linears]), rel=1e-4
     )
-    assert found["spectral_norm"] == pytest.approx(
-        np.mean([spectral_norm(one.weight) for one in linears])
+    assert stats["spectral_norm"] == pytest.approx(
+        np.mean([spectral_norm(layer.weight) for layer in linears])
     )
 
 
 @torch.no_grad()
-def test_outliers_are_found_where_gains_make_them(model: nn.Module, windows: torch.Tensor) -> None:
-    attention, feed_forward = block_norms(model)
+def test_model_statistics_detect_outliers_from_large_norm_gains(
+    model: nn.Module, windows: torch.Tensor
+) -> None:
+    attention, feed_forward = get_block_norms(model)
     for norm in (attention, feed_forward):
         norm.weight.fill_(1.0)
-    calm = measure(model, windows)
+    baseline = compute_model_statistics(model, windows)
     for norm, feature in ((attention, 3), (feed_forward, 3), (feed_forward, 5)):
         norm.weight[feature] *= 50
-    found = measure(model, windows)
-    assert calm["features_6"] == 0
-    assert found["features_6"] == 2  # 3 at both sites, 5 at one
-    assert found["gain_std"] > calm["gain_std"] == 0
-    assert found["crest"] > calm["crest"]
-    assert math.isfinite(found["kurtosis"])
-    assert found["sqnr_db/attention in"] < calm["sqnr_db/attention in"]
+    stats = compute_model_statistics(model, windows)
+    assert baseline["features_6"] == 0
+    assert stats["features_6"] == 2  # 3 at both sites, 5 at one
+    assert stats["gain_std"] > baseline["gain_std"] == 0
+    assert stats["crest"] > baseline["crest"]
+    assert math.isfinite(stats["kurtosis"])
+    assert stats["sqnr_db/attention in"] < baseline["sqnr_db/attention in"]

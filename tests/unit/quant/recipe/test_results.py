@@ -1,4 +1,4 @@
-"""Means, paired differences, effects and correlations against numbers worked out by hand."""
+"""Tests for means, paired differences, effects and correlations, against hand-computed values."""
 
 import dataclasses
 import itertools
@@ -9,14 +9,14 @@ import pytest
 from mlscale.quant.recipe.conditions import Condition, make_conditions
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.results import (
-    MEASURED,
+    FINAL_RECORD_METRICS,
     TrainingRun,
-    condition_rows,
-    correlations,
-    effects,
-    training_runs,
+    build_condition_rows,
+    collect_training_runs,
+    compute_error_correlations,
+    compute_factor_effects,
 )
-from mlscale.quant.recipe.verdict import verdict
+from mlscale.quant.recipe.verdict import summarize_findings
 
 GRID = RecipeConfig(
     weight_decays=(0.1, 0.001), clips=(1.0, 0.0), dropouts=(0.0,), formats=("bfloat16",)
@@ -31,9 +31,9 @@ KL = {A: [1.0, 2.0, 3.0], B: [2.0, 3.5, 4.0], C: [5.0, 6.0, 7.5], D: [4.0, 5.0, 
 CREST = {A: [4.0, 4.0, 4.0], B: [5.0, 5.0, 3.0], C: [7.0, 7.0, 7.0], D: [6.0, 6.0, 6.0]}
 
 
-def records_of(condition: Condition, seed: int, **measures: Any) -> list[dict[str, Any]]:
+def make_records(condition: Condition, seed: int, **metrics: Any) -> list[dict[str, Any]]:
     names = {**condition.to_dict(), "seed": seed}
-    under_way = {
+    periodic = {
         "steps": 5,
         "train_loss": 3.0,
         "grad_norm": 1.0,
@@ -41,21 +41,25 @@ def records_of(condition: Condition, seed: int, **measures: Any) -> list[dict[st
         "large": 2,
         "skipped": 0,
     }
-    last = {**dict.fromkeys(MEASURED, 0.5), **measures}
+    last = {**dict.fromkeys(FINAL_RECORD_METRICS, 0.5), **metrics}
     return [
-        {**names, "step": 5, **under_way},
-        {**names, "step": 8, **under_way, "steps": 3, "grad_norm": 2.0, "skipped": 1, "large": 1},
+        {**names, "step": 5, **periodic},
+        {**names, "step": 8, **periodic, "steps": 3, "grad_norm": 2.0, "skipped": 1, "large": 1},
         {**names, "outcome": "trained", **last},
     ]
 
 
-def grid_records() -> list[dict[str, Any]]:
+def make_grid_records() -> list[dict[str, Any]]:
     return list(
         itertools.chain.from_iterable(
-            records_of(
-                one, seed, w8a8_kl=KL[one][seed], crest=CREST[one][seed], w8a8_change=KL[one][seed]
+            make_records(
+                condition,
+                seed,
+                w8a8_kl=KL[condition][seed],
+                crest=CREST[condition][seed],
+                w8a8_change=KL[condition][seed],
             )
-            for one in (D, C, B, A)
+            for condition in (D, C, B, A)
             for seed in (2, 0, 1)
         )
     )
@@ -63,28 +67,28 @@ def grid_records() -> list[dict[str, Any]]:
 
 @pytest.fixture
 def rows() -> list[dict[str, Any]]:
-    return condition_rows(training_runs(grid_records(), GRID), GRID)
+    return build_condition_rows(collect_training_runs(make_grid_records(), GRID), GRID)
 
 
-def test_training_runs_come_in_the_order_of_the_grid() -> None:
-    found = training_runs(grid_records(), GRID)
-    assert [(one.condition, one.seed) for one in found] == list(
+def test_collect_training_runs_orders_by_condition_and_seed() -> None:
+    runs = collect_training_runs(make_grid_records(), GRID)
+    assert [(run.condition, run.seed) for run in runs] == list(
         itertools.product(make_conditions(GRID), (0, 1, 2))
     )
     assert make_conditions(GRID) == (A, B, C, D)
-    assert [record["step"] for record in found[0].curve] == [5, 8]
+    assert [record["step"] for record in runs[0].curve] == [5, 8]
 
 
-def test_training_is_weighed_by_steps() -> None:
-    (one,) = training_runs(records_of(A, 0), GRID)
-    measures = one.measures()
-    assert measures["clipped"] == pytest.approx(3 / 8)
-    assert measures["grad_norm"] == pytest.approx((5 * 1.0 + 2 * 2.0) / 7)
-    assert measures["skipped"] == 1
-    assert measures["crest"] == 0.5
+def test_training_metrics_are_weighted_by_step_count() -> None:
+    (run,) = collect_training_runs(make_records(A, 0), GRID)
+    metrics = run.get_metrics()
+    assert metrics["clipped"] == pytest.approx(3 / 8)
+    assert metrics["grad_norm"] == pytest.approx((5 * 1.0 + 2 * 2.0) / 7)
+    assert metrics["skipped"] == 1
+    assert metrics["crest"] == 0.5
 
 
-def test_rows_have_means_and_differences_to_the_control(rows: list[dict[str, Any]]) -> None:
+def test_condition_rows_have_means_and_paired_differences(rows: list[dict[str, Any]]) -> None:
     control, *others = rows
     assert control["is_control"]
     assert control["difference"] == {}
@@ -101,10 +105,10 @@ def test_rows_have_means_and_differences_to_the_control(rows: list[dict[str, Any
     assert control["curve"] == {"step": [5, 8], "train_loss": [3.0, 3.0]}
 
 
-def test_effects_are_means_over_pairs_of_each_seed(rows: list[dict[str, Any]]) -> None:
-    found = {(row["factor"], row["level"]): row for row in effects(rows)}
-    assert found.keys() == {("weight_decay", 0.001), ("clip", 0.0)}
-    decay, clip = found["weight_decay", 0.001], found["clip", 0.0]
+def test_factor_effects_average_matched_pairs_per_seed(rows: list[dict[str, Any]]) -> None:
+    effects = {(row["factor"], row["level"]): row for row in compute_factor_effects(rows)}
+    assert effects.keys() == {("weight_decay", 0.001), ("clip", 0.0)}
+    decay, clip = effects["weight_decay", 0.001], effects["clip", 0.0]
     assert (decay["pairs"], clip["pairs"]) == (2, 2)
     # D - A and C - B; then B - A and C - D.
     assert decay["w8a8_kl"]["values"] == [(3 + 3) / 2, (3 + 2.5) / 2, (3 + 3.5) / 2]
@@ -112,56 +116,59 @@ def test_effects_are_means_over_pairs_of_each_seed(rows: list[dict[str, Any]]) -
     assert clip["reference"] == 1.0
 
 
-def test_correlations_are_taken_seed_by_seed(rows: list[dict[str, Any]]) -> None:
-    found = {(row["measure"], row["damage"]): row for row in correlations(rows)}
-    crest = found["crest", "w8a8_kl"]
+def test_error_correlations_are_computed_per_seed(rows: list[dict[str, Any]]) -> None:
+    correlations = {
+        (row["measure"], row["damage"]): row for row in compute_error_correlations(rows)
+    }
+    crest = correlations["crest", "w8a8_kl"]
     assert crest["values"] == pytest.approx([1.0, 1.0, 0.8])  # seed 2 has A and B swapped
     assert crest["conditions"] == 4
-    assert crest["ci95"] == (pytest.approx(0.6464, abs=1e-4), 1.0)  # Student's reaches 1.22
-    assert ("kurtosis", "w8a8_kl") not in found  # the same in all conditions
+    assert crest["ci95"] == (
+        pytest.approx(0.6464, abs=1e-4),
+        1.0,
+    )  # the unclipped t-interval reaches 1.22
+    assert ("kurtosis", "w8a8_kl") not in correlations  # the same in all conditions
 
 
-def test_too_few_conditions_have_no_correlation(rows: list[dict[str, Any]]) -> None:
-    assert correlations(rows[:3]) == []
+def test_error_correlations_need_four_conditions(rows: list[dict[str, Any]]) -> None:
+    assert compute_error_correlations(rows[:3]) == []
 
 
-def test_what_diverged_or_is_missing_counts_in_no_mean() -> None:
-    records = [*records_of(A, 0, w8a8_kl=1.0), *records_of(A, 1, w8a8_kl=3.0)]
+def test_condition_means_exclude_diverged_and_unfinished_runs() -> None:
+    records = [*make_records(A, 0, w8a8_kl=1.0), *make_records(A, 1, w8a8_kl=3.0)]
     records += [
-        *records_of(B, 0)[:1],
+        *make_records(B, 0)[:1],
         {**B.to_dict(), "seed": 0, "outcome": "diverged", "why": "x"},
     ]
-    records += [*records_of(B, 1, w8a8_kl=7.0), *records_of(C, 0)[:2]]
-    a, b, c = condition_rows(training_runs(records, GRID), GRID)
+    records += [*make_records(B, 1, w8a8_kl=7.0), *make_records(C, 0)[:2]]
+    a, b, c = build_condition_rows(collect_training_runs(records, GRID), GRID)
     assert (b["seeds"], b["diverged"], b["why"], c["unfinished"]) == ([1], [0], ["x"], [0])
     assert b["difference"]["w8a8_kl"] == {"seeds": [1], "values": [4.0], "mean": 4.0, "ci95": None}
     assert c["w8a8_kl"] is None
     assert c["difference"]["w8a8_kl"] is None
-    told = verdict([a, b, c], effects([a, b, c]), [])
-    assert told["diverged"] == (
-        "Training diverged: decay 0.1, no clipping, dropout 0, bfloat16 in 1 of 2 seeds. Means "
-        "leave these out, which favours them."
-    )
-    assert "divergence after W8A8 too few seeds to tell, 4,000.000 (no" in told["clipping"]
+    findings = summarize_findings([a, b, c], compute_factor_effects([a, b, c]), [])
+    assert "decay 0.1, no clipping, dropout 0, bfloat16 in 1 of 2 seeds" in findings["diverged"]
+    assert "W8A8 too few seeds for a confidence interval, 4,000.000 (no" in findings["clipping"]
 
 
-def test_a_grid_without_its_control_is_summed_up_all_the_same() -> None:
-    rows = condition_rows(training_runs(records_of(C, 0), GRID), GRID)
+def test_condition_rows_without_control_have_no_differences() -> None:
+    rows = build_condition_rows(collect_training_runs(make_records(C, 0), GRID), GRID)
     assert rows[0]["difference"] == {}
-    assert effects(rows) == []
+    assert compute_factor_effects(rows) == []
 
 
-def test_verdicts_say_which_way_it_came_out(rows: list[dict[str, Any]]) -> None:
-    told = verdict(rows, effects(rows), correlations(rows))
-    assert told["weight decay"].startswith(
-        "Weight decay 0.001 against weight decay 0.1 (2 pairs): validation loss 0.0000 "
-        "(no interval); divergence after W8A8 more, 3,000.000 ["
+def test_findings_report_direction_and_size_of_effects(rows: list[dict[str, Any]]) -> None:
+    findings = summarize_findings(
+        rows, compute_factor_effects(rows), compute_error_correlations(rows)
     )
-    assert "W4 by column too few seeds to tell, 0.00 (no interval)" in told["clipping"]
-    assert told["W8A8"].startswith("W8A8 raised the mean validation loss by 1 % or more in 4 of 4")
-    assert "dropout" not in told  # not varied
-    assert "crest 0.93" in told["predictors"]
-    assert "loss" not in told  # the same in all conditions
+    assert "Weight decay 0.001 vs. weight decay 0.1 (2 pairs)" in findings["weight decay"]
+    assert "validation loss 0.0000 (no" in findings["weight decay"]
+    assert "W8A8 higher, 3,000.000 [" in findings["weight decay"]
+    assert "W4 by column too few seeds for a confidence interval, 0.00 (no" in findings["clipping"]
+    assert "by 1% or more in 4 of 4" in findings["W8A8"]
+    assert "dropout" not in findings  # not varied
+    assert "crest factor 0.93" in findings["predictors"]
+    assert "loss" not in findings  # the same in all conditions
 
 
 @pytest.mark.parametrize(
@@ -173,43 +180,43 @@ def test_verdicts_say_which_way_it_came_out(rows: list[dict[str, Any]]) -> None:
             "Inconclusive: W8A8 raised the mean validation loss by at most 0.2",
         ),
         ((0.002,), "Inconclusive"),
-        ((0.1, 0.2, 0.3), "W8A8 raised the mean validation loss by 1 % or more in 1 of 1"),
+        ((0.1, 0.2, 0.3), "W8A8 raised the mean validation loss by 1% or more in 1 of 1"),
     ],
 )
-def test_verdict_needs_interval_below_threshold(changes: tuple[float, ...], words: str) -> None:
+def test_findings_rule_out_degradation_only_if_ci_is_below_threshold(
+    changes: tuple[float, ...], words: str
+) -> None:
     records = itertools.chain.from_iterable(
-        records_of(A, seed, w8a8_change=change) for seed, change in enumerate(changes)
+        make_records(A, seed, w8a8_change=change) for seed, change in enumerate(changes)
     )
-    rows = condition_rows(training_runs(records, GRID), GRID)
-    assert verdict(rows, [], [])["W8A8"].startswith(words)
+    rows = build_condition_rows(collect_training_runs(records, GRID), GRID)
+    assert summarize_findings(rows, [], [])["W8A8"].startswith(words)
 
 
-def test_damage_that_follows_the_loss_is_said() -> None:
+def test_findings_warn_when_kl_correlates_with_loss() -> None:
     records = itertools.chain.from_iterable(
-        records_of(condition, seed, w8a8_kl=values[seed % 3], loss=9 - values[seed % 3])
+        make_records(condition, seed, w8a8_kl=values[seed % 3], loss=9 - values[seed % 3])
         for condition, values in KL.items()
         for seed in range(6)
     )
     config = dataclasses.replace(GRID, seeds=6)
-    rows = condition_rows(training_runs(records, config), config)
-    told = verdict(rows, effects(rows), correlations(rows))
-    assert told["loss"].startswith(
-        "Models with a higher loss diverged less (rank correlation after W8A8 "
-        "\N{MINUS SIGN}1.00 [\N{MINUS SIGN}1.00, \N{MINUS SIGN}1.00]): "
+    rows = build_condition_rows(collect_training_runs(records, config), config)
+    findings = summarize_findings(
+        rows, compute_factor_effects(rows), compute_error_correlations(rows)
     )
-    assert "predictors" not in told  # nothing else varies
+    minus_one = "\N{MINUS SIGN}1.00"
+    assert f"rank correlation for W8A8 {minus_one} [{minus_one}, {minus_one}])" in findings["loss"]
+    assert "predictors" not in findings  # nothing else varies
 
 
-def test_outliers_in_words() -> None:
-    none = {"features_6": 0.0, "features_4_2": 2.0, "features_4_sigma": 0.0, "massive": 0.0}
-    rows = condition_rows(training_runs(records_of(A, 0, **none), GRID), GRID)
-    assert verdict(rows, [], [])["outliers"] == (
-        "Outlier features at 6.0: none in any condition; at 4.2: up to 2.0 a model (decay 0.1, "
-        "clip 1, dropout 0, bfloat16); beyond the mean by 4 deviations: none in any condition; "
-        "massive activations: none in any condition."
-    )
+def test_findings_summarize_outlier_counts() -> None:
+    counts = {"features_6": 0.0, "features_4_2": 2.0, "features_4_sigma": 0.0, "massive": 0.0}
+    rows = build_condition_rows(collect_training_runs(make_records(A, 0, **counts), GRID), GRID)
+    at_6, at_4_2, at_4_sigma, massive = summarize_findings(rows, [], [])["outliers"].split("; ")
+    assert "4.2: up to 2.0 per model (decay 0.1, clip 1, dropout 0, bfloat16)" in at_4_2
+    assert all("none in any condition" in text for text in (at_6, at_4_sigma, massive))
 
 
-def test_a_training_is_a_plain_record() -> None:
-    one = TrainingRun(condition=A, seed=0, outcome="unfinished", why="", curve=[], last={})
-    assert one.measures()["loss"] is None
+def test_unfinished_training_run_has_no_loss() -> None:
+    run = TrainingRun(condition=A, seed=0, outcome="unfinished", why="", curve=[], last={})
+    assert run.get_metrics()["loss"] is None

@@ -1,4 +1,4 @@
-"""The whole grid in one process: its result, its report, its plan, what it refuses."""
+"""Tests for a whole recipe sweep in one process: result, report, plan and errors."""
 
 import dataclasses
 import json
@@ -13,12 +13,12 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.runs import Run, open_run
 from mlscale.quant.recipe import plan
 from mlscale.quant.recipe import run as recipe
-from mlscale.quant.recipe.config import RecipeConfig, m410
+from mlscale.quant.recipe.config import RecipeConfig, make_410m_config
 from mlscale.quant.recipe.job import train_job
 
 
-class HereEngine:
-    """Runs jobs in this process, one after another; some fail."""
+class InProcessEngine:
+    """Runs jobs sequentially in this process, failing those whose key contains `failing`."""
 
     def __init__(self, failing: str = "") -> None:
         self.failing = failing
@@ -40,29 +40,29 @@ class HereEngine:
 
 
 @pytest.fixture
-def small(config: RecipeConfig) -> RecipeConfig:
+def small_config(config: RecipeConfig) -> RecipeConfig:
     return dataclasses.replace(
         config, steps=2, dropouts=(0.0,), formats=("float32",), weight_decays=(0.1, 0.0)
     )
 
 
 @pytest.fixture
-def engine(monkeypatch: pytest.MonkeyPatch) -> HereEngine:
-    made = HereEngine()
-    monkeypatch.setattr(recipe, "engine_for", lambda *_, **__: made)
-    return made
+def engine(monkeypatch: pytest.MonkeyPatch) -> InProcessEngine:
+    in_process = InProcessEngine()
+    monkeypatch.setattr(recipe, "engine_for", lambda *_, **__: in_process)
+    return in_process
 
 
 def open_grid(config: RecipeConfig, path: Path) -> Run:
     return open_run("quant.recipe", config, out=path)
 
 
-def test_a_grid_is_compared_and_reported(
-    small: RecipeConfig, engine: HereEngine, tmp_path: Path
+def test_recipe_sweep_writes_result_report_and_models(
+    small_config: RecipeConfig, engine: InProcessEngine, tmp_path: Path
 ) -> None:
-    kept = dataclasses.replace(small, keep_models=True, clips=(1.0,))
-    run = open_grid(kept, tmp_path / "run")
-    result = recipe.run(kept, run)
+    sweep_config = dataclasses.replace(small_config, keep_models=True, clips=(1.0,))
+    run = open_grid(sweep_config, tmp_path / "run")
+    result = recipe.run(sweep_config, run)
     rows = result.tables["conditions"]
     assert [row["label"] for row in rows] == [
         "decay 0.1, clip 1, dropout 0, float32",
@@ -71,7 +71,7 @@ def test_a_grid_is_compared_and_reported(
     assert all(row["seeds"] == [0, 1] for row in rows)
     assert {row["factor"] for row in result.tables["effects"]} == {"weight_decay"}
     assert result.protocol["control"] == rows[0]["label"]
-    assert result.protocol["data"]["origin"].startswith("folder ")
+    assert str(small_config.data_dir) in result.protocol["data"]["origin"]
     assert result.metrics[f"{rows[0]['label']}/loss"].n == 2
     json.dumps(run.finish(result))
     names = {path.name for path in (tmp_path / "run").iterdir()}
@@ -85,81 +85,86 @@ def test_a_grid_is_compared_and_reported(
         "tables",
     }
     assert len(list((tmp_path / "run" / "models").iterdir())) == 2 * 2 + 1
-    page = (tmp_path / "run" / "report.html").read_text()
-    for words in ("What each factor does", "feed-forward out", "decay 0, clip 1", "By site"):
-        assert words in page
+    report = (tmp_path / "run" / "report.html").read_text()
+    for text in ("Effect of each factor", "feed-forward out", "decay 0, clip 1", "by site"):
+        assert text in report
 
 
-def test_only_what_is_missing_is_trained(
-    small: RecipeConfig, engine: HereEngine, tmp_path: Path
+def test_recipe_sweep_resumes_with_only_missing_seeds(
+    small_config: RecipeConfig, engine: InProcessEngine, tmp_path: Path
 ) -> None:
-    one = dataclasses.replace(small, seeds=1, report=False)
-    begun = open_grid(one, tmp_path / "run")
-    first = recipe.run(one, begun)
-    begun.finish(first)
+    one_seed = dataclasses.replace(small_config, seeds=1, report=False)
+    first_run = open_grid(one_seed, tmp_path / "run")
+    first = recipe.run(one_seed, first_run)
+    first_run.finish(first)
     assert len(engine.done) == 4
     engine.done.clear()
-    more = dataclasses.replace(one, seeds=2)
-    run = open_grid(more, tmp_path / "run")
-    second = recipe.run(more, run)
+    two_seeds = dataclasses.replace(one_seed, seeds=2)
+    run = open_grid(two_seeds, tmp_path / "run")
+    second = recipe.run(two_seeds, run)
     assert len(engine.done) == 4
     assert all(key.endswith("seed 1") for key in engine.done)
-    assert run.notes == ["4 of 8 training runs are finished already"]
+    (note,) = run.notes
+    assert "4 of 8 training runs" in note
     for before, after in zip(first.tables["conditions"], second.tables["conditions"], strict=True):
         assert after["loss"]["values"][0] == before["loss"]["values"][0]
 
 
-def test_a_training_that_fails_leaves_the_others(
-    small: RecipeConfig, engine: HereEngine, tmp_path: Path
+def test_recipe_sweep_keeps_partial_result_when_job_fails(
+    small_config: RecipeConfig, engine: InProcessEngine, tmp_path: Path
 ) -> None:
     engine.failing = "decay 0, clip 1"
-    small = dataclasses.replace(small, report=False)
+    small_config = dataclasses.replace(small_config, report=False)
     with pytest.raises(WorkFailed) as caught:
-        recipe.run(small, open_grid(small, tmp_path / "run"))
-    assert caught.value.message == (
-        "decay 0, clip 1, dropout 0, float32, seed 0: its worker died (2 of 8 training runs "
-        "failed: decay 0, clip 1, dropout 0, float32, seed 0; decay 0, clip 1, dropout 0, float32, "
-        "seed 1)"
-    )
+        recipe.run(small_config, open_grid(small_config, tmp_path / "run"))
+    label = "decay 0, clip 1, dropout 0, float32"
+    for part in (f"{label}, seed 0: its worker died", "2 of 8 training runs", f"{label}, seed 1"):
+        assert part in caught.value.message
     assert caught.value.partial is not None
     assert caught.value.partial.status == "failed"
     assert len(caught.value.partial.tables["conditions"]) == 3
 
 
-def test_without_a_folder_nothing_is_written(
-    small: RecipeConfig, engine: HereEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_recipe_sweep_without_run_directory_writes_nothing(
+    small_config: RecipeConfig,
+    engine: InProcessEngine,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
     before = sorted(tmp_path.rglob("*"))
-    one = dataclasses.replace(small, seeds=1, keep_models=True)
-    result = recipe.run(one, Run("quant.recipe", one))
+    one_seed = dataclasses.replace(small_config, seeds=1, keep_models=True)
+    result = recipe.run(one_seed, Run("quant.recipe", one_seed))
     assert result.status == "complete"
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_a_text_that_is_seen_often_is_said(
-    small: RecipeConfig, engine: HereEngine, text_folder: Path
+def test_recipe_sweep_notes_high_epoch_count(
+    small_config: RecipeConfig, engine: InProcessEngine, text_folder: Path
 ) -> None:
     (text_folder / "a.txt").write_text("abcdefgh" * 30)
-    one = dataclasses.replace(small, steps=40, seeds=1, weight_decays=(0.1,), clips=(1.0,))
-    run = Run("quant.recipe", one)
-    recipe.run(one, run)
-    assert run.notes == ["a training run reads the text 12 times: it has 216 tokens"]
+    one_seed = dataclasses.replace(
+        small_config, steps=40, seeds=1, weight_decays=(0.1,), clips=(1.0,)
+    )
+    run = Run("quant.recipe", one_seed)
+    recipe.run(one_seed, run)
+    (note,) = run.notes
+    assert "12 epochs" in note
+    assert "216 tokens" in note
 
 
-def test_what_no_cpu_finishes_is_refused() -> None:
-    config = dataclasses.replace(m410(), device="cpu")
+def test_recipe_sweep_rejects_too_many_flops_on_cpu() -> None:
+    config = dataclasses.replace(make_410m_config(), device="cpu")
     with pytest.raises(UserError) as caught:
         recipe.run(config, Run("quant.recipe", config))
-    assert caught.value.message == (
-        "39 training runs of 407M parameters on 8.18B tokens are 8.7e+20 FLOPs: too many for a CPU"
-    )
+    for part in ("39 training runs", "407M parameters", "8.18B tokens", "8.7e+20 FLOPs"):
+        assert part in caught.value.message
     assert "--plan" in (caught.value.hint or "")
-    recipe.check_size(RecipeConfig())
+    recipe.check_cpu_budget(RecipeConfig())
 
 
-def test_the_plan_is_the_grids(small: RecipeConfig) -> None:
-    result = plan.run(small, Run("quant.recipe_plan", small))
+def test_recipe_plan_counts_runs_tokens_and_flops(small_config: RecipeConfig) -> None:
+    result = plan.run(small_config, Run("quant.recipe_plan", small_config))
     values: dict[str, Any] = {name: metric.value for name, metric in result.metrics.items()}
     assert values["trainings"] == 4 * 2
     assert values["tokens"] == 2 * 4 * 16

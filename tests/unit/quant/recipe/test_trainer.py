@@ -1,4 +1,4 @@
-"""Training: the schedule, the optimizer's update by hand, resuming, clipping, divergence."""
+"""Tests for the recipe trainer: schedule, AdamW update, resuming, clipping and divergence."""
 
 import dataclasses
 import math
@@ -10,79 +10,89 @@ from torch.nn import functional as F
 
 from mlscale.quant.recipe.conditions import Condition
 from mlscale.quant.recipe.config import RecipeConfig
-from mlscale.quant.recipe.model import logits_of
-from mlscale.quant.recipe.plan import learning_rate, learning_rate_sum
-from mlscale.quant.recipe.text import Tokens
-from mlscale.quant.recipe.trainer import Diverged, Trainer
+from mlscale.quant.recipe.model import compute_logits
+from mlscale.quant.recipe.plan import compute_learning_rate, sum_learning_rates
+from mlscale.quant.recipe.text import TokenizedCorpus
+from mlscale.quant.recipe.trainer import Diverged, RecipeTrainer
 
-PLAIN = Condition(0.0, 0.0, 0.0, "float32")
-
-
-def trainer_of(
-    config: RecipeConfig, tokens: Tokens, condition: Condition = PLAIN, seed: int = 0
-) -> Trainer:
-    return Trainer(config, condition, seed=seed, tokens=tokens, num_words=256, device="cpu")
+UNREGULARIZED = Condition(0.0, 0.0, 0.0, "float32")
 
 
-def weights_of(trainer: Trainer) -> dict[str, torch.Tensor]:
-    return {name: one.detach().clone() for name, one in trainer.exact_model().named_parameters()}
+def make_trainer(
+    config: RecipeConfig,
+    tokens: TokenizedCorpus,
+    condition: Condition = UNREGULARIZED,
+    seed: int = 0,
+) -> RecipeTrainer:
+    return RecipeTrainer(config, condition, seed=seed, tokens=tokens, vocab_size=256, device="cpu")
 
 
-def same(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) -> bool:
+def copy_weights(trainer: RecipeTrainer) -> dict[str, torch.Tensor]:
+    return {
+        name: param.detach().clone()
+        for name, param in trainer.build_float32_model().named_parameters()
+    }
+
+
+def weights_equal(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) -> bool:
     return all(torch.equal(first[name], second[name]) for name in first)
 
 
-def test_the_learning_rate_rises_and_falls() -> None:
+def test_learning_rate_has_linear_warmup_and_cosine_decay() -> None:
     config = RecipeConfig(steps=100, lr=2.0, warmup_frac=0.1, final_lr_frac=0.1)
-    rates = [learning_rate(config, step) for step in range(100)]
+    rates = [compute_learning_rate(config, step) for step in range(100)]
     assert rates[:3] == pytest.approx([2 / 11, 4 / 11, 6 / 11])
     assert rates[10] == max(rates) == 2.0
-    assert rates[55] == pytest.approx(2.0 * (0.1 + 0.9 / 2))  # half-way down a cosine
+    assert rates[55] == pytest.approx(2.0 * (0.1 + 0.9 / 2))  # midpoint of the cosine decay
     assert rates[99] == pytest.approx(0.2, rel=0.01)
-    assert learning_rate_sum(config) == pytest.approx(sum(rates))
+    assert sum_learning_rates(config) == pytest.approx(sum(rates))
     flat = RecipeConfig(steps=3, lr=1.0, warmup_frac=0.0, final_lr_frac=1.0)
-    assert [learning_rate(flat, step) for step in range(3)] == [1.0, 1.0, 1.0]
+    assert [compute_learning_rate(flat, step) for step in range(3)] == [1.0, 1.0, 1.0]
 
 
-def test_a_first_step_is_adams_and_decay_takes_matrices_alone(
-    config: RecipeConfig, tokens: Tokens
+def test_first_train_step_matches_adamw_and_decays_only_matrices(
+    config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     config = dataclasses.replace(config, warmup_frac=0.0, final_lr_frac=1.0)
-    trainer = trainer_of(config, tokens, Condition(0.5, 0.0, 0.0, "float32"))
-    before = weights_of(trainer)
-    model = trainer.exact_model()
-    ids = torch.from_numpy(tokens.batch(0, seed=0, batch=4, length=16))
-    loss = F.cross_entropy(logits_of(model, ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten())
+    trainer = make_trainer(config, tokens, Condition(0.5, 0.0, 0.0, "float32"))
+    before = copy_weights(trainer)
+    model = trainer.build_float32_model()
+    ids = torch.from_numpy(tokens.sample_batch(0, seed=0, batch=4, length=16))
+    loss = F.cross_entropy(compute_logits(model, ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten())
     loss.backward()
-    step = trainer.advance()
+    step = trainer.train_step()
     assert step.loss == pytest.approx(float(loss.detach()), rel=1e-6)
-    norms = [one.grad.norm() ** 2 for one in model.parameters() if one.grad is not None]
+    norms = [param.grad.norm() ** 2 for param in model.parameters() if param.grad is not None]
     assert step.grad_norm == pytest.approx(float(torch.stack(norms).sum().sqrt()), rel=1e-5)
-    after = weights_of(trainer)
+    after = copy_weights(trainer)
     for name, parameter in model.named_parameters():
         assert parameter.grad is not None
-        # Adam's first step is the sign of the gradient, however large that is.
-        kept = 1 - config.lr * (0.5 if parameter.dim() == 2 else 0.0)
-        expected = kept * before[name] - config.lr * parameter.grad / (parameter.grad.abs() + 1e-8)
+        # Adam's first step is the sign of the gradient, regardless of its magnitude.
+        decay_factor = 1 - config.lr * (0.5 if parameter.dim() == 2 else 0.0)
+        expected = decay_factor * before[name] - config.lr * parameter.grad / (
+            parameter.grad.abs() + 1e-8
+        )
         assert torch.allclose(after[name], expected, atol=1e-5), name
 
 
-def test_a_clipped_gradient_changes_what_follows(config: RecipeConfig, tokens: Tokens) -> None:
-    free, clipped = (
-        trainer_of(config, tokens, Condition(0.0, clip, 0.0, "float32")) for clip in (0.0, 0.05)
+def test_gradient_clipping_changes_updates_only_above_threshold(
+    config: RecipeConfig, tokens: TokenizedCorpus
+) -> None:
+    unclipped, clipped = (
+        make_trainer(config, tokens, Condition(0.0, clip, 0.0, "float32")) for clip in (0.0, 0.05)
     )
-    norms = [[one.advance().grad_norm for _ in range(3)] for one in (free, clipped)]
-    assert norms[0][0] == norms[1][0]  # told before clipping
-    assert not same(weights_of(free), weights_of(clipped))
+    norms = [[trainer.train_step().grad_norm for _ in range(3)] for trainer in (unclipped, clipped)]
+    assert norms[0][0] == norms[1][0]  # reported before clipping
+    assert not weights_equal(copy_weights(unclipped), copy_weights(clipped))
     # A limit that no gradient reaches changes nothing.
-    loose = trainer_of(config, tokens, Condition(0.0, 1e6, 0.0, "float32"))
+    loose = make_trainer(config, tokens, Condition(0.0, 1e6, 0.0, "float32"))
     for _ in range(3):
-        loose.advance()
-    assert same(weights_of(free), weights_of(loose))
+        loose.train_step()
+    assert weights_equal(copy_weights(unclipped), copy_weights(loose))
 
 
 @pytest.mark.parametrize("number_format", ["float32", "bfloat16", "float16"])
-def test_every_format_learns_the_same_sequence(
+def test_16_bit_training_tracks_float32_loss(
     config: RecipeConfig, text_folder: Path, number_format: str
 ) -> None:
     from mlscale.quant.recipe.text import load_tokens
@@ -91,29 +101,31 @@ def test_every_format_learns_the_same_sequence(
     tokens, _, _ = load_tokens(config)
     losses = {}
     for name in ("float32", number_format):
-        trainer = trainer_of(config, tokens, Condition(0.1, 1.0, 0.0, name))
-        losses[name] = [trainer.advance().loss for _ in range(30)]
+        trainer = make_trainer(config, tokens, Condition(0.1, 1.0, 0.0, name))
+        losses[name] = [trainer.train_step().loss for _ in range(30)]
     assert losses[number_format][-1] < losses[number_format][0] - 1
     assert losses[number_format] == pytest.approx(losses["float32"], rel=0.02)
     assert number_format == "float32" or losses[number_format] != losses["float32"]
 
 
-def test_parts_of_a_batch_give_the_gradient_of_the_whole(
-    config: RecipeConfig, tokens: Tokens
+def test_micro_batches_match_full_batch_gradient(
+    config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
-    whole = trainer_of(config, tokens)
-    parts = trainer_of(dataclasses.replace(config, micro_batch=3), tokens)
+    full_batch = make_trainer(config, tokens)
+    micro_batched = make_trainer(dataclasses.replace(config, micro_batch=3), tokens)
     for _ in range(2):
-        first, second = whole.advance(), parts.advance()
+        first, second = full_batch.train_step(), micro_batched.train_step()
         assert second.loss == pytest.approx(first.loss, rel=1e-5)
         assert second.grad_norm == pytest.approx(first.grad_norm, rel=1e-4)
 
 
-def test_a_seed_gives_all_conditions_the_same_start(config: RecipeConfig, tokens: Tokens) -> None:
-    first = weights_of(trainer_of(config, tokens))
+def test_initial_weights_depend_on_seed_not_condition(
+    config: RecipeConfig, tokens: TokenizedCorpus
+) -> None:
+    first = copy_weights(make_trainer(config, tokens))
     other = Condition(0.1, 1.0, 0.5, "bfloat16")
-    assert same(first, weights_of(trainer_of(config, tokens, other)))
-    assert not same(first, weights_of(trainer_of(config, tokens, seed=1)))
+    assert weights_equal(first, copy_weights(make_trainer(config, tokens, other)))
+    assert not weights_equal(first, copy_weights(make_trainer(config, tokens, seed=1)))
 
 
 @pytest.mark.parametrize(
@@ -124,73 +136,79 @@ def test_a_seed_gives_all_conditions_the_same_start(config: RecipeConfig, tokens
         Condition(0.1, 0.0, 0.2, "float16"),
     ],
 )
-def test_going_on_equals_never_having_stopped(
-    config: RecipeConfig, tokens: Tokens, tmp_path: Path, condition: Condition
+def test_trainer_resume_matches_uninterrupted_training(
+    config: RecipeConfig, tokens: TokenizedCorpus, tmp_path: Path, condition: Condition
 ) -> None:
-    whole = trainer_of(config, tokens, condition)
-    steps = [whole.advance() for _ in range(6)]
-    first = trainer_of(config, tokens, condition)
+    uninterrupted = make_trainer(config, tokens, condition)
+    steps = [uninterrupted.train_step() for _ in range(6)]
+    first = make_trainer(config, tokens, condition)
     for _ in range(3):
-        first.advance()
+        first.train_step()
     first.save(tmp_path, [{"step": 3}])
-    second = trainer_of(config, tokens, condition)
+    second = make_trainer(config, tokens, condition)
     assert second.restore(tmp_path) == [{"step": 3}]
     assert second.step == 3
-    assert [second.advance() for _ in range(3)] == steps[3:]
-    assert same(weights_of(whole), weights_of(second))
+    assert [second.train_step() for _ in range(3)] == steps[3:]
+    assert weights_equal(copy_weights(uninterrupted), copy_weights(second))
 
 
-def test_without_a_checkpoint_a_training_begins(
-    config: RecipeConfig, tokens: Tokens, tmp_path: Path
+def test_trainer_restore_without_checkpoint_starts_at_step_zero(
+    config: RecipeConfig, tokens: TokenizedCorpus, tmp_path: Path
 ) -> None:
-    trainer = trainer_of(config, tokens)
+    trainer = make_trainer(config, tokens)
     assert trainer.restore(tmp_path / "none") == []
     assert trainer.step == 0
 
 
 @pytest.mark.parametrize("number_format", ["float32", "bfloat16"])
-def test_a_loss_that_is_not_finite_ends_a_training(
-    config: RecipeConfig, tokens: Tokens, number_format: str
+def test_train_step_raises_diverged_on_nan_loss(
+    config: RecipeConfig, tokens: TokenizedCorpus, number_format: str
 ) -> None:
-    trainer = trainer_of(config, tokens, dataclasses.replace(PLAIN, number_format=number_format))
+    trainer = make_trainer(
+        config, tokens, dataclasses.replace(UNREGULARIZED, number_format=number_format)
+    )
     with torch.no_grad():
-        next(trainer.trained_model().parameters()).fill_(math.nan)
+        next(trainer.get_trained_model().parameters()).fill_(math.nan)
     with pytest.raises(Diverged, match="the loss is nan"):
-        trainer.advance()
+        trainer.train_step()
 
 
-def test_in_float16_steps_that_overflow_are_left_out_until_it_is_hopeless(
-    config: RecipeConfig, tokens: Tokens
+def test_float16_trainer_skips_overflowed_steps_until_loss_scale_collapses(
+    config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     config = dataclasses.replace(config, steps=100)
-    trainer = trainer_of(config, tokens, dataclasses.replace(PLAIN, number_format="float16"))
-    before = weights_of(trainer)
+    trainer = make_trainer(
+        config, tokens, dataclasses.replace(UNREGULARIZED, number_format="float16")
+    )
+    before = copy_weights(trainer)
     with torch.no_grad():
-        next(trainer.trained_model().parameters()).fill_(math.nan)
+        next(trainer.get_trained_model().parameters()).fill_(math.nan)
         copies = trainer._master._copies
-        trainer._master._copies = []  # so that the broken copy is not mended
-        trainer._master.take_gradients = lambda: _give(trainer, copies)  # type: ignore[method-assign]
+        trainer._master._copies = []  # keep the master weights from repairing the NaNs
+        trainer._master.accumulate_gradients = lambda: _move_gradients(trainer, copies)  # type: ignore[method-assign]
     for _ in range(27):
-        assert trainer.advance().grad_norm is None
-    with pytest.raises(Diverged, match="gradients overflow whatever the loss is scaled by"):
-        trainer.advance()
-    assert same(before, weights_of(trainer))
+        assert trainer.train_step().grad_norm is None
+    with pytest.raises(Diverged, match="gradients overflow"):
+        trainer.train_step()
+    assert weights_equal(before, copy_weights(trainer))
 
 
-def _give(trainer: Trainer, copies: list[torch.Tensor]) -> None:
+def _move_gradients(trainer: RecipeTrainer, copies: list[torch.Tensor]) -> None:
     for copy, parameter in zip(copies, trainer._master.parameters.values(), strict=True):
         assert copy.grad is not None
         parameter.grad, copy.grad = copy.grad.float(), None
 
 
-def test_dropout_is_for_training_alone(config: RecipeConfig, tokens: Tokens) -> None:
-    trainer = trainer_of(config, tokens, Condition(0.0, 0.0, 0.5, "float32"))
-    trainer.advance()
+def test_dropout_applies_only_during_training(
+    config: RecipeConfig, tokens: TokenizedCorpus
+) -> None:
+    trainer = make_trainer(config, tokens, Condition(0.0, 0.0, 0.5, "float32"))
+    trainer.train_step()
     ids = torch.zeros(1, 4, dtype=torch.long)
-    for model in (trainer.trained_model(), trainer.exact_model()):
-        assert torch.equal(logits_of(model, ids), logits_of(model, ids))
-    plain = trainer_of(config, tokens)
+    for model in (trainer.get_trained_model(), trainer.build_float32_model()):
+        assert torch.equal(compute_logits(model, ids), compute_logits(model, ids))
+    plain = make_trainer(config, tokens)
     assert (
-        plain.advance().loss
-        != trainer_of(config, tokens, Condition(0.0, 0.0, 0.5, "float32")).advance().loss
+        plain.train_step().loss
+        != make_trainer(config, tokens, Condition(0.0, 0.0, 0.5, "float32")).train_step().loss
     )

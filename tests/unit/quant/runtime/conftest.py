@@ -1,4 +1,4 @@
-"""Small models of several kinds."""
+"""Small models of several architectures."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from transformers import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-SIZES: dict[str, Any] = {
+MODEL_SIZES: dict[str, Any] = {
     "vocab_size": 50,
     "hidden_size": 32,
     "intermediate_size": 48,
@@ -31,16 +31,18 @@ SIZES: dict[str, Any] = {
 
 
 def _make_model(name: str) -> Any:
-    """Return a model with weights large enough that rounding them is seen."""
+    """Build a model whose weights are large enough for quantization error to be measurable."""
     torch.manual_seed(0)
     models: dict[str, Any] = {
-        "llama": lambda: LlamaForCausalLM(LlamaConfig(**SIZES, num_key_value_heads=2)),
+        "llama": lambda: LlamaForCausalLM(LlamaConfig(**MODEL_SIZES, num_key_value_heads=2)),
         "gpt2": lambda: GPT2LMHeadModel(
             GPT2Config(vocab_size=50, n_embd=32, n_layer=2, n_head=4, n_positions=64)
         ),
-        "bert": lambda: BertModel(BertConfig(**SIZES)),
-        "bert without a pooler": lambda: BertModel(BertConfig(**SIZES), add_pooling_layer=False),
-        "albert": lambda: AlbertForMaskedLM(AlbertConfig(**SIZES, embedding_size=16)),
+        "bert": lambda: BertModel(BertConfig(**MODEL_SIZES)),
+        "bert without a pooler": lambda: BertModel(
+            BertConfig(**MODEL_SIZES), add_pooling_layer=False
+        ),
+        "albert": lambda: AlbertForMaskedLM(AlbertConfig(**MODEL_SIZES, embedding_size=16)),
     }
     model = models[name]()
     for parameter in model.parameters():

@@ -1,4 +1,4 @@
-"""Integer products: exact sums, codes as fake quantization has them, and floats in their place."""
+"""Tests for int8 matmul kernels, per-token quantization and the float fallback."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import torch
 from mlscale.quant.runtime import kernels
 from mlscale.quant.runtime.kernels import (
     int_product,
-    integers_work,
-    keeps_up,
+    is_int_mm_correct,
+    is_kernel_fast,
+    pad_row_stride,
     quantise_tokens,
     rescaled,
-    spread_rows,
 )
 from mlscale.quant.schemes.quantizers import quantise_rows
 
@@ -22,67 +22,70 @@ def one_thread() -> None:
     torch.set_num_threads(1)
 
 
-def codes(rows: int, columns: int, seed: int = 0) -> torch.Tensor:
+def random_codes(rows: int, columns: int, seed: int = 0) -> torch.Tensor:
     rng = torch.Generator().manual_seed(seed)
     return torch.randint(-127, 128, (rows, columns), generator=rng).to(torch.int8)
 
 
 @pytest.fixture(params=["integers", "floats"])
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Both ways to multiply, where there are both."""
+def matmul_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Run a test with `torch._int_mm`, if it works, and with the float fallback."""
     if request.param == "floats":
-        monkeypatch.setattr(kernels, "integers_work", lambda device: False)
-    elif not integers_work("cpu"):
+        monkeypatch.setattr(kernels, "is_int_mm_correct", lambda device: False)
+    elif not is_int_mm_correct("cpu"):
         pytest.skip("torch._int_mm does not work here")
     else:
-        monkeypatch.setattr(kernels, "integers_keep_up", lambda device: True)
+        monkeypatch.setattr(kernels, "is_int_mm_fast", lambda device: True)
     return str(request.param)
 
 
 @pytest.mark.parametrize(
     "shape", [(1, 8, 4), (5, 33, 7), (40, 1040, 16), (3, 1, 7), (4, 5, 1), (0, 8, 4)]
 )
-def test_sums_are_exact(shape: tuple[int, int, int], way: str) -> None:
+def test_int8_matmul_is_exact(shape: tuple[int, int, int], matmul_path: str) -> None:
     rows, features_in, features_out = shape
-    x_TI, w_OI = codes(rows, features_in), codes(features_out, features_in, seed=1)
+    x_TI, w_OI = random_codes(rows, features_in), random_codes(features_out, features_in, seed=1)
     sums_TO = int_product(x_TI, w_OI)
     assert sums_TO.shape == (rows, features_out)
     assert torch.equal(sums_TO.long(), x_TI.long() @ w_OI.long().T)
 
 
-def test_largest_codes_of_many_features(way: str) -> None:
+def test_int8_matmul_is_exact_beyond_float32_precision(matmul_path: str) -> None:
     x_TI = torch.full((2, 5000), 127, dtype=torch.int8)
     sums_TO = int_product(x_TI, torch.cat((x_TI, -x_TI)))
     assert sums_TO.tolist() == [[80_645_000] * 2 + [-80_645_000] * 2] * 2  # beyond float32's 2^24
 
 
-def test_kernels_that_are_wrong_or_missing_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_int_mm_check_detects_wrong_or_missing_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     def saturating(x_TI: torch.Tensor, w_IO: torch.Tensor) -> torch.Tensor:
         return (x_TI.long() @ w_IO.long()).clamp(-(2**19), 2**19).int()
 
-    def refusing(x_TI: torch.Tensor, w_IO: torch.Tensor) -> torch.Tensor:
+    def unsupported(x_TI: torch.Tensor, w_IO: torch.Tensor) -> torch.Tensor:
         raise RuntimeError("not for this device")
 
-    for kernel in (saturating, refusing):
+    for kernel in (saturating, unsupported):
         monkeypatch.setattr(torch, "_int_mm", kernel)
-        assert not integers_work.__wrapped__("cpu")
+        assert not is_int_mm_correct.__wrapped__("cpu")
     monkeypatch.delattr(torch, "_int_mm")
-    assert not integers_work.__wrapped__("cpu")
+    assert not is_int_mm_correct.__wrapped__("cpu")
 
 
-def test_kernels_that_are_slow_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    seconds = iter([0.4, 1.0, 9.0, 1.0, 0.4, 1.0, *([2.1, 1.0] * kernels.MOST_TRIALS)])
-    monkeypatch.setattr(kernels, "_seconds", lambda work: next(seconds))  # a kernel's, then floats'
-    assert keeps_up(int_product)
-    assert keeps_up(int_product)  # the first trial was disturbed
-    assert not keeps_up(int_product)
-    monkeypatch.setattr(kernels, "integers_keep_up", lambda device: False)
-    monkeypatch.delattr(torch, "_int_mm")  # an error where it is called
-    assert int_product(codes(2, 8), codes(3, 8)).shape == (2, 3)
+def test_int8_matmul_avoids_slow_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Alternating times of the kernel and of float32
+    seconds = iter([0.4, 1.0, 9.0, 1.0, 0.4, 1.0, *([2.1, 1.0] * kernels.MAX_TIMING_TRIALS)])
+    monkeypatch.setattr(kernels, "_measure_best_time", lambda work: next(seconds))
+    assert is_kernel_fast(int_product)
+    assert is_kernel_fast(int_product)  # the first trial was a timing outlier
+    assert not is_kernel_fast(int_product)
+    monkeypatch.setattr(kernels, "is_int_mm_fast", lambda device: False)
+    monkeypatch.delattr(torch, "_int_mm")  # calling it would now raise
+    assert int_product(random_codes(2, 8), random_codes(3, 8)).shape == (2, 3)
 
 
 @pytest.mark.parametrize("chunk", [1, 100, 1 << 19])
-def test_tokens_are_rounded_as_rows_are(chunk: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quantize_per_token_matches_quantize_rows(
+    chunk: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(kernels, "CHUNK_VALUES", chunk)
     x_TI = torch.randn(9, 40, generator=torch.Generator().manual_seed(0)) ** 3
     codes_TI, scale_T1 = quantise_tokens(x_TI)
@@ -93,7 +96,9 @@ def test_tokens_are_rounded_as_rows_are(chunk: int, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("chunk", [1, 7, 1 << 19])
 @pytest.mark.parametrize("kind", [torch.int32, torch.float32])
-def test_sums_become_values(chunk: int, kind: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dequantize_accumulators_applies_scales_and_bias(
+    chunk: int, kind: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(kernels, "CHUNK_VALUES", chunk)
     sums_TO = torch.tensor([[1, -2, 3], [40, 50, 60]], dtype=kind)
     scale_T1, scale_O = torch.tensor([[0.5], [2.0]]), torch.tensor([1.0, 10.0, 100.0])
@@ -101,13 +106,15 @@ def test_sums_become_values(chunk: int, kind: torch.dtype, monkeypatch: pytest.M
     assert torch.equal(rescaled(sums_TO, scale_T1, scale_O, None), expected)
     bias_O = torch.tensor([1.0, 2.0, 3.0])
     assert torch.equal(rescaled(sums_TO, scale_T1, scale_O, bias_O), expected + bias_O)
-    assert sums_TO[0].tolist() == [1, -2, 3]  # what came in is left alone
+    assert sums_TO[0].tolist() == [1, -2, 3]  # the input is not modified
 
 
 @pytest.mark.parametrize(("features", "stride"), [(512, 576), (1024, 1088), (500, 500)])
-def test_rows_are_spread_and_stay_what_they_are(features: int, stride: int, way: str) -> None:
-    x_TI, w_OI = codes(3, features), codes(5, features, seed=1)
-    spread_OI = spread_rows(w_OI)
-    assert spread_OI.stride() == (stride, 1)
-    assert torch.equal(spread_OI, w_OI)
-    assert torch.equal(int_product(x_TI, spread_OI).long(), x_TI.long() @ w_OI.long().T)
+def test_pad_row_stride_preserves_values_and_matmul(
+    features: int, stride: int, matmul_path: str
+) -> None:
+    x_TI, w_OI = random_codes(3, features), random_codes(5, features, seed=1)
+    padded_OI = pad_row_stride(w_OI)
+    assert padded_OI.stride() == (stride, 1)
+    assert torch.equal(padded_OI, w_OI)
+    assert torch.equal(int_product(x_TI, padded_OI).long(), x_TI.long() @ w_OI.long().T)

@@ -1,4 +1,4 @@
-"""The code beside a quantized model loads it without mlscale, and computes what its layers do."""
+"""Tests that the remote code loads a quantized model without mlscale and matches its layers."""
 
 from __future__ import annotations
 
@@ -12,19 +12,20 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 import transformers
+from quantized_models import quantize_model
 
-from mlscale.quant.diff.tensors import compare_tensors, read_sides
+from mlscale.quant.diff.tensors import compare_tensors, read_checkpoint_pair
 from mlscale.quant.linears import find_linears
-from mlscale.quant.runtime.convert import RUNTIMES, quantise_model
+from mlscale.quant.runtime.convert import RUNTIME_SCHEMES
 from mlscale.quant.runtime.restore import load_quantized
-from mlscale.quant.runtime.stored import save_quantised
+from mlscale.quant.runtime.save import save_quantized
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
 
-def resnet() -> Any:
+def make_resnet() -> Any:
     torch.manual_seed(0)
     config = transformers.ResNetConfig(
         embedding_size=8, hidden_sizes=[16, 24], depths=[1, 1], num_labels=5
@@ -35,17 +36,17 @@ def resnet() -> Any:
     return model.eval()
 
 
-def store(model: Any, folder: Path, scheme: str) -> None:
-    """Quantize and write a model of which one input feature is an outlier."""
+def quantize_and_save(model: Any, folder: Path, scheme: str) -> None:
+    """Quantize and save a model, with one outlier feature in the calibration maxima."""
     linears = find_linears(model).linears
-    maxima = {one.name: torch.ones(one.weight.shape[1]) for one in linears}
-    for one in maxima.values():
-        one[3] = 7.0
-    quantise_model(model, linears, scheme, maxima=maxima, divisors={})
-    save_quantised(folder, model, {"scheme": scheme}, shard_bytes=6_000)
+    maxima = {linear.name: torch.ones(linear.weight.shape[1]) for linear in linears}
+    for maxima_I in maxima.values():
+        maxima_I[3] = 7.0
+    quantize_model(model, linears, scheme, maxima=maxima, divisors={})
+    save_quantized(folder, model, {"scheme": scheme}, shard_bytes=6_000)
 
 
-def load_alone(folder: Path) -> Any:
+def load_standalone(folder: Path) -> Any:
     spec = importlib.util.spec_from_file_location("alone", folder / "modeling_quantised.py")
     assert spec is not None
     assert spec.loader is not None
@@ -54,27 +55,29 @@ def load_alone(folder: Path) -> Any:
     return module.QuantisedModel.from_pretrained(str(folder))
 
 
-@pytest.mark.parametrize("scheme", RUNTIMES)
+@pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
 @pytest.mark.parametrize("name", ["llama", "gpt2", "bert without a pooler", "albert", "resnet"])
-def test_it_answers_as_our_own_layers(
+def test_standalone_loader_matches_load_quantized(
     make_model: Callable[[str], Any], name: str, scheme: str, tmp_path: Path, ids: torch.Tensor
 ) -> None:
-    model = resnet() if name == "resnet" else make_model(name)
-    store(model, tmp_path, scheme)
-    alone, own = load_alone(tmp_path), load_quantized(tmp_path)
-    assert type(alone) is type(own) is type(model)
-    given = torch.randn(2, 3, 32, 32) if name == "resnet" else ids
+    model = make_resnet() if name == "resnet" else make_model(name)
+    quantize_and_save(model, tmp_path, scheme)
+    standalone, native = load_standalone(tmp_path), load_quantized(tmp_path)
+    assert type(standalone) is type(native) is type(model)
+    inputs = torch.randn(2, 3, 32, 32) if name == "resnet" else ids
     with torch.inference_mode():
-        expected, found = own(given)[0], alone(given)[0]
-    # What one layer computes differs in the last digit, which now and then rounds a token otherwise
-    assert float((found - expected).norm() / expected.norm()) < 0.02
-    matrices = [one for one in alone.modules() if type(one).__name__ == "Matrix"]
-    assert len(matrices) == len(
-        find_linears(resnet() if name == "resnet" else make_model(name)).linears
+        expected, actual = native(inputs)[0], standalone(inputs)[0]
+    # Last-digit differences in one layer occasionally change the rounding in the next
+    assert float((actual - expected).norm() / expected.norm()) < 0.02
+    quantized_layers = [
+        module for module in standalone.modules() if type(module).__name__ == "QuantizedLayer"
+    ]
+    assert len(quantized_layers) == len(
+        find_linears(make_resnet() if name == "resnet" else make_model(name)).linears
     )
 
 
-def test_whispers_convolutions_over_time_are_integers_too(tmp_path: Path) -> None:
+def test_whisper_conv1d_layers_are_quantized(tmp_path: Path) -> None:
     torch.manual_seed(0)
     config = transformers.WhisperConfig(
         d_model=12,
@@ -88,26 +91,26 @@ def test_whispers_convolutions_over_time_are_integers_too(tmp_path: Path) -> Non
     )
     model, sound = transformers.WhisperModel(config).eval(), torch.randn(2, 8, 20)
     expected = model.encoder(sound)[0].detach()
-    store(model, tmp_path, "w8a8")
-    for loaded in (load_alone(tmp_path), load_quantized(tmp_path)):
+    quantize_and_save(model, tmp_path, "w8a8")
+    for loaded in (load_standalone(tmp_path), load_quantized(tmp_path)):
         assert not isinstance(loaded.encoder.conv2, torch.nn.Conv1d)
         assert 0 < (loaded.encoder(sound)[0] - expected).norm() < 0.03 * expected.norm()
 
 
-def test_quantized_kernels_are_compared_with_what_they_were(tmp_path: Path) -> None:
-    resnet().save_pretrained(tmp_path / "floats")
-    store(resnet(), tmp_path / "small", "w8a8")
-    first, second = read_sides(tmp_path / "floats", tmp_path / "small", trust=False)
+def test_diff_compares_quantized_conv_kernels_with_originals(tmp_path: Path) -> None:
+    make_resnet().save_pretrained(tmp_path / "floats")
+    quantize_and_save(make_resnet(), tmp_path / "small", "w8a8")
+    first, second = read_checkpoint_pair(tmp_path / "floats", tmp_path / "small", trust=False)
     rows = compare_tensors(first.tensors, second.tensors)
     assert {row["status"] for row in rows} == {"same", "changed"}
     assert max(row["relative_change"] or 0 for row in rows) < 0.01
-    assert "dequantised from mlscale, w8a8" in second.notes[0]
+    assert "dequantized from mlscale, w8a8" in second.notes[0]
 
 
 @pytest.mark.slow
-def test_transformers_runs_it(tmp_path: Path) -> None:
-    model = resnet()
-    store(model, tmp_path / "model", "w4-group")
+def test_auto_model_runs_remote_code_without_importing_mlscale(tmp_path: Path) -> None:
+    model = make_resnet()
+    quantize_and_save(model, tmp_path / "model", "w4-group")
     settings = json.loads((tmp_path / "model" / "config.json").read_text())
     assert settings["auto_map"] == {
         "AutoModelForImageClassification": "modeling_quantised.QuantisedModel"

@@ -45,8 +45,8 @@ def int_mm_operands(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Tensor, Tenso
         return kernel(x_TI, w_IO)
 
     monkeypatch.setattr(torch, "_int_mm", record)
-    monkeypatch.setattr(kernels, "integers_work", lambda device: True)
-    monkeypatch.setattr(kernels, "integers_keep_up", lambda device: True)
+    monkeypatch.setattr(kernels, "is_int_mm_correct", lambda device: True)
+    monkeypatch.setattr(kernels, "is_int_mm_fast", lambda device: True)
     return operands
 
 
@@ -66,16 +66,16 @@ def packed_operands(monkeypatch: pytest.MonkeyPatch) -> list[Tensor]:
 
 
 @pytest.mark.parametrize("shape", [(1, 8), (8, 1), (1, 1), (3, 5)])
-def test_row_major_preserves_values_and_copies_only_if_necessary(shape):
+def test_to_row_major_preserves_values_and_copies_only_if_necessary(shape):
     for matrix in make_layouts(*shape):
-        result = kernels.row_major(matrix)
+        result = kernels.to_row_major(matrix)
         assert result.stride() == (shape[1], 1)
         assert torch.equal(result, matrix)
         assert (result.data_ptr() == matrix.data_ptr()) == matrix.is_contiguous()
 
 
 @pytest.mark.parametrize(("num_tokens", "num_in", "num_out"), SHAPES)
-def test_int_product_passes_canonical_strides(int_mm_operands, num_tokens, num_in, num_out):
+def test_int8_matmul_passes_canonical_strides(int_mm_operands, num_tokens, num_in, num_out):
     layouts = make_layouts(num_tokens, num_in), make_layouts(num_out, num_in)
     for x_TI, w_OI in itertools.product(*layouts):
         sums_TO = kernels.int_product(x_TI, w_OI)
@@ -84,28 +84,28 @@ def test_int_product_passes_canonical_strides(int_mm_operands, num_tokens, num_i
 
 
 @pytest.mark.parametrize("num_out", [1, 5])
-def test_int_product_does_not_copy_spread_rows(int_mm_operands, num_out):
-    w_OI = kernels.spread_rows(make_layouts(num_out, 512)[0])
+def test_int8_matmul_does_not_copy_padded_weight(int_mm_operands, num_out):
+    w_OI = kernels.pad_row_stride(make_layouts(num_out, 512)[0])
     for x_TI in make_layouts(1, 512):
         sums_TO = kernels.int_product(x_TI, w_OI)
         assert int_mm_operands.pop()[1].data_ptr() == w_OI.data_ptr()
         assert torch.equal(sums_TO.long(), x_TI.long() @ w_OI.long().T)
 
 
-@pytest.mark.parametrize("backend", packing.WAYS)
+@pytest.mark.parametrize("backend", packing.CPU_BACKENDS)
 @pytest.mark.parametrize(("num_tokens", "num_in", "num_out"), [*SHAPES, (1, 1, 7), (3, 1, 7)])
-def test_packed_product_passes_canonical_strides(
+def test_packed_matmul_passes_canonical_strides(
     packed_operands, monkeypatch, backend, num_tokens, num_in, num_out
 ):
-    library = "onednn" if backend is packing.OneDnn else "fbgemm"
+    library = "onednn" if backend is packing.OneDnnWeight else "fbgemm"
     if library not in torch.backends.quantized.supported_engines:
         pytest.skip(f"this PyTorch build has no {library}")
-    monkeypatch.setattr(packing, "FEWEST_BYTES", 0)
+    monkeypatch.setattr(packing, "MIN_INT8_KERNEL_WEIGHTS", 0)
     scale_O = torch.arange(1.0, 2 * num_out + 1)[::2]
-    layouts = make_layouts(num_tokens, num_in, backend.takes), make_layouts(num_out, num_in)
+    layouts = make_layouts(num_tokens, num_in, backend.input_dtype), make_layouts(num_out, num_in)
     for x_TI, w_OI in itertools.product(*layouts):
         packed_operands.clear()
-        y_TO = backend(w_OI).product(x_TI, scale_O)
+        y_TO = backend(w_OI).matmul(x_TI, scale_O)
         shapes = [operand.shape for operand in packed_operands]
         assert shapes[:2] == [w_OI.shape, x_TI.shape]
         assert all(map(has_canonical_strides, packed_operands))

@@ -1,4 +1,4 @@
-"""Codes of a weight that are packed and come back."""
+"""Tests for prepacking int8 weights for each CPU backend, and unpacking them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from mlscale.quant.runtime import packing, weight
-from mlscale.quant.runtime.weight import IntegerWeight
+from mlscale.quant.runtime.weight import Int8WeightModule
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,139 +19,155 @@ if TYPE_CHECKING:
 NUM_IN, NUM_OUT = 2560, 7
 
 
-def codes(rows: int, columns: int, seed: int = 0) -> Tensor:
+def random_codes(rows: int, columns: int, seed: int = 0) -> Tensor:
     rng = torch.Generator().manual_seed(seed)
     return torch.randint(-127, 128, (rows, columns), generator=rng).to(torch.int8)
 
 
-@pytest.fixture(params=["OneDnn", "FbgemmIntegers", "FbgemmFloats", "as they are"])
+@pytest.fixture(params=["OneDnnWeight", "FbgemmInt8Weight", "FbgemmFloatWeight", "unpacked"])
 def is_packed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """Each way to keep codes that is right on this processor, fast or not."""
-    if request.param == "as they are":
-        monkeypatch.setattr(weight, "best_way", lambda: None)
+    """Run a test with each backend that is correct on this CPU, regardless of its speed."""
+    if request.param == "unpacked":
+        monkeypatch.setattr(weight, "select_cpu_backend", lambda: None)
         return False
-    way = getattr(packing, request.param)
-    if not packing.is_right(way):
-        pytest.skip("its products do not work here")
-    monkeypatch.setattr(weight, "best_way", lambda: way)
-    monkeypatch.setattr(packing, "FEWEST_BYTES", 0)
-    monkeypatch.setattr(packing, "MOST_EXCESS", 1)
+    backend = getattr(packing, request.param)
+    if not packing.is_backend_correct(backend):
+        pytest.skip("the backend does not work on this CPU")
+    monkeypatch.setattr(weight, "select_cpu_backend", lambda: backend)
+    monkeypatch.setattr(packing, "MIN_INT8_KERNEL_WEIGHTS", 0)
+    monkeypatch.setattr(packing, "MAX_SPARSE_EXCESS_FRACTION", 1)
     return True
 
 
-def tokens(rows: int, seed: int = 0) -> Tensor:
-    """Return tokens that int8 holds exactly, with steps 1, 2, 4 and so on."""
-    codes_TI = codes(rows, NUM_IN, seed).float()
+def make_exact_inputs(rows: int, seed: int = 0) -> Tensor:
+    """Return inputs that int8 represents exactly, with per-token scales 1, 2, 4 and so on."""
+    codes_TI = random_codes(rows, NUM_IN, seed).float()
     codes_TI[:, 0] = 127
     return codes_TI * 2.0 ** torch.arange(rows)[:, None]
 
 
-def used(seed: int = 0) -> IntegerWeight:
-    """Return a weight that was multiplied by something."""
-    one = IntegerWeight(codes(NUM_OUT, NUM_IN, seed), torch.arange(1.0, NUM_OUT + 1))
+def make_used_module(seed: int = 0) -> Int8WeightModule:
+    """Return a module that has run one matmul, so that its weight is packed."""
+    module = Int8WeightModule(random_codes(NUM_OUT, NUM_IN, seed), torch.arange(1.0, NUM_OUT + 1))
     with torch.inference_mode():
-        one.product(tokens(2), None)
-    return one
+        module.matmul(make_exact_inputs(2), None)
+    return module
 
 
-def test_products_and_columns_are_exact(is_packed: bool) -> None:
-    one, x_TI, w_OI = used(), tokens(5, seed=1), codes(NUM_OUT, NUM_IN)
-    expected_TO = (x_TI.long() @ w_OI.long().T) * one.scale
-    assert torch.equal(one.product(x_TI, None), expected_TO)
-    assert torch.equal(one.product(x_TI, torch.full((7,), 4.0)), expected_TO + 4)
-    chosen_K = torch.tensor([400, 3])
-    assert torch.equal(one.columns(chosen_K), w_OI[:, chosen_K] * one.scale[:, None])
-    assert torch.equal(one.dense_codes(), w_OI)
+def test_int8_weight_matmul_and_columns_are_exact(is_packed: bool) -> None:
+    module, x_TI, w_OI = (
+        make_used_module(),
+        make_exact_inputs(5, seed=1),
+        random_codes(NUM_OUT, NUM_IN),
+    )
+    expected_TO = (x_TI.long() @ w_OI.long().T) * module.scale
+    assert torch.equal(module.matmul(x_TI, None), expected_TO)
+    assert torch.equal(module.matmul(x_TI, torch.full((7,), 4.0)), expected_TO + 4)
+    columns_K = torch.tensor([400, 3])
+    assert torch.equal(
+        module.dequantize_columns(columns_K), w_OI[:, columns_K] * module.scale[:, None]
+    )
+    assert torch.equal(module.get_int8_weight(), w_OI)
 
 
-def test_sums_beyond_float32_are_those_of_integers(is_packed: bool) -> None:
+def test_int8_weight_matmul_is_exact_beyond_float32_precision(is_packed: bool) -> None:
     largest = torch.full((1, NUM_IN), 127, dtype=torch.int8)
     largest[0, 0] = 126
-    one = IntegerWeight(largest, torch.ones(1))
+    module = Int8WeightModule(largest, torch.ones(1))
     expected = torch.tensor([[(NUM_IN - 1) * 127**2 + 126**2]]).float()
-    assert torch.equal(one.product(largest.float(), None), expected)
+    assert torch.equal(module.matmul(largest.float(), None), expected)
 
 
 @pytest.mark.parametrize("num_tokens", [0, 1, 16, 17, 257, 300])
 @pytest.mark.parametrize(("num_out", "num_in"), [(33, 1025), (1, 3), (5, 4099)])
-def test_products_are_exact_in_any_shape(is_packed, num_tokens, num_out, num_in):
-    w_OI, x_TI = codes(num_out, num_in), codes(num_in, num_tokens, seed=1).T.float()
+def test_int8_weight_matmul_is_exact_for_any_shape(is_packed, num_tokens, num_out, num_in):
+    w_OI, x_TI = random_codes(num_out, num_in), random_codes(num_in, num_tokens, seed=1).T.float()
     x_TI[:, 0] = 127
-    found_TO = IntegerWeight(w_OI, torch.ones(num_out)).product(x_TI, None)
-    assert torch.equal(found_TO, (x_TI.long() @ w_OI.long().T).float())
+    actual_TO = Int8WeightModule(w_OI, torch.ones(num_out)).matmul(x_TI, None)
+    assert torch.equal(actual_TO, (x_TI.long() @ w_OI.long().T).float())
 
 
-def test_excess_is_what_a_pair_has_beyond_128():
+def test_saturation_excess_is_pair_sum_beyond_128():
     w_OI = torch.tensor([[127, 127, 127, 1, -100, -30, 127, -127, 127]], dtype=torch.int8)
-    assert packing.excess_of(w_OI).tolist() == [[0, 126, 0, 0, 0, -2, 0, 0, 0]]
+    assert packing.compute_saturation_excess(w_OI).tolist() == [[0, 126, 0, 0, 0, -2, 0, 0, 0]]
 
 
 @pytest.mark.skipif("fbgemm" not in torch.backends.quantized.supported_engines, reason="no FBGEMM")
-def test_large_weights_with_few_large_pairs_take_a_byte_a_code():
-    assert packing.is_right(packing.FbgemmIntegers)
-    uniform_OI = codes(512, 512)
+def test_fbgemm_uses_int8_only_for_large_weights_with_little_saturation():
+    assert packing.is_backend_correct(packing.FbgemmInt8Weight)
+    uniform_OI = random_codes(512, 512)
     weights = (uniform_OI // 2, uniform_OI, uniform_OI[:64] // 2)
-    kept = [type(packing.FbgemmIntegers(w_OI)._parts[0]) for w_OI in weights]
-    assert kept == [packing.Bytes, packing.Halves, packing.Halves]
+    block_types = [type(packing.FbgemmInt8Weight(w_OI)._parts[0]) for w_OI in weights]
+    assert block_types == [
+        packing.FbgemmInt8Block,
+        packing.FbgemmHalfBlock,
+        packing.FbgemmHalfBlock,
+    ]
 
 
-def test_codes_are_kept_once(is_packed: bool) -> None:
-    one = used()
-    assert (one.codes is None) == is_packed
-    assert (one._packed is not None) == is_packed
+def test_packing_replaces_the_codes_buffer(is_packed: bool) -> None:
+    module = make_used_module()
+    assert (module.codes is None) == is_packed
+    assert (module._packed is not None) == is_packed
 
 
 @pytest.mark.parametrize(
-    "again",
+    "round_trip",
     [
         copy.deepcopy,
-        lambda one: pickle.loads(pickle.dumps(one)),
-        lambda one: one.to("cpu"),
-        lambda one: loaded(one.state_dict()),
+        lambda module: pickle.loads(pickle.dumps(module)),
+        lambda module: module.to("cpu"),
+        lambda module: load_into_used_module(module.state_dict()),
     ],
     ids=["copied", "pickled", "moved", "saved and loaded"],
 )
-def test_codes_come_back(is_packed: bool, again: Callable[[IntegerWeight], IntegerWeight]) -> None:
-    found = again(used())
-    assert found.codes is not None
-    assert torch.equal(found.codes, codes(NUM_OUT, NUM_IN))
-    x_TI = tokens(3, seed=1)
-    assert torch.equal(found.product(x_TI, None), used().product(x_TI, None))
+def test_packed_weight_survives_copy_pickle_move_and_state_dict(
+    is_packed: bool, round_trip: Callable[[Int8WeightModule], Int8WeightModule]
+) -> None:
+    restored = round_trip(make_used_module())
+    assert restored.codes is not None
+    assert torch.equal(restored.codes, random_codes(NUM_OUT, NUM_IN))
+    x_TI = make_exact_inputs(3, seed=1)
+    assert torch.equal(restored.matmul(x_TI, None), make_used_module().matmul(x_TI, None))
 
 
-def loaded(state: dict[str, Tensor]) -> IntegerWeight:
-    """Return a weight that was another before."""
+def load_into_used_module(state: dict[str, Tensor]) -> Int8WeightModule:
+    """Load a state dict into a module that already has a different packed weight."""
     assert set(state) == {"codes", "scale"}
-    one = used(seed=5)
-    one.load_state_dict(state)
-    return one
+    module = make_used_module(seed=5)
+    module.load_state_dict(state)
+    return module
 
 
-def test_packed_products_that_are_wrong_missing_or_slow_are_not_used(
+def test_select_cpu_backend_skips_wrong_missing_and_slow_backends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Saturating:
-        takes = torch.int8
+        input_dtype = torch.int8
 
         def __init__(self, codes_OI: Tensor) -> None:
             self.codes_OI = codes_OI
 
-        def product(self, codes_TI: Tensor, scale_O: Tensor) -> Tensor:
+        def matmul(self, codes_TI: Tensor, scale_O: Tensor) -> Tensor:
             return (codes_TI.long() @ self.codes_OI.long().T).clamp(-(2**19), 2**19).float()
 
         def unpack(self) -> Tensor:
             return self.codes_OI
 
     class Missing(Saturating):
-        def product(self, codes_TI: Tensor, scale_O: Tensor) -> Tensor:
+        def matmul(self, codes_TI: Tensor, scale_O: Tensor) -> Tensor:
             raise AttributeError("'_OpNamespace' 'onednn' object has no attribute")
 
     class Right(Saturating):
-        def product(self, codes_TI: Tensor, scale_O: Tensor) -> Tensor:
+        def matmul(self, codes_TI: Tensor, scale_O: Tensor) -> Tensor:
             return (codes_TI.long() @ self.codes_OI.long().T).float()
 
-    assert [packing.is_right(way) for way in (Saturating, Missing, Right)] == [False, False, True]
-    monkeypatch.setattr(packing, "WAYS", (Saturating, Right))
-    for keeps_up in (True, False):
-        monkeypatch.setattr(packing, "keeps_up", lambda product, found=keeps_up: found)
-        assert (packing.best_way.__wrapped__() is Right) == keeps_up
+    assert [packing.is_backend_correct(backend) for backend in (Saturating, Missing, Right)] == [
+        False,
+        False,
+        True,
+    ]
+    monkeypatch.setattr(packing, "CPU_BACKENDS", (Saturating, Right))
+    for is_fast in (True, False):
+        monkeypatch.setattr(packing, "is_kernel_fast", lambda matmul, result=is_fast: result)
+        assert (packing.select_cpu_backend.__wrapped__() is Right) == is_fast

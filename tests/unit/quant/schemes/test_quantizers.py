@@ -1,4 +1,4 @@
-"""Rounding: codes counted by hand, half a step, zeros, NaN, and the fast way equal to the slow."""
+"""Tests for symmetric absmax quantization: exact values, error bounds, zeros and NaN."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mlscale.quant.schemes.quantizers import (
-    limit,
+    compute_row_scales,
+    fake_quantize_per_tensor,
+    get_qmax,
     magnitude,
     quantise_groups,
     quantise_rows,
     round_trip_rows,
-    round_trip_tensor,
-    row_scales,
 )
 
 
-def values(rows: int, columns: int, seed: int, power: int) -> torch.Tensor:
-    """Return values whose largest stand out the more, the higher the power."""
+def make_heavy_tailed(rows: int, columns: int, seed: int, power: int) -> torch.Tensor:
+    """Return random values whose tails grow heavier with `power`."""
     rng = torch.Generator().manual_seed(seed)
     return torch.randn(rows, columns, generator=rng) ** power
 
 
 MATRICES = st.builds(
-    values,
+    make_heavy_tailed,
     st.integers(1, 20),
     st.integers(1, 150),
     st.integers(0, 1000),
@@ -36,24 +36,24 @@ MATRICES = st.builds(
 BITS = st.integers(2, 8)
 
 
-def test_codes_counted_by_hand() -> None:
+def test_quantize_rows_matches_hand_computed_codes() -> None:
     x_RC = torch.tensor([[127.0, -63.5, 0.4, 2.5], [-2.54, 1.27, 0.0, 0.035]])
-    quantised = quantise_rows(x_RC)
-    assert quantised.codes.dtype == torch.int8
-    assert quantised.codes.tolist() == [[127, -64, 0, 2], [-127, 64, 0, 2]]  # halves to even
-    assert quantised.scale.flatten().tolist() == pytest.approx([1.0, 0.02])
+    quantized = quantise_rows(x_RC)
+    assert quantized.codes.dtype == torch.int8
+    assert quantized.codes.tolist() == [[127, -64, 0, 2], [-127, 64, 0, 2]]  # ties round to even
+    assert quantized.scale.flatten().tolist() == pytest.approx([1.0, 0.02])
 
 
-def test_groups_have_scales_of_their_own_and_the_last_may_be_shorter() -> None:
+def test_quantize_groups_scales_each_group_including_partial_last() -> None:
     w_OI = torch.tensor([[7.0, 1.4, 0.7, -0.1, 70.0]])
-    quantised = quantise_groups(w_OI, group=2, bits=4)
-    assert quantised.codes.tolist() == [[7, 1, 7, -1, 7]]
-    assert quantised.scale[0].tolist() == pytest.approx([1.0, 0.1, 10.0])
-    assert quantised.dequantise()[0].tolist() == pytest.approx([7, 1, 0.7, -0.1, 70])
+    quantized = quantise_groups(w_OI, group=2, bits=4)
+    assert quantized.codes.tolist() == [[7, 1, 7, -1, 7]]
+    assert quantized.scale[0].tolist() == pytest.approx([1.0, 0.1, 10.0])
+    assert quantized.dequantise()[0].tolist() == pytest.approx([7, 1, 0.7, -0.1, 70])
 
 
-def test_groups_as_wide_as_rows_are_rows() -> None:
-    w_OI = values(6, 40, 0, 3)
+def test_quantize_groups_with_full_width_equals_quantize_rows() -> None:
+    w_OI = make_heavy_tailed(6, 40, 0, 3)
     rows, groups = quantise_rows(w_OI, bits=4), quantise_groups(w_OI, group=40, bits=4)
     assert torch.equal(rows.codes, groups.codes)
     assert torch.equal(rows.scale, groups.scale)
@@ -61,18 +61,18 @@ def test_groups_as_wide_as_rows_are_rows() -> None:
 
 @given(x_RC=MATRICES, bits=BITS)
 @settings(max_examples=50, deadline=None)
-def test_rows_lose_half_a_step_at_most(x_RC: torch.Tensor, bits: int) -> None:
+def test_quantize_rows_error_is_at_most_half_a_step(x_RC: torch.Tensor, bits: int) -> None:
     q = 2 ** (bits - 1) - 1
-    quantised = quantise_rows(x_RC, bits)
-    assert quantised.codes.abs().max() <= q
-    for row_C, back_C in zip(x_RC, quantised.dequantise(), strict=True):
+    quantized = quantise_rows(x_RC, bits)
+    assert quantized.codes.abs().max() <= q
+    for row_C, back_C in zip(x_RC, quantized.dequantise(), strict=True):
         step = float(row_C.abs().max()) / q
         assert float((row_C - back_C).abs().max()) <= step / 2 * (1 + 1e-4)
 
 
 @given(x_RC=MATRICES, bits=BITS, group=st.integers(1, 70))
 @settings(max_examples=50, deadline=None)
-def test_groups_lose_half_a_step_of_their_own_at_most(
+def test_quantize_groups_error_is_at_most_half_a_group_step(
     x_RC: torch.Tensor, bits: int, group: int
 ) -> None:
     q = 2 ** (bits - 1) - 1
@@ -87,34 +87,34 @@ def test_groups_lose_half_a_step_of_their_own_at_most(
 
 @given(x_RC=MATRICES, bits=BITS)
 @settings(max_examples=50, deadline=None)
-def test_the_round_trip_is_what_codes_and_scales_give(x_RC: torch.Tensor, bits: int) -> None:
+def test_fake_quantize_rows_equals_quantize_then_dequantize(x_RC: torch.Tensor, bits: int) -> None:
     assert torch.equal(round_trip_rows(x_RC, bits), quantise_rows(x_RC, bits).dequantise())
 
 
 @given(x_RC=MATRICES)
 @settings(max_examples=30, deadline=None)
-def test_coding_again_changes_no_code(x_RC: torch.Tensor) -> None:
+def test_quantize_rows_is_idempotent(x_RC: torch.Tensor) -> None:
     once = quantise_rows(x_RC)
     assert torch.equal(once.codes, quantise_rows(once.dequantise()).codes)
 
 
 @pytest.mark.parametrize("size", [1e-45, 1e-40, 1.0, 1e30])
-def test_sizes_at_the_edge_of_float32(size: float) -> None:
+def test_fake_quantize_rows_handles_extreme_float32_magnitudes(size: float) -> None:
     back_RC = round_trip_rows(torch.tensor([[size, -size, 0.0]]))
     assert back_RC[0, 0] == pytest.approx(size, rel=0.01, abs=1e-38)
     assert back_RC[0, 1] == -back_RC[0, 0]
     assert back_RC[0, 2] == 0
 
 
-def test_zeros_stay_zeros() -> None:
+def test_quantizers_preserve_all_zero_input() -> None:
     zeros = torch.zeros(3, 5)
-    for quantised in (quantise_rows(zeros), quantise_groups(zeros, 2)):
-        assert torch.equal(quantised.dequantise(), zeros)
+    for quantized in (quantise_rows(zeros), quantise_groups(zeros, 2)):
+        assert torch.equal(quantized.dequantise(), zeros)
     assert torch.equal(round_trip_rows(zeros), zeros)
 
 
 @pytest.mark.parametrize("broken", [math.nan, math.inf, -math.inf])
-def test_what_is_broken_shows_and_stays_in_its_row(broken: float) -> None:
+def test_quantizers_confine_non_finite_values_to_their_scale_group(broken: float) -> None:
     x_RC = torch.ones(3, 8)
     x_RC[1, 3] = broken
     for back_RC in (quantise_rows(x_RC).dequantise(), round_trip_rows(x_RC)):
@@ -126,30 +126,30 @@ def test_what_is_broken_shows_and_stays_in_its_row(broken: float) -> None:
     assert not quantise_rows(x_RC).codes[1].any()
 
 
-def test_a_given_scale_cuts_off_what_is_beyond_it() -> None:
+def test_fake_quantize_per_tensor_clips_out_of_range_values() -> None:
     x_RC = torch.tensor([[500.0, -500.0, 3.4]])
-    assert round_trip_tensor(x_RC, torch.tensor(1.0)).tolist() == [[127, -127, 3]]
+    assert fake_quantize_per_tensor(x_RC, torch.tensor(1.0)).tolist() == [[127, -127, 3]]
 
 
-def test_magnitudes_and_scales() -> None:
+def test_absmax_and_row_scales_match_hand_computed_values() -> None:
     x_RC = torch.tensor([[1.0, -254.0], [0.0, 12.7]])
     assert magnitude(x_RC, dim=0).tolist() == pytest.approx([1, 254])
-    assert row_scales(x_RC).flatten().tolist() == pytest.approx([2, 0.1])
-    assert row_scales(x_RC, bits=4)[0].item() == pytest.approx(254 / 7)
+    assert compute_row_scales(x_RC).flatten().tolist() == pytest.approx([2, 0.1])
+    assert compute_row_scales(x_RC, bits=4)[0].item() == pytest.approx(254 / 7)
 
 
-def test_no_columns_and_no_rows() -> None:
+def test_quantizers_accept_empty_matrices() -> None:
     assert quantise_rows(torch.zeros(2, 0)).dequantise().shape == (2, 0)
     assert quantise_rows(torch.zeros(0, 3)).dequantise().shape == (0, 3)
     assert round_trip_rows(torch.zeros(0, 3)).shape == (0, 3)
 
 
 @pytest.mark.parametrize(("bits", "largest"), [(8, 127), (4, 7), (2, 1)])
-def test_the_limit_leaves_out_the_most_negative_code(bits: int, largest: int) -> None:
-    assert limit(bits) == largest
+def test_qmax_gives_symmetric_range(bits: int, largest: int) -> None:
+    assert get_qmax(bits) == largest
 
 
 @pytest.mark.parametrize("bits", [1, 9, 0])
-def test_bits_that_make_no_int8_are_refused(bits: int) -> None:
+def test_quantize_rows_rejects_unsupported_bit_width(bits: int) -> None:
     with pytest.raises(ValueError, match=f"expected 2 to 8 bits, got {bits}"):
         quantise_rows(torch.ones(1, 1), bits)

@@ -1,4 +1,4 @@
-"""SmoothQuant: its formula by hand, sharing, and that nothing changes before rounding."""
+"""Tests for SmoothQuant scales: the formula, sharing between layers and exactness."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from mlscale.quant.schemes.registry import SCHEMES
 from mlscale.quant.schemes.smoothquant import Smoothquant, smoothing_scale
 
 
-def test_the_scale_counted_by_hand() -> None:
+def test_smoothquant_scales_match_hand_computed_values() -> None:
     maxima_I = torch.tensor([16.0, 1.0, 4.0])
     w_OI = torch.tensor([[1.0, -4.0, 0.25], [0.5, 2.0, -1.0]])
     assert smoothing_scale(maxima_I, [w_OI]).tolist() == pytest.approx([4.0, 0.5, 2.0])
@@ -21,7 +21,7 @@ def test_the_scale_counted_by_hand() -> None:
     assert by_weights.tolist() == pytest.approx([1, 0.25, 1])
 
 
-def test_layers_that_share_it_count_their_largest_weights_together() -> None:
+def test_shared_smoothquant_scales_pool_weight_maxima() -> None:
     maxima_I = torch.tensor([1.0, 4.0])
     first_OI, second_OI = torch.tensor([[1.0, 4.0]]), torch.tensor([[4.0, 1.0], [0.0, 0.0]])
     shared_I = smoothing_scale(maxima_I, [first_OI, second_OI])
@@ -29,7 +29,7 @@ def test_layers_that_share_it_count_their_largest_weights_together() -> None:
     assert torch.equal(shared_I, smoothing_scale(maxima_I, [torch.cat((first_OI, second_OI))]))
 
 
-def test_the_shared_scale_is_the_one_used() -> None:
+def test_smoothquant_uses_given_shared_scales() -> None:
     shared_I = torch.tensor([2.0, 0.5])
     prepared = Smoothquant(shared_I).prepare(torch.eye(2), None)
     assert torch.equal(prepared.scale_I, shared_I)
@@ -38,7 +38,7 @@ def test_the_shared_scale_is_the_one_used() -> None:
 
 @given(st.integers(0, 1000), st.floats(0, 1))
 @settings(max_examples=30, deadline=None)
-def test_nothing_changes_before_rounding(seed: int, alpha: float) -> None:
+def test_smoothing_preserves_unquantized_output(seed: int, alpha: float) -> None:
     rng = torch.Generator().manual_seed(seed)
     x_TI = torch.randn(5, 12, generator=rng).double() ** 3
     w_OI = torch.randn(4, 12, generator=rng).double()
@@ -46,7 +46,7 @@ def test_nothing_changes_before_rounding(seed: int, alpha: float) -> None:
     torch.testing.assert_close((x_TI / scale_I) @ (w_OI * scale_I).T, x_TI @ w_OI.T)
 
 
-def test_folded_into_the_gains_of_a_norm_nothing_changes_either() -> None:
+def test_smoothing_folded_into_layer_norm_preserves_output() -> None:
     rng = torch.Generator().manual_seed(0)
     norm, linear = torch.nn.LayerNorm(12), torch.nn.Linear(12, 5)
     with torch.no_grad():
@@ -62,7 +62,7 @@ def test_folded_into_the_gains_of_a_norm_nothing_changes_either() -> None:
     torch.testing.assert_close(linear(norm(x_TI)), before_TO)
 
 
-def test_features_that_never_came_and_weights_of_zero_are_left_alone() -> None:
+def test_smoothquant_handles_zero_activations_and_zero_weights() -> None:
     maxima_I = torch.tensor([0.0, 4.0, 0.0])
     w_OI = torch.tensor([[1.0, 0.0, 0.0]])
     scale_I = smoothing_scale(maxima_I, [w_OI])
@@ -72,6 +72,6 @@ def test_features_that_never_came_and_weights_of_zero_are_left_alone() -> None:
     assert y_TO.item() == pytest.approx(2, rel=0.01)
 
 
-def test_without_calibration_it_says_what_is_missing() -> None:
+def test_smoothquant_requires_calibration_maxima() -> None:
     with pytest.raises(ValueError, match="smoothquant needs calibrated maxima, got None"):
         Smoothquant().prepare(torch.eye(2), None)

@@ -1,4 +1,4 @@
-"""Which model configs GGUF export accepts."""
+"""Tests for the model configs that GGUF export accepts."""
 
 from typing import Any
 

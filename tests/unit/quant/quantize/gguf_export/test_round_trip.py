@@ -1,4 +1,4 @@
-"""Written GGUF files, read by the gguf package, by transformers and, if on PATH, by llama.cpp."""
+"""Round trips of GGUF files through the gguf package, Transformers and, if on PATH, llama.cpp."""
 
 import json
 import os
@@ -15,7 +15,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.quantize.gguf import (
-    FILE,
+    GGUF_FILE_NAME,
     check_gguf,
     llama_cpp,
     round_as_gguf,
@@ -23,7 +23,7 @@ from mlscale.quant.quantize.gguf import (
     write_gguf,
     writer,
 )
-from mlscale.quant.runtime.convert import round_others
+from mlscale.quant.runtime.convert import round_unquantized_weights
 
 pytestmark = pytest.mark.slow
 
@@ -58,10 +58,10 @@ CASES = {
 
 def export(model: Any, tokenizer: Any, folder: Path, scheme: str = "w8a8", **options: Any) -> Path:
     check_gguf(model, scheme, tokenizer)
-    round_others(model)
+    round_unquantized_weights(model)
     replaced, _ = round_as_gguf(find_linears(model).linears, scheme)
     write_gguf(folder, model, tokenizer, scheme, [layer.name for layer in replaced], **options)
-    return folder / FILE
+    return folder / GGUF_FILE_NAME
 
 
 def export_case(case: str, folder: Path, scheme: str = "w8a8") -> tuple[Any, Any, Path]:

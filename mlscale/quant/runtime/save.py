@@ -1,0 +1,314 @@
+"""Save a quantized model: safetensors weights, `config.json` and quantization metadata.
+
+The compressed-tensors format is loaded natively by Transformers. The mlscale format covers the
+models
+that it does not support, and is loaded through remote code saved with the weights. Its weight files
+deliberately have nonstandard names: otherwise, without that code, Transformers would only warn and
+initialize the quantized layers randomly.
+
+Float tensors are saved in 16 bits when that is lossless. Unquantized matrices were already rounded
+to
+16 bits, and norm gains often come from a 16-bit checkpoint.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import json
+import re
+import shutil
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import transformers
+from torch import nn
+from transformers.pytorch_utils import Conv1D
+
+from mlscale.core.files import to_json, write_atomic, writing
+from mlscale.quant.runtime import standalone
+from mlscale.quant.runtime.compressed import (
+    COMPRESSED_TENSORS,
+    build_quantization_config,
+    to_compressed_tensors,
+)
+from mlscale.quant.runtime.gpt2 import (
+    can_export_as_opt,
+    map_gpt2_to_opt_names,
+    to_opt_config,
+    to_opt_state_dict,
+)
+from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, MixedInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.standalone import QuantisedModel
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from torch import Tensor
+
+FORMAT_VERSIONS = {"mlscale": "mlscale.quantised/1", COMPRESSED_TENSORS: "mlscale.quantised/2"}
+"""Value of "format" in the metadata file, by export format."""
+QUANT_METADATA_FILE = "mlscale_quant.json"
+WEIGHT_FILE_STEMS = {"mlscale": "quantised", COMPRESSED_TENSORS: "model"}
+"""Stem of the weight file names, by export format."""
+REMOTE_CODE_MODULE = "modeling_quantised"
+"""Module name under which `standalone.py` is copied into a model directory."""
+LAYER_KIND_NAMES: dict[type[nn.Module], str] = {
+    Int8Linear: "int8",
+    SmoothedInt8Linear: "int8 smoothed",
+    MixedInt8Linear: "int8 mixed",
+    Int4Linear: "int4 grouped",
+}
+"""Value of "kind" in the metadata file, by layer class."""
+AUXILIARY_FILES = (
+    "tokenizer.json", "tokenizer_config.json", "tokenizer.model", "special_tokens_map.json",
+    "added_tokens.json", "vocab.json", "vocab.txt", "merges.txt", "spiece.model",
+    "sentencepiece.bpe.model", "tekken.json", "chat_template.jinja", "generation_config.json",
+    "preprocessor_config.json", "processor_config.json",
+)  # fmt: skip
+"""Tokenizer, generation and preprocessor files that are copied from the source checkpoint."""
+
+
+def save_quantized(
+    folder: Path,
+    model: Any,
+    metadata: Mapping[str, Any],
+    *,
+    shard_bytes: int,
+    export_format: str = "mlscale",
+) -> list[str]:
+    """Save a quantized model. The metadata file is written last and marks the save as complete.
+
+    Args:
+        folder: Output directory, created if missing. Earlier metadata and weights are deleted
+            first.
+        model: A Transformers model with quantized layers.
+        metadata: JSON-serializable metadata. The fields needed for loading are added to it.
+        shard_bytes: Maximum shard size, unless a single tensor is larger.
+        export_format: "mlscale", or "compressed-tensors" if that supports all layers.
+
+    Returns:
+        The names of the files written.
+
+    Raises:
+        WorkFailed: The disk is full.
+        UserError: The directory is not writable.
+    """
+    with writing(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / QUANT_METADATA_FILE).unlink(missing_ok=True)
+        for stem in WEIGHT_FILE_STEMS.values():
+            for old in folder.glob(f"{stem}*.safetensors*"):
+                old.unlink()
+    tensors, tied = _deduplicate_state_dict(model)
+    layers = dict(_iter_quantized_layers(model))
+    model_config = json.loads(model.config.to_json_string(use_diff=False))
+    for source_key in ("auto_map", "quantization_config"):
+        model_config.pop(source_key, None)
+    model_config["architectures"] = [type(model).__name__]
+    if export_format == COMPRESSED_TENSORS:
+        tensors, model_config = _convert_to_compressed_format(model, layers, tensors, model_config)
+    else:
+        loader = f"{REMOTE_CODE_MODULE}.{QuantisedModel.__name__}"
+        model_config["auto_map"] = dict.fromkeys(find_auto_classes(type(model).__name__), loader)
+    names = _write_weights(folder, WEIGHT_FILE_STEMS[export_format], tensors, shard_bytes)
+    if export_format != COMPRESSED_TENSORS:
+        names.append(f"{REMOTE_CODE_MODULE}.py")
+        write_atomic(folder / names[-1], Path(standalone.__file__).read_text(encoding="utf-8"))
+    write_atomic(folder / "config.json", to_json(model_config) + "\n")
+    full_metadata = {
+        "format": FORMAT_VERSIONS[export_format],
+        "class": type(model).__name__,
+        "has_pooler": getattr(model, "pooler", None) is not None,
+        **metadata,
+        "layers": {name: _get_layer_metadata(module) for name, module in layers.items()},
+        "tied": tied,
+    }
+    write_atomic(folder / QUANT_METADATA_FILE, to_json(full_metadata) + "\n")
+    return [*names, "config.json", QUANT_METADATA_FILE]
+
+
+@functools.cache
+def find_auto_classes(class_name: str) -> tuple[str, ...]:
+    """Return the names of the AutoModel classes that load a model class of transformers."""
+    model_class = getattr(transformers, class_name, None)
+    if model_class is None:
+        return ()
+    names = []
+    for name in dir(transformers):
+        if name.startswith("AutoModel"):
+            mapping = getattr(getattr(transformers, name), "_model_mapping", {})
+            model_classes = mapping.get(model_class.config_class, ())
+            if model_class in (
+                model_classes if isinstance(model_classes, tuple) else (model_classes,)
+            ):
+                names.append(name)
+    return tuple(names)
+
+
+def _convert_to_compressed_format(
+    model: nn.Module,
+    layers: Mapping[str, nn.Module],
+    tensors: Mapping[str, Tensor],
+    model_config: dict[str, Any],
+) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """Convert the state dict and `config.json` to the compressed-tensors format."""
+    tensors = _rename_quantized_tensors(tensors, layers)
+    float_layers = [
+        name for name, module in model.named_modules() if isinstance(module, (nn.Linear, Conv1D))
+    ]
+    has_optional_pooler = "add_pooling_layer" in inspect.signature(type(model)).parameters
+    if has_optional_pooler and getattr(model, "pooler", None) is None:
+        float_layers.append(
+            r"re:pooler\b"
+        )  # `from_pretrained` adds one, and cannot initialize int8
+    opt_names: dict[str, list[str]] = {}
+    if can_export_as_opt(model):
+        opt_names = map_gpt2_to_opt_names(model_config)
+        tensors, model_config = to_opt_state_dict(tensors, opt_names), to_opt_config(model_config)
+    model_config["dtype"] = "float32"  # compute in float32, as in the evaluation
+    model_config["quantization_config"] = build_quantization_config(
+        {
+            export_name: layer
+            for name, layer in layers.items()
+            for export_name in opt_names.get(name, [name])
+        },
+        [export_name for name in float_layers for export_name in opt_names.get(name, [name])],
+    )
+    return tensors, model_config
+
+
+def _rename_quantized_tensors(
+    tensors: Mapping[str, Tensor], layers: Mapping[str, nn.Module]
+) -> dict[str, Tensor]:
+    """Convert the quantized layers of a state dict to compressed-tensors names and shapes."""
+    tensors_by_layer: dict[str, dict[str, Tensor]] = {}
+    renamed: dict[str, Tensor] = {}
+    for name, tensor in tensors.items():
+        owner, _, part = name.rpartition(".")
+        if owner in layers:
+            tensors_by_layer.setdefault(owner, {})[part] = tensor
+        else:
+            renamed[name] = tensor
+    for owner, layer_tensors in tensors_by_layer.items():
+        converted = to_compressed_tensors(layers[owner], layer_tensors)
+        renamed |= {f"{owner}.{part}": tensor for part, tensor in converted.items()}
+    return renamed
+
+
+def copy_auxiliary_files(source: Path, folder: Path) -> list[str]:
+    """Copy a checkpoint's tokenizer, generation and preprocessor files; return their names."""
+    names = [name for name in AUXILIARY_FILES if (source / name).is_file()]
+    for name in names:
+        with writing(folder / name):
+            shutil.copyfile(source / name, folder / name)
+    return names
+
+
+def _iter_quantized_layers(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """Yield (name, quantized layer) pairs. A shared layer is yielded under each of its names."""
+    for name, module in model.named_modules(remove_duplicate=False):
+        if type(module) in LAYER_KIND_NAMES:
+            yield name, module
+
+
+def _get_layer_metadata(module: Any) -> dict[str, Any]:
+    """Return a quantized layer's entry in the metadata file: its kind, shape and options."""
+    metadata: dict[str, Any] = {
+        "kind": LAYER_KIND_NAMES[type(module)],
+        "in": module.in_features,
+        "out": module.out_features,
+    }
+    if isinstance(module, MixedInt8Linear):
+        metadata |= {"threshold": module.threshold, "kept_features": module.kept.tolist()}
+    if isinstance(module, Int4Linear):
+        metadata["group"] = module.group
+    return metadata
+
+
+def _deduplicate_state_dict(model: nn.Module) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the unique tensors by name, and a map from each tied name to the stored name."""
+    tensors: dict[str, Tensor] = {}
+    tied: dict[str, str] = {}
+    first: dict[tuple[int, int, tuple[int, ...]], str] = {}
+    for name, tensor in model.state_dict().items():
+        identity = (tensor.data_ptr(), tensor.storage_offset(), tuple(tensor.shape))
+        if tensor.numel() and identity in first:
+            tied[name] = first[identity]
+            continue
+        first[identity] = name
+        tensors[name] = tensor
+    return tensors, tied
+
+
+def _write_weights(
+    folder: Path, stem: str, tensors: Mapping[str, Tensor], shard_bytes: int
+) -> list[str]:
+    shards = _split_into_shards(tensors, shard_bytes)
+    if len(shards) == 1:
+        file = f"{stem}.safetensors"
+        _write_shard(folder / file, {name: tensors[name] for name in shards[0]})
+        return [file]
+    weight_map: dict[str, str] = {}
+    files = []
+    for number, names in enumerate(shards, start=1):
+        file = f"{stem}-{number:05}-of-{len(shards):05}.safetensors"
+        _write_shard(folder / file, {name: tensors[name] for name in names})
+        weight_map |= dict.fromkeys(names, file)
+        files.append(file)
+    index = f"{stem}.safetensors.index.json"
+    write_atomic(folder / index, to_json({"metadata": {}, "weight_map": weight_map}) + "\n")
+    return [*files, index]
+
+
+def _split_into_shards(tensors: Mapping[str, Tensor], shard_bytes: int) -> list[list[str]]:
+    """Group tensor names into shards of at most `shard_bytes` each."""
+    shards: list[list[str]] = [[]]
+    size = 0
+    for name, tensor in tensors.items():
+        num_bytes = tensor.numel() * tensor.element_size()
+        if shards[-1] and size + num_bytes > shard_bytes:
+            shards.append([])
+            size = 0
+        shards[-1].append(name)
+        size += num_bytes
+    return shards
+
+
+def _write_shard(path: Path, tensors: Mapping[str, Tensor]) -> None:
+    from safetensors import SafetensorError
+    from safetensors.torch import save_file
+
+    temporary = path.with_name(f".{path.name}.tmp")
+    compact = {name: _downcast_if_lossless(tensor) for name, tensor in tensors.items()}
+    with writing(path):
+        try:
+            temporary.touch()
+            mode = temporary.stat().st_mode  # safetensors would make it unreadable to other users
+            save_file(compact, temporary, metadata={"format": "pt"})  # required by transformers
+            temporary.chmod(mode)
+            temporary.replace(path)
+        except SafetensorError as error:
+            temporary.unlink(missing_ok=True)
+            raise _to_os_error(error) from None
+        except BaseException:
+            temporary.unlink(missing_ok=True)
+            raise
+
+
+def _to_os_error(error: Exception) -> OSError:
+    """Recover the `OSError` from the message of a safetensors error."""
+    match = re.search(r"(\w[^:(]*) \(os error (\d+)\)", str(error))
+    return OSError(int(match[2]), match[1]) if match else OSError(str(error))
+
+
+def _downcast_if_lossless(tensor: Tensor) -> Tensor:
+    """Return a contiguous copy of a tensor, in bfloat16 or float16 if that is lossless."""
+    tensor = tensor.detach()
+    if tensor.dtype == torch.float32:
+        for dtype in (torch.bfloat16, torch.float16):
+            downcast = tensor.to(dtype)
+            if torch.equal(downcast.float(), tensor):
+                return downcast.contiguous()
+    return tensor.clone(memory_format=torch.contiguous_format)

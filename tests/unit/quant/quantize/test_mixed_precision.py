@@ -1,0 +1,108 @@
+"""Tests for mixed-precision bit allocation under size and KL targets."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from torch import nn
+
+from mlscale.core.errors import UserError
+from mlscale.quant.linears import find_linears
+from mlscale.quant.quantize.config import QuantizeConfig
+from mlscale.quant.quantize.mixed_precision import (
+    INT4_SCHEME,
+    INT8_SCHEME,
+    UNQUANTIZED,
+    compute_layer_bytes,
+    rank_upgrades,
+)
+from mlscale.quant.runtime.restore import load_quantized
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    Quantise = Callable[..., tuple[Any, Any]]
+
+
+def test_compute_layer_bytes_includes_scales() -> None:
+    (linear,) = find_linears(nn.Sequential(nn.Linear(128, 10))).linears
+    assert compute_layer_bytes(linear, INT4_SCHEME) == 10 * (64 + 2 * 4)
+    assert compute_layer_bytes(linear, INT8_SCHEME) == 10 * (128 + 4)
+    assert compute_layer_bytes(linear, UNQUANTIZED) == 10 * 256
+
+
+def test_rank_upgrades_orders_by_error_reduction_per_byte() -> None:
+    linears = find_linears(nn.ModuleDict({name: nn.Linear(64, 8) for name in "abc"})).linears
+    # a is sensitive at 4 bits; b is nearly as bad at 8 as at 4, so it skips to 16; c is robust
+    errors = {
+        INT4_SCHEME: {"a": 9.0, "b": 4.0, "c": 0.1},
+        INT8_SCHEME: {"a": 0.1, "b": 3.9, "c": 0.0},
+    }
+    steps = rank_upgrades(linears, errors)
+    assert [(*step.names, step.scheme) for step in steps] == [
+        ("a", INT8_SCHEME),
+        ("b", UNQUANTIZED),
+        ("c", INT8_SCHEME),
+        ("a", UNQUANTIZED),
+        ("c", UNQUANTIZED),
+    ]
+    assert steps[1].gain == 4.0
+
+
+def test_rank_upgrades_treats_fused_group_as_one_unit() -> None:
+    linears = find_linears(nn.ModuleDict({name: nn.Linear(64, 8) for name in "abc"})).linears
+    errors = {
+        INT4_SCHEME: {"a": 9.0, "b": 4.0, "c": 1.0},
+        INT8_SCHEME: {"a": 0.5, "b": 0.0, "c": 0.25},
+    }
+    first, second, *_ = rank_upgrades(linears, errors, [("a", "c")])
+    assert (first.names, first.scheme, first.gain) == (("a", "c"), INT8_SCHEME, 9.25)
+    assert (second.names, 2 * second.num_bytes) == (("b",), first.num_bytes)
+
+
+def test_target_mb_bounds_model_size(run_quantize: Quantise, tmp_path: Path) -> None:
+    all_int8, _ = run_quantize("llama", "whole", scheme="w8a8")
+    all_int4, _ = run_quantize("llama", "four", scheme="gptq")
+    min_mb, max_mb = (bound.metrics["bytes"].value / 1e6 for bound in (all_int4, all_int8))
+    target = (min_mb + max_mb) / 2
+    result, run = run_quantize("llama", "target", target_mb=target)
+    assert 0.95 * target < result.metrics["bytes"].value / 1e6 <= target
+    bits = Counter(row["scheme"] for row in result.tables["layers"])
+    assert bits["gptq"] > 0
+    assert result.protocol["scheme"] == "bits by matrix"
+    assert sum(
+        path.stat().st_size for path in (tmp_path / "target" / "model").glob("*.safetensors")
+    )
+    assert any("layers in 4 bits" in note for note in run.notes)
+    assert load_quantized(tmp_path / "target") is not None
+
+
+def test_target_kl_trades_size_for_kl_divergence(run_quantize: Quantise) -> None:
+    runs = [run_quantize("llama", f"run {target}", target_kl=target) for target in (0.003, 0.03)]
+    (small, _), (large, _) = runs
+    assert small.metrics["kl"].value < large.metrics["kl"].value
+    assert small.metrics["bytes"].value > large.metrics["bytes"].value
+    for target, (result, run) in zip((0.003, 0.03), runs, strict=True):
+        is_above = result.metrics["kl"].value > target  # GPTQ may be worse than its search proxy
+        assert is_above == any("exceeds --target-kl" in note for note in run.notes)
+
+
+def test_unreachable_target_error_suggests_nearest_value(run_quantize: Quantise) -> None:
+    with pytest.raises(UserError, match=r"--target-mb 0\.001 is too small") as caught:
+        run_quantize("llama", target_mb=0.001)
+    assert "at least --target-mb" in str(caught.value.hint)
+    with pytest.raises(UserError, match="--target-kl 1e-12 cannot be reached"):
+        run_quantize("llama", "again", target_kl=1e-12)
+
+
+def test_quantize_config_rejects_conflicting_options(tmp_path: Path) -> None:
+    for options, message in (
+        ({"target_mb": 1.0, "target_kl": 1.0}, "--target-mb and --target-kl"),
+        ({"target_mb": 1.0, "scheme": "gptq"}, "--scheme gptq"),
+        ({"target_kl": 1.0, "check_sequences": 0}, "--target-kl needs held-out"),
+    ):
+        with pytest.raises(UserError, match=message):
+            QuantizeConfig(ckpt=tmp_path, **options)
