@@ -13,6 +13,7 @@ Return values are plain data for the tables of a result.
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import TYPE_CHECKING, Literal, TypedDict
 
 import numpy as np
@@ -20,25 +21,50 @@ import numpy as np
 from mlscale.core.intervals import Interval, mean_interval, t_interval
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from numpy.typing import ArrayLike, NDArray
 
 INTERVAL_METHOD = "95% t-interval over seeds; differences are paired by seed"
-BETTER = {1: "better", -1: "worse", 0: "not told apart", None: "too few seeds to tell"}
-"""Stored verdict for each value of `side`, for a metric where higher is better."""
 
 
-class OverSeeds(TypedDict):
-    """A measure over seeds: a value of each, their mean, and its 95 % interval if there is one."""
+class Verdict(StrEnum):
+    """The outcome of a paired comparison. Values are stored in results and must not change."""
+
+    BETTER = "better"
+    WORSE = "worse"
+    NOT_SIGNIFICANT = "not told apart"
+    TOO_FEW_SEEDS = "too few seeds to tell"
+
+
+BETTER = {
+    1: Verdict.BETTER,
+    -1: Verdict.WORSE,
+    0: Verdict.NOT_SIGNIFICANT,
+    None: Verdict.TOO_FEW_SEEDS,
+}
+"""The verdict for each value of `side`, for a metric where higher is better."""
+_VERDICT_LABELS: dict[str, str] = {
+    Verdict.NOT_SIGNIFICANT: "not significant",
+    Verdict.TOO_FEW_SEEDS: "too few seeds",
+}
+
+
+def format_verdict(verdict: str) -> str:
+    """Return the display label of a stored verdict; other strings are returned unchanged."""
+    return _VERDICT_LABELS.get(verdict, str(verdict))
+
+
+class SeedSummary(TypedDict):
+    """A metric over seeds: the per-seed values, their mean, and its 95% CI if there is one."""
 
     values: list[float]
     mean: float
     ci95: Interval | None
 
 
-class Difference(OverSeeds):
-    """Differences between two models over the seeds that both were trained with."""
+class Difference(SeedSummary):
+    """Per-seed differences between two methods, over the seeds that they have in common."""
 
     seeds: list[int]
 
@@ -51,16 +77,22 @@ class MeanCurve(TypedDict):
     high: list[float] | None
 
 
-def over_seeds(values: Sequence[float | None]) -> OverSeeds | None:
+def over_seeds(values: Sequence[float | None]) -> SeedSummary | None:
     """Return the mean of one value per seed, with its t-interval.
 
     Returns:
         None if there are no values or one is missing.
     """
-    known_R = [float(value) for value in values if value is not None]
-    if not known_R or len(known_R) < len(values):
+    present_R = [float(value) for value in values if value is not None]
+    if not present_R or len(present_R) < len(values):
         return None
-    return {"values": known_R, "mean": float(np.mean(known_R)), "ci95": mean_interval(known_R)}
+    return summarize_values(present_R)
+
+
+def summarize_values(values: Iterable[float]) -> SeedSummary:
+    """Return the mean and t-interval of one value per seed; there must be at least one value."""
+    values_R = [float(value) for value in values]
+    return {"values": values_R, "mean": float(np.mean(values_R)), "ci95": mean_interval(values_R)}
 
 
 def curve_over_seeds(curves_RK: ArrayLike) -> MeanCurve:
@@ -80,20 +112,15 @@ def curve_over_seeds(curves_RK: ArrayLike) -> MeanCurve:
     return {"mean": mean_K, "low": [low for low, _ in band], "high": [high for _, high in band]}
 
 
-def by_seed(seeds: Sequence[int], measure: OverSeeds | None) -> dict[int, float]:
-    """Return the values of a measure by seed; {} where there is none."""
-    return {} if measure is None else dict(zip(seeds, measure["values"], strict=True))
+def by_seed(seeds: Sequence[int], summary: SeedSummary | None) -> dict[int, float]:
+    """Map each seed to its value in a summary; empty if there is no summary."""
+    return {} if summary is None else dict(zip(seeds, summary["values"], strict=True))
 
 
 def difference(first: Mapping[int, float], second: Mapping[int, float]) -> Difference | None:
     """Return the mean of `first` minus `second` over their common seeds, with a paired t-interval.
 
-    Args:
-        first: Values by seed.
-        second: Values by seed.
-
-    Returns:
-        None if they have no seed in common.
+    Both arguments map seeds to values. Returns None if they have no seed in common.
     """
     seeds = [seed for seed in first if seed in second]
     if not seeds:
@@ -103,33 +130,33 @@ def difference(first: Mapping[int, float], second: Mapping[int, float]) -> Diffe
     return {"seeds": seeds, "values": values, "mean": float(np.mean(values)), "ci95": ci95}
 
 
-def with_texts(found: OverSeeds, variance: float, num_texts: int) -> Interval | None:
-    """Return the 95 % interval of a mean difference that holds for other seeds and other texts.
+def with_texts(summary: SeedSummary, variance: float, num_texts: int) -> Interval | None:
+    """Return a 95% CI of a mean difference that covers both seed and test-set sampling variance.
 
-    78 right of 80 against 77 beats nothing, however many seeds agree. The two variances add up;
-    degrees of freedom are those of Welch and Satterthwaite.
+    78 correct out of 80 does not beat 77, however many seeds agree. The two variances are added,
+    with Welch-Satterthwaite degrees of freedom.
 
     Args:
-        found: The difference over seeds.
-        variance: Of its mean, by the texts measured on.
-        num_texts: Over so many.
+        summary: The difference, summarized over seeds.
+        variance: Variance of its mean due to sampling the evaluation texts.
+        num_texts: Number of evaluation texts.
 
     Returns:
-        None of a single seed, which does not tell how training runs differ.
+        None if there are fewer than two seeds or two texts.
     """
-    num_seeds = len(found["values"])
+    num_seeds = len(summary["values"])
     if num_seeds < 2 or num_texts < 2:
         return None
-    of_seeds = float(np.var(found["values"], ddof=1)) / num_seeds
-    whole = of_seeds + variance
-    if not whole:
-        return found["mean"], found["mean"]
-    freedom = whole**2 / (of_seeds**2 / (num_seeds - 1) + variance**2 / (num_texts - 1))
-    return t_interval(found["mean"], whole, freedom)
+    seed_variance = float(np.var(summary["values"], ddof=1)) / num_seeds
+    total_variance = seed_variance + variance
+    if not total_variance:
+        return summary["mean"], summary["mean"]
+    dof = total_variance**2 / (seed_variance**2 / (num_seeds - 1) + variance**2 / (num_texts - 1))
+    return t_interval(summary["mean"], total_variance, dof)
 
 
 def side(ci95: Sequence[float] | None) -> int | None:
-    """Return on which side of zero an interval lies: 1, -1, or 0 for both; None without one."""
+    """Return 1 if an interval is above zero, -1 if below, 0 if it includes zero, None if absent."""
     if ci95 is None:
         return None
     return 1 if ci95[0] > 0 else -1 if ci95[1] < 0 else 0
@@ -152,29 +179,32 @@ def assess_noninferiority(
 
 
 def spearman(first_N: ArrayLike, second_N: ArrayLike) -> float | None:
-    """Return Spearman's rank correlation: Pearson's of the places, ties sharing their mean place.
+    """Return Spearman's rank correlation of two (N,) arrays, with average ranks for ties.
 
-    Args:
-        first_N: (N,) values of one measure.
-        second_N: (N,) values of another, in the same order.
+    Equivalent to `scipy.stats.spearmanr`, whose module takes about a second to import.
 
     Returns:
-        From -1 to 1; None where one of them does not vary, so that there is none.
+        A value in [-1, 1], or None if either array is constant.
 
     Raises:
-        ValueError: The two have not the same length.
+        ValueError: The arrays are not one-dimensional or differ in length.
     """
     first_N, second_N = np.asarray(first_N), np.asarray(second_N)
     if first_N.ndim != 1 or first_N.shape != second_N.shape:
-        raise ValueError(f"expected two equal (N,), got {first_N.shape} and {second_N.shape}")
-    places_N, others_N = _centred_places(first_N), _centred_places(second_N)
-    scale = np.sqrt((places_N @ places_N) * (others_N @ others_N))
-    return float(places_N @ others_N / scale) if scale > 0 else None
+        raise ValueError(
+            f"expected two arrays of the same shape (N,), got {first_N.shape} and {second_N.shape}"
+        )
+    first_ranks_N, second_ranks_N = (
+        _compute_centered_ranks(first_N),
+        _compute_centered_ranks(second_N),
+    )
+    scale = np.sqrt((first_ranks_N @ first_ranks_N) * (second_ranks_N @ second_ranks_N))
+    return float(first_ranks_N @ second_ranks_N / scale) if scale > 0 else None
 
 
-def _centred_places(values_N: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return each value's place minus the mean place, ties sharing the mean of theirs, (N,)."""
-    _, which_N, counts = np.unique(values_N, return_inverse=True, return_counts=True)
+def _compute_centered_ranks(values_N: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the (N,) ranks minus their mean, with average ranks for ties."""
+    _, inverse_N, counts = np.unique(values_N, return_inverse=True, return_counts=True)
     last = np.cumsum(counts)
-    places_N = (last - (counts - 1) / 2)[which_N]
-    return np.asarray(places_N - (len(values_N) + 1) / 2)
+    ranks_N = (last - (counts - 1) / 2)[inverse_N]
+    return np.asarray(ranks_N - (len(values_N) + 1) / 2)

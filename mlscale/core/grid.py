@@ -1,7 +1,7 @@
-"""A grid of jobs: finished ones are skipped, the others run, and failures keep the rest's result.
+"""Resumable job grids: skip finished jobs, run the rest, and keep partial results on failure.
 
-A study makes its jobs, runs them with `run_grid`, summarizes the run's records and returns
-`ended.checked(result)`.
+A study creates its jobs, runs them with `run_grid`, summarizes the logged records, and passes the
+result through the object that `run_grid` returns, which raises if a job failed.
 """
 
 from __future__ import annotations
@@ -30,34 +30,34 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result, Status
     from mlscale.core.runs import Run
 
-HOPELESS_FAILURES = 3
-"""When the first jobs all fail and nothing was ever recorded, the others are not tried."""
-MAX_NAMED = 6
+MAX_INITIAL_FAILURES = 3
+"""The grid stops early if this many jobs fail before any record has been logged."""
+MAX_LISTED_FAILURES = 6
 
 
 def has_outcome(job: Job, records: Sequence[Record]) -> bool:
-    """Return whether a training run has said what it came to."""
+    """Return whether a job has logged a record with an `outcome` field."""
     del job
     return any("outcome" in record for record in records)
 
 
 def remove_checkpoints(job: Job) -> None:
-    """Remove the folder of checkpoints that a job's payload names, if it names one."""
+    """Remove the checkpoint directory named by the `folder` entry of a job's payload, if any."""
     if job.payload.get("folder"):
         remove_written(Path(job.payload["folder"]))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Grid:
-    """Jobs of one kind, and how their records are read.
+    """A set of jobs that share a work function, with the rules for resuming them.
 
     Attributes:
         work: The `Work` function, as "module:function".
-        jobs: All of them, finished ones included.
-        key_of: From a record to the key of its job; raises KeyError for what is no such record.
-        is_done: Whether a job with these records is finished.
-        tidy: Removes what a job needs only until it is finished.
-        what: The jobs, in a word or two.
+        jobs: All jobs, including finished ones.
+        key_of: Maps a record to its job's key; raises KeyError for an unrecognized record.
+        is_done: Returns whether a job with the given records is finished.
+        tidy: Removes a job's temporary files once it has finished.
+        what: Plural noun for the jobs in messages.
     """
 
     work: str
@@ -68,33 +68,33 @@ class Grid:
     what: str = "training runs"
 
     def finished(self, run: Run) -> dict[str, list[Record]]:
-        """Return a run's records by the key of their job; those of other jobs are left out.
+        """Group a run's records by job key, ignoring records of jobs outside the grid.
 
         Raises:
-            UserError: A record is of another kind.
+            UserError: A record lacks the fields that identify its job.
         """
-        found: dict[str, list[Record]] = {job.key: [] for job in self.jobs}
-        for number, record in enumerate(run.records, start=1):
+        records_by_key: dict[str, list[Record]] = {job.key: [] for job in self.jobs}
+        for line_number, record in enumerate(run.records, start=1):
             try:
                 key = self.key_of(record)
             except KeyError:
                 raise UserError(
-                    f"{run.path}/metrics.jsonl: line {number} is not a record of {run.study}",
-                    "delete that line to resume without it, or start again in another directory",
+                    f"{run.path}/metrics.jsonl: line {line_number} is not a record of {run.study}",
+                    "delete that line to resume without it, or start over in a new directory",
                 ) from None
-            if key in found:
-                found[key].append(record)
-        return found
+            if key in records_by_key:
+                records_by_key[key].append(record)
+        return records_by_key
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
-    """How a grid ended.
+class GridOutcome:
+    """The outcome of running a grid of jobs.
 
     Attributes:
         failures: The jobs that failed.
-        num_jobs: Of the whole grid.
-        what: The jobs, in a word or two.
+        num_jobs: Total number of jobs in the grid.
+        what: Plural noun for the jobs in messages.
     """
 
     failures: Sequence[Failed]
@@ -103,27 +103,31 @@ class Ended:
 
     @property
     def status(self) -> Status:
-        """The status of the result."""
+        """The result status: "failed" if any job failed, otherwise "complete"."""
         return "failed" if self.failures else "complete"
 
     def checked(self, result: Result) -> Result:
-        """Return the result, or raise the first failure with it as `partial`.
+        """Return `result` if all jobs succeeded; otherwise raise the first job's error.
+
+        The error carries `result` as `partial`.
 
         Raises:
-            UserError: The first job that failed did so by the user's mistake.
-            WorkFailed: It failed otherwise.
+            UserError: The first failure was caused by invalid user input.
+            WorkFailed: The first failure had any other cause.
         """
         if not self.failures:
             return result
         first = self.failures[0]
-        kind = UserError if isinstance(first.error, UserError) else WorkFailed
-        others = ""
+        error_type = UserError if isinstance(first.error, UserError) else WorkFailed
+        summary = ""
         if self.num_jobs > 1:
             keys = [failure.job.key for failure in self.failures]
-            named = "; ".join(keys[:MAX_NAMED]) + ("; ..." if len(keys) > MAX_NAMED else "")
-            others = f" ({len(keys)} of {self.num_jobs} {self.what} failed: {named})"
-        error = kind(f"{first.job.key}: {first.error.message}{others}", first.error.hint)
-        if result.tables or kind is WorkFailed:
+            listed = "; ".join(keys[:MAX_LISTED_FAILURES]) + (
+                "; ..." if len(keys) > MAX_LISTED_FAILURES else ""
+            )
+            summary = f" ({len(keys)} of {self.num_jobs} {self.what} failed: {listed})"
+        error = error_type(f"{first.job.key}: {first.error.message}{summary}", first.error.hint)
+        if result.tables or error_type is WorkFailed:
             error.partial = result
         error.worker_traceback = first.traceback
         raise error
@@ -136,27 +140,27 @@ def run_grid(
     *,
     take: Callable[[Event], None],
     begin: Callable[[], None] | None = None,
-) -> Ended:
-    """Run the jobs that are not finished, logging what they record.
+) -> GridOutcome:
+    """Run the unfinished jobs of a grid and log their records.
 
     Args:
-        run: Has the records of earlier processes and takes new ones; notes what was skipped,
-            lost, failed or diverged (a record whose `outcome` is "diverged" says `why`).
-        grid: The jobs.
-        engine: Runs them.
-        take: Gets every event, records after they were logged; for progress.
-        begin: Called before the first new record is logged, once nothing can be refused any
-            more: the place to write files that belong to the run.
+        run: Holds earlier records and receives new ones, plus notes on skipped, lost, failed and
+            diverged jobs. A record whose `outcome` is "diverged" must give the reason in `why`.
+        grid: The jobs to run.
+        engine: The engine that executes the jobs.
+        take: Progress callback. It receives every event, after any record has been logged.
+        begin: Called once before the first new record is logged, when validation is over. Use it to
+            write files that belong to the run.
     """
-    finished = grid.finished(run)
-    waiting = [job for job in grid.jobs if not grid.is_done(job, finished[job.key])]
-    if len(waiting) < len(grid.jobs):
-        num_done = len(grid.jobs) - len(waiting)
+    records_by_key = grid.finished(run)
+    pending = [job for job in grid.jobs if not grid.is_done(job, records_by_key[job.key])]
+    if len(pending) < len(grid.jobs):
+        num_done = len(grid.jobs) - len(pending)
         run.note(f"{num_done} of {len(grid.jobs)} {grid.what} are finished already")
     failures: list[Failed] = []
-    if not waiting:
-        return Ended(failures, len(grid.jobs), grid.what)
-    with closing(engine.run(grid.work, waiting, finished)) as events:
+    if not pending:
+        return GridOutcome(failures, len(grid.jobs), grid.what)
+    with closing(engine.run(grid.work, pending, records_by_key)) as events:
         for event in events:
             if isinstance(event, Recorded):
                 if begin is not None:
@@ -165,20 +169,20 @@ def run_grid(
                 run.log(event.record)
             elif isinstance(event, Finished):
                 grid.tidy(event.job)
-            _note(run, event, failures)
+            _note_event(run, event, failures)
             take(event)
-            if len(failures) == HOPELESS_FAILURES < len(waiting) and not run.records:
-                run.note(f"stopped: the first {HOPELESS_FAILURES} {grid.what} all failed")
+            if len(failures) == MAX_INITIAL_FAILURES < len(pending) and not run.records:
+                run.note(f"stopped: the first {MAX_INITIAL_FAILURES} {grid.what} all failed")
                 break
-    return Ended(failures, len(grid.jobs), grid.what)
+    return GridOutcome(failures, len(grid.jobs), grid.what)
 
 
-def _note(run: Run, event: Event, failures: list[Failed]) -> None:
-    """Say what went wrong, once for each reason, and add to the failures."""
+def _note_event(run: Run, event: Event, failures: list[Failed]) -> None:
+    """Add a note for a diverged, lost or failed job (once per error), and collect failures."""
     if isinstance(event, Recorded) and event.record.get("outcome") == "diverged":
         run.note(f"{event.job.key}: {event.record['why']}")
     elif isinstance(event, Lost):
-        run.note(f"{event.job.key}: the worker {event.reason}; the job resumes in another")
+        run.note(f"{event.job.key}: the worker {event.reason}; resuming the job in a new worker")
     elif isinstance(event, Failed):
         if event.error.message not in {failure.error.message for failure in failures}:
             run.note(f"{event.job.key} failed: {event.error.message}")
@@ -186,22 +190,22 @@ def _note(run: Run, event: Event, failures: list[Failed]) -> None:
 
 
 class GridProgress:
-    """Tells a run's reporter how much of all jobs together is done, and how fast it goes.
+    """Reports the combined progress and throughput of a grid's jobs.
 
     Args:
-        run: The run.
-        unit: The number by which jobs say how far they are, as in "step".
-        sizes: That number at a job's end, by the job's key.
+        run: The run whose reporter receives the progress.
+        unit: Name of the counter in the jobs' progress events, e.g. "step".
+        sizes: Final value of that counter, by job key.
     """
 
     def __init__(self, run: Run, unit: str, sizes: Mapping[str, int]) -> None:
         self._reporter = run.reporter
         self._unit, self._sizes = unit, sizes
         self._done: dict[str, float] = {}
-        self._began_s = time.monotonic()
+        self._start_s = time.monotonic()
 
     def take(self, event: Event) -> None:
-        """Take in an event of the engine."""
+        """Update the progress from an engine event."""
         if isinstance(event, Progressed):
             self._done[event.job.key] = float(event.values[self._unit] or 0)
         elif isinstance(event, Finished):
@@ -209,6 +213,6 @@ class GridProgress:
         else:
             return
         done, total = sum(self._done.values()), sum(self._sizes.values())
-        rate = done / max(time.monotonic() - self._began_s, 1e-3)
+        rate = done / max(time.monotonic() - self._start_s, 1e-3)
         speed = f", {rate:,.0f} {self._unit.removesuffix('s')}s/s" if rate >= 1 else ""
         self._reporter.progress(done, total, f"{event.job.key}{speed}")

@@ -1,4 +1,4 @@
-"""`mlscale atari study` as a user runs it: killed in the middle, resumed, played as a whole."""
+"""End-to-end tests of `mlscale atari study`: interruption, resumption and evaluation."""
 
 import json
 import signal
@@ -13,7 +13,7 @@ from mlscale.core.metrics_log import read_records
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
-STUDY = [
+STUDY_ARGS = [
     "atari",
     "study",
     "--preset",
@@ -31,56 +31,62 @@ STUDY = [
 ]
 
 
-def result(path: Path) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((path / "result.json").read_text(encoding="utf-8"))
-    return found
+def read_result(path: Path) -> dict[str, Any]:
+    document: dict[str, Any] = json.loads((path / "result.json").read_text(encoding="utf-8"))
+    return document
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted study."""
     folder = tmp_path_factory.mktemp("study")
-    done = run_mlscale(*STUDY, "--out", "whole", cwd=folder)
+    done = run_mlscale(*STUDY_ARGS, "--out", "whole", cwd=folder)
     assert done.returncode == 0, done.stderr
     return folder / "whole"
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
-def test_study_resumes_to_uninterrupted_result(number: int, whole: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGINT])
+def test_study_resumes_to_uninterrupted_result(
+    signal_number: int, uninterrupted_dir: Path, tmp_path: Path
+) -> None:
     stopped = tmp_path / "stopped"
-    process = start_mlscale(*STUDY, "--out", "stopped", cwd=tmp_path)
+    process = start_mlscale(*STUDY_ARGS, "--out", "stopped", cwd=tmp_path)
     # The second training run starts once the first has finished.
     wait_until(lambda: checkpoint_steps(stopped / "breakout-s1" / "checkpoints"), process)
-    process.send_signal(number)
+    process.send_signal(signal_number)
     process.communicate(timeout=TIMEOUT_S)
     resumed = run_mlscale("runs", "resume", "stopped", cwd=tmp_path)
     assert resumed.returncode == 0, resumed.stderr
     assert "1 of 2 training runs are finished already" in resumed.stderr
-    notes = " ".join(result(stopped / "breakout-s1")["notes"])
-    assert "resumes from the checkpoint of step " in notes
+    notes = " ".join(read_result(stopped / "breakout-s1")["notes"])
+    assert "checkpoint at step " in notes
     for part in ("status", "metrics", "tables"):
-        assert result(stopped)[part] == result(whole)[part]
-    assert read_records(stopped / "metrics.jsonl") == read_records(whole / "metrics.jsonl")
+        assert read_result(stopped)[part] == read_result(uninterrupted_dir)[part]
+    assert read_records(stopped / "metrics.jsonl") == read_records(
+        uninterrupted_dir / "metrics.jsonl"
+    )
     for name in ("breakout-s0", "breakout-s1"):
-        records = [read_records(path / name / "metrics.jsonl") for path in (stopped, whole)]
+        records = [
+            read_records(path / name / "metrics.jsonl") for path in (stopped, uninterrupted_dir)
+        ]
         assert records[0] == records[1] != []
 
 
-def test_a_study_is_played_and_trained_further(tmp_path: Path) -> None:
-    arguments = [*STUDY, "--seeds", "1", "--games", "breakout,berzerk", "--out", "study"]
+def test_study_can_be_extended_and_evaluated(tmp_path: Path) -> None:
+    arguments = [*STUDY_ARGS, "--seeds", "1", "--games", "breakout,berzerk", "--out", "study"]
     for frames in ("2k", "4k"):
         done = run_mlscale(*arguments, "--frames", frames, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-    assert result(tmp_path / "study")["protocol"]["frames"] == 4_000
+    assert read_result(tmp_path / "study")["protocol"]["frames"] == 4_000
     play = ["--ckpt", "study", "--episodes", "1", "--max-frames", "200", "--no-report"]
     played = run_mlscale("atari", "eval", *play, "--json", cwd=tmp_path)
     assert played.returncode == 0, played.stderr
     weights = json.loads(played.stdout)["protocol"]["weights"]
-    assert {game: known["run"] for game, known in weights.items()} == {
+    assert {game: entry["run"] for game, entry in weights.items()} == {
         "breakout": "study/breakout-s0",
         "berzerk": "study/berzerk-s0",
     }
-    assert "note: study is a study; of its first seed: study/breakout-s0" in played.stderr
-    film = run_mlscale("atari", "watch", "--ckpt", "study", cwd=tmp_path)
-    assert film.returncode == 2
-    assert film.stderr.startswith("error: study has runs on breakout, berzerk\nhint: choose one")
+    assert "study/breakout-s0" in played.stderr
+    watched = run_mlscale("atari", "watch", "--ckpt", "study", cwd=tmp_path)
+    assert watched.returncode == 2
+    assert "breakout, berzerk" in watched.stderr

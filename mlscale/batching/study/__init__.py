@@ -1,1 +1,1 @@
-"""`mlscale batch study`: controllers beside fixed batches, every one tuned alike."""
+"""`mlscale batch study`: adaptive batch size controllers compared with fixed batch sizes."""

@@ -1,179 +1,220 @@
-"""What the study comes to: contenders at their best learning rates, beside the best fixed batch."""
+"""Results of `mlscale batch study`: each tuned method compared with the best fixed batch size."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import numpy as np
 
 from mlscale.batching.training.trainer import WORKERS
-from mlscale.core.comparison import BETTER, INTERVAL_METHOD, by_seed, difference, over_seeds, side
+from mlscale.core.comparison import INTERVAL_METHOD, Difference, format_verdict, summarize_values
 from mlscale.core.report.numbers import fixed
-from mlscale.core.results import Metric, Result
+from mlscale.core.results import Result
+from mlscale.core.sweep import (
+    LR_SELECTION_METHOD,
+    SeedSweep,
+    SeedValues,
+    TunedRow,
+    compare_paired,
+    get_seeds,
+    has_completed,
+    make_metric,
+    select_best_lr,
+)
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from mlscale.batching.config import StudyConfig
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
+    from mlscale.core.sweep import RecordsBySeed
 
-    Row = dict[str, Any]
-
-ONE_WORKER = (
-    "On one worker a larger batch saves no time: its micro-batches follow one another. What fewer "
-    "steps are worth shows with many workers, here projected without the cost of their exchange."
+FIXED_PREFIX = "fixed "
+BASELINE_VERDICT = "best fixed"
+WORKERS_CAVEAT = (
+    "A larger batch saves no time on one worker, because its micro-batches run sequentially. Fewer "
+    "steps pay off with many workers; the projected times exclude communication."
 )
 
 
-def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
-    """Compare the contenders over the training runs that are complete.
+class TrainingCurve(TypedDict):
+    """Means over seeds at each evaluation; `step` counts samples and `steps` optimizer steps."""
 
-    Args:
-        config: The study.
-        run: Holds the records; takes the page.
-        status: "failed" when some training runs are missing.
+    step: list[float]
+    steps: list[float]
+    batch: list[float]
+    test_loss: list[float]
+
+
+class MethodRow(TunedRow):
+    """A row of the `contenders` table: a fixed batch size or controller at its best learning rate.
+
+    The optional fields are present if any fixed batch size completed.
     """
-    names = [*(f"fixed {batch}" for batch in config.fixed), *config.controllers]
-    trained = _by_run(config, run)
-    rows = [row for name in names if (row := best_rate(name, config, trained))]
-    for row in rows:
+
+    contender: str
+    steps: float
+    mean_batch: float
+    rounds: dict[str, float]
+    each_s: float
+    curve: TrainingCurve
+    difference: NotRequired[Difference | None]
+    verdict: NotRequired[str]
+    samples_to_quality: NotRequired[float | None]
+    steps_to_quality: NotRequired[float | None]
+    projected_s: NotRequired[dict[str, float]]
+
+
+def make_sweep(config: StudyConfig) -> SeedSweep:
+    """Define the sweep over learning rates and methods (fixed batch sizes, then controllers)."""
+    methods = [*(f"{FIXED_PREFIX}{batch}" for batch in config.fixed), *config.controllers]
+    return SeedSweep(
+        axes={"lr": config.lrs, "contender": methods},
+        seeds=get_seeds(config),
+        format_key="{contender}, lr {lr:g}/{seed}".format,
+    )
+
+
+def compare_methods(config: StudyConfig, run: Run, *, status: Status) -> Result:
+    """Compare the methods over the completed training runs in `run.records`."""
+    sweep = make_sweep(config)
+    rows = []
+    for method in sweep.axes["contender"]:
+        runs = {
+            (method, lr, seed): records
+            for lr in config.lrs
+            for seed, records in sweep.group_by_seed(
+                run.records, has_completed, contender=method, lr=lr
+            ).items()
+        }
+        if (row := best_rate(method, config, runs)) is None:
+            continue
+        rows.append(row)
         if len(row["seeds"]) < config.seeds:
             run.note(
-                f"{row['contender']}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
+                f"{method}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
                 "excluding diverged seeds biases its mean"
             )
-    fixed_rows = [row for row in rows if row["contender"].startswith("fixed ")]
-    found: dict[str, str] = {}
+    fixed_rows = [row for row in rows if row["contender"].startswith(FIXED_PREFIX)]
+    findings: dict[str, str] = {}
     if fixed_rows:
-        best = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
-        target = best["test_loss"]["mean"] * (1 + config.tolerance)
-        each_s = float(np.median([row["each_s"] for row in rows]))
-        for row in rows:
-            row.update(_against(row, best), **_reached(row["curve"], target))
-            row["projected_s"] = {
-                workers: each_s * rounds for workers, rounds in row["rounds"].items()
-            }
-        found = sentences(rows, best)
-    result = Result(
+        baseline = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
+        _add_baseline_comparison(rows, baseline, config.tolerance)
+        findings = describe_findings(rows, baseline)
+    return Result(
         study=run.study,
         metrics={
-            f"{row['contender']}/test_loss": Metric(
-                row["test_loss"]["mean"], "nats", len(row["seeds"]), row["test_loss"]["ci95"]
-            )
-            for row in rows
+            f"{row['contender']}/test_loss": make_metric(row["test_loss"], "nats") for row in rows
         },
         protocol={
             "task": config.task,
             "epochs": config.epochs,
             "learning_rates": list(config.lrs),
             "seeds": config.seeds,
-            "chosen": "the learning rate with the least mean loss at the end, on the test examples",
-            "quality": f"the best fixed batch's last loss and {config.tolerance:.0%} more",
+            "chosen": LR_SELECTION_METHOD,
+            "quality": f"final loss of the best fixed batch size plus {config.tolerance:.0%}",
             "interval": INTERVAL_METHOD,
         },
-        tables={"contenders": rows, "found": found},
+        tables={"contenders": rows, "found": findings},
         status=status,
     )
-    if run.path is not None and rows:
-        from mlscale.batching.study.report import write_report
-
-        write_report(run, result)
-    return result
-
-
-def _by_run(config: StudyConfig, run: Run) -> dict[tuple[str, float, int], list[Row]]:
-    """Return the records of each complete training run of the study."""
-    found: dict[tuple[str, float, int], list[Row]] = {}
-    for record in run.records:
-        if record["seed"] < config.seed + config.seeds:
-            key = (record["contender"], record["lr"], record["seed"])
-            found.setdefault(key, []).append(record)
-    return {key: own for key, own in found.items() if own[-1].get("outcome") == "complete"}
 
 
 def best_rate(
-    name: str, config: StudyConfig, trained: dict[tuple[str, float, int], list[Row]]
-) -> Row | None:
-    """Return a contender at the learning rate that is best over all seeds; None without one.
+    method: str, config: StudyConfig, runs: dict[tuple[str, float, int], list[dict[str, Any]]]
+) -> MethodRow | None:
+    """Summarize a method at its best learning rate; return None if it has no completed run.
 
-    A rate with which a training run diverged is out, unless nothing else is left.
+    `runs` maps (method, learning rate, seed) to the records of a completed training run.
     """
-    rows = []
-    for lr in config.lrs:
-        runs = {key[2]: own for key, own in trained.items() if key[:2] == (name, lr)}
-        if runs:
-            rows.append(_row(name, lr, runs))
-    return min(rows, key=lambda row: (-len(row["seeds"]), row["test_loss"]["mean"]), default=None)
+    return select_best_lr(
+        _build_row(method, lr, by_seed)
+        for lr in config.lrs
+        if (by_seed := {key[2]: run for key, run in runs.items() if key[:2] == (method, lr)})
+    )
 
 
-def _row(name: str, lr: float, runs: dict[int, list[Row]]) -> Row:
+def _build_row(method: str, lr: float, runs: RecordsBySeed) -> MethodRow:
     seeds = sorted(runs)
     curves = [runs[seed][:-1] for seed in seeds]
-    ends = [runs[seed][-1] for seed in seeds]
-    last = [curve[-1] for curve in curves]
+    outcomes = [runs[seed][-1] for seed in seeds]
+    final_points = [curve[-1] for curve in curves]
     return {
-        "contender": name,
+        "contender": method,
         "lr": lr,
         "seeds": seeds,
-        "test_loss": over_seeds([one["test_loss"] for one in last]),
-        "accuracy": over_seeds([one["accuracy"] for one in last]),
-        "steps": float(np.mean([one["steps"] for one in last])),
-        "mean_batch": float(np.mean([one["step"] / one["steps"] for one in last])),
+        "test_loss": summarize_values(point["test_loss"] for point in final_points),
+        "accuracy": summarize_values(point["accuracy"] for point in final_points),
+        "steps": float(np.mean([point["steps"] for point in final_points])),
+        "mean_batch": float(np.mean([point["step"] / point["steps"] for point in final_points])),
         "rounds": {
-            str(workers): float(np.mean([end[f"rounds_{workers}"] for end in ends]))
+            str(workers): float(np.mean([outcome[f"rounds_{workers}"] for outcome in outcomes]))
             for workers in WORKERS
         },
-        "each_s": float(np.mean([end["seconds"] / end["rounds_1"] for end in ends])),
-        "curve": _mean_curve(curves),
+        "each_s": float(np.mean([end["seconds"] / end["rounds_1"] for end in outcomes])),
+        "curve": _average_curves(curves),
     }
 
 
-def _mean_curve(curves: list[list[Row]]) -> dict[str, list[float]]:
-    """Return the mean over seeds, each read off where the first seed was looked at."""
-    grid = [one["step"] for one in curves[0]]
-    means = {
-        key: np.mean(
-            [
-                np.interp(grid, [one["step"] for one in own], [one[key] for one in own])
-                for own in curves
-            ],
-            axis=0,
-        ).tolist()
-        for key in ("steps", "batch", "test_loss")
-    }
-    return {"step": grid, **means}
+def _average_curves(curves: list[list[dict[str, Any]]]) -> TrainingCurve:
+    """Average the curves of all seeds, interpolated at the first seed's evaluation points."""
+    samples = [point["step"] for point in curves[0]]
 
+    def average(key: str) -> list[float]:
+        interpolated = [
+            np.interp(samples, [point["step"] for point in curve], [point[key] for point in curve])
+            for curve in curves
+        ]
+        means: list[float] = np.mean(interpolated, axis=0).tolist()
+        return means
 
-def _against(row: Row, best: Row) -> Row:
-    """Return the difference in loss to the best fixed batch, seed by seed, and who is better."""
-    if row is best:
-        return {"difference": None, "verdict": "best fixed"}
-    found = difference(
-        by_seed(best["seeds"], best["test_loss"]), by_seed(row["seeds"], row["test_loss"])
-    )  # the other way round, since less loss is better
-    return {"difference": found, "verdict": BETTER[side(found["ci95"] if found else None)]}
-
-
-def _reached(curve: dict[str, list[float]], target: float) -> Row:
-    """Return the samples and steps until the mean loss over seeds was down to the target."""
-    places = [k for k, loss in enumerate(curve["test_loss"]) if loss <= target]
     return {
-        "samples_to_quality": curve["step"][places[0]] if places else None,
-        "steps_to_quality": curve["steps"][places[0]] if places else None,
+        "step": samples,
+        "steps": average("steps"),
+        "batch": average("batch"),
+        "test_loss": average("test_loss"),
     }
 
 
-def sentences(rows: list[Row], best: Row) -> dict[str, str]:
-    """Return what was found, in words."""
-    found = {"best fixed": f"{best['contender']}, loss {fixed(best['test_loss']['mean'], 3)}"}
-    others = [row for row in rows if not row["contender"].startswith("fixed ")]
-    for row in others:
-        if row["steps_to_quality"] is None:
-            text = "mean loss never reached the target"
+def _add_baseline_comparison(
+    rows: Sequence[MethodRow], baseline: MethodRow, tolerance: float
+) -> None:
+    """Add each row's paired loss difference, cost to reach the target loss and projected times."""
+    target_loss = baseline["test_loss"]["mean"] * (1 + tolerance)
+    micro_batch_s = float(np.median([row["each_s"] for row in rows]))
+    for row in rows:
+        if row is baseline:
+            row["difference"], row["verdict"] = None, BASELINE_VERDICT
         else:
-            steps = row["steps_to_quality"] / best["steps_to_quality"]
-            samples = row["samples_to_quality"] / best["samples_to_quality"]
-            text = f"{fixed(steps)} times its steps and {fixed(samples)} times its samples"
-        is_open = row["verdict"] == BETTER[0]
-        verdict = "inconclusive" if is_open else row["verdict"]
-        found[row["contender"]] = f"{text}; last loss {verdict}"
-    return {**found, "workers": ONE_WORKER}
+            row["difference"], row["verdict"] = compare_paired(
+                SeedValues(row["seeds"], row["test_loss"]),
+                SeedValues(baseline["seeds"], baseline["test_loss"]),
+                higher_is_better=False,
+            )
+        curve = row["curve"]
+        reached = [index for index, loss in enumerate(curve["test_loss"]) if loss <= target_loss]
+        row["samples_to_quality"] = curve["step"][reached[0]] if reached else None
+        row["steps_to_quality"] = curve["steps"][reached[0]] if reached else None
+        row["projected_s"] = {
+            workers: micro_batch_s * rounds for workers, rounds in row["rounds"].items()
+        }
+
+
+def describe_findings(rows: Sequence[MethodRow], baseline: MethodRow) -> dict[str, str]:
+    """Describe each controller's cost and final loss relative to the best fixed batch size."""
+    loss = fixed(baseline["test_loss"]["mean"], 3)
+    findings = {BASELINE_VERDICT: f"{baseline['contender']}, test loss {loss}"}
+    baseline_steps, baseline_samples = baseline["steps_to_quality"], baseline["samples_to_quality"]
+    for row in rows:
+        if row["contender"].startswith(FIXED_PREFIX):
+            continue
+        steps, samples = row["steps_to_quality"], row["samples_to_quality"]
+        cost = "mean loss never reached the target"
+        if steps and samples and baseline_steps and baseline_samples:
+            cost = (
+                f"reached the target loss with {fixed(steps / baseline_steps)}x the steps and "
+                f"{fixed(samples / baseline_samples)}x the samples of the best fixed batch size"
+            )
+        findings[row["contender"]] = f"{cost}; final loss: {format_verdict(row['verdict'])}"
+    return {**findings, "workers": WORKERS_CAVEAT}

@@ -1,22 +1,24 @@
-"""`mlscale batch study`: contenders by learning rates by seeds, each a training run and a job.
+"""`mlscale batch study`: one training job per method, learning rate and seed.
 
-Every contender has as many training runs, the same learning rates and the same samples, and its
-last loss counts, not its best. A job that was cut off starts again and comes to the same numbers.
+All methods get the same seeds, learning rates and sample budget, and are scored by their final
+loss, not their best. An interrupted job restarts from scratch and reproduces the same numbers.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import TrainConfig
-from mlscale.batching.study.results import compare
+from mlscale.batching.study.report import write_report
+from mlscale.batching.study.results import FIXED_PREFIX, compare_methods, make_sweep
 from mlscale.batching.training.trainer import WORKERS, Trainer, chosen_controller, last_sample
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import devices_for_jobs, resolve_device, use_threads
-from mlscale.core.engine.jobs import Job, Progress, Record
+from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.engine.make import engine_for
 from mlscale.core.errors import WorkFailed
-from mlscale.core.grid import Grid, GridProgress, run_grid
+from mlscale.core.sweep import run_sweep
 from mlscale.core.tasks.registry import make_task
 
 if TYPE_CHECKING:
@@ -27,107 +29,87 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.core.tasks.base import Task
 
-WORK = "mlscale.batching.study.run:train_job"
-SHARED = (
+WORK_FUNCTION = "mlscale.batching.study.run:train_job"
+SHARED_SETTINGS = (
     "task", "data_dir", "max_train", "epochs", "micro_batch", "optimizer", "momentum",
     "weight_decay", "schedule", "warmup", "lr_rule", "max_grad_norm", "evaluations",
 )  # fmt: skip
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Train what is missing and compare all of it.
+    """Run the missing training jobs and compare all methods.
 
     Raises:
-        UserError: There is no such controller, or the task's data cannot be had.
-        WorkFailed: A training run failed; `partial` holds the result of those that did not.
+        UserError: A controller is unknown, or the task's data cannot be loaded.
+        WorkFailed: A training run failed; `partial` holds the results of the others.
     """
     run.device = device = resolve_device(config.device)
     devices = devices_for_jobs(device)
     for name in config.controllers:
-        chosen_controller(name, 1)  # refused here, not once in every job
-    task = _task(config)
-    jobs = [
-        Job(
-            _key(name, settings["lr"], settings["seed"]),
-            {"name": name, "settings": settings, "device": devices[number % len(devices)]},
-        )
-        for number, (name, settings) in enumerate(training_runs(config))
-    ]
-    grid = Grid(
-        work=WORK,
-        jobs=jobs,
-        key_of=lambda record: _key(record["contender"], record["lr"], record["seed"]),
+        chosen_controller(name, 1)  # fail here rather than in every job
+    num_samples = last_sample(TrainConfig(**_get_shared_settings(config)), _make_task(config))
+    sweep = make_sweep(config)
+    grid = sweep.make_grid(WORK_FUNCTION, sweep.make_jobs(partial(_make_payload, config), devices))
+    engine = engine_for(config, devices, ("torch",))
+    outcome = run_sweep(run, grid, engine, unit="samples", job_size=num_samples)
+    result = compare_methods(config, run, status=outcome.status)
+    if run.path is not None and result.tables["contenders"]:
+        write_report(run, result)
+    return outcome.checked(result)
+
+
+def _make_payload(
+    config: StudyConfig, *, contender: str, lr: float, seed: int, device: str
+) -> dict[str, Any]:
+    """Build the payload of one training job. Controllers start at the smallest fixed batch size."""
+    fixed_sizes = {f"{FIXED_PREFIX}{size}": size for size in config.fixed}
+    batch_size = fixed_sizes.get(contender, min(config.fixed))
+    settings = TrainConfig(
+        **_get_shared_settings(config),
+        controller="fixed" if contender in fixed_sizes else contender,
+        batch=batch_size,
+        lr=lr,
+        seed=seed,
+        max_batch=max(config.max_batch, batch_size),
     )
-    last_step = last_sample(TrainConfig(**_shared(config)), task)
-    progress = GridProgress(run, "samples", {job.key: last_step for job in jobs})
-    ended = run_grid(run, grid, engine_for(config, devices, ("torch",)), take=progress.take)
-    return ended.checked(compare(config, run, status=ended.status))
+    return {"name": contender, "settings": to_dict(settings), "device": device}
 
 
-def training_runs(config: StudyConfig) -> list[tuple[str, dict[str, Any]]]:
-    """Return each contender's name and the settings of each of its training runs."""
-    contenders = [(f"fixed {batch}", "fixed", batch) for batch in config.fixed]
-    contenders += [(name, name, min(config.fixed)) for name in config.controllers]
-    shared = _shared(config)
-    return [
-        (
-            name,
-            to_dict(
-                TrainConfig(
-                    **shared,
-                    controller=controller,
-                    batch=batch,
-                    lr=lr,
-                    seed=seed,
-                    max_batch=max(config.max_batch, batch),
-                )
-            ),
-        )
-        for seed in range(config.seed, config.seed + config.seeds)
-        for lr in config.lrs
-        for name, controller, batch in contenders
-    ]
+def _get_shared_settings(config: StudyConfig) -> dict[str, Any]:
+    return {name: getattr(config, name) for name in SHARED_SETTINGS}
 
 
-def _shared(config: StudyConfig) -> dict[str, Any]:
-    return {name: getattr(config, name) for name in SHARED}
-
-
-def _task(config: StudyConfig | TrainConfig) -> Task:
+def _make_task(config: StudyConfig | TrainConfig) -> Task:
     return make_task(
         config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
     )
 
 
-def _key(contender: Any, lr: Any, seed: Any) -> str:
-    return f"{contender}, lr {lr:g}/{seed}"
-
-
 def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Train once, yielding results on the test examples that are not recorded; see `Work`."""
+    """Train one model and yield the test evaluations that are not yet logged; see `Work`."""
     use_threads()
-    config = from_dict(TrainConfig, payload["settings"], where="settings of the job")
-    names: Record = {"contender": payload["name"], "lr": config.lr, "seed": config.seed}
+    config = from_dict(TrainConfig, payload["settings"], where="job settings")
+    job_fields: Record = {"contender": payload["name"], "lr": config.lr, "seed": config.seed}
     records: list[dict[str, Any]] = []
-    trainer = Trainer(config, _task(config), payload["device"], records.append)
-    num_tested = 0
+    trainer = Trainer(config, _make_task(config), payload["device"], records.append)
+    num_evaluations = 0
     try:
         while trainer.step < trainer.last_step:
             trainer.advance()
-            last = records.pop()
-            if "test_loss" in last:
-                num_tested += 1
-                if num_tested > len(finished):
-                    kept = ("step", "steps", "batch", "test_loss", "accuracy")
-                    yield {**names, **{name: last[name] for name in kept}}
+            record = records.pop()
+            if "test_loss" in record:
+                num_evaluations += 1
+                if num_evaluations > len(finished):
+                    logged_keys = ("step", "steps", "batch", "test_loss", "accuracy")
+                    yield {**job_fields, **{name: record[name] for name in logged_keys}}
                 yield Progress({"samples": trainer.step})
     except WorkFailed as error:
-        yield {**names, "outcome": "diverged", "why": error.message}
+        yield {**job_fields, "outcome": "diverged", "why": error.message}
         return
     yield {
-        **names,
+        **job_fields,
         "outcome": "complete",
         "seconds": trainer.seconds,
         **{f"rounds_{workers}": trainer.rounds[workers] for workers in WORKERS},

@@ -1,1 +1,1 @@
-"""`mlscale interlock bench`: what each strategy loses in quality and wins in time."""
+"""`mlscale interlock bench`: accuracy and predicted throughput of each training strategy."""

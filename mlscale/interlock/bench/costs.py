@@ -1,7 +1,7 @@
-"""What stages keep for their backward passes and send to one another, measured on a batch.
+"""Activation memory and communication volume of each pipeline stage, measured on one batch.
 
-A batch is played through all stages in this process, in the order of a pipeline with a worker for
-each: that of `plan`, and of 1F1B for end-to-end training.
+The batch runs through all stages in this process, in the order of a pipeline with one worker per
+stage: the simulated schedule of `interlock plan`, or 1F1B for end-to-end training.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 import torch
 from torch import nn
@@ -30,131 +30,151 @@ if TYPE_CHECKING:
     from mlscale.interlock.stage import Stage
     from mlscale.interlock.training.learner import Pipeline
 
-    Order = Iterable[tuple[int, Task]]
-    """Stages and what they compute."""
+    Schedule = Iterable[tuple[int, Task]]
+    """(stage index, task) pairs in execution order."""
 
-CHECKPOINTED = "end-to-end, checkpointed"
-RECOMPUTING = 4 / 3
-"""Time of a batch with a second forward pass, over that of a forward and a backward pass."""
-WARM_UP = 6
-"""Batches until stages take up their tasks in a steady order."""
+CHECKPOINTED_STRATEGY = "end-to-end, checkpointed"
+RECOMPUTE_TIME_FACTOR = 4 / 3
+"""Time per batch with a second forward pass, relative to one forward and one backward pass."""
+WARMUP_BATCHES = 6
+"""Number of batches until the simulated schedule reaches its steady state."""
+
+
+class CostRow(TypedDict):
+    """A row of the `costs` table.
+
+    Attributes:
+        strategy: Name of the training strategy.
+        speedup: Predicted throughput relative to 1F1B.
+        busy: Predicted fraction of time that the stages compute.
+        activation_bytes: Peak activation memory of each stage.
+        hop_bytes: Bytes per batch between each pair of adjacent stages, in both directions.
+    """
+
+    strategy: str
+    speedup: float
+    busy: float
+    activation_bytes: list[int]
+    hop_bytes: list[int]
 
 
 class Kept:
-    """Counts what autograd keeps for backward passes: each storage once, and no weights.
+    """Tracks the bytes that autograd saves for backward passes, counting each storage once.
 
     Args:
-        modules: Whose parameters and buffers do not count.
+        modules: Modules whose parameters and buffers are excluded.
 
     Attributes:
-        now: Bytes kept.
-        most: At any time so far.
+        now: Bytes currently saved.
+        most: Peak bytes saved so far.
     """
 
     def __init__(self, *modules: nn.Module | None) -> None:
         self._weights = {
-            one.untyped_storage().data_ptr()
+            tensor.untyped_storage().data_ptr()
             for module in modules
             if module is not None
-            for one in itertools.chain(module.parameters(), module.buffers())
+            for tensor in itertools.chain(module.parameters(), module.buffers())
         }
-        self._users: Counter[int] = Counter()
+        self._ref_counts: Counter[int] = Counter()
         self.now = self.most = 0
 
     def watching(self) -> saved_tensors_hooks:
-        """Count what is kept from within the block, until it is let go."""
+        """Return a context manager that counts tensors saved inside it until they are freed."""
         return saved_tensors_hooks(self._pack, lambda held: held.values)
 
-    def _pack(self, values: Tensor) -> _Held:
-        held, storage = _Held(values.detach()), values.untyped_storage()
-        place, size = storage.data_ptr(), storage.nbytes()
-        if place not in self._weights:
-            self.now += 0 if self._users[place] else size
+    def _pack(self, values: Tensor) -> _SavedTensor:
+        saved, storage = _SavedTensor(values.detach()), values.untyped_storage()
+        address, size = storage.data_ptr(), storage.nbytes()
+        if address not in self._weights:
+            self.now += 0 if self._ref_counts[address] else size
             self.most = max(self.most, self.now)
-            self._users[place] += 1
-            weakref.finalize(held, self._let_go, place, size)
-        return held
+            self._ref_counts[address] += 1
+            weakref.finalize(saved, self._release, address, size)
+        return saved
 
-    def _let_go(self, place: int, size: int) -> None:
-        self._users[place] -= 1
-        self.now -= 0 if self._users[place] else size
+    def _release(self, address: int, size: int) -> None:
+        self._ref_counts[address] -= 1
+        self.now -= 0 if self._ref_counts[address] else size
 
 
-class _Held:
-    """A tensor, for as long as autograd holds on to this."""
+class _SavedTensor:
+    """Wraps a saved tensor so that a finalizer can detect when autograd releases it."""
 
     def __init__(self, values: Tensor) -> None:
         self.values = values
 
 
 class Recomputed(nn.Module):
-    """A layer that keeps its inputs alone, and computes the rest again in the backward pass."""
+    """Applies activation checkpointing: saves the layer's input and recomputes the rest."""
 
     def __init__(self, layer: nn.Module) -> None:
         super().__init__()
         self.layer = layer
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return what the layer gives."""
-        # Without an input that needs a gradient, torch would take none of the weights either.
-        needed = torch.zeros((), requires_grad=True)
-        found: Tensor = checkpoint(lambda x, _: self.layer(x), x, needed, use_reentrant=True)
-        return found
+        """Run the wrapped layer under activation checkpointing."""
+        # Reentrant checkpointing computes no weight gradients unless an input requires grad.
+        dummy = torch.zeros((), requires_grad=True)
+        output: Tensor = checkpoint(lambda x, _: self.layer(x), x, dummy, use_reentrant=True)
+        return output
 
 
-def costs_of(config: BenchConfig, pipeline: Pipeline) -> list[dict[str, Any]]:
-    """Return what each strategy takes, and end-to-end training with activation checkpointing.
+def measure_costs(config: BenchConfig, pipeline: Pipeline) -> list[CostRow]:
+    """Measure the costs of each strategy and of end-to-end training with checkpointing.
 
-    Args:
-        config: The benchmark.
-        pipeline: Of any of its training runs.
-
-    Returns:
-        By strategy the speed over 1F1B and the share of time that stages compute, both predicted,
-        the most bytes that each stage keeps at a time, and those that cross each hop for a batch,
-        in both directions. Of strategies that change half way both halves are there.
+    A strategy that switches halfway ("a+b") gets one row per half. `pipeline` may be that of any of
+    the benchmark's training runs.
     """
     names = dict.fromkeys(half for name in config.strategies for half in name.split("+"))
-    rows = []
-    for name in [*names, CHECKPOINTED]:
-        strategy = "end-to-end" if name == CHECKPOINTED else name
-        reach, num_parts = reach_of(strategy, config.stages), config.micro_batches
-        settings = config.training(strategy, config.lrs[0], config.seed, num_parts)
-        whole = pipeline._replace(config=settings)
-        learners = [Learner(whole, number, None) for number in range(config.stages)]
+    rows: list[CostRow] = []
+    for name in [*names, CHECKPOINTED_STRATEGY]:
+        strategy = "end-to-end" if name == CHECKPOINTED_STRATEGY else name
+        reach, num_micro_batches = reach_of(strategy, config.stages), config.micro_batches
+        settings = config.training(strategy, config.lrs[0], config.seed, num_micro_batches)
+        strategy_pipeline = pipeline._replace(config=settings)
+        learners = [Learner(strategy_pipeline, index, None) for index in range(config.stages)]
         stages = [learner.stage for learner in learners]
-        period = pipeline_period(config.stages, num_parts)
-        busy = 3 / period  # a forward pass, and twice that for the backward one
-        if name == CHECKPOINTED:
-            period *= RECOMPUTING
+        period = pipeline_period(config.stages, num_micro_batches)
+        busy = 3 / period  # forward costs 1 time unit, backward costs 2
+        if name == CHECKPOINTED_STRATEGY:
+            period *= RECOMPUTE_TIME_FACTOR
             for stage in stages:
                 stage.body = nn.Sequential(*map(Recomputed, stage.body.children()))
-        order: Order = one_f_one_b(config.stages, num_parts)
+        order: Schedule = one_f_one_b(config.stages, num_micro_batches)
         if reach < config.stages:
             timeline = simulate(
-                config.stages, reach, num_parts=num_parts, head=config.head, num_batches=WARM_UP + 1
+                config.stages,
+                reach,
+                num_parts=num_micro_batches,
+                head=config.head,
+                num_batches=WARMUP_BATCHES + 1,
             )
             period, busy = timeline.period, sum(timeline.busy) / config.stages
-            order = [(one.stage, one.task) for one in timeline.done if one.task.batch == WARM_UP]
-        parts = [learners[0].examples(0, 0, part) for part in range(num_parts)]
-        kept, sent = play(stages, order, parts)
+            order = [
+                (event.stage, event.task)
+                for event in timeline.done
+                if event.task.batch == WARMUP_BATCHES
+            ]
+        micro_batches = [learners[0].examples(0, 0, part) for part in range(num_micro_batches)]
+        activation_bytes, hop_bytes = play(stages, order, micro_batches)
         rows.append(
             {
                 "strategy": name,
-                "speedup": pipeline_period(config.stages, num_parts) / period,
+                "speedup": pipeline_period(config.stages, num_micro_batches) / period,
                 "busy": busy,
-                "activation_bytes": kept,
-                "hop_bytes": sent,
+                "activation_bytes": activation_bytes,
+                "hop_bytes": hop_bytes,
             }
         )
     return rows
 
 
-def one_f_one_b(num_stages: int, num_parts: int) -> Order:
-    """Return in which order a 1F1B pipeline computes a batch."""
+def one_f_one_b(num_stages: int, num_parts: int) -> Schedule:
+    """Return the (stage, task) execution order of one batch in a 1F1B pipeline."""
     last, times = num_stages - 1, []
     for stage, part in itertools.product(range(num_stages), range(num_parts)):
-        # In passes since the batch began: first as many forward ones as there are stages left
+        # Time slots since the batch began. A stage warms up with one forward per remaining stage.
         begin = stage + part * (1 if part <= last - stage else 2)
         times.append((begin, stage, first_task(0, part)))
         end = 2 * num_stages - 1 - stage + 2 * part
@@ -163,33 +183,33 @@ def one_f_one_b(num_stages: int, num_parts: int) -> Order:
 
 
 def play(
-    stages: Sequence[Stage], order: Order, parts: Sequence[tuple[Tensor, Tensor]]
+    stages: Sequence[Stage], order: Schedule, parts: Sequence[tuple[Tensor, Tensor]]
 ) -> tuple[list[int], list[int]]:
-    """Take a batch through all stages.
+    """Run one batch through all stages, measuring activation memory and communication.
 
     Args:
-        stages: Of one network.
-        order: Who computes what.
+        stages: The stages of one network.
+        order: The (stage index, task) pairs to execute.
         parts: Inputs and targets of each micro-batch.
 
     Returns:
-        The most bytes that each stage keeps for backward passes, and those sent over each hop.
+        The peak activation bytes of each stage, and the bytes sent between adjacent stages.
     """
-    kept = [Kept(stage.body, stage.head) for stage in stages]
-    sent = [0] * (len(stages) - 1)
-    arrived = {(0, part, -1): inputs for part, (inputs, _) in enumerate(parts)}
-    for number, task in order:
-        stage, part, given = stages[number], task.part, None
-        with kept[number].watching():
+    trackers = [Kept(stage.body, stage.head) for stage in stages]
+    hop_bytes = [0] * (len(stages) - 1)
+    inbox = {(0, part, -1): inputs for part, (inputs, _) in enumerate(parts)}
+    for index, task in order:
+        stage, part, output = stages[index], task.part, None
+        with trackers[index].watching():
             if task.kind == "forward":
-                given = stage.forward(part, arrived.pop((number, part, -1)))
+                output = stage.forward(part, inbox.pop((index, part, -1)))
             elif task.kind != "head":
-                given = stage.back(part, task.loss, arrived.pop((number, part, task.loss), None))
+                output = stage.back(part, task.loss, inbox.pop((index, part, task.loss), None))
             if task.kind == "head" or (task.kind == "forward" and stage.route.is_last):
                 stage.learn_head(part, parts[part][1])
-                given = None
-        if given is not None:
-            other = number + (1 if task.kind == "forward" else -1)
-            arrived[other, part, task.loss] = given
-            sent[min(number, other)] += given.nbytes
-    return [one.most for one in kept], sent
+                output = None
+        if output is not None:
+            neighbor = index + (1 if task.kind == "forward" else -1)
+            inbox[neighbor, part, task.loss] = output
+            hop_bytes[min(index, neighbor)] += output.nbytes
+    return [tracker.most for tracker in trackers], hop_bytes

@@ -1,102 +1,102 @@
-"""The page of the benchmark: is it worth leaving 1F1B for this number of stages?"""
+"""HTML report of `mlscale interlock bench`: accuracy, speedup over 1F1B and memory use."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from mlscale.core.figures import add_legend, draw, look, short
+from mlscale.core.comparison import format_verdict
+from mlscale.core.figures import add_legend, draw, look
 from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.numbers import fixed, interval_of, significant
+from mlscale.core.sweep_report import plot_mean_curve
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from matplotlib.figure import Figure
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.interlock.bench.costs import CostRow
+    from mlscale.interlock.bench.results import StrategyRow
 
-    Rows = Sequence[Mapping[str, Any]]
-
-
-WIDE = 5
-"""Largest loss over the smallest from which on powers of ten make good ticks."""
+LOG_TICKS_MIN_RATIO = 5
+"""Ratio of largest to smallest loss above which the loss axis gets logarithmic ticks."""
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Draw the figure and write `report.html` into the run's directory."""
+    """Plot accuracy and loss, and write `report.html` to the run directory."""
     rows, protocol = result.tables["strategies"], result.protocol
-    svg = draw(run, "strategies", lambda figure: paint(figure, rows), height_in=3.4)
+    svg = draw(run, "strategies", lambda figure: plot_strategies(figure, rows), height_in=3.4)
     caption = (
-        "Left: accuracy at the end with 95% t-intervals over seeds, against the speed predicted. "
-        "Right: mean loss on the test examples."
+        "Left: final accuracy with 95% t-intervals over seeds, against the predicted speedup. "
+        "Right: test loss, averaged over seeds."
     )
-    block = FigureBlock(svg=svg, caption=caption, alt="Accuracy by speed, and loss by epoch")
+    block = FigureBlock(
+        svg=svg, caption=caption, alt="Accuracy vs. speedup, and test loss per epoch"
+    )
     cards = tuple(
         Card(
             name=row["strategy"],
-            value=f"{fixed(100 * row['accuracy']['mean'], 1)} %",
+            value=f"{fixed(100 * row['accuracy']['mean'], 1)}%",
             interval=interval_of(row["accuracy"], 1, 100),
-            unit=f"{fixed(row['speedup'])} times 1F1B's speed",
+            unit=f"accuracy at {fixed(row['speedup'])}x the speed of 1F1B",
         )
         for row in rows
     )
     sections = (
+        Section("Accuracy and speedup", (block, strategies_table(rows))),
         Section(
             "Is it worth leaving 1F1B?",
-            (Facts({"in short": result.tables["answer"], **result.tables["found"]}),),
+            (Facts({"summary": result.tables["answer"], **result.tables["found"]}),),
         ),
-        Section("Strategies", (block, strategies_table(rows))),
-        Section("Memory and messages", (costs_table(result.tables["costs"]),)),
-        Section("Conditions", (Facts.of(protocol),)),
+        Section("Activation memory and communication", (costs_table(result.tables["costs"]),)),
+        Section("Protocol", (Facts.of(protocol),)),
     )
-    title = f"{protocol['stages']} stages, {protocol['task']}"
+    title = f"Interlocking backpropagation with {protocol['stages']} stages on {protocol['task']}"
     write_page(run, report_on(run, result, title=title, cards=cards, sections=sections))
 
 
-def paint(figure: Figure, rows: Rows) -> None:
-    """Paint quality against speed, and the loss over epochs."""
+def plot_strategies(figure: Figure, rows: Sequence[StrategyRow]) -> None:
+    """Plot accuracy against predicted speedup, and test loss against epochs."""
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
     left, right = figure.subplots(1, 2)
     handles = []
-    for k, row in enumerate(rows):
-        style, found = look(k), row["accuracy"]
-        low, high = found["ci95"] or (found["mean"], found["mean"])
+    for series, row in enumerate(rows):
+        style, accuracy = look(series), row["accuracy"]
+        low, high = accuracy["ci95"] or (accuracy["mean"], accuracy["mean"])
         left.vlines(row["speedup"], 100 * low, 100 * high, color=style.color)
-        left.plot(row["speedup"], 100 * found["mean"], color=style.color, marker=style.marker)
-        handles += right.plot(
-            range(1, len(row["curve"]) + 1),
-            row["curve"],
-            color=style.color,
-            linestyle=style.dashes,
-            label=short(row["strategy"]),
-        )
-    left.set(xlabel="times as fast as 1F1B, predicted", ylabel="accuracy, %")
-    right.set(xlabel="epoch", ylabel="test loss, nats", yscale="log")
+        left.plot(row["speedup"], 100 * accuracy["mean"], color=style.color, marker=style.marker)
+        epochs = range(1, len(row["curve"]) + 1)
+        handles.append(plot_mean_curve(right, series, row["strategy"], epochs, row["curve"]))
+    left.set(xlabel="predicted speedup over 1F1B", ylabel="accuracy (%)")
+    right.set(xlabel="epoch", ylabel="test loss (nats)", yscale="log")
     losses = [loss for row in rows for loss in row["curve"]]
-    is_wide = max(losses) > WIDE * min(losses)
+    is_wide = max(losses) > LOG_TICKS_MIN_RATIO * min(losses)
     right.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)) if is_wide else MaxNLocator(5))
     right.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
     right.yaxis.set_minor_formatter(NullFormatter())
     add_legend(figure, handles)
 
 
-def strategies_table(rows: Rows) -> SortableTable:
-    """Return a line for each strategy."""
+def strategies_table(rows: Sequence[StrategyRow]) -> SortableTable:
+    """Build the table of accuracy and predicted speedup, with one row per strategy."""
     return SortableTable(
-        caption="Each at the best of the same learning rates; accuracy against that of end-to-end "
-        "training, seed by seed.",
+        caption=(
+            "Each strategy at its best learning rate. Accuracy is compared with end-to-end "
+            "training, paired by seed."
+        ),
         columns=(
             Column("strategy", short="strategy"),
             Column("learning rate", "magnitude", 2, short="lr"),
             Column("seeds", "number", 0),
-            Column("accuracy, %", "percent", 1, short="accuracy, %"),
-            Column("95 % interval", short="95 %"),
+            Column("accuracy (%)", "percent", 1, short="acc. %"),
+            Column("95% CI", short="95% CI"),
             Column("test loss", "number", 3, short="loss"),
-            Column("against end to end", short="is"),
-            Column("speed over 1F1B", "number", 2, short="speed"),
+            Column("vs. end-to-end", short="verdict"),
+            Column("speedup over 1F1B", "number", 2, short="speedup"),
         ),
         rows=tuple(
             (
@@ -106,7 +106,7 @@ def strategies_table(rows: Rows) -> SortableTable:
                 row["accuracy"]["mean"],
                 interval_of(row["accuracy"], 1, 100),
                 row["test_loss"]["mean"],
-                row.get("noninferiority") or row.get("verdict"),
+                row.get("noninferiority") or format_verdict(row.get("verdict", "")),
                 row["speedup"],
             )
             for row in rows
@@ -114,24 +114,26 @@ def strategies_table(rows: Rows) -> SortableTable:
     )
 
 
-def costs_table(rows: Rows) -> SortableTable:
-    """Return what each strategy keeps in every stage, and sends over every hop."""
+def costs_table(rows: Sequence[CostRow]) -> SortableTable:
+    """Build the table of activation memory per stage and traffic between adjacent stages."""
 
-    def megabytes(values: Sequence[int]) -> str:
+    def format_megabytes(values: Sequence[int]) -> str:
         return ", ".join(significant(value / 1e6) for value in values)
 
     return SortableTable(
-        caption="Activations that a stage keeps for backward passes, at most at a time, and what "
-        "two stages send each other for a batch: measured, from the first stage to the last. End "
-        "to end as in 1F1B; checkpointed, layers keep their inputs and are computed twice.",
+        caption=(
+            "Measured peak activation memory per stage and traffic per batch between adjacent "
+            "stages, listed from the first stage to the last. End-to-end training uses the 1F1B "
+            "schedule; with checkpointing, layers save only their inputs and run twice."
+        ),
         columns=(
             Column("strategy", short="strategy"),
-            Column("speed over 1F1B", "number", 2),
-            Column("busy, %", "percent", 0, help="time that stages compute", short="busy, %"),
-            Column("most kept, MB", "magnitude", short="most kept in a stage, MB"),
-            Column("kept by stage, MB"),
-            Column("most sent, MB", "magnitude", short="sent over a hop, MB"),
-            Column("sent by hop, MB"),
+            Column("speedup over 1F1B", "number", 2),
+            Column("busy (%)", "percent", 0, help="time that stages compute", short="busy %"),
+            Column("peak activations (MB)", "magnitude", short="peak activations (MB)"),
+            Column("activations per stage (MB)"),
+            Column("peak traffic (MB)", "magnitude", short="peak traffic (MB)"),
+            Column("traffic per link (MB)"),
         ),
         rows=tuple(
             (
@@ -139,9 +141,9 @@ def costs_table(rows: Rows) -> SortableTable:
                 row["speedup"],
                 row.get("busy"),
                 max(row["activation_bytes"]) / 1e6,
-                megabytes(row["activation_bytes"]),
+                format_megabytes(row["activation_bytes"]),
                 max(row["hop_bytes"]) / 1e6,
-                megabytes(row["hop_bytes"]),
+                format_megabytes(row["hop_bytes"]),
             )
             for row in rows
         ),

@@ -1,123 +1,157 @@
-"""What the benchmark comes to: quality lost to end-to-end training, beside the time won."""
+"""Results of `mlscale interlock bench`: accuracy loss and speedup relative to end-to-end 1F1B."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple, NotRequired
 
 from mlscale.core.comparison import (
-    BETTER,
     INTERVAL_METHOD,
+    Difference,
     assess_noninferiority,
-    by_seed,
-    difference,
-    over_seeds,
-    side,
+    summarize_values,
 )
 from mlscale.core.report.numbers import estimate, fixed, points
-from mlscale.core.results import Metric, Result
+from mlscale.core.results import Result
+from mlscale.core.sweep import (
+    LR_SELECTION_METHOD,
+    SeedSweep,
+    SeedValues,
+    TunedRow,
+    compare_paired,
+    get_seeds,
+    has_completed,
+    make_metric,
+    select_best_lr,
+)
 from mlscale.interlock.config import reach_of
 from mlscale.interlock.plan.simulation import pipeline_period, simulate
 
 if TYPE_CHECKING:
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
+    from mlscale.core.sweep import RecordsBySeed
+    from mlscale.interlock.bench.costs import CostRow
     from mlscale.interlock.config import BenchConfig
 
-    Row = dict[str, Any]
+BASELINE_STRATEGY = "end-to-end"
+BASELINE_VERDICT = "reference"
+ACCURACY_UNIT = "of the test's targets"
 
 
-def compare(config: BenchConfig, run: Run, costs: list[Row], *, status: Status) -> Result:
-    """Compare the strategies over the training runs that are complete.
+class StrategyRow(TunedRow):
+    """A row of the `strategies` table: a training strategy at its best learning rate.
 
-    Args:
-        config: The benchmark.
-        run: Holds the records; takes the page.
-        costs: What each strategy keeps and sends.
-        status: "failed" when some training runs are missing.
+    `curve` is the mean test loss after each epoch. The comparison fields are present if end-to-end
+    training completed.
     """
-    rows = [row for name in config.strategies if (row := best_rate(name, config, run.records))]
-    whole = next((row for row in rows if row["strategy"] == "end-to-end"), None)
-    found: dict[str, str] = {}
-    in_short = "not known: end-to-end training did not end"
-    for row in rows:
-        row["speedup"] = speedup(row["strategy"], config)
-        if whole is not None:
-            row.update(_against(row, whole, config.accuracy_margin))
-    if whole is not None:
-        found = {row["strategy"]: _sentence(row) for row in rows if row is not whole}
-        # A strategy without any completed run is still a candidate, with an unknown accuracy.
-        failed = [
-            {"strategy": name, "speedup": speedup(name, config), "noninferiority": "inconclusive"}
-            for name in config.strategies
-            if all(row["strategy"] != name for row in rows)
-        ]
-        in_short = answer([*rows, *failed], config.accuracy_margin)
+
+    strategy: str
+    missing_seeds: list[int]
+    curve: list[float]
+    speedup: NotRequired[float]
+    difference: NotRequired[Difference | None]
+    verdict: NotRequired[str]
+    noninferiority: NotRequired[str | None]
+
+
+class StrategyAssessment(NamedTuple):
+    """A strategy's predicted speedup over 1F1B and its non-inferiority verdict."""
+
+    strategy: str
+    speedup: float
+    noninferiority: str | None
+
+
+def make_sweep(config: BenchConfig) -> SeedSweep:
+    """Define the sweep over learning rates and training strategies."""
+    return SeedSweep(
+        axes={"lr": config.lrs, "strategy": config.strategies},
+        seeds=get_seeds(config),
+        format_key="{strategy}, lr {lr:g}/{seed}".format,
+    )
+
+
+def compare_strategies_with_1f1b(
+    config: BenchConfig, run: Run, costs: list[CostRow], *, status: Status
+) -> Result:
+    """Compare the strategies over the completed training runs, and attach their measured costs."""
+    sweep = make_sweep(config)
+    rows: dict[str, StrategyRow] = {}
     for name in config.strategies:
-        num_completed = sum(len(row["seeds"]) for row in rows if row["strategy"] == name)
+        best = select_best_lr(
+            _build_row(name, lr, runs, config)
+            for lr in config.lrs
+            if (runs := sweep.group_by_seed(run.records, has_completed, strategy=name, lr=lr))
+        )
+        if best is not None:
+            best["speedup"] = predict_speedup(name, config)
+            rows[name] = best
+        num_completed = len(best["seeds"]) if best else 0
         if num_completed < config.seeds:
             run.note(f"{name}: only {num_completed} of {config.seeds} seeds completed")
-    result = Result(
+    findings: dict[str, str] = {}
+    recommendation = "unknown: end-to-end training did not complete"
+    if (baseline := rows.get(BASELINE_STRATEGY)) is not None:
+        for row in rows.values():
+            _add_baseline_comparison(row, baseline, config.accuracy_margin)
+        findings = {name: _describe(row) for name, row in rows.items() if row is not baseline}
+        assessments = [
+            StrategyAssessment(name, row["speedup"], row["noninferiority"])
+            for name, row in rows.items()
+        ]
+        # A strategy without any completed run is still a candidate, with an unknown accuracy.
+        assessments += [
+            StrategyAssessment(name, predict_speedup(name, config), "inconclusive")
+            for name in config.strategies
+            if name not in rows
+        ]
+        recommendation = recommend_strategy(assessments, config.accuracy_margin)
+    return Result(
         study=run.study,
         metrics={
-            f"{row['strategy']}/accuracy": Metric(
-                row["accuracy"]["mean"],
-                "of the test's targets",
-                len(row["seeds"]),
-                row["accuracy"]["ci95"],
-            )
-            for row in rows
+            f"{name}/accuracy": make_metric(row["accuracy"], ACCURACY_UNIT)
+            for name, row in rows.items()
         },
         protocol={
             "task": config.task,
             "stages": config.stages,
             "epochs": config.epochs,
             "learning_rates": list(config.lrs),
-            "chosen": "the learning rate with the least mean loss at the end, on the test examples",
-            "speed-up": f"predicted, over 1F1B with {config.micro_batches} micro-batches, of "
-            f"stages on workers of their own; a head takes {config.head:g} of a forward pass",
+            "chosen": LR_SELECTION_METHOD,
+            "speed-up": f"predicted relative to 1F1B with {config.micro_batches} micro-batches and "
+            f"one worker per stage; an auxiliary head costs {config.head:g} of a forward pass",
             "interval": INTERVAL_METHOD,
             "accuracy_margin": config.accuracy_margin,
             "non-inferior": "the interval of the accuracy difference from end-to-end training "
             "lies above minus the margin, and both strategies completed every seed",
         },
-        tables={"strategies": rows, "answer": in_short, "found": found, "costs": costs},
+        tables={
+            "strategies": list(rows.values()),
+            "answer": recommendation,
+            "found": findings,
+            "costs": costs,
+        },
         status=status,
     )
-    if run.path is not None and rows:
-        from mlscale.interlock.bench.report import write_report
-
-        write_report(run, result)
-    return result
 
 
-def best_rate(name: str, config: BenchConfig, records: list[Row]) -> Row | None:
-    """Return a strategy at the learning rate that is best over all seeds; None without one."""
-    rows: list[Row] = []
-    for lr in config.lrs:
-        own = [
-            record
-            for record in records
-            if (record["strategy"], record["lr"]) == (name, lr)
-            and record["seed"] < config.seed + config.seeds
-        ]
-        last = {record["seed"]: record for record in own if record.get("outcome") == "complete"}
-        if last:
-            seeds = sorted(last)
-            curves = {seed: [one for one in own if one["seed"] == seed] for seed in seeds}
-            missing = sorted(set(range(config.seed, config.seed + config.seeds)) - set(seeds))
-            row: Row = {"strategy": name, "lr": lr, "seeds": seeds, "missing_seeds": missing}
-            for key in ("test_loss", "accuracy"):
-                row[key] = over_seeds([last[seed][key] for seed in seeds])
-            row["curve"] = [
-                sum(curves[seed][epoch]["test_loss"] for seed in seeds) / len(seeds)
-                for epoch in range(config.epochs)
-            ]
-            rows.append(row)
-    return min(rows, key=lambda row: (-len(row["seeds"]), row["test_loss"]["mean"]), default=None)
+def _build_row(strategy: str, lr: float, runs: RecordsBySeed, config: BenchConfig) -> StrategyRow:
+    return {
+        "strategy": strategy,
+        "lr": lr,
+        "seeds": list(runs),
+        "missing_seeds": [seed for seed in get_seeds(config) if seed not in runs],
+        "test_loss": summarize_values(records[-1]["test_loss"] for records in runs.values()),
+        "accuracy": summarize_values(records[-1]["accuracy"] for records in runs.values()),
+        "curve": [
+            sum(records[epoch]["test_loss"] for records in runs.values()) / len(runs)
+            for epoch in range(config.epochs)
+        ],
+    }
 
 
-def speedup(strategy: str, config: BenchConfig) -> float:
-    """Return how many times as fast as 1F1B a strategy is predicted to be, over all epochs."""
+def predict_speedup(strategy: str, config: BenchConfig) -> float:
+    """Predict a strategy's speedup over 1F1B, averaged over all epochs."""
     halves = strategy.split("+")
     periods = [
         simulate(
@@ -131,42 +165,41 @@ def speedup(strategy: str, config: BenchConfig) -> float:
     return pipeline_period(config.stages, config.micro_batches) / (sum(periods) / len(periods))
 
 
-def _against(row: Row, reference: Row, margin: float) -> Row:
-    """Return the paired accuracy difference from end-to-end training, and its verdicts."""
-    if row is reference:
-        return {"difference": None, "verdict": "reference", "noninferiority": None}
-    paired = difference(
-        by_seed(row["seeds"], row["accuracy"]), by_seed(reference["seeds"], reference["accuracy"])
+def _add_baseline_comparison(row: StrategyRow, baseline: StrategyRow, margin: float) -> None:
+    """Add the paired accuracy difference from end-to-end training and its verdicts to a row."""
+    if row is baseline:
+        row["difference"], row["verdict"], row["noninferiority"] = None, BASELINE_VERDICT, None
+        return
+    paired, verdict = compare_paired(
+        SeedValues(row["seeds"], row["accuracy"]),
+        SeedValues(baseline["seeds"], baseline["accuracy"]),
     )
-    ci95 = paired["ci95"] if paired else None
-    noninferiority = assess_noninferiority(ci95, margin)
+    noninferiority = assess_noninferiority(paired["ci95"] if paired else None, margin)
     # Diverged seeds are excluded from the interval, which would then favor the survivors.
-    if noninferiority == "non-inferior" and (row["missing_seeds"] or reference["missing_seeds"]):
+    if noninferiority == "non-inferior" and (row["missing_seeds"] or baseline["missing_seeds"]):
         noninferiority = "inconclusive"
-    return {"difference": paired, "verdict": BETTER[side(ci95)], "noninferiority": noninferiority}
+    row["difference"], row["verdict"], row["noninferiority"] = paired, verdict, noninferiority
 
 
-def answer(rows: list[Row], margin: float) -> str:
+def recommend_strategy(assessments: list[StrategyAssessment], margin: float) -> str:
     """Return a sentence on whether any faster strategy is non-inferior to 1F1B.
 
-    Args:
-        rows: One row per strategy.
-        margin: Largest acceptable accuracy loss, as a fraction.
+    `margin` is the largest acceptable accuracy loss, as a fraction.
     """
     faster = sorted(
-        (row for row in rows if row["speedup"] > 1 and row["noninferiority"]),
-        key=lambda row: -row["speedup"],
+        (entry for entry in assessments if entry.speedup > 1 and entry.noninferiority),
+        key=lambda entry: -entry.speedup,
     )
     if not faster:
-        return "no: no strategy compared is faster here"
+        return "no: no strategy compared is faster than 1F1B in this configuration"
     limit = f"the {100 * margin:g}-point margin"
-    for row in faster:
-        if row["noninferiority"] == "non-inferior":
+    for entry in faster:
+        if entry.noninferiority == "non-inferior":
             return (
-                f"yes, for {row['strategy']}: {fixed(row['speedup'])} times the speed, predicted, "
+                f"yes, for {entry.strategy}: {fixed(entry.speedup)} times as fast (predicted), "
                 f"and an accuracy loss beyond {limit} is ruled out"
             )
-    undecided = [row["strategy"] for row in faster if row["noninferiority"] == "inconclusive"]
+    undecided = [entry.strategy for entry in faster if entry.noninferiority == "inconclusive"]
     if undecided:
         return (
             f"inconclusive: an accuracy loss beyond {limit} is neither shown nor ruled out for "
@@ -175,11 +208,11 @@ def answer(rows: list[Row], margin: float) -> str:
     return f"only at a loss of accuracy: every faster strategy loses more than {limit}"
 
 
-def _sentence(row: Row) -> str:
-    """Return a strategy's speed and accuracy relative to 1F1B, in words."""
+def _describe(row: StrategyRow) -> str:
+    """Describe a strategy's speed and accuracy relative to 1F1B."""
     if row["difference"] is None:
-        return "shares no seed with end-to-end training"
+        return "no completed seed in common with end-to-end training"
     quality = f"accuracy {estimate(row['difference'], points, ' points')}, {row['noninferiority']}"
     if row["speedup"] <= 1:
-        return f"no faster than 1F1B here ({fixed(row['speedup'])} times); {quality}"
+        return f"no faster than 1F1B (speedup {fixed(row['speedup'])}); {quality}"
     return f"{fixed(row['speedup'])} times as fast as 1F1B; {quality}"

@@ -1,14 +1,16 @@
-"""Measures over seeds, differences between models, their intervals, and rank correlations."""
+"""Tests for summaries over seeds, paired differences, intervals and rank correlation."""
 
 import numpy as np
 import pytest
 from scipy import stats
 
 from mlscale.core.comparison import (
+    Verdict,
     assess_noninferiority,
     by_seed,
     curve_over_seeds,
     difference,
+    format_verdict,
     over_seeds,
     side,
     spearman,
@@ -83,84 +85,103 @@ def test_assess_noninferiority_compares_with_margin(
 
 
 @pytest.mark.parametrize("num_seeds", [2, 3, 5, 30])
-def test_few_seeds_have_students_interval(num_seeds: int) -> None:
+def test_seed_summary_interval_matches_scipy_t_interval(num_seeds: int) -> None:
     values = np.random.default_rng(num_seeds).normal(3.0, 2.0, num_seeds)
-    found = over_seeds(values.tolist())
-    assert found is not None
-    assert found["mean"] == pytest.approx(values.mean())
+    summary = over_seeds(values.tolist())
+    assert summary is not None
+    assert summary["mean"] == pytest.approx(values.mean())
     expected = stats.t.interval(0.95, num_seeds - 1, values.mean(), stats.sem(values))
-    assert found["ci95"] == pytest.approx(expected)
+    assert summary["ci95"] == pytest.approx(expected)
 
 
-def test_of_students_intervals_one_in_twenty_misses_the_mean() -> None:
+def test_seed_summary_interval_has_95_percent_coverage() -> None:
     rng = np.random.default_rng(0)
-    found = [over_seeds(rng.normal(size=3).tolist()) for _ in range(2000)]
-    missed = [one for one in found if one and not one["ci95"][0] <= 0 <= one["ci95"][1]]
+    summaries = [over_seeds(rng.normal(size=3).tolist()) for _ in range(2000)]
+    missed = [
+        summary
+        for summary in summaries
+        if summary and not summary["ci95"][0] <= 0 <= summary["ci95"][1]
+    ]
     assert 0.03 < len(missed) / 2000 < 0.07
 
 
 @pytest.mark.parametrize("values", [[], [None], [1.0, None, 2.0]])
-def test_without_all_of_few_seeds_there_is_nothing(values: list[float | None]) -> None:
+def test_seed_summary_is_none_if_any_value_is_missing(values: list[float | None]) -> None:
     assert over_seeds(values) is None
 
 
-def test_a_single_seed_has_no_interval() -> None:
+def test_seed_summary_has_no_interval_for_one_seed() -> None:
     assert over_seeds([4.0]) == {"values": [4.0], "mean": 4.0, "ci95": None}
 
 
-def test_differences_are_of_common_seeds() -> None:
-    mine = by_seed([0, 1, 2], over_seeds([5.0, 7.0, 9.0]))
-    found = difference(mine, {2: 6.0, 1: 5.0, 8: 0.0})
-    assert found is not None
-    assert (found["seeds"], found["values"], found["mean"]) == ([1, 2], [2.0, 3.0], 2.5)
-    assert difference(mine, {}) is None
+def test_paired_difference_uses_only_common_seeds() -> None:
+    candidate = by_seed([0, 1, 2], over_seeds([5.0, 7.0, 9.0]))
+    paired = difference(candidate, {2: 6.0, 1: 5.0, 8: 0.0})
+    assert paired is not None
+    assert (paired["seeds"], paired["values"], paired["mean"]) == ([1, 2], [2.0, 3.0], 2.5)
+    assert difference(candidate, {}) is None
     assert by_seed([], None) == {}
 
 
 @pytest.mark.parametrize(
     ("ci95", "expected"), [((0.1, 2), 1), ((-2, -0.1), -1), ((-1, 1), 0), ((0, 1), 0), (None, None)]
 )
-def test_the_side_of_zero(ci95: tuple[float, float] | None, expected: int | None) -> None:
+def test_interval_sign_is_zero_if_interval_includes_zero(
+    ci95: tuple[float, float] | None, expected: int | None
+) -> None:
     assert side(ci95) == expected
 
 
-def test_texts_widen_an_interval() -> None:
-    found = over_seeds([1.0, 2.0, 3.0])
-    assert found is not None
-    assert with_texts(found, 0.0, 100) == pytest.approx(found["ci95"])
-    # variance 1/3 + 1/3; freedom (2/3)^2 / ((1/3)^2 / 2 + (1/3)^2 / 100) = 400/51
+def test_combined_interval_adds_test_set_variance() -> None:
+    summary = over_seeds([1.0, 2.0, 3.0])
+    assert summary is not None
+    assert with_texts(summary, 0.0, 100) == pytest.approx(summary["ci95"])
+    # variance 1/3 + 1/3; dof (2/3)^2 / ((1/3)^2 / 2 + (1/3)^2 / 100) = 400/51
     half = stats.t.ppf(0.975, 400 / 51) * (2 / 3) ** 0.5
-    assert with_texts(found, 1 / 3, 101) == pytest.approx((2 - half, 2 + half))
+    assert with_texts(summary, 1 / 3, 101) == pytest.approx((2 - half, 2 + half))
 
 
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
-        ([1, 2, 3, 4, 5], [5, 6, 7, 8, 7], 0.8207826816681233),  # places 1 2 3.5 5 3.5
+        ([1, 2, 3, 4, 5], [5, 6, 7, 8, 7], 0.8207826816681233),  # ranks 1 2 3.5 5 3.5
         ([1, 2, 3], [10, 20, 30], 1),
         ([1, 2, 3], [3, 2, 1], -1),
         ([1, 2, 3, 4], [1, 3, 2, 4], 0.8),  # 1 - 6 * 2 / (4 * 15)
         ([1, 1, 2, 2], [1, 2, 1, 2], 0),
         ([3, 3, 1, 5], [2, 2, 1, 9], 1),
-        ([1, 1, 2], [1, 2, 3], 0.8660254037844387),  # places 1.5 1.5 3: 1.5 / sqrt(1.5 * 2)
+        ([1, 1, 2], [1, 2, 3], 0.8660254037844387),  # ranks 1.5 1.5 3: 1.5 / sqrt(1.5 * 2)
     ],
 )
-def test_spearman_by_hand(first: list[int], second: list[int], expected: float) -> None:
+def test_spearman_matches_known_values(
+    first: list[int], second: list[int], expected: float
+) -> None:
     assert spearman(first, second) == pytest.approx(expected, abs=1e-12)
     assert spearman(second, first) == pytest.approx(expected, abs=1e-12)
 
 
-def test_spearman_sees_order_alone() -> None:
+def test_spearman_is_invariant_to_monotonic_transform() -> None:
     values = np.random.default_rng(0).normal(size=20)
     assert spearman(values, np.exp(values)) == pytest.approx(1)
 
 
 @pytest.mark.parametrize("values", [[2, 2, 2], [2], []])
-def test_spearman_of_what_does_not_vary_is_none(values: list[int]) -> None:
+def test_spearman_is_none_for_constant_input(values: list[int]) -> None:
     assert spearman(values, values) is None
     assert spearman(values, list(range(len(values)))) is None
 
 
-def test_spearman_refuses_unequal_lengths() -> None:
+def test_spearman_rejects_unequal_lengths() -> None:
     with pytest.raises(ValueError, match=r"\(2,\) and \(3,\)"):
         spearman([1, 2], [1, 2, 3])
+
+
+def test_spearman_matches_scipy_with_ties() -> None:
+    first, second = np.random.default_rng(0).integers(0, 8, (2, 50))
+    assert spearman(first, second) == pytest.approx(stats.spearmanr(first, second).statistic)
+
+
+def test_verdict_keeps_stored_values_and_has_separate_labels() -> None:
+    assert list(Verdict) == ["better", "worse", "not told apart", "too few seeds to tell"]
+    assert format_verdict("not told apart") == "not significant"
+    assert format_verdict("best fixed") == "best fixed"

@@ -1,4 +1,4 @@
-"""A grid of jobs: what is skipped, logged, noted, tidied up and raised."""
+"""Tests for job grids: skipping, logging, notes, cleanup and error propagation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from mlscale.core.config import Seeded
 from mlscale.core.engine.jobs import Failed, Finished, Job, Lost, Progressed, Recorded
 from mlscale.core.errors import MlscaleError, UserError, WorkFailed
-from mlscale.core.grid import Ended, Grid, GridProgress, run_grid
+from mlscale.core.grid import Grid, GridOutcome, GridProgress, run_grid
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 A, B, C = (Job(name, {}) for name in "abc")
 
 
-class Scripted:
-    """An engine that tells a given story, and remembers what it was asked and whether closed."""
+class ScriptedEngine:
+    """An engine that replays fixed events and records its arguments and whether it was closed."""
 
     def __init__(self, *events: Event) -> None:
         self.events, self.asked, self.is_closed = events, None, False
@@ -36,26 +36,26 @@ class Scripted:
             self.is_closed = True
 
 
-def grid(*jobs: Job, **more: Any) -> Grid:
+def make_grid(*jobs: Job, **more: Any) -> Grid:
     return Grid(work="m:f", jobs=jobs, key_of=lambda record: record["name"], **more)
 
 
-def new_run(*records: dict[str, object]) -> Run:
+def make_run(*records: dict[str, object]) -> Run:
     run = Run("rl.study", Seeded())
     run.records = list(records)
     return run
 
 
-def test_finished_jobs_are_skipped_and_started_ones_get_their_records() -> None:
+def test_run_grid_skips_finished_jobs_and_passes_records_to_started_ones() -> None:
     done, begun = {"name": "a", "outcome": "trained"}, {"name": "b", "step": 1}
-    run, engine = new_run(begun, done, {"name": "other"}), Scripted()
-    ended = run_grid(run, grid(A, B), engine, take=lambda _: None)
+    run, engine = make_run(begun, done, {"name": "other"}), ScriptedEngine()
+    ended = run_grid(run, make_grid(A, B), engine, take=lambda _: None)
     assert engine.asked == ("m:f", ["b"], {"a": [done], "b": [begun]})
     assert run.notes == ["1 of 2 training runs are finished already"]
     assert ended.status == "complete"
 
 
-def test_records_are_logged_and_troubles_noted() -> None:
+def test_run_grid_logs_records_and_notes_failures() -> None:
     lost = {"name": "b", "outcome": "diverged", "why": "the loss is nan"}
     events = (
         Recorded(A, {"name": "a", "loss": 1.0}),
@@ -65,16 +65,20 @@ def test_records_are_logged_and_troubles_noted() -> None:
         Failed(A, WorkFailed("no disk")),
         Failed(C, WorkFailed("no disk")),
     )
-    run, engine = new_run(), Scripted(*events)
+    run, engine = make_run(), ScriptedEngine(*events)
     seen: list[Event] = []
     begun: list[int] = []
     ended = run_grid(
-        run, grid(A, B, C), engine, take=seen.append, begin=lambda: begun.append(len(run.records))
+        run,
+        make_grid(A, B, C),
+        engine,
+        take=seen.append,
+        begin=lambda: begun.append(len(run.records)),
     )
     assert run.records == [{"name": "a", "loss": 1.0}, lost]
     assert begun == [0]  # once, before the first record
     assert run.notes == [
-        "a: the worker ran out of memory; the job resumes in another",
+        "a: the worker ran out of memory; resuming the job in a new worker",
         "b: the loss is nan",
         "a failed: no disk",
     ]
@@ -83,34 +87,34 @@ def test_records_are_logged_and_troubles_noted() -> None:
     assert (list(ended.failures), ended.status) == ([events[4], events[5]], "failed")
 
 
-def test_a_grid_in_which_nothing_works_is_not_tried_to_its_end() -> None:
+def test_run_grid_stops_early_if_first_jobs_all_fail() -> None:
     jobs = [Job(str(number), {}) for number in range(9)]
-    engine = Scripted(*(Failed(job, WorkFailed("no GPU")) for job in jobs))
-    ended = run_grid(new_run(), grid(*jobs), engine, take=lambda _: None)
+    engine = ScriptedEngine(*(Failed(job, WorkFailed("no GPU")) for job in jobs))
+    ended = run_grid(make_run(), make_grid(*jobs), engine, take=lambda _: None)
     assert len(ended.failures) == 3
     assert engine.is_closed
 
 
-def test_only_checkpoints_that_a_job_wrote_are_removed(tmp_path: Path) -> None:
+def test_run_grid_removes_only_checkpoint_directories_written_by_jobs(tmp_path: Path) -> None:
     jobs = [Job(name, {"folder": str(tmp_path / name)}) for name in "abd"]
     for name in "abd":
         (tmp_path / name / "5").mkdir(parents=True)
         (tmp_path / name / "5" / "state.json").touch()
-    (tmp_path / "d" / "5" / "notes.txt").touch()  # no training run wrote that
+    (tmp_path / "d" / "5" / "notes.txt").touch()  # not written by a training run
     jobs.append(Job("c", {"folder": None}))
-    engine = Scripted(*(Finished(jobs[number]) for number in (0, 2, 3)))
-    run_grid(new_run(), grid(*jobs), engine, take=lambda _: None)
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["b", "d"]
+    engine = ScriptedEngine(*(Finished(jobs[number]) for number in (0, 2, 3)))
+    run_grid(make_run(), make_grid(*jobs), engine, take=lambda _: None)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["b", "d"]
 
 
-def test_a_foreign_line_is_named() -> None:
-    run = new_run({"name": "a"}, {"loss": 1.0})
+def test_grid_reports_line_number_of_unrecognized_record() -> None:
+    run = make_run({"name": "a"}, {"loss": 1.0})
     with pytest.raises(UserError, match=r"metrics\.jsonl: line 2 is not a record of rl\.study"):
-        grid(A).finished(run)
+        make_grid(A).finished(run)
 
 
 @pytest.mark.parametrize("kind", [UserError, WorkFailed])
-def test_the_first_failure_is_raised_with_the_result_of_the_others(
+def test_grid_result_raises_first_failure_with_partial_result(
     kind: type[MlscaleError],
 ) -> None:
     failures = [
@@ -119,19 +123,19 @@ def test_the_first_failure_is_raised_with_the_result_of_the_others(
     ]
     result = Result(study="x", tables={"rows": []})
     with pytest.raises(kind) as caught:
-        Ended(failures, 5, "jobs").checked(result)
+        GridOutcome(failures, 5, "jobs").checked(result)
     error = caught.value
     assert error.message == "a: no text (2 of 5 jobs failed: a; b)"
     assert (error.hint, error.worker_traceback) == ("give one", "Traceback")
     assert error.partial is result
-    assert Ended([], 5, "jobs").checked(result) is result
+    assert GridOutcome([], 5, "jobs").checked(result) is result
 
 
-def test_progress_is_that_of_all_jobs() -> None:
-    run = new_run()
-    told: list[tuple[float, float | None]] = []
-    run.reporter.progress = lambda done, total, _: told.append((done, total))  # type: ignore[method-assign]
+def test_grid_progress_sums_over_all_jobs() -> None:
+    run = make_run()
+    updates: list[tuple[float, float | None]] = []
+    run.reporter.progress = lambda done, total, _: updates.append((done, total))  # type: ignore[method-assign]
     progress = GridProgress(run, "step", {"a": 10, "b": 20})
     for event in (Progressed(A, {"step": 3}), Finished(A), Progressed(B, {"step": 4})):
         progress.take(event)
-    assert told == [(3, 30), (10, 30), (14, 30)]
+    assert updates == [(3, 30), (10, 30), (14, 30)]

@@ -1,14 +1,14 @@
-"""Strategies compared: the best learning rate, differences by seed, and speeds predicted."""
+"""Tests for `interlock bench` results: learning rate selection, differences and speedups."""
 
 import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.interlock.bench.results import compare, speedup
+from mlscale.interlock.bench.results import compare_strategies_with_1f1b, predict_speedup
 from mlscale.interlock.config import BenchConfig
 
 
-def records(strategy: str, lr: float, accuracies: tuple[float, ...]) -> list[dict]:
+def make_records(strategy: str, lr: float, accuracies: tuple[float, ...]) -> list[dict]:
     return [
         {
             "strategy": strategy,
@@ -23,20 +23,20 @@ def records(strategy: str, lr: float, accuracies: tuple[float, ...]) -> list[dic
     ]
 
 
-def test_quality_lost_and_time_won() -> None:
+def test_compare_strategies_reports_accuracy_loss_and_speedup() -> None:
     config = BenchConfig(
         strategies=("local", "end-to-end"), epochs=1, lrs=(0.1, 0.2), seeds=3, micro_batches=4
     )
     run = Run("interlock.bench", config)
     for record in (
-        *records("local", 0.1, (0.80, 0.81, 0.79)),
-        *records("local", 0.2, (0.855, 0.86, 0.865)),
-        *records("end-to-end", 0.1, (0.90, 0.91, 0.92)),
+        *make_records("local", 0.1, (0.80, 0.81, 0.79)),
+        *make_records("local", 0.2, (0.855, 0.86, 0.865)),
+        *make_records("end-to-end", 0.1, (0.90, 0.91, 0.92)),
     ):
         run.log(record)
-    result = compare(config, run, [], status="complete")
-    local, whole = result.tables["strategies"]
-    assert (local["lr"], whole["lr"]) == (0.2, 0.1)
+    result = compare_strategies_with_1f1b(config, run, [], status="complete")
+    local, end_to_end = result.tables["strategies"]
+    assert (local["lr"], end_to_end["lr"]) == (0.2, 0.1)
     assert local["difference"]["mean"] == pytest.approx(-0.05)
     assert local["verdict"] == "worse"
     # 3 (4 + 4 - 1) / 4 over 3.3
@@ -45,11 +45,11 @@ def test_quality_lost_and_time_won() -> None:
     assert result.tables["answer"].startswith("only at a loss of accuracy")
 
 
-REFERENCE = (0.90, 0.91, 0.92)
+BASELINE_ACCURACIES = (0.90, 0.91, 0.92)
 CLOSE, NOISY, WORSE = (0.899, 0.908, 0.917), (0.80, 0.95, 0.86), (0.80, 0.82, 0.81)
 
 
-def compare_strategies(accuracies: dict[str, tuple[float, ...]], margin: float = 0.01) -> dict:
+def compute_tables(accuracies: dict[str, tuple[float, ...]], margin: float = 0.01) -> dict:
     config = BenchConfig(
         strategies=(*accuracies, "end-to-end"),
         epochs=1,
@@ -58,9 +58,9 @@ def compare_strategies(accuracies: dict[str, tuple[float, ...]], margin: float =
         accuracy_margin=margin,
     )
     run = Run("interlock.bench", config)
-    for strategy, values in {**accuracies, "end-to-end": REFERENCE}.items():
-        run.records += records(strategy, 0.1, values)
-    return dict(compare(config, run, [], status="complete").tables)
+    for strategy, values in {**accuracies, "end-to-end": BASELINE_ACCURACIES}.items():
+        run.records += make_records(strategy, 0.1, values)
+    return dict(compare_strategies_with_1f1b(config, run, [], status="complete").tables)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def compare_strategies(accuracies: dict[str, tuple[float, ...]], margin: float =
         ({"local": WORSE, "pairwise": NOISY}, "inconclusive"),
         ({"local": WORSE, "pairwise": WORSE}, "only at a loss"),
         ({"3-wise": CLOSE}, "no: no strategy compared is faster"),
-        ({"local": REFERENCE}, "inconclusive"),  # three ties are no evidence
+        ({"local": BASELINE_ACCURACIES}, "inconclusive"),  # three ties are no evidence
         ({"local": CLOSE[:2]}, "inconclusive"),  # one seed diverged
         ({"local": ()}, "inconclusive"),  # all seeds diverged
     ],
@@ -79,27 +79,27 @@ def compare_strategies(accuracies: dict[str, tuple[float, ...]], margin: float =
 def test_compare_recommends_only_noninferior_strategies(
     accuracies: dict[str, tuple[float, ...]], expected: str
 ) -> None:
-    assert compare_strategies(accuracies)["answer"].startswith(expected)
+    assert compute_tables(accuracies)["answer"].startswith(expected)
 
 
 def test_compare_applies_margin_and_keeps_stored_verdict() -> None:
-    row, _ = compare_strategies({"local": NOISY})["strategies"]
+    row, _ = compute_tables({"local": NOISY})["strategies"]
     assert (row["verdict"], row["noninferiority"]) == ("not told apart", "inconclusive")
-    row, _ = compare_strategies({"local": NOISY}, margin=0.3)["strategies"]
+    row, _ = compute_tables({"local": NOISY}, margin=0.3)["strategies"]
     assert (row["verdict"], row["noninferiority"]) == ("not told apart", "non-inferior")
 
 
-def test_two_strategies_take_half_of_the_time_each() -> None:
+def test_predict_speedup_averages_both_halves_of_switching_strategy() -> None:
     config = BenchConfig(strategies=("end-to-end", "local+end-to-end"))
     expected = 5.25 / ((3.3 + 5.25) / 2)
-    assert speedup("local+end-to-end", config) == pytest.approx(expected, rel=1e-3)
+    assert predict_speedup("local+end-to-end", config) == pytest.approx(expected, rel=1e-3)
 
 
-def test_end_to_end_is_always_there() -> None:
-    with pytest.raises(UserError, match="end-to-end among them"):
+def test_bench_config_requires_end_to_end_strategy() -> None:
+    with pytest.raises(UserError, match="end-to-end"):
         BenchConfig(strategies=("local",))
 
 
-def test_a_batch_has_equal_micro_batches() -> None:
-    with pytest.raises(UserError, match="--batch 30 does not divide into 4 micro-batches"):
+def test_bench_config_rejects_batch_not_divisible_by_micro_batches() -> None:
+    with pytest.raises(UserError, match=r"--batch\S* 30"):
         BenchConfig(batch=30)

@@ -1,1 +1,1 @@
-"""`mlscale rl study`: agents over seeds, side by side."""
+"""`mlscale rl study`: compares DQN exploration strategies over seeds."""

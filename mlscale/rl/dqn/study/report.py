@@ -1,24 +1,32 @@
-"""The report of a study: its learning curves, its table, `report.html`."""
+"""HTML report of `mlscale rl study`: learning curves, per-agent metrics and paired differences."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from mlscale.core.figures import add_legend, draw, look
+from mlscale.core.figures import add_legend, draw
 from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import compact, counted, fixed, interval_of
+from mlscale.core.report.numbers import counted, fixed, interval_of
+from mlscale.core.sweep_report import (
+    CI_BAND_CAPTION,
+    make_estimate_cells,
+    make_estimate_columns,
+    plot_mean_curve,
+    use_compact_ticks,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from matplotlib.figure import Figure
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.rl.dqn.study.results import AgentRow, DifferenceRow, MetricName
 
-TITLES = {
-    "first_success_step": "first success, steps",
+METRIC_TITLES: dict[MetricName, str] = {
+    "first_success_step": "steps to first success",
     "successes": "successes",
     "auc": "area under the curve",
     "final_return": "final return",
@@ -26,78 +34,61 @@ TITLES = {
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Draw the learning curves and write `report.html` into the run's directory.
-
-    Args:
-        run: Where to write.
-        result: The result, with the tables of `comparison.compare`.
-    """
+    """Plot the learning curves and write `report.html` to the run directory."""
     rows, env = result.tables["agents"], result.protocol["env"]
     svg = draw(
         run,
         "learning_curves",
-        lambda figure: paint_curves(figure, rows, result.tables["grid"]),
+        lambda figure: plot_learning_curves(figure, rows, result.tables["grid"]),
         height_in=3.6,
     )
     caption = "Mean return of the last 20 training episodes, averaged over seeds."
     if any(row["curve"]["low"] for row in rows):
-        caption += " Shaded: pointwise 95% t-intervals over seeds."
+        caption += CI_BAND_CAPTION
     sections = (
         Section(
             "Learning curves",
             (FigureBlock(svg=svg, caption=caption, alt=f"Learning curves on {env}"),),
         ),
         Section("Agents", (agents_table(rows), differences_table(result.tables["differences"]))),
-        Section("Conditions", (Facts.of(result.protocol),)),
+        Section("Protocol", (Facts.of(result.protocol),)),
     )
-    cards = tuple(_card(row, "final_return") for row in rows)
+    cards = tuple(_make_return_card(row) for row in rows)
     report = report_on(run, result, title=f"Exploration on {env}", cards=cards, sections=sections)
     write_page(run, report)
 
 
-def paint_curves(figure: Figure, rows: Sequence[Mapping[str, Any]], grid: Sequence[float]) -> None:
-    """Paint each agent's mean curve, with its band where there is one."""
+def plot_learning_curves(figure: Figure, rows: Sequence[AgentRow], steps: Sequence[float]) -> None:
+    """Plot each agent's mean learning curve, with a confidence band if there is one."""
     axes = figure.add_subplot()
-    handles = []
-    for k, row in enumerate(rows):
-        style, curve = look(k), row["curve"]
-        if curve["low"] is not None:
-            axes.fill_between(
-                grid, curve["low"], curve["high"], color=style.color, alpha=0.2, linewidth=0
-            )
-        handles += axes.plot(
-            grid, curve["mean"], color=style.color, linestyle=style.dashes, label=row["agent"]
-        )
-    axes.xaxis.set_major_formatter(lambda value, _: compact(value))
-    axes.set_xlim(0, grid[-1])
-    axes.set_xlabel("environment steps")
-    axes.set_ylabel("return")
-    add_legend(figure, handles)
+    lines = []
+    for series, row in enumerate(rows):
+        curve = row["curve"]
+        band = list(zip(curve["low"] or (), curve["high"] or (), strict=True))
+        lines.append(plot_mean_curve(axes, series, row["agent"], steps, curve["mean"], band=band))
+    use_compact_ticks(axes.xaxis)
+    axes.set(xlim=(0, steps[-1]), xlabel="environment steps", ylabel="episode return")
+    add_legend(figure, lines)
 
 
-def _card(row: Mapping[str, Any], name: str) -> Card:
-    measure = row[name]
+def _make_return_card(row: AgentRow) -> Card:
     return Card(
-        name=f"{row['agent']}: {TITLES[name]}",
-        value=fixed(measure["mean"], 1),
-        interval=interval_of(measure, 1),
+        name=f"{row['agent']}: final return",
+        value=fixed(row["final_return"]["mean"], 1),
+        interval=interval_of(row["final_return"], 1),
         n=counted(len(row["seeds"]), "seed"),
     )
 
 
-def agents_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
-    """Return every measure of every agent, the agents below one another.
-
-    Args:
-        rows: As in the table `agents`.
-    """
+def agents_table(rows: Sequence[AgentRow]) -> SortableTable:
+    """Build the table with one row per metric and agent."""
     return SortableTable(
-        caption="Means over seeds. A seed without any success counts with the whole budget.",
+        caption="Means over seeds. A seed that never succeeds counts as the full step budget.",
         columns=(
-            Column("measure", short="measure"),
+            Column("metric", short="metric"),
             Column("agent", short="agent"),
             Column("seeds", "number", 0, short="seeds"),
-            *_value_columns("mean"),
+            *make_estimate_columns("mean"),
             Column("seeds without success", "number", 0),
         ),
         rows=tuple(
@@ -105,47 +96,35 @@ def agents_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
                 title,
                 row["agent"],
                 len(row["seeds"]),
-                row[name]["mean"],
-                *_ends(row[name]),
+                *make_estimate_cells(summary["mean"], summary["ci95"]),
                 row["never_succeeded"] if name == "first_success_step" else None,
             )
-            for name, title in TITLES.items()
+            for name, title in METRIC_TITLES.items()
             for row in rows
-            if row[name]
+            if (summary := row[name])
         ),
     )
 
 
-def differences_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
-    """Return the difference of every two agents in every measure.
-
-    Args:
-        rows: As in the table `differences`.
-    """
+def differences_table(rows: Sequence[DifferenceRow]) -> SortableTable:
+    """Build the table of paired differences for every metric and pair of agents."""
     return SortableTable(
-        caption="First agent minus second, paired by seed.",
+        caption="Agent A minus agent B, paired by seed.",
         columns=(
-            Column("measure", short="measure"),
-            Column("first", short="first"),
-            Column("second", short="second"),
-            *_value_columns("difference"),
+            Column("metric", short="metric"),
+            Column("agent A", short="A"),
+            Column("agent B", short="B"),
+            *make_estimate_columns("A - B"),
         ),
         rows=tuple(
-            (title, row["first"], row["second"], row["difference"], *_ends(row))
-            for name, title in TITLES.items()
+            (
+                title,
+                row["first"],
+                row["second"],
+                *make_estimate_cells(row["difference"], row["ci95"]),
+            )
+            for name, title in METRIC_TITLES.items()
             for row in rows
             if row["measure"] == name
         ),
     )
-
-
-def _value_columns(name: str) -> tuple[Column, ...]:
-    """Return the columns of a value and of the ends of its 95 % interval."""
-    return tuple(
-        Column(title, "number", 1, short=title) for title in (name, "95 % from", "95 % to")
-    )
-
-
-def _ends(row: Mapping[str, Any]) -> tuple[float | None, float | None]:
-    low, high = row["ci95"] or (None, None)
-    return low, high

@@ -1,34 +1,33 @@
-"""The result of a study: every agent's numbers with intervals, and differences between agents.
+"""Results of `mlscale rl study`: per-agent metrics with intervals, and paired differences.
 
-Shape letters: R seeds; K points of a learning curve.
+Shape suffixes: R seeds; K points of a learning curve.
 """
 
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import (
-    INTERVAL_METHOD,
-    by_seed,
-    curve_over_seeds,
-    difference,
-    over_seeds,
-)
-from mlscale.core.results import Metric, Result
+from mlscale.core.comparison import INTERVAL_METHOD, curve_over_seeds, over_seeds, summarize_values
+from mlscale.core.results import Result
+from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
 from mlscale.rl.dqn.training.environments import success_of
 from mlscale.rl.dqn.training.episodes import learning_curve, make_grid, summarise
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from mlscale.core.comparison import MeanCurve, SeedSummary
+    from mlscale.core.intervals import Interval
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
+    from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.dqn.config import StudyConfig
 
-MEASURES = {
+MetricName = Literal["first_success_step", "successes", "auc", "final_return"]
+METRIC_UNITS: dict[MetricName, str] = {
     "first_success_step": "environment steps; the whole budget where none came",
     "successes": "episodes",
     "auc": "return, mean over training steps",
@@ -36,84 +35,108 @@ MEASURES = {
 }
 
 
-def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
-    """Compare the agents over the training runs that are complete.
+class AgentRow(TypedDict):
+    """A row of the `agents` table. Success metrics are None if the environment has no goal."""
 
-    Args:
-        config: The study.
-        run: Holds the records; takes the report.
-        status: "failed" when some training runs are missing.
-    """
-    # A row an agent, its metrics for the headline
-    rows = [_row(agent, config, run) for agent in config.agents]
-    rows = [row for row in rows if row["seeds"]]
-    metrics = {
-        f"{row['agent']}/{name}": Metric(
-            row[name]["mean"], unit, len(row["seeds"]), row[name]["ci95"]
-        )
-        for row in rows
-        for name, unit in MEASURES.items()
-        if row[name] is not None
-    }
-    result = Result(
+    agent: str
+    seeds: list[int]
+    never_succeeded: int | None
+    first_success_step: SeedSummary | None
+    successes: SeedSummary | None
+    auc: SeedSummary
+    final_return: SeedSummary
+    curve: MeanCurve
+
+
+class DifferenceRow(TypedDict):
+    """A row of the `differences` table: agent `first` minus agent `second`, paired by seed."""
+
+    measure: MetricName
+    first: str
+    second: str
+    seeds: list[int]
+    difference: float
+    ci95: Interval | None
+
+
+def make_sweep(config: StudyConfig) -> SeedSweep:
+    """Define the sweep over agents."""
+    return SeedSweep(
+        axes={"agent": config.agents},
+        seeds=get_seeds(config),
+        format_key="{agent}/{seed}".format,
+        is_done=lambda _, records: is_trained(records, config.steps),
+    )
+
+
+def compare_agents(config: StudyConfig, run: Run, *, status: Status) -> Result:
+    """Compare the agents over the completed training runs in `run.records`."""
+    rows = [
+        _build_row(agent, episodes, config.steps)
+        for agent in config.agents
+        if (episodes := _collect_episodes(agent, config, run))
+    ]
+    return Result(
         study=run.study,
-        metrics=metrics,
+        metrics={
+            f"{row['agent']}/{name}": make_metric(summary, unit)
+            for row in rows
+            for name, unit in METRIC_UNITS.items()
+            if (summary := row[name]) is not None
+        },
         protocol={
             "env": config.env,
             "steps": config.steps,
             "seeds": config.seeds,
             "success": success_of(config.env).describe(),
-            "returns": "of training episodes, exploratory actions included",
+            "returns": "training episodes, including exploratory actions",
             "interval": INTERVAL_METHOD,
         },
         tables={
             "agents": rows,
-            "differences": _differences(rows),
+            "differences": _compute_differences(rows),
             "grid": make_grid(config.steps).tolist(),
         },
         status=status,
     )
-    if config.report and run.path is not None and rows:
-        from mlscale.rl.dqn.study.report import write_report
-
-        write_report(run, result)
-    return result
 
 
-def _row(agent: str, config: StudyConfig, run: Run) -> dict[str, Any]:
-    """Return an agent's seeds, its measures (values, mean, interval) and its curve."""
-    runs = _complete(agent, config, run)
-    row: dict[str, Any] = {"agent": agent, "seeds": list(runs)}
-    if not runs:
-        return row
-    grid_K = make_grid(config.steps)
+def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentRow:
+    """Summarize an agent's metrics and learning curve over seeds."""
+    grid_K = make_grid(budget)
     curves_RK = np.array([learning_curve(episodes, grid_K) for episodes in runs.values()])
     summaries = [summarise(episodes) for episodes in runs.values()]
-    first = [summary["first_success_step"] for summary in summaries]
-    knows_success = summaries[0]["successes"] is not None
-    row["never_succeeded"] = sum(step is None for step in first) if knows_success else None
-    row["first_success_step"] = (
-        over_seeds([step or config.steps for step in first]) if knows_success else None
-    )
-    if _is_fully_censored(row):
-        row["first_success_step"]["ci95"] = None
-    row["successes"] = over_seeds([summary["successes"] for summary in summaries])
-    row["auc"] = over_seeds(curves_RK.mean(axis=1).tolist())
-    row["final_return"] = over_seeds([summary["final_return"] for summary in summaries])
-    row["curve"] = curve_over_seeds(curves_RK)
-    return row
+    first_steps = [summary["first_success_step"] for summary in summaries]
+    num_censored, first_success = None, None
+    if summaries[0]["successes"] is not None:
+        num_censored = sum(step is None for step in first_steps)
+        first_success = summarize_values(step or budget for step in first_steps)
+        if num_censored == len(runs):
+            first_success["ci95"] = None
+    return {
+        "agent": agent,
+        "seeds": list(runs),
+        "never_succeeded": num_censored,
+        "first_success_step": first_success,
+        "successes": over_seeds([summary["successes"] for summary in summaries]),
+        "auc": summarize_values(curves_RK.mean(axis=1)),
+        "final_return": summarize_values(summary["final_return"] for summary in summaries),
+        "curve": curve_over_seeds(curves_RK),
+    }
 
 
-def _is_fully_censored(row: Mapping[str, Any]) -> bool:
+def _is_fully_censored(row: AgentRow) -> bool:
     """Return whether no seed succeeded, so that the steps to a success are only a lower bound."""
-    return bool(row["never_succeeded"] == len(row["seeds"]))
+    return row["never_succeeded"] == len(row["seeds"])
 
 
-def _differences(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return first minus second for each metric and pair of agents, paired by seed."""
-    differences = []
-    for (first, second), name in itertools.product(itertools.combinations(rows, 2), MEASURES):
-        paired = difference(*(by_seed(row["seeds"], row[name]) for row in (first, second)))
+def _compute_differences(rows: Sequence[AgentRow]) -> list[DifferenceRow]:
+    """Compute first minus second for each metric and pair of agents, paired by seed."""
+    differences: list[DifferenceRow] = []
+    for (first, second), name in itertools.product(itertools.combinations(rows, 2), METRIC_UNITS):
+        paired, _ = compare_paired(
+            SeedValues(first["seeds"], first[name]), SeedValues(second["seeds"], second[name])
+        )
         if paired is None:
             continue
         is_censored = name == "first_success_step" and all(map(_is_fully_censored, (first, second)))
@@ -130,25 +153,27 @@ def _differences(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     return differences
 
 
-def _complete(agent: str, config: StudyConfig, run: Run) -> dict[int, list[dict[str, Any]]]:
-    """Return the episodes of an agent's complete training runs, by seed."""
-    found = {}
-    for seed in range(config.seed, config.seed + config.seeds):
-        own = [r for r in run.records if (r["agent"], r["seed"]) == (agent, seed)]
-        if not is_trained(own, config.steps):
-            continue
-        in_budget = {
-            r["episode"]: r for r in own if r.get("step", config.steps + 1) <= config.steps
+def _collect_episodes(agent: str, config: StudyConfig, run: Run) -> RecordsBySeed:
+    """Return the episodes that ended within the budget, for each of an agent's completed seeds."""
+    runs = make_sweep(config).group_by_seed(
+        run.records, lambda records: is_trained(records, config.steps), agent=agent
+    )
+    episodes_by_seed = {}
+    for seed, records in runs.items():
+        episodes = {
+            record["episode"]: record
+            for record in records
+            if record.get("step", config.steps + 1) <= config.steps
         }
-        if in_budget:
-            found[seed] = [in_budget[number] for number in sorted(in_budget)]
+        if episodes:
+            episodes_by_seed[seed] = [episodes[index] for index in sorted(episodes)]
         else:
             run.note(
-                f"{agent}/{seed}: no episode ended within {config.steps} steps, so it is left out"
+                f"{agent}/{seed}: excluded because no episode ended within {config.steps} steps"
             )
-    return found
+    return episodes_by_seed
 
 
 def is_trained(records: Sequence[Mapping[str, Any]], steps: int) -> bool:
-    """Return whether a training run with these records has taken so many steps."""
+    """Return whether a training run's records show that it has taken at least `steps` steps."""
     return any(int(record.get("trained_steps") or 0) >= steps for record in records)

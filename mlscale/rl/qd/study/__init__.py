@@ -1,1 +1,1 @@
-"""`mlscale qd study`: do large batches find what small ones do?"""
+"""`mlscale qd study`: the effect of the batch size on MAP-Elites at a fixed evaluation budget."""

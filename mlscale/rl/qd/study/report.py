@@ -1,4 +1,4 @@
-"""The page of a study of batch sizes."""
+"""HTML report of `mlscale qd study`: QD-score curves and a table of batch sizes."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.core.figures import add_legend, draw, look
+from mlscale.core.figures import add_legend, draw
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import compact
-from mlscale.rl.qd.study.results import VERDICTS
+from mlscale.core.sweep_report import plot_mean_curve, use_compact_ticks
+from mlscale.rl.qd.study.results import VERDICT_LABELS, label_findings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -19,88 +19,92 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.rl.qd.study.results import BatchSizeRow
 
-AXES = {"step": "evaluations", "generation": "generations", "seconds": "seconds"}
+X_AXIS_LABELS = {"step": "evaluations", "generation": "generations", "seconds": "time (s)"}
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Draw the curves and write `report.html` into the run's directory."""
+    """Plot the QD-score curves and write `report.html` to the run directory."""
     rows = result.tables["batches"]
-    curves = curves_of(run.records, [row["batch"] for row in rows])
-    svg = draw(run, "curves", lambda figure: paint(figure, curves), height_in=3.4)
+    curves = average_curves(run.records, [row["batch"] for row in rows])
+    svg = draw(run, "curves", lambda figure: plot_qd_score_curves(figure, curves), height_in=3.4)
     caption = (
-        "QD-score, averaged over seeds, over what it took: evaluations, generations and "
-        f"{result.protocol['seconds']} in seconds."
+        "QD-score, averaged over seeds, against evaluations, generations and "
+        f"{result.protocol['seconds']}. Each line is one batch size."
     )
     sections = (
-        Section("Found", (Facts(result.tables["verdict"]),)),
-        Section("Curves", (FigureBlock(svg=svg, caption=caption, alt="QD-score by batch size"),)),
-        Section("Batch sizes", (batches_table(rows),)),
-        Section("Conditions", (Facts.of(result.protocol),)),
+        Section(
+            "QD-score curves",
+            (FigureBlock(svg=svg, caption=caption, alt="QD-score by batch size"),),
+        ),
+        Section("Findings", (Facts(label_findings(result.tables["verdict"])), batches_table(rows))),
+        Section("Protocol", (Facts.of(result.protocol),)),
     )
-    write_page(run, report_on(run, result, title="Batches of many sizes", sections=sections))
+    write_page(run, report_on(run, result, title="MAP-Elites batch size study", sections=sections))
 
 
-def curves_of(
+def average_curves(
     records: Sequence[Mapping[str, Any]], batches: Sequence[int]
 ) -> dict[int, list[dict[str, float]]]:
-    """Return the points of each batch size, averaged over seeds."""
+    """Average the logged curve points of each batch size over seeds."""
     points: dict[int, dict[int, list[Mapping[str, Any]]]] = {batch: {} for batch in batches}
     for record in records:
         if record["batch"] in points:
             points[record["batch"]].setdefault(record["step"], []).append(record)
-    names = (*AXES, "qd_score")
+    names = (*X_AXIS_LABELS, "qd_score")
     return {
         batch: [
-            {name: float(np.mean([one[name] for one in found])) for name in names}
-            for _, found in sorted(own.items())
+            {name: float(np.mean([point[name] for point in group])) for name in names}
+            for _, group in sorted(points_by_step.items())
         ]
-        for batch, own in points.items()
+        for batch, points_by_step in points.items()
     }
 
 
-def paint(figure: Figure, curves: Mapping[int, Sequence[Mapping[str, float]]]) -> None:
-    """Paint a panel for each thing that a search takes."""
-    handles: list[Any] = []
-    panels = figure.subplots(1, len(AXES), sharey=True)
-    for axes, (name, title) in zip(panels, AXES.items(), strict=True):
-        for k, (batch, points) in enumerate(curves.items()):
-            (handle,) = axes.plot(
-                [one[name] for one in points],
-                [one["qd_score"] for one in points],
-                color=look(k).color,
-                linestyle=look(k).dashes,
+def plot_qd_score_curves(
+    figure: Figure, curves: Mapping[int, Sequence[Mapping[str, float]]]
+) -> None:
+    """Plot the QD-score against evaluations, generations and time."""
+    panels = figure.subplots(1, len(X_AXIS_LABELS), sharey=True)
+    for axes, (name, label) in zip(panels, X_AXIS_LABELS.items(), strict=True):
+        lines = [
+            plot_mean_curve(
+                axes,
+                series,
+                f"{batch:,}",
+                [point[name] for point in points],
+                [point["qd_score"] for point in points],
                 marker="." if len(points) < 10 else "",
-                label=f"{batch:,}",
             )
-            handles += [handle] if axes is panels[0] else []
-        axes.set_xlabel(title)
+            for series, (batch, points) in enumerate(curves.items())
+        ]
+        axes.set_xlabel(label)
         if name != "step":
             axes.set_xscale("log")
             axes.xaxis.set_minor_formatter(lambda *_: "")
-        axes.xaxis.set_major_formatter(lambda value, _: compact(value))
+        use_compact_ticks(axes.xaxis)
     panels[0].set_ylabel("QD-score")
-    add_legend(figure, handles)
+    add_legend(figure, lines)
 
 
-def batches_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
-    """Return what each batch size came to.
-
-    Args:
-        rows: As in the table `batches`.
-    """
+def batches_table(rows: Sequence[BatchSizeRow]) -> SortableTable:
+    """Build the table of QD-score, coverage and time, with one row per batch size."""
     return SortableTable(
-        caption="Means over seeds; differences from the batch compared with, in percent of it.",
+        caption=(
+            "Means over seeds. The confidence interval is for the QD-score difference from the "
+            "baseline batch size, in percent of the baseline."
+        ),
         columns=(
-            Column("batch", "number", 0, short="batch"),
+            Column("batch size", "number", 0, short="batch"),
             Column("generations", "number", 0),
             Column("seeds", "number", 0),
             Column("QD-score", "number", 0, short="QD-score"),
-            Column("coverage, %", "percent", 1, short="coverage, %"),
-            Column("difference, 95 % from", "percent", 2, short="difference, %"),
-            Column("to", "percent", 2, short="to"),
+            Column("coverage (%)", "percent", 1, short="coverage %"),
+            Column("difference, 95% CI low (%)", "percent", 2, short="diff. % low"),
+            Column("difference, 95% CI high (%)", "percent", 2, short="high"),
             Column("verdict", short="verdict"),
-            Column("seconds", "number", 2, short="seconds"),
+            Column("time (s)", "number", 2, short="time (s)"),
         ),
         rows=tuple(
             (
@@ -110,7 +114,7 @@ def batches_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
                 row["qd_score"]["mean"],
                 row["coverage"]["mean"],
                 *(row["difference"] or (None, None)),
-                VERDICTS.get(row["verdict"], "reference"),
+                VERDICT_LABELS.get(row["verdict"], "baseline"),
                 row["seconds"],
             )
             for row in rows

@@ -1,77 +1,119 @@
-"""The result of a study: each batch size beside a small one, and what batches cost.
+"""Results of `mlscale qd study`: each batch size compared with a baseline, and a cost model.
 
-Shape letters: N batch sizes.
+Shape suffixes: N batch sizes.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from enum import StrEnum
+from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import by_seed, difference, over_seeds
+from mlscale.core.comparison import by_seed, summarize_values
 from mlscale.core.report.numbers import counted, fixed
-from mlscale.core.results import Metric, Result
+from mlscale.core.results import Result
+from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from mlscale.core.comparison import SeedSummary
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
+    from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.qd.config import StudyConfig
 
-REFERENCE = 256
-MARGIN = 0.01
-"""Archives whose QD-scores differ by less are the same."""
-FEW_GENERATIONS = 20
-FIXED_SHARE = 0.1
-"""Of a generation's time, below which fixed costs no longer matter."""
-VERDICTS = {"same": "same within 1 %", "differs": "differs", "open": "not told apart"}
+BASELINE_BATCH_SIZE = 256
+EQUIVALENCE_MARGIN = 0.01
+"""Relative QD-score difference below which two archives count as equivalent."""
+MIN_USEFUL_GENERATIONS = 20
+"""Below this many generations, a QD-score difference is attributed to too few generations."""
+NEGLIGIBLE_OVERHEAD_FRACTION = 0.1
+"""Fraction of a generation's time below which the fixed overhead is negligible."""
 
 
-class Costs(NamedTuple):
-    """What a generation of B solutions takes: fixed_s + B * each_s."""
+class Equivalence(StrEnum):
+    """The outcome of an equivalence test. Values are stored in results and must not change."""
+
+    EQUIVALENT = "same"
+    DIFFERENT = "differs"
+    INCONCLUSIVE = "open"
+    BASELINE = ""
+
+
+VERDICT_LABELS: dict[str, str] = {
+    Equivalence.EQUIVALENT: "same within 1%",
+    Equivalence.DIFFERENT: "differs",
+    Equivalence.INCONCLUSIVE: "inconclusive",
+}
+FINDING_KEYS = {
+    Equivalence.EQUIVALENT: "same within 1 %",
+    Equivalence.INCONCLUSIVE: "not told apart",
+}
+"""Stored keys of the `verdict` table for the groups of batch sizes that show no difference."""
+
+
+class BatchSizeRow(TypedDict):
+    """A row of the `batches` table.
+
+    `difference` is the 95% CI of the QD-score difference, as a fraction of the baseline's score.
+    """
+
+    batch: int
+    generations: int
+    seeds: int
+    qd_score: SeedSummary
+    coverage: SeedSummary
+    difference: list[float] | None
+    verdict: Equivalence
+    seconds: float
+
+
+class GenerationCostModel(NamedTuple):
+    """Linear model of the time per generation of B solutions: `fixed_s + B * each_s`."""
 
     fixed_s: float
     each_s: float
 
     @property
-    def enough(self) -> int | None:
-        """The batch from which fixed costs are less than a tenth; None where nothing tells."""
+    def min_efficient_batch_size(self) -> int | None:
+        """The batch size above which the overhead is negligible; None if the fit is degenerate."""
         if self.each_s <= 0 or self.fixed_s <= 0:
             return None
-        return round((1 / FIXED_SHARE - 1) * self.fixed_s / self.each_s)
+        return round((1 / NEGLIGIBLE_OVERHEAD_FRACTION - 1) * self.fixed_s / self.each_s)
 
 
-def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
-    """Compare batch sizes over the searches that are complete.
+def make_sweep(config: StudyConfig) -> SeedSweep:
+    """Define the sweep over batch sizes."""
+    return SeedSweep(
+        axes={"batch": config.batches},
+        seeds=get_seeds(config),
+        format_key="batch {batch:,}/{seed}".format,
+        job_label="searches",
+    )
 
-    Args:
-        config: The study.
-        run: Holds the records; takes the page.
-        status: "failed" when some searches are missing.
-    """
-    reference = REFERENCE if REFERENCE in config.batches else min(config.batches)
-    last = {
-        (record["batch"], record["seed"]): record
+
+def compare_batch_sizes(config: StudyConfig, run: Run, *, status: Status) -> Result:
+    """Compare the batch sizes over the completed searches in `run.records`."""
+    baseline = BASELINE_BATCH_SIZE if BASELINE_BATCH_SIZE in config.batches else min(config.batches)
+    sweep = make_sweep(config)
+    final_records = [
+        record
         for record in run.records
-        if "outcome" in record
-        and config.seed <= int(record["seed"]) < config.seed + config.seeds
-        and record["step"] == config.evaluations
+        if "outcome" in record and record["step"] == config.evaluations
+    ]
+    runs = {
+        batch: sweep.group_by_seed(final_records, bool, batch=batch) for batch in config.batches
     }
-    batches = [batch for batch in sorted(config.batches) if any(key[0] == batch for key in last)]
-    finished = {
-        batch: {seed: one for (own, seed), one in sorted(last.items()) if own == batch}
-        for batch in batches
-    }
-    rows = [_row(batch, finished[batch], finished.get(reference, {})) for batch in batches]
-    costs = fit_costs(batches, [row["seconds"] / config.evaluations for row in rows])
-    result = Result(
+    batches = [batch for batch in sorted(config.batches) if runs[batch]]
+    rows = [_build_row(batch, runs[batch], runs[baseline]) for batch in batches]
+    costs = fit_cost_model(batches, [row["seconds"] / config.evaluations for row in rows])
+    cost_table = {**costs._asdict(), "enough": costs.min_efficient_batch_size} if costs else None
+    return Result(
         study=run.study,
         metrics={
-            f"batch_{row['batch']}/qd_score": Metric(
-                row["qd_score"]["mean"], "QD-score", row["seeds"], row["qd_score"]["ci95"]
-            )
+            f"batch_{row['batch']}/qd_score": make_metric(row["qd_score"], "QD-score")
             for row in rows
         },
         protocol={
@@ -81,101 +123,107 @@ def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
             "cells": config.cells,
             "start": config.start,
             "seeds": config.seeds,
-            "compared_with": f"batch {reference:,}",
-            "same": "the 95 % interval of the mean difference over seeds lies within 1 %",
+            "compared_with": f"batch {baseline:,}",
+            "same": "the 95% CI of the mean difference over seeds lies within 1%",
             "seconds": "CPU time" if run.device == "cpu" else "wall time",
         },
         tables={
             "batches": rows,
-            "costs": {**costs._asdict(), "enough": costs.enough} if costs else None,
-            "verdict": verdict(rows, reference, costs),
+            "costs": cost_table,
+            "verdict": describe_findings(rows, baseline, costs),
         },
         status=status,
     )
-    if config.report and run.path is not None and rows:
-        from mlscale.rl.qd.study.report import write_report
-
-        write_report(run, result)
-    return result
 
 
-def _row(
-    batch: int, mine: Mapping[int, Mapping[str, Any]], others: Mapping[int, Mapping[str, Any]]
-) -> dict[str, Any]:
-    """Return what searches with one batch size came to, and how that differs from others."""
-    scores, theirs = (
-        by_seed(list(found), over_seeds([one["qd_score"] for one in found.values()]))
-        for found in (mine, others)
-    )
-    apart = difference(scores, theirs) if mine is not others else None
-    ends = None
-    if apart and apart["ci95"]:
-        usual = float(np.mean([theirs[seed] for seed in apart["seeds"]]))
-        ends = [end / usual for end in apart["ci95"]]
+def _summarize_qd_scores(runs: RecordsBySeed) -> SeedSummary:
+    return summarize_values(records[-1]["qd_score"] for records in runs.values())
+
+
+def _build_row(batch: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) -> BatchSizeRow:
+    """Summarize the searches of one batch size and compare their QD-score with the baseline's."""
+    final_records = [records[-1] for records in runs.values()]
+    qd_score = _summarize_qd_scores(runs)
+    relative_ci = None
+    if baseline_runs and runs is not baseline_runs:
+        baseline = SeedValues(list(baseline_runs), _summarize_qd_scores(baseline_runs))
+        paired, _ = compare_paired(SeedValues(list(runs), qd_score), baseline)
+        if paired and paired["ci95"]:
+            baseline_scores = by_seed(*baseline)
+            baseline_mean = float(np.mean([baseline_scores[seed] for seed in paired["seeds"]]))
+            relative_ci = [bound / baseline_mean for bound in paired["ci95"]]
     return {
         "batch": batch,
-        "generations": next(iter(mine.values()))["generation"],
-        "seeds": len(mine),
-        "qd_score": over_seeds(list(scores.values())),
-        "coverage": over_seeds([one["coverage"] for one in mine.values()]),
-        "difference": ends,
-        "verdict": "" if mine is others else judge(ends),
-        "seconds": float(np.median([one["seconds"] for one in mine.values()])),
+        "generations": final_records[0]["generation"],
+        "seeds": len(runs),
+        "qd_score": qd_score,
+        "coverage": summarize_values(record["coverage"] for record in final_records),
+        "difference": relative_ci,
+        "verdict": Equivalence.BASELINE
+        if runs is baseline_runs
+        else assess_equivalence(relative_ci),
+        "seconds": float(np.median([record["seconds"] for record in final_records])),
     }
 
 
-def judge(ends: Sequence[float] | None) -> str:
-    """Return what an interval of relative differences shows.
+def assess_equivalence(relative_ci: Sequence[float] | None) -> Equivalence:
+    """Classify the confidence interval of a relative QD-score difference.
 
-    An interval inside the margin shows sameness, which no test of difference can. One outside zero
-    that is not inside the margin shows a difference.
+    An interval inside the margin shows equivalence, which a test for a difference cannot. Any
+    other interval that excludes zero shows a difference.
     """
-    if ends is None:
-        return "open"
-    low, high = ends
-    if low > -MARGIN and high < MARGIN:
-        return "same"
-    return "differs" if low > 0 or high < 0 else "open"
+    if relative_ci is None:
+        return Equivalence.INCONCLUSIVE
+    low, high = relative_ci
+    if low > -EQUIVALENCE_MARGIN and high < EQUIVALENCE_MARGIN:
+        return Equivalence.EQUIVALENT
+    return Equivalence.DIFFERENT if low > 0 or high < 0 else Equivalence.INCONCLUSIVE
 
 
-def fit_costs(batches: Sequence[int], seconds_each: Sequence[float]) -> Costs | None:
-    """Return fixed and single costs that explain the time of an evaluation at each batch size.
+def fit_cost_model(
+    batches: Sequence[int], seconds_per_evaluation: Sequence[float]
+) -> GenerationCostModel | None:
+    """Fit the per-generation overhead and per-solution cost by least squares on relative errors.
 
-    Args:
-        batches: (N,) sizes.
-        seconds_each: (N,) time of an evaluation; errors are relative to it.
+    Returns None if there are fewer than two batch sizes or a time is not positive.
     """
-    if len(batches) < 2 or min(seconds_each) <= 0:
+    if len(batches) < 2 or min(seconds_per_evaluation) <= 0:
         return None
-    time_N = np.array(seconds_each)
-    parts_N2 = np.stack([1 / np.array(batches), np.ones(len(batches))], axis=1) / time_N[:, None]
-    fixed_s, each_s = np.linalg.lstsq(parts_N2, np.ones(len(batches)), rcond=None)[0]
-    return Costs(float(fixed_s), float(each_s))
+    time_N = np.array(seconds_per_evaluation)
+    design_N2 = np.stack([1 / np.array(batches), np.ones(len(batches))], axis=1) / time_N[:, None]
+    fixed_s, each_s = np.linalg.lstsq(design_N2, np.ones(len(batches)), rcond=None)[0]
+    return GenerationCostModel(float(fixed_s), float(each_s))
 
 
-def verdict(
-    rows: Sequence[Mapping[str, Any]], reference: int, costs: Costs | None
+def describe_findings(
+    rows: Sequence[BatchSizeRow], baseline: int, costs: GenerationCostModel | None
 ) -> dict[str, str]:
-    """Return in sentences which batches find the same, which do not and why, and what they cost."""
-    found = {}
-    for kind, title in VERDICTS.items():
-        batches = [f"{row['batch']:,}" for row in rows if row["verdict"] == kind]
-        if batches and kind != "differs":
-            found[title] = f"Batches of {', '.join(batches)} beside batches of {reference:,}."
+    """Describe which batch sizes match the baseline, which differ, and the fixed overhead."""
+    findings = {}
+    for equivalence, key in FINDING_KEYS.items():
+        batches = [f"{row['batch']:,}" for row in rows if row["verdict"] == equivalence]
+        if batches:
+            findings[key] = f"Batch size {', '.join(batches)} compared with {baseline:,}."
     for row in rows:
-        if row["verdict"] != "differs":
+        if row["verdict"] != Equivalence.DIFFERENT or row["difference"] is None:
             continue
-        low, high = (fixed(100 * end, 1) for end in row["difference"])
-        text = f"The QD-score differs by {low} to {high} % from that of batches of {reference:,}"
-        if row["generations"] < FEW_GENERATIONS:
+        low, high = (fixed(100 * bound, 1) for bound in row["difference"])
+        text = f"The QD-score differs by {low}% to {high}% from that of batch size {baseline:,}"
+        if row["generations"] < MIN_USEFUL_GENERATIONS:
             text += (
-                f": the evaluations make {counted(row['generations'], 'generation')}, and "
-                "solutions improve from one generation to the next"
+                f": the budget allows only {counted(row['generations'], 'generation')}, and "
+                "solutions improve only between generations"
             )
-        found[f"batches of {row['batch']:,}"] = f"{text}."
-    if costs and costs.enough:
-        found["fixed costs"] = (
-            f"Less than a tenth of the time from batches of about "
-            f"{float(f'{costs.enough:.2g}'):,.0f} on."
+        findings[f"batches of {row['batch']:,}"] = f"{text}."
+    if costs and costs.min_efficient_batch_size:
+        rounded = float(f"{costs.min_efficient_batch_size:.2g}")
+        findings["fixed costs"] = (
+            f"Under 10% of the time above a batch size of about {rounded:,.0f}."
         )
-    return found
+    return findings
+
+
+def label_findings(findings: Mapping[str, str]) -> dict[str, str]:
+    """Replace the stored keys of the `verdict` table with their display labels."""
+    labels = {key: VERDICT_LABELS[equivalence] for equivalence, key in FINDING_KEYS.items()}
+    return {labels.get(key, key): text for key, text in findings.items()}

@@ -1,1 +1,1 @@
-"""`mlscale walk study`: many robots for a few steps, or few robots for many."""
+"""`mlscale walk study`: number of environments vs. rollout length at a fixed PPO batch size."""

@@ -1,94 +1,100 @@
-"""The page of the study: learning curves and a table, one line for each number of robots."""
+"""HTML report of `mlscale walk study`: learning curves and results per number of environments."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from mlscale.core.comparison import format_verdict
 from mlscale.core.figures import add_legend, draw, look
 from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import compact, fixed, interval_of
+from mlscale.core.report.numbers import fixed, interval_of
+from mlscale.core.sweep_report import (
+    make_estimate_cells,
+    make_estimate_columns,
+    plot_mean_curve,
+    use_compact_ticks,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from matplotlib.figure import Figure
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-
-    Rows = Sequence[Mapping[str, Any]]
+    from mlscale.rl.walk.study.results import SplitRow
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Draw the figure and write `report.html` into the run's directory."""
+    """Plot the learning curves and write `report.html` to the run directory."""
     rows = result.tables["splits"]
-    svg = draw(run, "splits", lambda figure: paint(figure, rows), height_in=3.4)
+    svg = draw(run, "splits", lambda figure: plot_tracking_rewards(figure, rows), height_in=3.4)
     caption = (
-        "Tracking while exploring. Left: mean over seeds. Right: at the end, a dot for each seed."
+        "Velocity tracking reward during training, with exploration noise. Left: mean over seeds "
+        "(environments x rollout steps). Right: final value, one point per seed."
     )
-    block = FigureBlock(svg=svg, caption=caption, alt="Tracking by steps and by number of robots")
+    block = FigureBlock(
+        svg=svg, caption=caption, alt="Tracking reward by step and by rollout length"
+    )
     cards = tuple(
         Card(
-            name=f"{row['robots']:,} robots x {row['steps']} steps",
+            name=f"{row['robots']:,} envs x {row['steps']} steps",
             value=fixed(row["exploring"]["mean"]),
             interval=interval_of(row["exploring"]),
-            unit="tracking, of 1",
+            unit="tracking reward (max 1)",
         )
         for row in rows
     )
     sections = (
-        Section("Robots or steps", (block, splits_table(rows))),
-        Section("Conditions", (Facts.of(result.protocol),)),
+        Section("Number of environments vs. rollout length", (block, splits_table(rows))),
+        Section("Protocol", (Facts.of(result.protocol),)),
     )
-    title = f"{result.protocol['batch']:,} samples from few robots or many"
+    title = f"Parallel environments at a PPO batch size of {result.protocol['batch']:,}"
     write_page(run, report_on(run, result, title=title, cards=cards, sections=sections))
 
 
-def paint(figure: Figure, rows: Rows) -> None:
-    """Paint learning curves, and the outcome by number of robots."""
+def plot_tracking_rewards(figure: Figure, rows: Sequence[SplitRow]) -> None:
+    """Plot the learning curves, and the final tracking reward against the rollout length."""
     left, right = figure.subplots(1, 2)
     handles = []
-    for k, row in enumerate(rows):
-        style, name = look(k), f"{row['robots']:,} x {row['steps']}"
+    for series, row in enumerate(rows):
+        style, name = look(series), f"{row['robots']:,} x {row['steps']}"
         curve, values = row["curve"], row["exploring"]["values"]
-        handles += left.plot(
-            curve["step"], curve["tracking"], color=style.color, linestyle=style.dashes, label=name
-        )
+        handles.append(plot_mean_curve(left, series, name, curve["step"], curve["tracking"]))
         right.scatter([row["steps"]] * len(values), values, color=style.color, marker=style.marker)
-    left.xaxis.set_major_formatter(lambda value, _: compact(value))
-    left.set(xlabel="steps of all robots", ylabel="tracking", ylim=(0, 1))
-    right.set(xlabel="steps of each robot between updates", ylim=(0, 1.02), xscale="log")
+    use_compact_ticks(left.xaxis)
+    left.set(xlabel="total environment steps", ylabel="tracking reward", ylim=(0, 1))
+    right.set(xlabel="rollout length (steps per environment)", ylim=(0, 1.02), xscale="log")
     right.set_xticks([row["steps"] for row in rows], [str(row["steps"]) for row in rows])
     right.minorticks_off()
     add_legend(figure, handles)
 
 
-def splits_table(rows: Rows) -> SortableTable:
-    """Return a line for each number of robots."""
+def splits_table(rows: Sequence[SplitRow]) -> SortableTable:
+    """Build the table with one row per number of parallel environments."""
     return SortableTable(
-        caption="The same batch shared out. Falls: share of robots that fall within 10 s, without "
-        "noise on actions.",
+        caption=(
+            "Every row has the same batch size. The fall rate is the fraction of robots that "
+            "fall within 10 s with deterministic actions."
+        ),
         columns=(
-            Column("robots", "number", 0, short="robots"),
-            Column("steps of each", "number", 0, short="steps"),
+            Column("environments", "number", 0, short="envs"),
+            Column("rollout length", "number", 0, short="steps"),
             Column("seeds", "number", 0, short="seeds"),
-            Column("tracking", "number", 3, short="tracking"),
-            Column("95 % from", "number", 3, short="95 % from"),
-            Column("95 % to", "number", 3, short="95 % to"),
-            Column("against the best", short="against the best"),
-            Column("tracking without noise", "number", 3),
-            Column("falls, %", "percent", 1, short="falls, %"),
-            Column("CPU seconds", "number", 0),
+            *make_estimate_columns("tracking", 3),
+            Column("vs. best", short="vs. best"),
+            Column("tracking (deterministic)", "number", 3),
+            Column("fall rate (%)", "percent", 1, short="falls %"),
+            Column("CPU time (s)", "number", 0),
         ),
         rows=tuple(
             (
                 row["robots"],
                 row["steps"],
                 len(row["seeds"]),
-                row["exploring"]["mean"],
-                *(row["exploring"]["ci95"] or (None, None)),
-                row["verdict"],
+                *make_estimate_cells(row["exploring"]["mean"], row["exploring"]["ci95"]),
+                format_verdict(row["verdict"]),
                 row["final_tracking"]["mean"],
                 row["fell"]["mean"],
                 row["cpu_s"]["mean"],

@@ -1,96 +1,117 @@
-"""The result of the study: how each share-out of the batch learned, and which learned best."""
+"""Results of `mlscale walk study`: each number of environments compared with the best one."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import BETTER, INTERVAL_METHOD, by_seed, difference, over_seeds, side
-from mlscale.core.results import Metric, Result
+from mlscale.core.comparison import INTERVAL_METHOD, summarize_values
+from mlscale.core.results import Result
+from mlscale.core.sweep import (
+    SeedSweep,
+    SeedValues,
+    compare_paired,
+    get_seeds,
+    has_completed,
+    make_metric,
+)
 
 if TYPE_CHECKING:
+    from mlscale.core.comparison import Difference, SeedSummary
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
+    from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.walk.config import StudyConfig
 
-LAST_UPDATES = 5
-Row = dict[str, Any]
+NUM_FINAL_UPDATES = 5
+"""Number of final PPO updates over which the tracking reward is averaged."""
+BASELINE_VERDICT = "best mean"
 
 
-def compare(config: StudyConfig, run: Run, *, status: Status) -> Result:
-    """Compare the numbers of robots over the training runs that are complete.
+class SplitRow(TypedDict):
+    """A row of the `splits` table: the batch collected as `robots` rollouts of `steps` steps.
 
-    Args:
-        config: The study.
-        run: Holds the records; takes the report.
-        status: "failed" when some training runs are missing.
+    `exploring` is the tracking reward at the end of training, with exploration noise.
+    `final_tracking` and `fell` are measured with deterministic actions.
     """
-    rows = [_row(robots, config, run) for robots in config.split]
-    rows = [row for row in rows if row["seeds"]]
+
+    robots: int
+    steps: int
+    seeds: list[int]
+    final_tracking: SeedSummary
+    fell: SeedSummary
+    cpu_s: SeedSummary
+    exploring: SeedSummary
+    curve: dict[str, list[float]]
+    against_best: NotRequired[Difference | None]
+    verdict: NotRequired[str]
+
+
+def make_sweep(config: StudyConfig) -> SeedSweep:
+    """Define the sweep over numbers of parallel environments."""
+    return SeedSweep(
+        axes={"robots": config.split},
+        seeds=get_seeds(config),
+        format_key="{robots} robots/{seed}".format,
+    )
+
+
+def compare_splits(config: StudyConfig, run: Run, *, status: Status) -> Result:
+    """Compare the numbers of environments over the completed training runs in `run.records`."""
+    sweep = make_sweep(config)
+    rows = [
+        _build_row(num_envs, config.batch // num_envs, runs)
+        for num_envs in config.split
+        if (runs := sweep.group_by_seed(run.records, has_completed, robots=num_envs))
+    ]
     if rows:
         best = max(rows, key=lambda row: row["exploring"]["mean"])
         for row in rows:
-            row.update(_against(row, best))
-    metrics = {
-        f"{row['robots']}x{row['steps']}/tracking": Metric(
-            row["exploring"]["mean"], "of 1", len(row["seeds"]), row["exploring"]["ci95"]
-        )
-        for row in rows
-    }
-    result = Result(
+            if row is best:
+                row["against_best"], row["verdict"] = None, BASELINE_VERDICT
+            else:
+                row["against_best"], row["verdict"] = compare_paired(
+                    SeedValues(row["seeds"], row["exploring"]),
+                    SeedValues(best["seeds"], best["exploring"]),
+                )
+    return Result(
         study=run.study,
-        metrics=metrics,
+        metrics={
+            f"{row['robots']}x{row['steps']}/tracking": make_metric(row["exploring"], "of 1")
+            for row in rows
+        },
         protocol={
             "batch": config.batch,
             "samples": config.samples,
             "seeds": config.seeds,
-            "tracking": f"while exploring, mean of the last {LAST_UPDATES} updates",
-            "without_noise": "of a command of 0.5 m/s; 0 of robots that fall, as many do after so "
-            "short a training",
+            "tracking": f"with exploration noise, mean of the last {NUM_FINAL_UPDATES} updates",
+            "without_noise": "tracking of a 0.5 m/s command; a robot that falls scores 0, which is "
+            "common after such short training",
             "interval": INTERVAL_METHOD,
         },
         tables={"splits": rows},
         status=status,
     )
-    if run.path is not None and rows:
-        from mlscale.rl.walk.study.report import write_report
-
-        write_report(run, result)
-    return result
 
 
-def _row(robots: int, config: StudyConfig, run: Run) -> Row:
-    """Return the seeds, measures and learning curve of a number of robots."""
-    ended: dict[int, Row] = {}
-    curves: dict[int, list[Row]] = {}
-    for record in run.records:
-        if record["robots"] == robots and record["seed"] < config.seed + config.seeds:
-            if "outcome" in record:
-                ended[record["seed"]] = record
-            else:
-                curves.setdefault(record["seed"], []).append(record)
-    row: Row = {"robots": robots, "steps": config.batch // robots, "seeds": sorted(ended)}
-    if not ended:
-        return row
-    for name in ("final_tracking", "fell", "cpu_s"):
-        row[name] = over_seeds([ended[seed][name] for seed in row["seeds"]])
-    own = [curves[seed] for seed in row["seeds"]]
-    row["exploring"] = over_seeds(
-        [float(np.mean([one["tracking"] for one in curve[-LAST_UPDATES:]])) for curve in own]
-    )
-    row["curve"] = {
-        "step": [record["step"] for record in own[0]],
-        "tracking": np.mean([[one["tracking"] for one in curve] for curve in own], axis=0).tolist(),
+def _build_row(num_envs: int, rollout_length: int, runs: RecordsBySeed) -> SplitRow:
+    """Summarize the metrics and learning curve of one number of environments over seeds."""
+    outcomes = [records[-1] for records in runs.values()]
+    curves = [records[:-1] for records in runs.values()]
+    rewards = [[point["tracking"] for point in curve] for curve in curves]
+    return {
+        "robots": num_envs,
+        "steps": rollout_length,
+        "seeds": list(runs),
+        "final_tracking": summarize_values(outcome["final_tracking"] for outcome in outcomes),
+        "fell": summarize_values(outcome["fell"] for outcome in outcomes),
+        "cpu_s": summarize_values(outcome["cpu_s"] for outcome in outcomes),
+        "exploring": summarize_values(
+            float(np.mean(curve[-NUM_FINAL_UPDATES:])) for curve in rewards
+        ),
+        "curve": {
+            "step": [point["step"] for point in curves[0]],
+            "tracking": np.mean(rewards, axis=0).tolist(),
+        },
     }
-    return row
-
-
-def _against(row: Row, best: Row) -> Row:
-    """Return the difference to the best, seed by seed, and whether it is one."""
-    if row is best:
-        return {"against_best": None, "verdict": "best mean"}
-    found = difference(
-        by_seed(row["seeds"], row["exploring"]), by_seed(best["seeds"], best["exploring"])
-    )
-    return {"against_best": found, "verdict": BETTER[side(found["ci95"] if found else None)]}

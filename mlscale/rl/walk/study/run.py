@@ -1,7 +1,7 @@
-"""`mlscale walk study`: one batch size, shared out among few robots or many.
+"""`mlscale walk study`: splits a fixed PPO batch across different numbers of environments.
 
-The source trains with thousands of robots and finds that learning breaks where each takes too few
-steps between updates. A training run is a job and a function of its seed alone.
+The paper trains with thousands of robots and finds that learning fails if each takes too few steps
+between updates. Each training run is a job that is deterministic given its seed.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Job, Progress, Record
 from mlscale.core.engine.make import make_engine
-from mlscale.core.grid import Grid, GridProgress, run_grid
+from mlscale.core.sweep import run_sweep
 from mlscale.rl.robots.robot import own_robot
 from mlscale.rl.walk.config import RobotsConfig
 from mlscale.rl.walk.playing import Command, measure, standing
-from mlscale.rl.walk.study.results import compare
+from mlscale.rl.walk.study.report import write_report
+from mlscale.rl.walk.study.results import compare_splits, make_sweep
 from mlscale.rl.walk.trainer import Trainer
 
 if TYPE_CHECKING:
@@ -27,72 +28,63 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.walk.config import StudyConfig
 
-WORK = "mlscale.rl.walk.study.run:train_job"
-CHECK_ROBOTS = 256
-CHECK = Command(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
+WORK_FUNCTION = "mlscale.rl.walk.study.run:train_job"
+NUM_EVAL_ENVS = 256
+EVAL_COMMAND = Command(text="", velocity_3=(0.5, 0, 0), length_s=10.0)
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Train what is missing and compare all of it.
+    """Run the missing training jobs and compare all numbers of environments.
 
     Raises:
-        WorkFailed: A training run failed; `partial` holds the result of those that did not.
+        WorkFailed: A training run failed; `partial` holds the results of the others.
     """
-    grid = Grid(
-        work=WORK,
-        jobs=make_jobs(config),
-        key_of=lambda record: _key(record["robots"], record["seed"]),
-    )
+    grid = make_sweep(config).make_grid(WORK_FUNCTION, make_jobs(config))
     engine = make_engine(
         config.engine, num_workers=config.workers, threads_per_worker=1, preload=("torch", "mujoco")
     )
-    sizes = {job.key: config.samples for job in grid.jobs}
-    ended = run_grid(run, grid, engine, take=GridProgress(run, "steps", sizes).take)
-    return ended.checked(compare(config, run, status=ended.status))
+    outcome = run_sweep(run, grid, engine, unit="steps", job_size=config.samples)
+    result = compare_splits(config, run, status=outcome.status)
+    if run.path is not None and result.tables["splits"]:
+        write_report(run, result)
+    return outcome.checked(result)
 
 
 def make_jobs(config: StudyConfig) -> list[Job]:
-    """Return one job per number of robots and seed."""
+    """Create one training job per seed and number of environments."""
     shared = {name: to_dict(config)[name] for name in ("samples", "commands", "learn")}
-    return [
-        Job(
-            _key(robots, seed),
-            {**shared, "robots": robots, "steps": config.batch // robots, "seed": seed},
-        )
-        for seed in range(config.seed, config.seed + config.seeds)
-        for robots in config.split
-    ]
 
+    def make_payload(robots: int, seed: int) -> dict[str, Any]:
+        return {**shared, "robots": robots, "steps": config.batch // robots, "seed": seed}
 
-def _key(robots: Any, seed: Any) -> str:
-    return f"{robots} robots/{seed}"
+    return make_sweep(config).make_jobs(make_payload)
 
 
 def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Train with one number of robots and one seed, yielding what is not recorded; see `Work`."""
+    """Train and evaluate one policy, yielding the records that are not yet logged; see `Work`."""
     use_threads()
-    config = from_dict(RobotsConfig, payload, where="settings of the job")
-    names: Record = {"robots": config.robots, "seed": config.seed}
+    config = from_dict(RobotsConfig, payload, where="job settings")
+    job_fields: Record = {"robots": config.robots, "seed": config.seed}
     records: list[dict[str, Any]] = []
-    began_s = time.process_time()
+    start_s = time.process_time()
     trainer = Trainer(config, own_robot(), records.append, threads=1)
     while trainer.step < config.samples:
         trainer.advance()
         if len(records) > len(finished):
-            kept = ("step", "tracking", "falls", "reward", "lr")
-            yield {**names, **{name: records[-1][name] for name in kept}}
+            logged_keys = ("step", "tracking", "falls", "reward", "lr")
+            yield {**job_fields, **{name: records[-1][name] for name in logged_keys}}
         yield Progress({"steps": trainer.step})
-    spent_s = time.process_time() - began_s
+    elapsed_s = time.process_time() - start_s
 
-    # How it walks without exploring
-    walkers = standing(own_robot(), CHECK_ROBOTS, [0.0])
-    measured = measure(walkers, trainer.networks.actor, CHECK)
+    # Evaluate with deterministic actions.
+    envs = standing(own_robot(), NUM_EVAL_ENVS, [0.0])
+    metrics = measure(envs, trainer.networks.actor, EVAL_COMMAND)
     yield {
-        **names,
+        **job_fields,
         "outcome": "complete",
-        "final_tracking": float(measured.tracking_N.mean()),
-        "fell": float(measured.fell_N.mean()),
-        "cpu_s": spent_s,
+        "final_tracking": float(metrics.tracking_N.mean()),
+        "fell": float(metrics.fell_N.mean()),
+        "cpu_s": elapsed_s,
     }

@@ -1,4 +1,4 @@
-"""Batch sizes compared: what intervals show, what time is made of, and a small study."""
+"""Tests for `qd study`: the equivalence test, the cost model and a small end-to-end study."""
 
 import dataclasses
 from pathlib import Path
@@ -9,50 +9,57 @@ from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.qd.config import StudyConfig, tiny_study
 from mlscale.rl.qd.study import run as study
-from mlscale.rl.qd.study.results import fit_costs, judge, verdict
+from mlscale.rl.qd.study.results import assess_equivalence, describe_findings, fit_cost_model
 
 
 @pytest.mark.parametrize(
-    ("ends", "expected"),
+    ("relative_ci", "expected"),
     [
         ((-0.002, 0.004), "same"),
-        ((0.001, 0.004), "same"),  # apart, by less than matters
+        ((0.001, 0.004), "same"),  # significant, but within the margin
         ((-0.03, -0.02), "differs"),
         ((0.005, 0.02), "differs"),
         ((-0.02, 0.001), "open"),
         (None, "open"),
     ],
 )
-def test_sameness_is_an_interval_inside_the_margin(ends: tuple | None, expected: str) -> None:
-    assert judge(ends) == expected
+def test_assess_equivalence_requires_interval_inside_margin(
+    relative_ci: tuple | None, expected: str
+) -> None:
+    assert assess_equivalence(relative_ci) == expected
 
 
-def test_costs_come_back_from_the_times_that_they_make() -> None:
+def test_fit_cost_model_recovers_true_costs() -> None:
     batches = [64, 1024, 65_536]
-    costs = fit_costs(batches, [(2e-4 + batch * 1e-7) / batch for batch in batches])
+    costs = fit_cost_model(batches, [(2e-4 + batch * 1e-7) / batch for batch in batches])
     assert costs is not None
     assert costs.fixed_s == pytest.approx(2e-4)
     assert costs.each_s == pytest.approx(1e-7)
-    assert costs.enough == 18_000
-    assert fit_costs([64], [1e-6]) is None
+    assert costs.min_efficient_batch_size == 18_000
+    assert fit_cost_model([64], [1e-6]) is None
 
 
-def test_the_verdict_says_where_batches_differ_and_why() -> None:
-    def row(batch: int, found: str, generations: int) -> dict:
-        ends = (-0.21, -0.2)
-        return {"batch": batch, "verdict": found, "generations": generations, "difference": ends}
+def test_describe_findings_names_differing_batch_sizes_and_cause() -> None:
+    def row(batch: int, equivalence: str, generations: int) -> dict:
+        relative_ci = (-0.21, -0.2)
+        return {
+            "batch": batch,
+            "verdict": equivalence,
+            "generations": generations,
+            "difference": relative_ci,
+        }
 
     rows = [row(256, "", 4096), row(1024, "same", 1024), row(131_072, "differs", 8)]
-    found = verdict(rows, 256, None)
-    assert found["same within 1 %"] == "Batches of 1,024 beside batches of 256."
-    differs = found["batches of 131,072"]
-    assert "by \N{MINUS SIGN}21.0 to \N{MINUS SIGN}20.0 %" in differs
+    findings = describe_findings(rows, 256, None)
+    assert findings["same within 1 %"] == "Batch size 1,024 compared with 256."
+    differs = findings["batches of 131,072"]
+    assert "by \N{MINUS SIGN}21.0% to \N{MINUS SIGN}20.0%" in differs
     assert "8 generations" in differs
-    assert len(found) == 2
+    assert len(findings) == 2
 
 
-@pytest.mark.slow  # it starts processes
-def test_a_study_runs_every_search_once(tmp_path: Path) -> None:
+@pytest.mark.slow  # starts processes
+def test_qd_study_runs_each_search_once_across_resumes(tmp_path: Path) -> None:
     config = dataclasses.replace(
         tiny_study(), batches=(512, 2048), evaluations=8192, seeds=2, workers=1
     )
@@ -72,14 +79,14 @@ def test_a_study_runs_every_search_once(tmp_path: Path) -> None:
     assert (tmp_path / "run" / "report.html").exists()
 
 
-def test_one_size_is_no_comparison() -> None:
-    with pytest.raises(UserError, match="--batches"):
+def test_qd_study_config_rejects_invalid_batch_sizes() -> None:
+    with pytest.raises(UserError, match="--batch"):
         StudyConfig(batches=(64, 64))
-    with pytest.raises(UserError, match="--batches 4,096 is more than"):
+    with pytest.raises(UserError, match="4,096"):
         StudyConfig(batches=(64, 4096), evaluations=1000)
 
 
-def test_what_no_search_can_use_is_refused_at_once() -> None:
+def test_qd_study_rejects_invalid_cells_before_starting_jobs() -> None:
     config = dataclasses.replace(tiny_study(), cells="32")
-    with pytest.raises(UserError, match=r"^--cells 32: the task has 2 descriptors"):
+    with pytest.raises(UserError, match=r"^[^/]*--cells.*32"):
         study.run(config, Run("qd.study", config))

@@ -1,1 +1,1 @@
-"""`mlscale atari study`: agents trained on several games with several seeds."""
+"""`mlscale atari study`: trains agents on several Atari games with several seeds."""

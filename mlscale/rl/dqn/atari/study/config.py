@@ -1,4 +1,4 @@
-"""Settings of `mlscale atari study`. Standard library only: `--help` imports this."""
+"""Config of `mlscale atari study`. Imported by `--help`, so it uses only the standard library."""
 
 from __future__ import annotations
 
@@ -21,71 +21,84 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AtariStudyConfig(AtariAgentConfig, JobSettings):
-    """Settings of `mlscale atari study`."""
+    """Config of `mlscale atari study`."""
 
     games: str = opt(
-        help="atari57, atari100k, atari5, or names with commas.", metavar="GAMES", may_change=True
+        help="Games to train on: atari57, atari100k, atari5, or comma-separated game names.",
+        metavar="GAMES",
+        may_change=True,
     )
-    agents: tuple[AgentName, ...] = opt(("dqn_mbe",), help="Agents to train, with commas.")
+    agents: tuple[AgentName, ...] = opt(("dqn_mbe",), help="Comma-separated agents to train.")
     seeds: int = opt(
         3,
-        help="Training runs of each agent on each game: seed, seed + 1, ...",
+        help=(
+            "Number of training runs per agent and game, with consecutive seeds starting at --seed."
+        ),
         ge=1,
         may_change=True,
     )
     beside: Path | None = opt(
         None,
-        help="Learning curves to draw too: a file or folder that `atari score` reads.",
+        help=(
+            "Reference learning curves to plot: a score file or directory that `atari score` can "
+            "read."
+        ),
+        cli_name="compare-with",
         metavar="PATH",
         may_change=True,
     )
     learn: LearnerConfig = opt(
-        ATARI_LEARN, help="How values are learned from a replay.", flag=False
+        ATARI_LEARN, help="Q-learning and replay buffer settings.", flag=False
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the agent settings and the list of agents."""
         AtariAgentConfig.__post_init__(self)
         if not self.agents or len(set(self.agents)) != len(self.agents):
-            raise UserError("--agents must name one agent or more, each once")
+            raise UserError(
+                "--agents must list at least one agent without duplicates, got "
+                f"{','.join(self.agents)!r}"
+            )
 
     def name_of(self, agent: str, game: str, seed: int) -> str:
-        """Return the name of a training run, which its folder has too."""
+        """Return the name of a training run, which is also its directory name."""
         return f"{game}-s{seed}" if len(self.agents) == 1 else f"{game}-{agent}-s{seed}"
 
     def training(self, agent: AgentName, game: str, seed: int) -> AtariTrainConfig:
-        """Return the settings of a training run; `mlscale atari train` takes the same ones."""
-        return AtariTrainConfig(**{**shared(self), "agent": agent, "game": game, "seed": seed})
+        """Return the `mlscale atari train` config of one of the study's training runs."""
+        return AtariTrainConfig(
+            **{**get_shared_settings(self), "agent": agent, "game": game, "seed": seed}
+        )
 
 
-def shared(config: AtariAgentConfig) -> dict[str, Any]:
+def get_shared_settings(config: AtariAgentConfig) -> dict[str, Any]:
     """Return the settings that a study shares with each of its training runs."""
     return {
         field.name: getattr(config, field.name) for field in dataclasses.fields(AtariAgentConfig)
     }
 
 
-def _study_of(make: Callable[[], AtariTrainConfig]) -> AtariStudyConfig:
+def _make_study_config(make: Callable[[], AtariTrainConfig]) -> AtariStudyConfig:
     training = make()
-    return AtariStudyConfig(games=training.game, agents=(training.agent,), **shared(training))
+    return AtariStudyConfig(
+        games=training.game, agents=(training.agent,), **get_shared_settings(training)
+    )
 
 
-def tiny() -> AtariStudyConfig:
-    """Return a study that ends in a minute: games whose episodes are short, a quick look."""
-    study = _study_of(TRAIN_PRESETS["tiny"])
+def make_tiny_study_preset() -> AtariStudyConfig:
+    """Return a one-minute smoke-test study on two games with short episodes."""
+    study = _make_study_config(TRAIN_PRESETS["tiny"])
     return dataclasses.replace(study, games="breakout,berzerk", seeds=2)
 
 
 STUDY_PRESETS: dict[str, Callable[[], AtariStudyConfig]] = {
-    name: functools.partial(_study_of, make) for name, make in TRAIN_PRESETS.items()
-} | {"tiny": tiny}
+    name: functools.partial(_make_study_config, make) for name, make in TRAIN_PRESETS.items()
+} | {"tiny": make_tiny_study_preset}
 
 
 def usual_study_preset(given: Mapping[str, Any]) -> str:
-    """Return the preset that settings begin from where none is asked for.
-
-    Args:
-        given: The settings from a file and from flags.
-    """
-    needs_replay = "dqn_rnd" in given.get("agents", ())  # in their list, or in their text
+    """Return the name of the default preset, given the settings from flags and the config file."""
+    needs_replay = "dqn_rnd" in given.get(
+        "agents", ()
+    )  # works for a list and for a comma-separated string
     return usual_preset({**given, "agent": "dqn_rnd"} if needs_replay else given)

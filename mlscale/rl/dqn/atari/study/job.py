@@ -1,7 +1,7 @@
-"""One job of a study: a training run in a directory of its own, as `mlscale atari train` has it.
+"""One job of `mlscale atari study`: an `atari train` run in its own directory.
 
-Its records, which the study logs, are of two kinds: with `step`, a point of the learning curve;
-with `outcome`, what the training run came to.
+A job yields two kinds of records: learning curve points, which have a `step` field, and a final
+summary, which has an `outcome` field.
 """
 
 from __future__ import annotations
@@ -29,85 +29,85 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-PULSE_S = 1.0
-"""Between two looks at how far a training run is."""
-FEWEST_POINTS = 50
-"""Of a learning curve; there are at most twice as many."""
+POLL_INTERVAL_S = 1.0
+"""Interval between progress checks of the training thread."""
+MIN_CURVE_POINTS = 50
+"""Minimum number of points in a learning curve; the maximum is twice this."""
 
 
-class Heard:
-    """Keeps what a training run says, for its job to pass on.
+class BufferedReporter:
+    """Buffers the notes and progress of a training run so that its job can forward them.
 
     Args:
-        total: Frames it trains for.
+        total: Number of frames that the run trains for.
     """
 
     def __init__(self, total: int) -> None:
         self._total = total
-        self._frames, self._is_news = 0, False
+        self._frames, self._has_update = 0, False
         self._notes: deque[str] = deque()
 
     def note(self, text: str) -> None:
-        """Take a note."""
+        """Buffer a note."""
         self._notes.append(text)
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Take the state of the work, which may also be that of a checkpoint being loaded."""
-        self._is_news = True
+        """Record a progress update; those of other tasks, such as loading, are only a heartbeat."""
+        self._has_update = True
         if total == self._total:
             self._frames = int(done)
 
-    def news(self) -> Iterator[Progress]:
-        """Yield what was said since; nothing of a run that may hang, which must not seem alive."""
+    def drain(self) -> Iterator[Progress]:
+        """Yield the buffered updates. A hung run yields nothing, so that its job times out."""
         while self._notes:
             yield Progress({"frames": self._frames, "note": self._notes.popleft()})
-        if self._is_news:
-            self._is_news = False
+        if self._has_update:
+            self._has_update = False
             yield Progress({"frames": self._frames})
 
 
-def frames_of(config: AtariTrainConfig) -> int:
-    """Return how many frames a training run takes: the last steps are taken together."""
+def count_training_frames(config: AtariTrainConfig) -> int:
+    """Return a run's number of frames, with the budget rounded up to whole vectorized steps."""
     return budget_of(config).last_step * FRAME_SKIP
 
 
 def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Train one agent on one game with one seed, from its last checkpoint; see `Work`.
+    """Train one agent on one game with one seed, resuming from its last checkpoint; see `Work`.
 
     Args:
-        payload: config (settings of the training run) and folder (its directory).
-        finished: Records of earlier attempts.
+        payload: `config` (the training settings) and `folder` (the run directory).
+        finished: Records logged by earlier attempts.
 
     Raises:
-        UserError: The settings do not fit one another, or the run has been trained for longer.
+        UserError: The settings are inconsistent, or the run has already exceeded the budget.
         WorkFailed: The disk is full, or a loss became NaN or infinite.
     """
-    config = from_dict(AtariTrainConfig, payload["config"], where="settings of the job")
-    names: Record = {"agent": config.agent, "game": config.game, "seed": config.seed}
+    config = from_dict(AtariTrainConfig, payload["config"], where="job settings")
+    job_fields: Record = {"agent": config.agent, "game": config.game, "seed": config.seed}
 
-    # Train it; the training run yields nothing by itself
-    heard = Heard(frames_of(config))
-    opened = Run("atari.train", config, Path(payload["folder"]), heard)
+    # Train in a thread, so that this generator can yield progress.
+    reporter = BufferedReporter(count_training_frames(config))
+    training_run = Run("atari.train", config, Path(payload["folder"]), reporter)
     with ThreadPoolExecutor(1) as pool:
-        training = pool.submit(_train, config, opened)
-        while wait([training], PULSE_S).not_done:
-            yield from heard.news()
-    yield from heard.news()
+        training = pool.submit(_train, config, training_run)
+        while wait([training], POLL_INTERVAL_S).not_done:
+            yield from reporter.drain()
+    yield from reporter.drain()
     training.result()
 
-    # Its learning curve, save for the points that are recorded, and what it came to
+    # Yield the curve points that are not yet logged, then the summary.
     recorded = {record.get("step") for record in finished}
-    steps_K = curve_steps(config.steps)
-    if opened.records:
-        returns_K = learning_curve(opened.records, steps_K.astype(np.float64))
+    steps_K = compute_curve_steps(config.steps)
+    if training_run.records:
+        returns_K = learning_curve(training_run.records, steps_K.astype(np.float64))
         for step, value in zip(steps_K.tolist(), returns_K.tolist(), strict=True):
             if step not in recorded:
-                yield {**names, "step": step, "return": value}
-    summary = summarise(opened.records)
+                yield {**job_fields, "step": step, "return": value}
+    summary = summarise(training_run.records)
     yield {
-        **names,
+        **job_fields,
         "outcome": "trained",
         "frames": config.frames,
         "episodes": summary["episodes"],
@@ -115,38 +115,35 @@ def train_job(
     }
 
 
-def _train(config: AtariTrainConfig, opened: Run) -> None:
-    """Train in a run's directory, and leave there what the command line would leave."""
-    assert opened.path is not None  # noqa: S101 - made with one
-    if not opened.path.parent.is_dir():
+def _train(config: AtariTrainConfig, training_run: Run) -> None:
+    """Train in a run directory and write the same files as `mlscale atari train`."""
+    assert training_run.path is not None  # noqa: S101 - train_job always passes a directory
+    if not training_run.path.parent.is_dir():
         raise UserError(
-            f"{opened.path.parent} is not there",
-            "machines that share a study need a disk that all of them see, with --out on it",
+            f"study directory not found: {training_run.path.parent}",
+            "in a multi-node study, --out must be on a file system that all nodes share",
         )
-    with writing(opened.path):
-        opened.path.mkdir(exist_ok=True)
-    opened.begin()
+    with writing(training_run.path):
+        training_run.path.mkdir(exist_ok=True)
+    training_run.begin()
     try:
-        result = run(config, opened)
+        result = run(config, training_run)
     except UserError:
-        opened.withdraw()
+        training_run.withdraw()
         raise
     except Exception as error:
         partial = error.partial if isinstance(error, MlscaleError) else None
-        with suppress(MlscaleError):  # a full disk: the first error tells
-            opened.finish(partial or Result(study=opened.study, status="failed"))
+        with suppress(MlscaleError):  # e.g. a full disk; report the original error
+            training_run.finish(partial or Result(study=training_run.study, status="failed"))
         raise
-    opened.finish(result)
+    training_run.finish(result)
 
 
-def curve_steps(steps: int) -> NDArray[np.int64]:
-    """Return the steps (K,) at which a learning curve is taken.
+def compute_curve_steps(steps: int) -> NDArray[np.int64]:
+    """Return the (K,) environment steps at which a learning curve is sampled.
 
-    They are multiples of a power of two, so that a run that is trained further has those of its
-    longer curve already, as far as it was.
-
-    Args:
-        steps: Environment steps of the budget.
+    They are multiples of a power of two, so the points already logged stay valid if the budget
+    `steps` is extended.
     """
-    every = 1 << max(0, (steps // FEWEST_POINTS).bit_length() - 1)
-    return np.arange(every, steps + 1, every)
+    spacing = 1 << max(0, (steps // MIN_CURVE_POINTS).bit_length() - 1)
+    return np.arange(spacing, steps + 1, spacing)

@@ -1,110 +1,119 @@
-"""The page of a study on games: a learning curve for each game, returns, agents compared."""
+"""HTML report of `mlscale atari study`: learning curves, final returns and paired differences."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from mlscale.core.comparison import format_verdict
 from mlscale.core.figures import add_legend, draw, look, short
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
-from mlscale.core.report.numbers import compact, in_words
+from mlscale.core.report.numbers import in_words
+from mlscale.core.sweep_report import (
+    CI_BAND_CAPTION,
+    make_estimate_cells,
+    make_estimate_columns,
+    plot_mean_curve,
+    use_compact_ticks,
+)
 from mlscale.rl.atari.games import find_game
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+    from matplotlib.lines import Line2D
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.rl.dqn.atari.study.results import DifferenceRow, GameRow, ReferenceCurveRow
 
-    Rows = Sequence[Mapping[str, Any]]
-
-COLUMNS, ROW_IN = 3, 1.8
-"""Of panels, and their height."""
-LEAST_HEIGHT_IN = 3.2
+NUM_PANEL_COLUMNS = 3
+PANEL_HEIGHT_IN = 1.8
+MIN_FIGURE_HEIGHT_IN = 3.2
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Draw the learning curves and write `report.html` into the run's directory.
+    """Plot the learning curves and write `report.html` to the run directory.
 
-    Args:
-        run: Where to write.
-        result: With the tables of `outcome`.
+    Does nothing if no training run has completed.
     """
     tables, protocol = result.tables, result.protocol
-    rows, beside = tables["games"], tables["beside"]
+    if not tables["games"]:
+        return
+    rows, references = tables["games"], tables["beside"]
     games = list(dict.fromkeys(row["game"] for row in rows))
     svg = draw(
         run,
         "learning_curves",
-        lambda figure: paint_curves(figure, rows, tables["curve_frames"], beside),
-        height_in=max(LEAST_HEIGHT_IN, 0.5 + ROW_IN * -(-len(games) // COLUMNS)),
+        lambda figure: plot_learning_curves(figure, rows, tables["curve_frames"], references),
+        height_in=max(MIN_FIGURE_HEIGHT_IN, 0.5 + PANEL_HEIGHT_IN * _count_panel_rows(games)),
     )
     caption = "Mean return of the last 20 training episodes, averaged over seeds."
     if any(row["curve"]["ci95"] for row in rows):
-        caption += " Shaded: pointwise 95% t-intervals over seeds."
-    compared = [differences_table(tables["differences"])] if tables["differences"] else []
-    if beside:
-        caption += " Thin lines with marks: means of other agents, under conditions of their own."
-        compared.append(beside_table(beside))
+        caption += CI_BAND_CAPTION
+    comparison_tables = [differences_table(tables["differences"])] if tables["differences"] else []
+    if references:
+        caption += " Thin lines with markers are reference agents, whose protocols may differ."
+        comparison_tables.append(build_reference_table(references))
     sections = (
         Section(
             "Learning curves",
             (FigureBlock(svg=svg, caption=caption, alt=f"Learning curves on {', '.join(games)}"),),
         ),
-        Section("Returns", (games_table(rows), *compared)),
-        Section("Conditions", (Facts.of(protocol),)),
+        Section("Final returns", (games_table(rows), *comparison_tables)),
+        Section("Protocol", (Facts.of(protocol),)),
     )
-    num_games = f"{len(games)} games" if len(games) > 1 else find_game(games[0]).display_name
-    title = f"{in_words(protocol['agents'])} on {num_games}"
+    subject = f"{len(games)} games" if len(games) > 1 else find_game(games[0]).display_name
+    title = f"{in_words(protocol['agents'])} on {subject}"
     write_page(run, report_on(run, result, title=title, sections=sections))
 
 
-def paint_curves(figure: Figure, rows: Rows, frames: Sequence[int], beside: Rows) -> None:
-    """Paint a panel for each game, with a mean curve and its band for each agent.
+def _count_panel_rows(games: Sequence[str]) -> int:
+    return -(-len(games) // NUM_PANEL_COLUMNS)
 
-    Args:
-        figure: Empty.
-        rows: As in the table `games`.
-        frames: Where the curves' points are.
-        beside: As in the table `beside`.
-    """
-    games, agents = (list(dict.fromkeys(row[name] for row in rows)) for name in ("game", "agent"))
-    others = list(dict.fromkeys(row["agent"] for row in beside))
-    last_frame = max([frames[-1], *(row["frames"][-1] for row in beside)])
-    handles: dict[int, Any] = {}  # by series: an agent of others may have the name of ours
-    for place, game in enumerate(games, start=1):
-        axes = figure.add_subplot(-(-len(games) // COLUMNS), min(COLUMNS, len(games)), place)
+
+def plot_learning_curves(
+    figure: Figure,
+    rows: Sequence[GameRow],
+    frames: Sequence[int],
+    references: Sequence[ReferenceCurveRow],
+) -> None:
+    """Plot one panel per game with each agent's mean learning curve at `frames` and its band."""
+    games = list(dict.fromkeys(row["game"] for row in rows))
+    agents = list(dict.fromkeys(row["agent"] for row in rows))
+    reference_agents = list(dict.fromkeys(row["agent"] for row in references))
+    last_frame = max([frames[-1], *(row["frames"][-1] for row in references)])
+    lines: dict[int, Line2D] = {}  # by series index: a reference may share a trained agent's name
+    for index, game in enumerate(games, start=1):
+        axes = figure.add_subplot(
+            _count_panel_rows(games), min(NUM_PANEL_COLUMNS, len(games)), index
+        )
         for row in rows:
-            if row["game"] != game:
-                continue
-            series = agents.index(row["agent"])
-            style, curve = look(series), row["curve"]
-            if curve["ci95"]:
-                low, high = zip(*curve["ci95"], strict=True)
-                axes.fill_between(frames, low, high, color=style.color, alpha=0.2, linewidth=0)
-            (handles[series],) = axes.plot(
-                frames, curve["mean"], color=style.color, linestyle=style.dashes, label=row["agent"]
-            )
-        for row in beside:
             if row["game"] == game:
-                series = len(agents) + others.index(row["agent"])
-                handles[series] = _paint_beside(axes, row, series)
+                series, curve = agents.index(row["agent"]), row["curve"]
+                lines[series] = plot_mean_curve(
+                    axes, series, row["agent"], frames, curve["mean"], band=curve["ci95"]
+                )
+        for reference in references:
+            if reference["game"] == game:
+                series = len(agents) + reference_agents.index(reference["agent"])
+                lines[series] = _plot_reference_curve(axes, reference, series)
         axes.set_title(find_game(game).display_name)
-        for axis in (axes.xaxis, axes.yaxis):
-            axis.set_major_formatter(lambda value, _: compact(value))
+        use_compact_ticks(axes.xaxis, axes.yaxis)
         axes.locator_params(axis="x", nbins=4)
         axes.set_xlim(0, last_frame)
-        if place > len(games) - COLUMNS:
-            axes.set_xlabel("frames")
-    if len(handles) > 1:
-        add_legend(figure, [handles[series] for series in sorted(handles)])
+        if (index - 1) % NUM_PANEL_COLUMNS == 0:
+            axes.set_ylabel("episode return")
+        if index > len(games) - NUM_PANEL_COLUMNS:
+            axes.set_xlabel("training frames")
+    if len(lines) > 1:
+        add_legend(figure, [lines[series] for series in sorted(lines)])
 
 
-def _paint_beside(axes: Axes, row: Mapping[str, Any], series: int) -> Any:
-    """Paint another agent's curve, with marks since it may be one point, and return its line."""
+def _plot_reference_curve(axes: Axes, row: ReferenceCurveRow, series: int) -> Line2D:
+    """Plot a reference agent's curve with markers, because it may have only one point."""
     style = look(series)
     (line,) = axes.plot(
         row["frames"],
@@ -119,48 +128,39 @@ def _paint_beside(axes: Axes, row: Mapping[str, Any], series: int) -> Any:
     return line
 
 
-def games_table(rows: Rows) -> SortableTable:
-    """Return what each agent's last training episodes returned, a row for each game and agent.
-
-    Args:
-        rows: As in the table `games`.
-    """
+def games_table(rows: Sequence[GameRow]) -> SortableTable:
+    """Build the table of final training returns, with one row per game and agent."""
     return SortableTable(
-        caption="Mean return of the last 100 training episodes, over seeds.",
+        caption="Mean return of the last 100 training episodes, averaged over seeds.",
         columns=(
             Column("game", short="game"),
             Column("agent", short="agent"),
             Column("seeds", "number", 0, short="seeds"),
-            *_value_columns("return"),
+            *make_estimate_columns("return"),
         ),
         rows=tuple(
             (
                 row["game"],
                 row["agent"],
                 len(row["seeds"]),
-                row["final_return"]["mean"],
-                *(row["final_return"]["ci95"] or (None, None)),
+                *make_estimate_cells(row["final_return"]["mean"], row["final_return"]["ci95"]),
             )
             for row in rows
         ),
     )
 
 
-def differences_table(rows: Rows) -> SortableTable:
-    """Return how much more one agent's episodes returned than another's, for every game.
-
-    Args:
-        rows: As in the table `differences`.
-    """
+def differences_table(rows: Sequence[DifferenceRow]) -> SortableTable:
+    """Build the table of paired differences in final return between agents on each game."""
     return SortableTable(
-        caption="Differences of these means, first agent less second, paired by seed.",
+        caption="Final return of agent A minus agent B, paired by seed.",
         columns=(
             Column("game", short="game"),
-            Column("first", short="first"),
-            Column("second", short="second"),
+            Column("agent A", short="A"),
+            Column("agent B", short="B"),
             Column("seeds", "number", 0),
-            *_value_columns("difference"),
-            Column("first is"),
+            *make_estimate_columns("A - B"),
+            Column("A vs. B"),
         ),
         rows=tuple(
             (
@@ -168,29 +168,24 @@ def differences_table(rows: Rows) -> SortableTable:
                 row["first"],
                 row["second"],
                 len(row["seeds"]),
-                row["mean"],
-                *(row["ci95"] or (None, None)),
-                row["found"],
+                *make_estimate_cells(row["mean"], row["ci95"]),
+                format_verdict(row["found"]),
             )
             for row in rows
         ),
     )
 
 
-def beside_table(rows: Rows) -> SortableTable:
-    """Return what other agents had come to within the study's frames.
-
-    Args:
-        rows: As in the table `beside`.
-    """
+def build_reference_table(rows: Sequence[ReferenceCurveRow]) -> SortableTable:
+    """Build the table of the reference agents' last scores within the study's frame budget."""
     return SortableTable(
-        caption="Other agents, at their last point within the frames of this study.",
+        caption="Reference agents at their last point within this study's frame budget.",
         columns=(
             Column("game"),
             Column("agent"),
             Column("seeds", "number", 0),
             Column("frames", "number", 0),
-            *_value_columns("score"),
+            *make_estimate_columns("score"),
         ),
         rows=tuple(
             (
@@ -198,16 +193,8 @@ def beside_table(rows: Rows) -> SortableTable:
                 row["agent"],
                 row["num_seeds"],
                 row["frames"][-1],
-                row["mean"][-1],
-                *(row["ci95"][-1] if row["ci95"] else (None, None)),
+                *make_estimate_cells(row["mean"][-1], row["ci95"][-1] if row["ci95"] else None),
             )
             for row in sorted(rows, key=lambda row: row["game"])
         ),
-    )
-
-
-def _value_columns(name: str) -> tuple[Column, ...]:
-    """Return the columns of a value and of the ends of its 95 % interval."""
-    return tuple(
-        Column(title, "number", 1, short=title) for title in (name, "95 % from", "95 % to")
     )

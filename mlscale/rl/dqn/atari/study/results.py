@@ -1,22 +1,15 @@
-"""The result of a study on games: returns and learning curves over seeds, agents compared."""
+"""Results of `mlscale atari study`: returns and learning curves over seeds, and differences."""
 
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
-from mlscale.core.comparison import (
-    BETTER,
-    INTERVAL_METHOD,
-    by_seed,
-    curve_over_seeds,
-    difference,
-    over_seeds,
-    side,
-)
-from mlscale.core.results import Metric, Result
+from mlscale.core.comparison import INTERVAL_METHOD, Difference, curve_over_seeds, summarize_values
+from mlscale.core.results import Result
+from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
-from mlscale.rl.dqn.atari.study.job import curve_steps
+from mlscale.rl.dqn.atari.study.job import compute_curve_steps
 from mlscale.rl.dqn.training.episodes import UNITS
 
 if TYPE_CHECKING:
@@ -24,135 +17,168 @@ if TYPE_CHECKING:
 
     from numpy.typing import ArrayLike
 
+    from mlscale.core.comparison import SeedSummary, Verdict
+    from mlscale.core.intervals import Interval
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
+    from mlscale.core.sweep import RecordsBySeed
     from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 
-    Row = dict[str, Any]
-    Records = Mapping[str, Sequence[Mapping[str, Any]]]
+
+class CurveWithIntervals(TypedDict):
+    """A mean learning curve and the 95% CI of each point; `ci95` is empty for one seed."""
+
+    mean: list[float]
+    ci95: list[Interval]
 
 
-def trained_frames(records: Sequence[Mapping[str, Any]]) -> int:
-    """Return the frames that a training run with these records was asked for and has had."""
-    return max((int(one["frames"] or 0) for one in records if "outcome" in one), default=0)
+class GameRow(TypedDict):
+    """A row of the `games` table: one agent on one game."""
+
+    game: str
+    agent: str
+    seeds: list[int]
+    final_return: SeedSummary
+    curve: CurveWithIntervals
 
 
-def outcome(
+class DifferenceRow(Difference):
+    """A row of the `differences` table: final return of agent `first` minus agent `second`."""
+
+    game: str
+    first: str
+    second: str
+    found: Verdict
+
+
+class ReferenceCurveRow(CurveWithIntervals):
+    """A row of the `beside` table: a reference agent's learning curve on one game."""
+
+    game: str
+    agent: str
+    num_seeds: int
+    frames: list[float]
+
+
+def get_trained_frames(records: Sequence[Mapping[str, Any]]) -> int:
+    """Return the largest frame budget that a training run has completed, or 0."""
+    return max((int(record["frames"] or 0) for record in records if "outcome" in record), default=0)
+
+
+def make_sweep(config: AtariStudyConfig, games: Sequence[str]) -> SeedSweep:
+    """Define the sweep over games (ROM IDs) and agents."""
+    return SeedSweep(
+        axes={"game": games, "agent": config.agents},
+        seeds=get_seeds(config),
+        format_key=config.name_of,
+        is_done=lambda _, records: get_trained_frames(records) == config.frames,
+    )
+
+
+def compare_agents(
     config: AtariStudyConfig,
     games: Sequence[str],
-    records: Records,
     run: Run,
     *,
     status: Status,
-    beside: Sequence[Row] = (),
+    references: Sequence[ReferenceCurveRow] = (),
 ) -> Result:
-    """Sum up the training runs that are complete, and write the page.
-
-    Args:
-        config: The study.
-        games: ROM ids.
-        records: Of each training run, by its name.
-        run: Takes notes and the page.
-        status: "failed" when some training runs are missing.
-        beside: Curves of other agents, from `read_curves`.
-    """
-    steps = curve_steps(config.steps).tolist()
+    """Compare the agents on each game over the completed training runs in `run.records`."""
+    steps = compute_curve_steps(config.steps).tolist()
+    sweep = make_sweep(config, games)
     rows = [
-        {"game": game, "agent": agent, **_summed(runs, steps)}
+        _build_row(game, agent, runs, steps)
         for game, agent in itertools.product(games, config.agents)
-        if (runs := _complete(config, agent, game, records, run))
+        if (runs := _collect_runs(sweep, config, agent, game, run))
     ]
-    several = len(config.agents) > 1
-    metrics = {
-        f"{row['game']}/{row['agent']}" if several else row["game"]: Metric(
-            row["final_return"]["mean"],
-            UNITS["final_return"],
-            len(row["seeds"]),
-            row["final_return"]["ci95"],
-        )
-        for row in rows
-    }
-    result = Result(
+    has_several_agents = len(config.agents) > 1
+    return Result(
         study=run.study,
-        metrics=metrics,
+        metrics={
+            f"{row['game']}/{row['agent']}" if has_several_agents else row["game"]: make_metric(
+                row["final_return"], UNITS["final_return"]
+            )
+            for row in rows
+        },
         protocol={
             "agents": list(config.agents),
             "frames": config.frames,
             "seeds": config.seeds,
             "conditions": config.protocol,
-            "returns": "game points of training episodes, exploratory actions included",
+            "returns": "game score of training episodes, including exploratory actions",
             "interval": INTERVAL_METHOD,
         },
         tables={
             "games": rows,
-            "differences": _differences(rows),
+            "differences": _compute_differences(rows),
             "curve_frames": [FRAME_SKIP * step for step in steps],
-            "beside": list(beside),
+            "beside": list(references),
         },
         status=status,
     )
-    if rows:
-        from mlscale.rl.dqn.atari.study.report import write_report
-
-        write_report(run, result)
-    return result
 
 
-def _complete(
-    config: AtariStudyConfig, agent: str, game: str, records: Records, run: Run
-) -> dict[int, Sequence[Mapping[str, Any]]]:
-    """Return the records of an agent's complete training runs on a game, by seed."""
-    found = {}
-    for seed in range(config.seed, config.seed + config.seeds):
-        name = config.name_of(agent, game, seed)
-        own = records[name]
-        if trained_frames(own) != config.frames:
-            continue
-        if any("step" in record for record in own):
-            found[seed] = own
+def _collect_runs(
+    sweep: SeedSweep, config: AtariStudyConfig, agent: str, game: str, run: Run
+) -> RecordsBySeed:
+    """Return the records of an agent's completed runs on a game that finished an episode."""
+    completed = sweep.group_by_seed(
+        run.records,
+        lambda records: get_trained_frames(records) == config.frames,
+        agent=agent,
+        game=game,
+    )
+    runs = {}
+    for seed, records in completed.items():
+        if any("step" in record for record in records):
+            runs[seed] = records
         else:
-            run.note(f"{name}: no episode ended within {config.frames:,} frames, so it is left out")
-    return found
+            name = config.name_of(agent, game, seed)
+            run.note(f"{name}: excluded because no episode ended within {config.frames:,} frames")
+    return runs
 
 
-def _summed(runs: Mapping[int, Sequence[Mapping[str, Any]]], steps: Sequence[int]) -> Row:
-    """Return the final returns of training runs and their mean curve, with intervals over seeds."""
+def _build_row(game: str, agent: str, runs: RecordsBySeed, steps: Sequence[int]) -> GameRow:
+    """Summarize the final returns and learning curves of an agent on a game over seeds."""
     returns, curves = [], []
-    for own in runs.values():
-        returns.append([one["final_return"] for one in own if "outcome" in one][-1])
-        by_step = {one["step"]: one["return"] for one in own if "step" in one}
+    for records in runs.values():
+        returns.append([record["final_return"] for record in records if "outcome" in record][-1])
+        by_step = {record["step"]: record["return"] for record in records if "step" in record}
         curves.append([by_step[step] for step in steps])
     return {
+        "game": game,
+        "agent": agent,
         "seeds": list(runs),
-        "final_return": over_seeds(returns),
+        "final_return": summarize_values(returns),
         "curve": summarize_curves(curves),
     }
 
 
-def summarize_curves(curves_RK: ArrayLike) -> Row:
+def summarize_curves(curves_RK: ArrayLike) -> CurveWithIntervals:
     """Return the mean of R curves and the interval at each of K points ([] for one seed)."""
     curve = curve_over_seeds(curves_RK)
     band = zip(curve["low"] or (), curve["high"] or (), strict=True)
     return {"mean": curve["mean"], "ci95": list(band)}
 
 
-def _differences(rows: Sequence[Mapping[str, Any]]) -> list[Row]:
-    """Return what each agent's final return is above that of those before it, paired by seed."""
-    found = []
+def _compute_differences(rows: Sequence[GameRow]) -> list[DifferenceRow]:
+    """Compute each agent's final return minus that of each earlier agent, paired by seed."""
+    differences: list[DifferenceRow] = []
     for second, first in itertools.combinations(rows, 2):
         if first["game"] != second["game"]:
             continue
-        paired = difference(
-            *(by_seed(row["seeds"], row["final_return"]) for row in (first, second))
+        paired, verdict = compare_paired(
+            SeedValues(first["seeds"], first["final_return"]),
+            SeedValues(second["seeds"], second["final_return"]),
         )
         if paired is not None:
-            found.append(
+            differences.append(
                 {
                     "game": first["game"],
                     "first": first["agent"],
                     "second": second["agent"],
                     **paired,
-                    "found": BETTER[side(paired["ci95"])],
+                    "found": verdict,
                 }
             )
-    return found
+    return differences

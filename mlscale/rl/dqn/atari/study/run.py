@@ -1,12 +1,12 @@
 """`mlscale atari study`: trains agents on several games with several seeds.
 
-Every training run is a job and lies in a directory of its own below that of the study, where
-`mlscale atari eval`, `watch` and `runs` take it. One that was cut off resumes from its checkpoint.
+Each training run is a job with its own subdirectory, which `mlscale atari eval`, `atari watch` and
+`runs` accept. An interrupted job resumes from its checkpoint.
 """
 
 from __future__ import annotations
 
-import itertools
+import dataclasses
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.config import to_dict
@@ -14,11 +14,13 @@ from mlscale.core.devices import devices_for_jobs, resolve_device
 from mlscale.core.engine.jobs import Job, Progressed
 from mlscale.core.engine.make import make_engine
 from mlscale.core.errors import UserError
-from mlscale.core.grid import Grid, GridProgress, run_grid
+from mlscale.core.grid import GridProgress
+from mlscale.core.sweep import run_sweep
 from mlscale.rl.atari.games import parse_games
-from mlscale.rl.dqn.atari.study.beside import read_curves
-from mlscale.rl.dqn.atari.study.job import frames_of
-from mlscale.rl.dqn.atari.study.results import outcome, trained_frames
+from mlscale.rl.dqn.atari.study.job import count_training_frames
+from mlscale.rl.dqn.atari.study.reference_curves import read_reference_curves
+from mlscale.rl.dqn.atari.study.report import write_report
+from mlscale.rl.dqn.atari.study.results import compare_agents, get_trained_frames, make_sweep
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -28,46 +30,34 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
+    from mlscale.rl.dqn.config import AgentName
 
-WORK = "mlscale.rl.dqn.atari.study.job:train_job"
+WORK_FUNCTION = "mlscale.rl.dqn.atari.study.job:train_job"
 
 
 def run(config: AtariStudyConfig, run: Run) -> Result:
-    """Train what is missing and sum all of it up.
-
-    Args:
-        config: The study.
-        run: With a directory, which keeps the training runs.
+    """Run the missing training jobs and compare all agents. `run` must have a directory.
 
     Raises:
-        UserError: There is no such game or device, `beside` has no curves to show, or training
-            runs have had more frames already.
-        WorkFailed: A training run failed; `partial` holds the result of those that did not.
+        UserError: A game or device is unknown, `--compare-with` has no usable curves, or existing
+            runs already exceed the frame budget.
+        WorkFailed: A training run failed; `partial` holds the results of the others.
     """
     if run.path is None:
-        raise ValueError("a study needs a run with a directory")
+        raise ValueError("atari study needs a run with an output directory")
     games = [game.rom_id for game in parse_games(config.games)]
-    beside = read_curves(config.beside, games, config.frames, run) if config.beside else []
+    references = (
+        read_reference_curves(config.beside, games, config.frames, run) if config.beside else []
+    )
     run.device = resolve_device(config.device)
     devices = devices_for_jobs(run.device)
 
-    # One job for each agent, game and seed
-    grid = Grid(
-        work=WORK,
-        jobs=make_jobs(config, games, run.path.absolute(), devices),
-        key_of=lambda record: config.name_of(record["agent"], record["game"], record["seed"]),
-        is_done=lambda _, records: trained_frames(records) == config.frames,
-        tidy=lambda _: None,  # their checkpoints are what they were trained for
+    jobs = make_jobs(config, games, run.path.absolute(), devices)
+    grid = make_sweep(config, games).make_grid(WORK_FUNCTION, jobs)
+    grid = dataclasses.replace(grid, tidy=lambda _: None)  # the checkpoints are the output
+    _check_frame_budget(
+        config, max(map(get_trained_frames, grid.finished(run).values()), default=0), run
     )
-    finished = grid.finished(run)
-    _check_frames(config, max(map(trained_frames, finished.values()), default=0), run)
-
-    # Train what is not finished, then sum up everything that is
-    sizes = {
-        job.key: job.payload["frames"]
-        for job in grid.jobs
-        if not grid.is_done(job, finished[job.key])
-    }
     engine = make_engine(
         config.engine,
         num_workers=config.workers or (None if run.device == "cpu" else len(devices)),
@@ -75,13 +65,17 @@ def run(config: AtariStudyConfig, run: Run) -> Result:
         silence_limit_s=config.silence_limit_s,
         preload=("torch.optim",),
     )
-    ended = run_grid(run, grid, engine, take=StudyProgress(run, "frames", sizes).take)
-    result = outcome(config, games, grid.finished(run), run, status=ended.status, beside=beside)
-    return ended.checked(result)
+    num_frames = jobs[0].payload["frames"]
+    outcome = run_sweep(
+        run, grid, engine, unit="frames", job_size=num_frames, progress_type=StudyProgress
+    )
+    result = compare_agents(config, games, run, status=outcome.status, references=references)
+    write_report(run, result)
+    return outcome.checked(result)
 
 
 class StudyProgress(GridProgress):
-    """Tells a study's reporter how far all training runs are, and what they note, each once."""
+    """Reports the combined progress of all training runs and forwards each distinct note once."""
 
     def __init__(self, run: Run, unit: str, sizes: Mapping[str, int]) -> None:
         super().__init__(run, unit, sizes)
@@ -89,7 +83,7 @@ class StudyProgress(GridProgress):
         self._noted: set[object] = set()
 
     def take(self, event: Event) -> None:
-        """Take in an event of the engine."""
+        """Update the progress from an engine event and forward any new note."""
         super().take(event)
         text = event.values.get("note") if isinstance(event, Progressed) else None
         if text and text not in self._noted:
@@ -98,39 +92,25 @@ class StudyProgress(GridProgress):
 
 
 def make_jobs(
-    config: AtariStudyConfig, games: Sequence[str], folder: Path, devices: Sequence[str]
+    config: AtariStudyConfig, games: Sequence[str], study_dir: Path, devices: Sequence[str]
 ) -> list[Job]:
-    """Return one job for each agent, game and seed; all games come before the next seed.
+    """Create one job per seed, game and agent, in subdirectories of the absolute `study_dir`."""
 
-    Args:
-        config: The study.
-        games: ROM ids.
-        folder: The study's directory, from the root.
-        devices: Where the jobs take turns.
-    """
-    seeds = range(config.seed, config.seed + config.seeds)
-    jobs = []
-    for (seed, game, agent), device in zip(
-        itertools.product(seeds, games, config.agents), itertools.cycle(devices), strict=False
-    ):
-        name, training = config.name_of(agent, game, seed), config.training(agent, game, seed)
-        payload: Mapping[str, Any] = {
+    def make_payload(game: str, agent: AgentName, seed: int, device: str) -> dict[str, Any]:
+        training = config.training(agent, game, seed)
+        return {
             "config": {**to_dict(training), "device": device},
-            "folder": str(folder / name),
-            "frames": frames_of(training),
+            "folder": str(study_dir / config.name_of(agent, game, seed)),
+            "frames": count_training_frames(training),
         }
-        jobs.append(Job(name, payload))
-    return jobs
+
+    return make_sweep(config, games).make_jobs(make_payload, devices)
 
 
-def _check_frames(config: AtariStudyConfig, trained: int, run: Run) -> None:
-    """Refuse a budget that finished training runs are beyond: they could not be compared.
-
-    Raises:
-        UserError: They are.
-    """
+def _check_frame_budget(config: AtariStudyConfig, trained: int, run: Run) -> None:
+    """Raise UserError if finished runs exceed the frame budget, making them incomparable."""
     if trained > config.frames:
         raise UserError(
-            f"{run.path} has training runs of {trained:,} frames already",
-            "ask for at least as many, or choose another directory with --out DIR",
+            f"{run.path} already contains runs trained for {trained:,} frames",
+            f"set --frames to at least {trained}, or choose another directory with --out DIR",
         )

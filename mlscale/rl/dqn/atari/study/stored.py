@@ -1,4 +1,4 @@
-"""The training runs of a study, found again from its directory."""
+"""Locates the training runs in the directory of an `atari study` run."""
 
 from __future__ import annotations
 
@@ -13,22 +13,19 @@ from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
 if TYPE_CHECKING:
     from pathlib import Path
 
-STUDY = "atari.study"
+STUDY_NAME = "atari.study"
 
 
 def runs_by_game(path: Path) -> dict[str, Path] | None:
-    """Return the training runs of a study's first seed by game; None where the path is no study.
-
-    Args:
-        path: Whatever stands for an agent: a study's directory, a training run, a checkpoint.
+    """Map each game to a study's first-seed run directory; None if `path` is not a study.
 
     Raises:
-        UserError: The study trained several agents, which cannot play together.
+        UserError: The study trained several agents, so the choice is ambiguous.
     """
     if not (path / "result.json").is_file():
         return None
     stored = read_run(path)
-    if stored.study != STUDY:
+    if stored.study != STUDY_NAME:
         return None
     config = from_dict(AtariStudyConfig, stored.config, where=str(path / "config.json"))
     games = [game.rom_id for game in parse_games(config.games)]
@@ -36,6 +33,6 @@ def runs_by_game(path: Path) -> dict[str, Path] | None:
         runs = [path / config.name_of(config.agents[0], game, config.seed) for game in games]
         raise UserError(
             f"{path} has runs of several agents: {', '.join(config.agents)}",
-            f"name those of one, as in --ckpt {','.join(map(str, runs))}",
+            f"pass the runs of one agent, e.g. --ckpt {','.join(map(str, runs))}",
         )
     return {game: path / config.name_of(config.agents[0], game, config.seed) for game in games}

@@ -68,10 +68,10 @@ def test_a_setting_without_a_flag_cannot_be_said() -> None:
 def test_the_command_line_gives_the_configuration_back(
     config: EvalConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from mlscale.cli import atari, main
+    from mlscale.cli import execute, main
 
     found: list[Any] = []
-    monkeypatch.setattr(atari, "execute", lambda _, config, *__, **___: found.append(config))
+    monkeypatch.setattr(execute, "run_and_print", lambda call, **_: found.append(call.config))
     line = command_line("mlscale atari eval", config, EVAL_PRESETS)
     assert line is not None
     assert main.run_command(shlex.split(line)[1:]) == 0
@@ -79,10 +79,10 @@ def test_the_command_line_gives_the_configuration_back(
 
 
 def test_a_training_repeats_through_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    from mlscale.cli import atari, main
+    from mlscale.cli import execute, main
 
     found: list[Any] = []
-    monkeypatch.setattr(atari, "execute", lambda _, config, *__, **___: found.append(config))
+    monkeypatch.setattr(execute, "run_and_print", lambda call, **_: found.append(call.config))
     for config in (
         dataclasses.replace(TRAIN_PRESETS["parallel"](), frames=10_000_000, seed=2),
         dataclasses.replace(TRAIN_PRESETS["atari100k"](), agent="dqn", game="qbert"),

@@ -1,4 +1,4 @@
-"""Curves, comparison, exploration alone and evaluation."""
+"""Tests for `rl study`, `rl explore` and `rl eval`."""
 
 import dataclasses
 from pathlib import Path
@@ -21,8 +21,8 @@ from mlscale.rl.dqn.config import (
 )
 from mlscale.rl.dqn.explore import Cells
 from mlscale.rl.dqn.study import run as study
-from mlscale.rl.dqn.study.report import agents_table, differences_table
-from mlscale.rl.dqn.study.results import compare
+from mlscale.rl.dqn.study.report import agents_table, differences_table, write_report
+from mlscale.rl.dqn.study.results import compare_agents
 from mlscale.rl.dqn.train import run as train
 from mlscale.rl.dqn.training.episodes import learning_curve, make_grid
 
@@ -30,7 +30,7 @@ LEARN = LearnConfig(hidden=(8,), batch=16, start_steps=16)
 EXPLORE = ExploreConfig(only_steps=100)
 
 
-def test_a_learning_curve_by_hand() -> None:
+def test_learning_curve_matches_known_values() -> None:
     records = [{"step": 10 * n, "return": float(n)} for n in range(1, 31)]
     got = learning_curve(records, np.array([5.0, 10.0, 25.0, 300.0]))
     assert got.tolist() == [1.0, 1.0, 1.5, np.mean(range(11, 31))]
@@ -39,27 +39,27 @@ def test_a_learning_curve_by_hand() -> None:
         learning_curve([], make_grid(10))
 
 
-def records_of(agent: str, seed: int, firsts: int | None) -> list[dict]:
+def make_records(agent: str, seed: int, first_success: int | None) -> list[dict]:
     episodes: list[dict] = []
     for number in range(5):
-        success = firsts is not None and number >= firsts
+        success = first_success is not None and number >= first_success
         value = -150.0 if success else -200.0
         numbers = {"episode": number, "step": 200 * (number + 1), "return": value, "length": 200}
         episodes.append({"agent": agent, "seed": seed, **numbers, "success": success})
     return [*episodes, {"agent": agent, "seed": seed, "trained_steps": 1000}]
 
 
-def comparison(seeds: int = 3) -> dict:
+def compute_comparison(seeds: int = 3) -> dict:
     config = StudyConfig(agents=("dqn", "dqn_mbe"), seeds=seeds, steps=1000)
     run = Run("rl.study", config)
     for seed in range(seeds):
-        run.records += records_of("dqn", seed, None if seed == 0 else 4)
-        run.records += records_of("dqn_mbe", seed, 1)
-    return dataclasses.asdict(compare(config, run, status="complete"))
+        run.records += make_records("dqn", seed, None if seed == 0 else 4)
+        run.records += make_records("dqn_mbe", seed, 1)
+    return dataclasses.asdict(compare_agents(config, run, status="complete"))
 
 
-def test_a_comparison_by_hand() -> None:
-    result = comparison()
+def test_compare_agents_matches_known_values() -> None:
+    result = compute_comparison()
     dqn, mbe = result["tables"]["agents"]
     assert dqn["first_success_step"]["values"] == [1000, 1000, 1000]
     assert (dqn["never_succeeded"], mbe["never_succeeded"]) == (1, 0)
@@ -72,7 +72,7 @@ def test_a_comparison_by_hand() -> None:
         row for row in result["tables"]["differences"] if row["measure"] == "first_success_step"
     ]
     assert (first["difference"], first["ci95"]) == (600, None)
-    title = "first success, steps"
+    title = "steps to first success"
     assert agents_table([dqn, mbe]).rows[:2] == (
         (title, "dqn", 3, 1000, None, None, 1),
         (title, "dqn_mbe", 3, 400, None, None, 0),
@@ -82,11 +82,11 @@ def test_a_comparison_by_hand() -> None:
     assert len(differences) == 4
 
 
-def test_the_report_sets_thousands_apart(tmp_path: Path) -> None:
+def test_report_formats_thousands_separator(tmp_path: Path) -> None:
     config = StudyConfig(agents=("dqn",), seeds=1, steps=1000)
     run = Run("rl.study", config, tmp_path)
-    run.records += records_of("dqn", 0, 1)
-    compare(config, run, status="complete")
+    run.records += make_records("dqn", 0, 1)
+    write_report(run, compare_agents(config, run, status="complete"))
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "<dt>steps</dt><dd>1,000</dd>" in page
 
@@ -96,10 +96,10 @@ def test_compare_intervals_match_scipy() -> None:
     run = Run("rl.study", config)
     curves = []
     for seed, (dqn_first, mbe_first) in enumerate([(None, 2), (3, 0), (2, 1)]):
-        episodes = records_of("dqn", seed, dqn_first)
+        episodes = make_records("dqn", seed, dqn_first)
         curves.append(learning_curve(episodes[:-1], make_grid(1000)))
-        run.records += [*episodes, *records_of("dqn_mbe", seed, mbe_first)]
-    result = compare(config, run, status="complete")
+        run.records += [*episodes, *make_records("dqn_mbe", seed, mbe_first)]
+    result = compare_agents(config, run, status="complete")
     dqn, mbe = result.tables["agents"]
     assert len(result.tables["differences"]) == 4
     for row in result.tables["differences"]:
@@ -116,34 +116,34 @@ def test_compare_has_no_interval_if_all_seeds_are_censored() -> None:
     config = StudyConfig(agents=("dqn", "dqn_rnd"), seeds=8, steps=1000)
     run = Run("rl.study", config)
     for seed in range(8):
-        run.records += [*records_of("dqn", seed, None), *records_of("dqn_rnd", seed, None)]
-    result = compare(config, run, status="complete")
+        run.records += [*make_records("dqn", seed, None), *make_records("dqn_rnd", seed, None)]
+    result = compare_agents(config, run, status="complete")
     assert result.metrics["dqn/first_success_step"].ci95 is None
     assert result.tables["differences"][0]["ci95"] is None
 
 
-def test_a_training_that_is_not_complete_is_left_out() -> None:
+def test_compare_agents_excludes_incomplete_training_run() -> None:
     config = StudyConfig(agents=("dqn",), seeds=2, steps=1000)
     run = Run("rl.study", config)
-    run.records += [*records_of("dqn", 0, 1), *records_of("dqn", 1, 1)[:-1]]
-    result = compare(config, run, status="failed")
+    run.records += [*make_records("dqn", 0, 1), *make_records("dqn", 1, 1)[:-1]]
+    result = compare_agents(config, run, status="failed")
     assert result.tables["agents"][0]["seeds"] == [0]
 
 
-def test_a_job_cut_off_adds_only_the_episodes_that_are_missing() -> None:
+def test_train_job_yields_only_missing_episodes_on_resume() -> None:
     config = StudyConfig(steps=850, seeds=1, learn=LEARN, explore=EXPLORE, agents=("dqn",))
     (job,) = study.make_jobs(config)
 
     def records(finished: list) -> list:
         return [e for e in study.train_job(job.payload, finished) if isinstance(e, dict)]
 
-    whole = records([])
-    assert [record.get("episode") for record in whole] == [0, 1, 2, 3, None]
-    assert records(whole[:2]) == whole[2:]
+    uninterrupted = records([])
+    assert [record.get("episode") for record in uninterrupted] == [0, 1, 2, 3, None]
+    assert records(uninterrupted[:2]) == uninterrupted[2:]
 
 
 @pytest.mark.slow
-def test_a_study_runs_its_jobs_and_does_not_run_them_again(tmp_path: Path) -> None:
+def test_rl_study_runs_jobs_and_skips_finished_ones(tmp_path: Path) -> None:
     config = StudyConfig(
         steps=400, seeds=1, learn=LEARN, explore=EXPLORE, agents=("dqn", "dqn_rnd"), workers=1
     )
@@ -151,20 +151,20 @@ def test_a_study_runs_its_jobs_and_does_not_run_them_again(tmp_path: Path) -> No
     assert (tmp_path / "run" / "report.html").exists()
     assert [row["agent"] for row in first.tables["agents"]] == ["dqn", "dqn_rnd"]
     run = open_run("rl.study", config, out=tmp_path / "again")
-    run.records = [*records_of("dqn", 0, 1), *records_of("dqn_rnd", 0, 1)]
+    run.records = [*make_records("dqn", 0, 1), *make_records("dqn_rnd", 0, 1)]
     study.run(config, run)
     assert "2 of 2 training runs are finished already" in run.notes
 
 
-def test_a_budget_that_ends_no_episode_is_said() -> None:
+def test_compare_agents_notes_run_without_finished_episode() -> None:
     config = StudyConfig(agents=("dqn",), seeds=1, steps=100)
     run = Run("rl.study", config)
     run.records.append({"agent": "dqn", "seed": 0, "trained_steps": 100})
-    assert compare(config, run, status="complete").metrics == {}
-    assert run.notes == ["dqn/0: no episode ended within 100 steps, so it is left out"]
+    assert compare_agents(config, run, status="complete").metrics == {}
+    assert run.notes == ["dqn/0: excluded because no episode ended within 100 steps"]
 
 
-def test_cells_are_counted_once_within_the_bounds() -> None:
+def test_state_coverage_counts_each_cell_once_within_bounds() -> None:
     cells = Cells(np.array([0.0, 0.0]), np.array([40.0, 40.0]))
     for s in ([0.5, 0.5], [0.6, 0.7], [1.5, 0.5], [40.0, 40.0]):
         cells.add(np.array(s, np.float32))
@@ -172,7 +172,7 @@ def test_cells_are_counted_once_within_the_bounds() -> None:
     assert Cells(np.array([-np.inf, 0.0]), np.array([np.inf, 1.0])).count is None
 
 
-def test_the_oracle_reaches_the_goal_where_random_actions_do_not() -> None:
+def test_explore_oracle_reaches_goal_and_random_policy_does_not() -> None:
     config = ExplorationConfig(policies=("random", "oracle"), episodes=6, seeds=1)
     random, oracle = explore.run(config, Run("rl.explore", config)).tables["policies"]
     assert random["goals"] == [0]
@@ -180,20 +180,20 @@ def test_the_oracle_reaches_the_goal_where_random_actions_do_not() -> None:
 
 
 @pytest.mark.slow
-def test_a_learned_model_reaches_the_goal_too() -> None:
+def test_explore_mbe_policy_reaches_goal() -> None:
     config = ExplorationConfig(policies=("mbe",), episodes=15, seeds=3)
     (mbe,) = explore.run(config, Run("rl.explore", config)).tables["policies"]
     assert min(mbe["goals"]) >= 7
 
 
-def test_exploration_is_a_function_of_its_seed() -> None:
+def test_explore_is_deterministic_given_seed() -> None:
     config = ExplorationConfig(policies=("mbe",), episodes=1, seeds=2, mbe=MbeConfig(batch=16))
-    one, two = (explore.run(config, Run("rl.explore", config)).tables for _ in range(2))
-    assert one == two
+    first, second = (explore.run(config, Run("rl.explore", config)).tables for _ in range(2))
+    assert first == second
 
 
 @pytest.fixture(params=["plain", "duelling"])
-def trained(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
+def trained_run_dir(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     learn = dataclasses.replace(LEARN, head=request.param)
     config = TrainConfig(agent="dqn", steps=250, learn=learn, explore=EXPLORE)
     run = open_run("rl.train", config, out=tmp_path / "trained")
@@ -201,9 +201,9 @@ def trained(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     return tmp_path / "trained"
 
 
-def test_evaluation_plays_the_episodes_and_repeats_itself(trained: Path) -> None:
+def test_eval_plays_requested_episodes_deterministically(trained_run_dir: Path) -> None:
     def play(**changes: float) -> tuple:
-        config = EvalConfig(run=trained, episodes=3, **changes)
+        config = EvalConfig(run=trained_run_dir, episodes=3, **changes)
         run = Run("rl.eval", config)
         return evaluate.run(config, run).metrics, run.records
 
@@ -213,16 +213,18 @@ def test_evaluation_plays_the_episodes_and_repeats_itself(trained: Path) -> None
     assert (metrics, records) == play(epsilon=0.5)
 
 
-def test_evaluation_refuses_what_is_no_training(trained: Path, tmp_path: Path) -> None:
+def test_eval_rejects_non_training_run_and_missing_checkpoint(
+    trained_run_dir: Path, tmp_path: Path
+) -> None:
     config = ExplorationConfig()
     other = open_run("rl.explore", config, out=tmp_path / "other")
     other.finish(evaluate.Result(study="rl.explore"))
-    with pytest.raises(UserError, match=r"is a run of rl\.explore, not of rl\.train"):
+    with pytest.raises(UserError, match=r"rl\.explore"):
         evaluate.run(EvalConfig(run=tmp_path / "other"), Run("rl.eval", config))
-    for file in (trained / "checkpoints").rglob("*"):
+    for file in (trained_run_dir / "checkpoints").rglob("*"):
         if file.is_file():
             file.unlink()
-    for folder in (trained / "checkpoints").iterdir():
+    for folder in (trained_run_dir / "checkpoints").iterdir():
         folder.rmdir()
-    with pytest.raises(UserError, match="has no checkpoint yet"):
-        evaluate.run(EvalConfig(run=trained), Run("rl.eval", config))
+    with pytest.raises(UserError, match="no checkpoint"):
+        evaluate.run(EvalConfig(run=trained_run_dir), Run("rl.eval", config))

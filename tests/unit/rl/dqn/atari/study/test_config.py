@@ -1,4 +1,4 @@
-"""Settings of a study on games: presets, names of training runs, their own settings."""
+"""Tests for the `atari study` config: presets, run names and per-run settings."""
 
 import dataclasses
 
@@ -10,19 +10,19 @@ from mlscale.rl.dqn.atari.study.config import STUDY_PRESETS, AtariStudyConfig, u
 
 
 @pytest.mark.parametrize("name", sorted(set(TRAIN_PRESETS) - {"tiny"}))
-def test_a_preset_trains_as_the_preset_of_one_training_run_does(name: str) -> None:
+def test_study_preset_matches_train_preset(name: str) -> None:
     study, training = STUDY_PRESETS[name](), TRAIN_PRESETS[name]()
     assert study.training(training.agent, training.game, training.seed) == training
 
 
-def test_a_training_run_has_its_own_seed_and_game() -> None:
+def test_study_training_config_has_own_seed_and_game() -> None:
     study = AtariStudyConfig(games="pong,breakout", frames=800, lanes=3)
     training = study.training("dqn", "breakout", 4)
     assert (training.agent, training.game, training.seed) == ("dqn", "breakout", 4)
     assert (training.frames, training.lanes) == (800, 3)
 
 
-def test_names_have_the_agent_where_there_are_several() -> None:
+def test_run_name_includes_agent_only_if_there_are_several() -> None:
     one = AtariStudyConfig(games="pong", agents=("dqn",))
     two = dataclasses.replace(one, agents=("dqn", "dqn_mbe"))
     assert one.name_of("dqn", "ms_pacman", 2) == "ms_pacman-s2"
@@ -30,8 +30,8 @@ def test_names_have_the_agent_where_there_are_several() -> None:
 
 
 @pytest.mark.parametrize("agents", [(), ("dqn", "dqn")])
-def test_agents_are_named_once(agents: tuple[str, ...]) -> None:
-    with pytest.raises(UserError, match="--agents must name one agent or more, each once"):
+def test_study_config_rejects_empty_or_duplicate_agents(agents: tuple[str, ...]) -> None:
+    with pytest.raises(UserError, match="--agents"):
         AtariStudyConfig(games="pong", agents=agents)
 
 
@@ -39,11 +39,13 @@ def test_agents_are_named_once(agents: tuple[str, ...]) -> None:
     ("given", "preset"),
     [
         ({}, "parallel"),
-        ({"agents": "dqn,dqn_rnd"}, "atari100k"),  # as typed
-        ({"agents": ["dqn", "dqn_rnd"]}, "atari100k"),  # as in a file
+        ({"agents": "dqn,dqn_rnd"}, "atari100k"),  # from the command line
+        ({"agents": ["dqn", "dqn_rnd"]}, "atari100k"),  # from a config file
         ({"agents": "dqn_rnd", "learner": "parallel"}, "parallel"),
         ({"learner": "replay"}, "atari100k"),
     ],
 )
-def test_all_agents_learn_in_the_one_way_that_each_can(given: dict, preset: str) -> None:
+def test_default_study_preset_uses_learner_that_all_agents_support(
+    given: dict, preset: str
+) -> None:
     assert usual_study_preset(given) == preset

@@ -1,26 +1,27 @@
-"""What a study on games comes to, by hand: intervals over seeds, agents compared, curves."""
+"""Tests for `atari study` results: intervals over seeds, agent comparisons and curves."""
 
-from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
 import pytest
 from rich.console import Console
 
-from mlscale.cli.rl_tables import draw_atari_study
+from mlscale.cli.summary import print_summary
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result, to_document
 from mlscale.core.runs import Run
-from mlscale.rl.dqn.atari.study.beside import read_curves
 from mlscale.rl.dqn.atari.study.config import AtariStudyConfig
-from mlscale.rl.dqn.atari.study.job import curve_steps
-from mlscale.rl.dqn.atari.study.results import outcome
+from mlscale.rl.dqn.atari.study.job import compute_curve_steps
+from mlscale.rl.dqn.atari.study.reference_curves import read_reference_curves
+from mlscale.rl.dqn.atari.study.report import write_report
+from mlscale.rl.dqn.atari.study.results import compare_agents
+from mlscale.rl.dqn.terminal import summarize_atari_study
 
 FRAMES = 8
 STEPS = [1, 2]
 
 
-def records_of(
+def make_records(
     game: str, seed: int, final: float | None, agent: str = "dqn", frames: int = FRAMES
 ) -> list[dict]:
     names = {"agent": agent, "game": game, "seed": seed}
@@ -28,24 +29,29 @@ def records_of(
     return [*curve, {**names, "outcome": "trained", "frames": frames, "final_return": final}]
 
 
-def summed(records: list[dict], path: Path | None = None, **settings: object) -> tuple[Result, Run]:
+def compute_result(
+    records: list[dict], path: Path | None = None, **settings: object
+) -> tuple[Result, Run]:
     config = AtariStudyConfig(**{"games": "pong,breakout", "frames": FRAMES, **settings})
     run = Run("atari.study", config, path)
-    by_name = defaultdict(list)
-    for record in records:
-        by_name[config.name_of(record["agent"], record["game"], record["seed"])].append(record)
+    run.records = records
     games = str(config.games).split(",")
-    beside = read_curves(config.beside, games, FRAMES, run) if config.beside else []
-    return outcome(config, games, by_name, run, status="complete", beside=beside), run
+    references = read_reference_curves(config.beside, games, FRAMES, run) if config.beside else []
+    result = compare_agents(config, games, run, status="complete", references=references)
+    if path is not None:
+        write_report(run, result)
+    return result, run
 
 
-def test_a_game_has_its_mean_and_students_interval_over_three_seeds() -> None:
+def test_compare_agents_reports_mean_and_t_interval_per_game() -> None:
     records = [
-        one for seed, final in enumerate((1.0, 2.0, 3.0)) for one in records_of("pong", seed, final)
+        record
+        for seed, final in enumerate((1.0, 2.0, 3.0))
+        for record in make_records("pong", seed, final)
     ]
-    result, _ = summed(records, agents=("dqn",))
+    result, _ = compute_result(records, agents=("dqn",))
     (pong,) = result.tables["games"]
-    half = 4.302653 / np.sqrt(3)  # Student's 97.5 % point of two degrees of freedom
+    half = 4.302653 / np.sqrt(3)  # 97.5% quantile of the t-distribution with 2 dof
     assert pong["final_return"]["mean"] == 2.0
     assert pong["final_return"]["ci95"] == pytest.approx((2 - half, 2 + half), abs=1e-5)
     assert pong["curve"]["mean"] == [2.0, 4.0]
@@ -54,73 +60,74 @@ def test_a_game_has_its_mean_and_students_interval_over_three_seeds() -> None:
     assert result.metrics["pong"].ci95 == pong["final_return"]["ci95"]
 
 
-def test_outcome_has_no_interval_for_one_seed() -> None:
-    records = records_of("pong", 0, 1.0)
-    (pong,) = summed(records, agents=("dqn",))[0].tables["games"]
+def test_compare_agents_has_no_interval_for_one_seed() -> None:
+    records = make_records("pong", 0, 1.0)
+    (pong,) = compute_result(records, agents=("dqn",))[0].tables["games"]
     assert (pong["seeds"], pong["final_return"]["ci95"]) == ([0], None)
     assert pong["curve"]["ci95"] == []
 
 
-def test_agents_are_compared_seed_by_seed() -> None:
+def test_compare_agents_pairs_differences_by_seed() -> None:
     records = []
     for seed, (dqn, mbe) in enumerate([(1.0, 11.0), (50.0, 61.0), (7.0, 16.0)]):
-        records += records_of("pong", seed, dqn)
-        records += records_of("pong", seed, mbe, "dqn_mbe")
-        records += records_of("breakout", seed, dqn)
-    result, _ = summed(records, agents=("dqn", "dqn_mbe"))
+        records += make_records("pong", seed, dqn)
+        records += make_records("pong", seed, mbe, "dqn_mbe")
+        records += make_records("breakout", seed, dqn)
+    result, _ = compute_result(records, agents=("dqn", "dqn_mbe"))
     (pong,) = result.tables["differences"]
     assert (pong["game"], pong["first"], pong["second"]) == ("pong", "dqn_mbe", "dqn")
     assert (pong["values"], pong["mean"], pong["found"]) == ([10, 11, 9], 10, "better")
     assert list(result.metrics) == ["pong/dqn", "pong/dqn_mbe", "breakout/dqn"]
 
 
-def test_runs_that_are_not_comparable_are_left_out() -> None:
-    shorter = records_of("pong", 1, 5.0, frames=4)
-    without_end = records_of("pong", 2, None)
-    result, run = summed(
-        [*records_of("pong", 0, 1.0), *shorter, *without_end[:0], without_end[-1]], agents=("dqn",)
+def test_compare_agents_excludes_shorter_runs_and_runs_without_episodes() -> None:
+    shorter = make_records("pong", 1, 5.0, frames=4)
+    without_end = make_records("pong", 2, None)
+    result, run = compute_result(
+        [*make_records("pong", 0, 1.0), *shorter, *without_end[:0], without_end[-1]],
+        agents=("dqn",),
     )
     (pong,) = result.tables["games"]
     assert pong["seeds"] == [0]
-    assert run.notes == ["pong-s2: no episode ended within 8 frames, so it is left out"]
+    assert run.notes == ["pong-s2: excluded because no episode ended within 8 frames"]
 
 
-def test_nothing_trained_is_no_page(tmp_path: Path) -> None:
-    result, _ = summed([], tmp_path)
+def test_write_report_writes_nothing_without_completed_runs(tmp_path: Path) -> None:
+    result, _ = compute_result([], tmp_path)
     assert result.tables["games"] == []
     assert not (tmp_path / "report.html").exists()
 
 
-def test_a_study_is_shown_on_a_page_and_in_eighty_columns(
+def test_study_renders_html_report_and_80_column_summary(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     games = "montezuma_revenge,breakout,pong,qbert"
     records = [
-        one
+        record
         for game in games.split(",")
         for agent in ("dqn", "dqn_mbe")
         for seed in range(3)
-        for one in records_of(game, seed, -1234.5 * (seed + 1), agent)
+        for record in make_records(game, seed, -1234.5 * (seed + 1), agent)
     ]
-    result, run = summed(records, tmp_path, games=games, agents=("dqn", "dqn_mbe"))
+    result, run = compute_result(records, tmp_path, games=games, agents=("dqn", "dqn_mbe"))
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "<h1>dqn, dqn_mbe on 4 games</h1>" in page
-    assert "Shaded: pointwise 95% t-intervals" in page
+    assert "pointwise 95% t-intervals" in page
     document = to_document(
         result, seed=0, config={}, artifacts=run.artifacts, elapsed_s=0, environment={}
     )
-    draw_atari_study(document, Console(width=80))
+    print_summary(summarize_atari_study(document), Console(width=80))
     lines = capsys.readouterr().out.splitlines()
     assert lines[1].split() == ["montezuma_revenge", "dqn", "3", "-2,469.0", "-5,535.7", "597.7"]
     assert sum(line.startswith("montezuma_revenge") for line in lines) == 3
 
 
-def test_a_longer_curve_goes_through_the_points_of_a_shorter_one() -> None:
-    assert curve_steps(3).tolist() == [1, 2, 3]
+def test_curve_steps_of_longer_budget_are_subset_of_shorter_budget() -> None:
+    assert compute_curve_steps(3).tolist() == [1, 2, 3]
     for steps in (1_000, 100_000, 1_000_000):
-        points = curve_steps(steps)
+        points = compute_curve_steps(steps)
         assert 50 <= len(points) <= 100
-        longer = curve_steps(5 * steps)
+        longer = compute_curve_steps(5 * steps)
         assert set(longer[longer <= steps].tolist()) <= set(points.tolist())
 
 
@@ -130,14 +137,16 @@ def write_curves(path, agent="other", game="pong", frames=range(4, 4_000, 4)):
     return path
 
 
-def test_curves_of_others_keep_every_point_within_the_budget(tmp_path):
+def test_reference_curves_keep_all_points_within_budget(tmp_path):
     beside = write_curves(tmp_path / "curves.csv", agent="<b>dqn")
-    result, run = summed(records_of("pong", 0, 1.0), tmp_path, agents=("dqn",), beside=beside)
+    result, run = compute_result(
+        make_records("pong", 0, 1.0), tmp_path, agents=("dqn",), beside=beside
+    )
     (row,) = result.tables["beside"]
     half = 4.302653 / np.sqrt(3)
     assert (row["num_seeds"], row["frames"], row["mean"]) == (3, [4, 8], [5, 9])
     assert row["ci95"][1] == pytest.approx((9 - half, 9 + half), abs=1e-5)
-    assert run.notes == [f"{beside} has no curve within 8 frames of breakout"]
+    assert run.notes == [f"{beside} has no curve within 8 frames for breakout"]
     assert "&lt;b&gt;dqn" in (tmp_path / "figures" / "learning_curves.svg").read_text("utf-8")
     assert "<b>dqn" not in (tmp_path / "report.html").read_text("utf-8")
 
@@ -145,11 +154,11 @@ def test_curves_of_others_keep_every_point_within_the_budget(tmp_path):
 @pytest.mark.parametrize(
     ("written", "cause"),
     [
-        ({"game": "qbert"}, "no learning curve of pong, breakout"),
-        ({"frames": [4]}, "no learning curve of pong, breakout"),
+        ({"game": "qbert"}, "no learning curve for pong, breakout"),
+        ({"frames": [4]}, "no learning curve for pong, breakout"),
         ({"frames": [12, 16]}, "begin after 8 frames"),
     ],
 )
-def test_curves_with_nothing_to_show_are_refused(written, cause, tmp_path):
+def test_reference_curves_without_usable_points_are_rejected(written, cause, tmp_path):
     with pytest.raises(UserError, match=cause):
-        summed([], beside=write_curves(tmp_path / "curves.csv", **written))
+        compute_result([], beside=write_curves(tmp_path / "curves.csv", **written))

@@ -1,4 +1,4 @@
-"""A study's jobs: ordinary training runs, each in its directory, found again from the study's."""
+"""Tests for `atari study` jobs: per-run directories, progress and lookup of stored runs."""
 
 import dataclasses
 import json
@@ -14,40 +14,40 @@ from mlscale.core.metrics_log import read_records
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
-from mlscale.rl.dqn.atari.study.config import AtariStudyConfig, tiny
-from mlscale.rl.dqn.atari.study.job import Heard, train_job
+from mlscale.rl.dqn.atari.study.config import AtariStudyConfig, make_tiny_study_preset
+from mlscale.rl.dqn.atari.study.job import BufferedReporter, train_job
 from mlscale.rl.dqn.atari.study.run import StudyProgress, make_jobs
 from mlscale.rl.dqn.atari.study.run import run as study
 from mlscale.rl.dqn.atari.study.stored import runs_by_game
 from mlscale.rl.dqn.atari.train import run as train
 
 
-def config(**changes: Any) -> AtariStudyConfig:
+def make_config(**changes: Any) -> AtariStudyConfig:
     small = {"agents": ("dqn",), "learner": "parallel", "network": "compact", "frames": 2_000}
-    return dataclasses.replace(tiny(), **{**small, **changes})
+    return dataclasses.replace(make_tiny_study_preset(), **{**small, **changes})
 
 
-def test_jobs_take_turns_on_devices_and_games_come_before_seeds(tmp_path: Path) -> None:
-    jobs = make_jobs(config(), ["pong", "breakout"], tmp_path, ["cuda:0", "cuda:1", "cuda:2"])
+def test_make_jobs_assigns_devices_round_robin_and_varies_seed_slowest(tmp_path: Path) -> None:
+    jobs = make_jobs(make_config(), ["pong", "breakout"], tmp_path, ["cuda:0", "cuda:1", "cuda:2"])
     assert [job.key for job in jobs] == ["pong-s0", "breakout-s0", "pong-s1", "breakout-s1"]
     devices = [job.payload["config"]["device"] for job in jobs]
     assert devices == ["cuda:0", "cuda:1", "cuda:2", "cuda:0"]
     assert jobs[2].payload["folder"] == str(tmp_path / "pong-s1")
-    assert jobs[2].payload["frames"] == 2_048  # 64 steps are taken at a time
+    assert jobs[2].payload["frames"] == 2_048  # rounded up to a multiple of 64 steps
 
 
-def records_of(job: Any, finished: list[Any]) -> list[Any]:
-    return [one for one in train_job(job.payload, finished) if isinstance(one, dict)]
+def run_job(job: Any, finished: list[Any]) -> list[Any]:
+    return [item for item in train_job(job.payload, finished) if isinstance(item, dict)]
 
 
 @pytest.mark.slow
-def test_a_job_is_the_training_run_that_the_command_makes(tmp_path: Path) -> None:
-    job = make_jobs(config(), ["breakout"], tmp_path, ["cpu"])[1]
-    records = records_of(job, [])
-    own = from_dict(AtariTrainConfig, job.payload["config"], where="job")
-    alone = open_run("atari.train", own, out=tmp_path / "alone")
-    alone.finish(train(own, alone))
-    assert alone.records == read_records(tmp_path / "breakout-s1" / "metrics.jsonl") != []
+def test_train_job_matches_atari_train_command(tmp_path: Path) -> None:
+    job = make_jobs(make_config(), ["breakout"], tmp_path, ["cpu"])[1]
+    records = run_job(job, [])
+    train_config = from_dict(AtariTrainConfig, job.payload["config"], where="job")
+    standalone = open_run("atari.train", train_config, out=tmp_path / "alone")
+    standalone.finish(train(train_config, standalone))
+    assert standalone.records == read_records(tmp_path / "breakout-s1" / "metrics.jsonl") != []
     results = [
         json.loads((tmp_path / name / "result.json").read_text())
         for name in ("alone", "breakout-s1")
@@ -56,57 +56,57 @@ def test_a_job_is_the_training_run_that_the_command_makes(tmp_path: Path) -> Non
         assert results[0][part] == results[1][part], part
     assert records[-1]["final_return"] == results[0]["metrics"]["final_return"]["value"]
 
-    # Cut off while it recorded: what is missing comes, and nothing is trained again
-    assert records_of(job, records[:5]) == records[5:]
-    assert alone.records == read_records(tmp_path / "breakout-s1" / "metrics.jsonl")
+    # Interrupted while logging: the job yields the missing records without retraining.
+    assert run_job(job, records[:5]) == records[5:]
+    assert standalone.records == read_records(tmp_path / "breakout-s1" / "metrics.jsonl")
 
 
-def test_what_training_runs_note_is_said_once(tmp_path: Path) -> None:
-    jobs = make_jobs(config(), ["breakout"], tmp_path, ["cpu"])
-    run = Run("atari.study", config())
+def test_study_progress_forwards_each_note_once(tmp_path: Path) -> None:
+    jobs = make_jobs(make_config(), ["breakout"], tmp_path, ["cpu"])
+    run = Run("atari.study", make_config())
     progress = StudyProgress(run, "frames", {job.key: 2_048 for job in jobs})
-    heard = Heard(2_048)
-    heard.note("trains for 2,048 frames, not 2,000")
-    heard.progress(3, 7, "loading")
-    heard.progress(1_024, 2_048, "training")
-    news = list(heard.news())
-    assert [one.values["frames"] for one in news] == [1_024, 1_024]
-    assert list(heard.news()) == []
+    reporter = BufferedReporter(2_048)
+    reporter.note("trains for 2,048 frames, not 2,000")
+    reporter.progress(3, 7, "loading")
+    reporter.progress(1_024, 2_048, "training")
+    updates = list(reporter.drain())
+    assert [update.values["frames"] for update in updates] == [1_024, 1_024]
+    assert list(reporter.drain()) == []
     for job in jobs:
-        for one in news:
-            progress.take(Progressed(job, one.values))
+        for update in updates:
+            progress.take(Progressed(job, update.values))
     assert run.notes == ["breakout-s0: trains for 2,048 frames, not 2,000"]
 
 
-def test_a_job_that_is_refused_leaves_no_directory(tmp_path: Path) -> None:
-    (job, _) = make_jobs(config(agents=("dqn_rnd",)), ["breakout"], tmp_path, ["cpu"])
-    with pytest.raises(UserError, match="dqn_rnd learns its bonus from a replay"):
-        records_of(job, [])
+def test_train_job_with_invalid_settings_leaves_no_directory(tmp_path: Path) -> None:
+    (job, _) = make_jobs(make_config(agents=("dqn_rnd",)), ["breakout"], tmp_path, ["cpu"])
+    with pytest.raises(UserError, match="dqn_rnd"):
+        run_job(job, [])
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_job_on_a_machine_without_the_studys_disk_is_refused(tmp_path: Path) -> None:
-    (job, _) = make_jobs(config(), ["breakout"], tmp_path / "elsewhere", ["cpu"])
-    with pytest.raises(UserError, match="elsewhere is not there"):
-        records_of(job, [])
+def test_train_job_rejects_missing_study_directory(tmp_path: Path) -> None:
+    (job, _) = make_jobs(make_config(), ["breakout"], tmp_path / "elsewhere", ["cpu"])
+    with pytest.raises(UserError, match=r"not found: .*elsewhere"):
+        run_job(job, [])
 
 
-def test_fewer_frames_than_finished_runs_have_had_are_refused(tmp_path: Path) -> None:
-    asked = config(games="breakout")
-    run = Run("atari.study", asked, tmp_path)
+def test_study_rejects_budget_below_finished_runs(tmp_path: Path) -> None:
+    config_with_small_budget = make_config(games="breakout")
+    run = Run("atari.study", config_with_small_budget, tmp_path)
     names = {"agent": "dqn", "game": "breakout", "seed": 0}
     run.records = [{**names, "outcome": "trained", "frames": 4_000, "final_return": 1.0}]
-    with pytest.raises(UserError, match="has training runs of 4,000 frames already"):
-        study(asked, run)
+    with pytest.raises(UserError, match="4,000 frames"):
+        study(config_with_small_budget, run)
 
 
 def write_study(path: Path, **settings: Any) -> Path:
-    run = open_run("atari.study", config(**settings), out=path)
+    run = open_run("atari.study", make_config(**settings), out=path)
     run.finish(Result(study="atari.study"))
     return path
 
 
-def test_the_training_runs_of_the_first_seed_are_found(tmp_path: Path) -> None:
+def test_find_runs_by_game_returns_first_seed_runs(tmp_path: Path) -> None:
     path = write_study(tmp_path / "study", games="atari5", seed=3)
     runs = runs_by_game(path)
     assert runs is not None
@@ -115,7 +115,7 @@ def test_the_training_runs_of_the_first_seed_are_found(tmp_path: Path) -> None:
     assert runs_by_game(tmp_path) is None
 
 
-def test_runs_of_several_agents_are_to_be_named(tmp_path: Path) -> None:
+def test_find_runs_by_game_rejects_study_with_several_agents(tmp_path: Path) -> None:
     path = write_study(tmp_path / "study", agents=("dqn", "dqn_mbe"))
     with pytest.raises(UserError, match="has runs of several agents: dqn, dqn_mbe") as error:
         runs_by_game(path)

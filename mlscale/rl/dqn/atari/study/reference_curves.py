@@ -1,0 +1,76 @@
+"""Reference learning curves from published or custom score files, for `--compare-with`."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from mlscale.core.errors import UserError
+from mlscale.rl.atari.measures.curves import read_off, shared_frames
+from mlscale.rl.atari.scores.table import read_scores
+from mlscale.rl.dqn.atari.study.results import summarize_curves
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from mlscale.core.runs import Run
+    from mlscale.rl.atari.measures.curves import Curve
+    from mlscale.rl.dqn.atari.study.results import ReferenceCurveRow
+
+
+def read_reference_curves(
+    path: Path, games: Sequence[str], frames: int, run: Run
+) -> list[ReferenceCurveRow]:
+    """Read the rows of the `beside` table: one mean learning curve per agent and game.
+
+    Args:
+        path: A score file with a frames or steps column, or a directory of such files.
+        games: ROM IDs of the study's games.
+        frames: The study's frame budget; later points are dropped.
+        run: The run that receives notes.
+
+    Raises:
+        UserError: A file cannot be read, or no curve has a point within the budget.
+    """
+    table = read_scores(path)
+    curves = [curve for agent in table.agents for curve in agent.curves if curve.game in games]
+    if not curves:
+        raise UserError(
+            f"--compare-with: {table.source} has no learning curve for {', '.join(games)}",
+            "a learning curve needs scores at two or more values of a frames, steps or iteration "
+            "column",
+        )
+    rows = [row for curve in curves if (row := _average_curve(curve, frames))]
+    if not rows:
+        raise UserError(
+            f"--compare-with: all curves in {table.source} begin after {frames:,} frames",
+            "increase --frames, or omit --compare-with",
+        )
+    for note in table.notes:
+        run.note(note)
+    if missing := sorted(set(games) - {row["game"] for row in rows}):
+        run.note(f"{table.source} has no curve within {frames:,} frames for {', '.join(missing)}")
+    return rows
+
+
+def _average_curve(curve: Curve, frames: int) -> ReferenceCurveRow | None:
+    """Average a curve over seeds up to `frames`; None if a seed has no point in that range."""
+    early_P = curve.frames <= frames
+    scores_SP = curve.scores[:, early_P]
+    if np.isnan(scores_SP).all(axis=1).any():
+        return None
+    # Truncate first: long curves are subsampled, which would leave few early points.
+    early = dataclasses.replace(curve, frames=curve.frames[early_P], scores=scores_SP)
+    frames_P = shared_frames([early])
+    if not len(frames_P):
+        return None
+    return {
+        "game": curve.game,
+        "agent": curve.agent,
+        "num_seeds": len(scores_SP),
+        "frames": frames_P.tolist(),
+        **summarize_curves(read_off(early, frames_P)),
+    }
