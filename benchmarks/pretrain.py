@@ -40,15 +40,19 @@ from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.data.source import Source
 from mlscale.core.devices import resolve_number_format
 from mlscale.core.runs import Run
-from mlscale.pretrain.boundaries import make_boundary
-from mlscale.pretrain.data.steps import Steps
-from mlscale.pretrain.data.text import Text, load_text, write_documents
-from mlscale.pretrain.data.tokenizer import find_specials, text_ids
-from mlscale.pretrain.model.build import make_model
-from mlscale.pretrain.model.objective import Objective
+from mlscale.pretrain.boundaries import get_boundary_method
+from mlscale.pretrain.data.steps import StepLoader
+from mlscale.pretrain.data.text import (
+    TokenizedCorpus,
+    load_tokenized_corpus,
+    write_tokenized_documents,
+)
+from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
+from mlscale.pretrain.model.build import make_masked_lm
+from mlscale.pretrain.model.objective import PretrainingObjective
 from mlscale.pretrain.training import trainer as ours
 from mlscale.pretrain.training.config import RunConfig
-from mlscale.pretrain.training.distributed import Team
+from mlscale.pretrain.training.distributed import TrainingGroup
 from mlscale.tokenize.encoding.reader import open_ids
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
@@ -113,7 +117,7 @@ class Contest:
         encoded = tokenizer.encode_all(texts, stream="removed")
         self._documents = [one.ids_T[: LENGTH - 2] for one in encoded]
         self._step_tokens, self._format = step_tokens, number_format
-        self._specials = find_specials(tokenizer)
+        self._specials = find_special_token_ids(tokenizer)
 
     def described(self) -> str:
         """Return the documents in a sentence."""
@@ -124,7 +128,7 @@ class Contest:
         )
 
     def _model(self) -> Any:
-        return make_model(
+        return make_masked_lm(
             "roberta",
             self._scale,  # type: ignore[arg-type]
             vocabulary_size=len(self._tokenizer.vocabulary),
@@ -141,22 +145,22 @@ class Contest:
         )
         folder = self._folder
         if not (folder / "ids.json").is_file():
-            write_documents(self._texts, self._tokenizer, "removed", folder)
-        text = Text(
+            write_tokenized_documents(self._texts, self._tokenizer, "removed", folder)
+        text = TokenizedCorpus(
             ids=open_ids(folder / "ids.bin"),
             chars_D=np.load(folder / "chars.npy"),
             held_out=(),
             source=Source(name="", origin="", version="", licence="", sha256="", hashed=""),
         )
-        steps = Steps(
+        steps = StepLoader(
             text,
             config,
-            make_boundary("none"),
+            get_boundary_method("none"),
             specials=self._specials,
-            text_ids=text_ids(self._tokenizer),
+            text_ids=get_regular_token_ids(self._tokenizer),
         )
-        objective = Objective(self._model(), has_head=False, head_weight=1.0)
-        trainer = ours.Trainer(config, objective, steps, Team(), self._format)
+        objective = PretrainingObjective(self._model(), has_head=False, head_weight=1.0)
+        trainer = ours.MaskedLMTrainer(config, objective, steps, TrainingGroup(), self._format)
         laps = []
         for _ in range(num_steps):
             began_s = time.process_time()
@@ -274,11 +278,17 @@ def reading(path: Path, tokenizer: Tokenizer) -> None:
             part.write_bytes(path.read_bytes()[:num_bytes])
             config = RunConfig(corpus=(str(part),), errors="replace")
             began_s = time.process_time()
-            text = load_text(config, tokenizer, "removed", Run("", config), Path(folder) / "ids")
+            text = load_tokenized_corpus(
+                config, tokenizer, "removed", Run("", config), Path(folder) / "ids"
+            )
             once_s = time.process_time() - began_s
-            specials = find_specials(tokenizer)
-            steps = Steps(
-                text, config, make_boundary("none"), specials=specials, text_ids=text_ids(tokenizer)
+            specials = find_special_token_ids(tokenizer)
+            steps = StepLoader(
+                text,
+                config,
+                get_boundary_method("none"),
+                specials=specials,
+                text_ids=get_regular_token_ids(tokenizer),
             )
             began_s = time.process_time()
             made = [steps.make(number % steps.total) for number in range(20)]

@@ -1,11 +1,11 @@
-"""Batch sizes that follow a measurement: gradient noise, SimiGrad and its kin.
+"""Adaptive batch sizes based on the gradient noise scale, including SimiGrad.
 
-Source work: Qin et al. 2021 (NeurIPS), SimiGrad, of which the abstract and the released code are
-used and no table is quoted. Other sources are named beside what they gave.
+The SimiGrad controller follows the abstract and the released code of Qin et al. 2021 (NeurIPS).
+Other sources are cited where they are used.
 
-- `loop.Batching`: adaptive batches in any torch training loop.
-- `noise.GradientNoise`: the measurement alone.
-- `hf_trainer.BatchingTrainer`: the same in a Trainer of transformers.
+- `Batching` adapts the batch size in any PyTorch training loop.
+- `BatchingTrainer` does so in the Transformers `Trainer`.
+- `GradientNoise` only measures gradient noise.
 """
 
 from typing import TYPE_CHECKING

@@ -204,17 +204,17 @@ class StudyConfig(TrainingRecipe, JobSettings, Seeded):
 
 
 def make_tiny_train_config() -> TrainConfig:
-    """Return the `make_tiny_train_config` preset of `batch train`, which finishes in seconds."""
+    """Return the `tiny` preset of `batch train`, which finishes in seconds."""
     return TrainConfig(task="digits", epochs=2, max_train=400)
 
 
 def make_tiny_probe_config() -> ProbeConfig:
-    """Return the `make_tiny_train_config` preset of `batch probe`."""
+    """Return the `tiny` preset of `batch probe`."""
     return ProbeConfig(task="digits", epochs=2, max_train=400, branch_seeds=2)
 
 
 def make_tiny_study_config() -> StudyConfig:
-    """Return the `make_tiny_train_config` preset of `batch study`."""
+    """Return the `tiny` preset of `batch study`."""
     return StudyConfig(
         task="digits",
         epochs=2,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mlscale.core.report.numbers import counted
 from mlscale.core.summary import (
     Document,
     SummaryBlock,
@@ -15,16 +16,30 @@ from mlscale.core.summary import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+TRAINING_METRIC_LABELS = {
+    "accuracy": ("test accuracy", "fraction correct"),
+    "test_loss": ("test loss", "nats"),
+    "steps": ("optimizer steps", "steps"),
+    "mean_batch": ("mean batch size", "samples"),
+}
+"""Display name and unit of the metrics of `batch train`."""
+
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the numbers of a training run."""
-    if document["metrics"]:
-        table = metrics_table(document["metrics"])
-        yield table
+    """Summarize a training run's final metrics and projected training times."""
+    displayed = {}
+    for key, metric in document["metrics"].items():
+        label, unit = TRAINING_METRIC_LABELS.get(key, (key, metric["unit"]))
+        if key.startswith("time_"):
+            label = f"projected time, {counted(int(key.removeprefix('time_')), 'worker')}"
+            unit = "seconds"
+        displayed[label] = {**metric, "unit": unit}
+    if displayed:
+        yield metrics_table(displayed)
 
 
 def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the noise scale along the training, the forecast, and the branches."""
+    """Show the gradient noise scale during training, the forecast and the branch results."""
     from mlscale.batching.probe.report import branches_table, forecast_table, noise_table
 
     tables = document["tables"]
@@ -38,7 +53,7 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize a line for each contender, and what was found."""
+    """Show one row per batch size method, followed by the study's findings."""
     from mlscale.batching.study.report import contenders_table
 
     tables = document["tables"]
@@ -47,6 +62,6 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
         yield from _summarize_findings(tables["found"])
 
 
-def _summarize_findings(found: dict[str, str]) -> Iterator[SummaryBlock]:
-    for name, sentence in found.items():
+def _summarize_findings(findings: dict[str, str]) -> Iterator[SummaryBlock]:
+    for name, sentence in findings.items():
         yield to_plain_text(f"{name}: {sentence}")

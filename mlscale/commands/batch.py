@@ -24,19 +24,28 @@ TRAIN = Command(
     label=lambda config: f"{config.task}-{config.controller}",
     report=TrainingReport(
         panels=(
-            Panel("Test loss", {"test_loss": "test loss"}),
+            Panel("Training and test loss", {"loss": "training", "test_loss": "test"}),
             Panel("Test accuracy", {"accuracy": "accuracy"}),
             Panel(
                 "Batch size and gradient noise scale",
                 {"batch": "batch size", "noise_scale": "noise scale"},
             ),
+            Panel("Scheduled learning rate", {"lr": "learning rate"}),
+            Panel("Learning rate multiplier for the batch size", {"lr_factor": "multiplier"}),
+            Panel("Half-batch gradient cosine similarity", {"cosine": "cosine similarity"}),
+            Panel(
+                "Gradient signal and noise",
+                {"squared_gradient": "squared gradient norm", "trace": "covariance trace"},
+            ),
+            Panel("Micro-batches per step", {"parts": "micro-batches"}),
+            Panel("Optimizer steps", {"steps": "steps"}),
         ),
     ),
 )
 PROBE = Command(
     name="batch.probe",
     summary="Measure the gradient noise scale and predict batch size trade-offs.",
-    examples=("mlscale batch probe --task digits",),
+    examples=("mlscale batch probe --task digits --branches 2,4,8",),
     config_type=ProbeConfig,
     run="mlscale.batching.probe.run:run",
     summarize="mlscale.batching.terminal:summarize_probe",

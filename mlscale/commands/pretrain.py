@@ -17,7 +17,7 @@ from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
 from mlscale.pretrain.finetune.config import PRESETS as FINETUNE_PRESETS
 from mlscale.pretrain.finetune.config import FinetuneConfig
-from mlscale.pretrain.predict.config import FillConfig, PredictConfig, written_to
+from mlscale.pretrain.predict.config import FillConfig, PredictConfig, set_output_file
 from mlscale.pretrain.study.config import PRESETS as STUDY_PRESETS
 from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.training.config import PRESETS, RunConfig
@@ -38,7 +38,7 @@ def _get_pretraining_state(prefix: str = "") -> tuple[str, ...]:
 
 def _resolve_output_file(invocation: Invocation[PredictConfig]) -> Invocation[PredictConfig]:
     """Interpret `--out` as the predictions file instead of a run directory."""
-    return replace(invocation, config=written_to(invocation.config, invocation.out), out=None)
+    return replace(invocation, config=set_output_file(invocation.config, invocation.out), out=None)
 
 
 def _select_variant(invocation: Invocation[StudyConfig]) -> Invocation[StudyConfig]:
@@ -59,13 +59,22 @@ RUN = Command(
     policy=RunPolicy(state=_get_pretraining_state(), copies_inputs=True),
     report=TrainingReport(
         panels=(
-            Panel("Training loss", {"loss": "loss"}),
+            Panel("Training loss (nats per masked token)", {"loss": "loss"}),
             Panel("Validation NLL per character", {"validation_nll_per_char": "NLL"}),
-            Panel("Masked-token accuracy", {"accuracy": "accuracy"}),
+            Panel(
+                "Masked prediction accuracy",
+                {"accuracy": "training tokens", "validation_words_right": "validation words"},
+            ),
+            Panel("Learning rate", {"lr": "learning rate"}),
+            Panel("Gradient norm before clipping", {"grad_norm": "gradient norm"}),
+            Panel("Throughput (tokens per second)", {"tokens_per_s": "tokens per second"}),
+            Panel("FLOPs utilization", {"flops_utilisation": "utilization"}),
+            Panel("Text processed", {"chars": "characters", "tokens": "tokens"}),
+            Panel("Epoch", {"epoch": "epoch"}),
         ),
         next_commands=(
-            "mlscale pretrain finetune RUN",
-            "mlscale pretrain fill un[MASK]able --ckpt RUN",
+            "mlscale pretrain fill 'This is a [MASK].' --ckpt RUN",
+            "mlscale pretrain finetune RUN --task sst2",
         ),
     ),
 )
@@ -112,7 +121,7 @@ PREDICT = Command(
 STUDY = Command(
     name="pretrain.study",
     summary="Measure the effect of word boundaries over a grid of encoders.",
-    examples=("mlscale pretrain study --plan",),
+    examples=("mlscale pretrain study --corpus corpus.txt --tasks reviews.csv --plan",),
     config_type=StudyConfig,
     run="mlscale.pretrain.study.run:run",
     summarize="mlscale.pretrain.terminal:summarize_study",

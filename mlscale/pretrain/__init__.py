@@ -1,18 +1,16 @@
-"""Encoders pre-trained on vocabularies with and without word boundaries.
+"""Encoder pretraining with and without word-boundary information.
 
-Source works: Gow-Smith et al. 2022, "Improving tokenization by alternative treatment of spaces"
-(arXiv 2204.04058), and Gow-Smith et al. 2024, "Word boundary information isn't useful for encoder
-language models" (arXiv 2401.07923).
+Based on Gow-Smith et al. 2022, "Improving tokenization by alternative treatment of spaces" (arXiv
+2204.04058), and Gow-Smith et al. 2024, "Word boundary information isn't useful for encoder language
+models" (arXiv 2401.07923).
 
-Reproduced: masked-language-model pre-training of encoders on tokens without any sign of where
-words begin, and ways of giving that back: in the vocabulary, the input, the loss, what is masked.
-`--preset paper` has the recipe of the 2022 models as far as one machine can follow it.
+Encoders are pretrained with masked language modeling on tokens without word boundaries, or with
+boundaries supplied through the vocabulary, the input, the loss or the masking. `--preset paper`
+follows the 2022 recipe as far as one machine allows.
 
-Ours, and not the papers': the four scales, the exact form of every boundary variant, passages of
-equal text as the unit of batches and schedules, and the comparison by likelihood per character.
-
-Not known: the full text of the 2024 study was not at hand, so neither its four model sizes nor the
-names and details of its variants are claimed here.
+The four model sizes, the exact form of each word-boundary method, batches sized in characters and
+the per-character validation loss are specific to mlscale. The full text of the 2024 paper was not
+available, so its model sizes and variants are not reproduced exactly.
 """
 
 from typing import TYPE_CHECKING

@@ -1,6 +1,6 @@
-"""Ways of telling a model where words begin, and which tokenizers each takes.
+"""Methods of giving a model word-boundary information, and their tokenizer requirements.
 
-Shape letters: N tokens of documents, one after another, without special tokens.
+Shape letters: N tokens of concatenated documents, without special tokens.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ from mlscale.tokenize.tokenizer.tokenizer import Stream
 if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-Needs = Literal["marks", "spaces", "neither"]
-"""What a tokenizer must have: marks in its pieces, tokens for spaces, or no marks."""
-MOST_WORDS = 511
-"""Words from this number on share a vector."""
-MOST_PLACES = 15
-"""Places from this one on share a vector."""
-PROBE = "Word boundaries, given or not: three words more."
+TokenizerRequirement = Literal["marks", "spaces", "neither"]
+"""What a method requires of the tokenizer: boundary markers, space tokens, or just no markers."""
+MAX_WORD_INDEX = 511
+"""Word indices from this value upward share one embedding."""
+MAX_SUBWORD_INDEX = 15
+"""Within-word token positions from this value upward share one embedding."""
+TOKENIZER_PROBE_TEXT = "Word boundaries, given or not: three words more."
 
 
 @dataclass(frozen=True, slots=True)
-class Words:
-    """Which word each token is of.
+class WordAlignment:
+    """The alignment of tokens to words.
 
-    Args:
-        word_N: (N,) number of the word in its document, -1 for what stands for spaces.
-        in_word_N: (N,) how many tokens of the word come before, -1 for the same.
+    Attributes:
+        word_N: (N,) index of each token's word in its document; -1 for space tokens.
+        in_word_N: (N,) position of each token within its word; -1 for space tokens.
     """
 
     word_N: NDArray[np.int64]
@@ -41,166 +41,170 @@ class Words:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Table:
-    """An embedding of its own that is added to those of tokens.
+class BoundaryEmbedding:
+    """Specification of a word-boundary embedding that is added to the token embeddings.
 
-    Args:
-        rows: Of the table.
-        row_of: Returns the row (N,) of each token.
-        special: The row of special tokens.
+    Attributes:
+        rows: Number of rows in the embedding table.
+        row_of: Returns the (N,) embedding row of each token.
+        special: Embedding row used for special tokens.
     """
 
     rows: int
-    row_of: Callable[[Words], NDArray[np.int64]]
+    row_of: Callable[[WordAlignment], NDArray[np.int64]]
     special: int = 0
 
 
-def choose_tokens(words: Words, frac: float, rng: np.random.Generator) -> NDArray[np.bool_]:
-    """Return which tokens (N,) are to be predicted, each by itself; never those of spaces.
-
-    Args:
-        words: Of the tokens.
-        frac: Share of the tokens of words.
-        rng: What is drawn from.
-    """
+def sample_token_mask(
+    words: WordAlignment, frac: float, rng: np.random.Generator
+) -> NDArray[np.bool_]:
+    """Sample an (N,) mask that selects each non-space token with probability `frac`."""
     chosen_N: NDArray[np.bool_] = (rng.random(len(words.word_N)) < frac) & (words.word_N >= 0)
     return chosen_N
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Boundary:
-    """One way of giving word boundaries, or none.
+class BoundaryMethod:
+    """A method of giving an encoder word-boundary information, or of withholding it.
 
-    Args:
-        name: As `--boundary` takes it.
-        needs: Of the tokenizer.
-        stream: With the tokens of spaces or without.
-        table: What is added to the input of pre-training.
-        tuned_table: What is added from fine-tuning on, at first nothing but zeros.
-        choose: Returns which tokens are to be predicted.
-        has_head: Whether the model also has to predict which tokens begin words.
+    Attributes:
+        name: Value of `--boundary`.
+        needs: Tokenizer requirement.
+        stream: Whether space tokens are kept or removed.
+        table: Boundary embedding added to the inputs in pretraining.
+        tuned_table: Zero-initialized boundary embedding that is added only from fine-tuning on.
+        choose: Samples the mask of tokens to predict.
+        has_head: Whether an auxiliary head predicts which tokens start a word.
     """
 
     name: str
-    needs: Needs = "neither"
+    needs: TokenizerRequirement = "neither"
     stream: Stream = "removed"
-    table: Table | None = None
-    tuned_table: Table | None = None
-    choose: Callable[[Words, float, np.random.Generator], NDArray[np.bool_]] = choose_tokens
+    table: BoundaryEmbedding | None = None
+    tuned_table: BoundaryEmbedding | None = None
+    choose: Callable[[WordAlignment, float, np.random.Generator], NDArray[np.bool_]] = (
+        sample_token_mask
+    )
     has_head: bool = False
 
 
-def begins(words: Words) -> NDArray[np.int64]:
-    """Return 1 for each token (N,) that begins a word, else 0."""
+def get_word_start_ids(words: WordAlignment) -> NDArray[np.int64]:
+    """Return (N,) boundary IDs: 1 for tokens that start a word, otherwise 0."""
     return np.where(words.in_word_N == 0, 1, 0)
 
 
-def numbers(words: Words) -> NDArray[np.int64]:
-    """Return one more than the number of each token's word, (N,)."""
-    return np.minimum(words.word_N, MOST_WORDS) + 1
+def get_word_index_ids(words: WordAlignment) -> NDArray[np.int64]:
+    """Return (N,) boundary IDs: each token's word index, clamped, plus 1."""
+    return np.minimum(words.word_N, MAX_WORD_INDEX) + 1
 
 
-def places(words: Words) -> NDArray[np.int64]:
-    """Return one more than each token's place in its word, (N,)."""
-    return np.minimum(words.in_word_N, MOST_PLACES) + 1
+def get_subword_index_ids(words: WordAlignment) -> NDArray[np.int64]:
+    """Return (N,) boundary IDs: each token's position within its word, clamped, plus 1."""
+    return np.minimum(words.in_word_N, MAX_SUBWORD_INDEX) + 1
 
 
-def choose_words(words: Words, frac: float, rng: np.random.Generator) -> NDArray[np.bool_]:
-    """Return which tokens (N,) are to be predicted: each word whole, with the same chance.
+def sample_whole_word_mask(
+    words: WordAlignment, frac: float, rng: np.random.Generator
+) -> NDArray[np.bool_]:
+    """Sample an (N,) mask that selects whole words, each with probability `frac`.
 
-    A token is then chosen as often as when tokens are chosen by themselves. The idea is BERT's
-    "whole word masking" release of 2019.
-
-    Args:
-        words: Of the tokens.
-        frac: Share of words.
-        rng: What is drawn from.
+    Each token is selected as often as with token-level masking. This follows BERT's 2019 whole word
+    masking release.
     """
     starts_N = words.in_word_N == 0
-    drawn = rng.random(int(starts_N.sum()) + 1) < frac
-    chosen_N: NDArray[np.bool_] = drawn[np.cumsum(starts_N)] & (words.word_N >= 0)
+    word_selected = rng.random(int(starts_N.sum()) + 1) < frac
+    chosen_N: NDArray[np.bool_] = word_selected[np.cumsum(starts_N)] & (words.word_N >= 0)
     return chosen_N
 
 
-STARTS = Table(rows=2, row_of=begins)
-ALL = (
-    # no information: tokens without marks, and none for spaces
-    Boundary(name="none"),
-    # in the vocabulary: pieces carry a mark where a word begins, or where one continues
-    Boundary(name="marker", needs="marks", stream="kept"),
-    # in the text: every space is a token of its own, read and never predicted
-    Boundary(name="space-token", needs="spaces", stream="kept"),
-    # in the input: a vector is added to each token, by whether it begins a word
-    Boundary(name="binary", table=STARTS),
-    # the same, by the number of its word
-    Boundary(name="word-index", table=Table(rows=MOST_WORDS + 2, row_of=numbers)),
-    # the same, by its place in its word
-    Boundary(name="subword-index", table=Table(rows=MOST_PLACES + 2, row_of=places)),
-    # in the loss: a second head predicts which tokens begin words, which the model never reads
-    Boundary(name="wb-head", has_head=True),
-    # in what is masked: all tokens of a word together, or none
-    Boundary(name="wwm", choose=choose_words),
-    # nothing in pre-training; from fine-tuning on as `binary`, from vectors of zeros
-    Boundary(name="finetune-only", tuned_table=STARTS),
+WORD_START_EMBEDDING = BoundaryEmbedding(rows=2, row_of=get_word_start_ids)
+_METHODS = (
+    # No boundary information: no markers and no space tokens
+    BoundaryMethod(name="none"),
+    # In the vocabulary: tokens carry a word-start or continuation marker
+    BoundaryMethod(name="marker", needs="marks", stream="kept"),
+    # In the text: each space is a token, which is never masked
+    BoundaryMethod(name="space-token", needs="spaces", stream="kept"),
+    # In the input: an embedding indicates whether the token starts a word
+    BoundaryMethod(name="binary", table=WORD_START_EMBEDDING),
+    # In the input: an embedding of the word's index
+    BoundaryMethod(
+        name="word-index",
+        table=BoundaryEmbedding(rows=MAX_WORD_INDEX + 2, row_of=get_word_index_ids),
+    ),
+    # In the input: an embedding of the token's position within its word
+    BoundaryMethod(
+        name="subword-index",
+        table=BoundaryEmbedding(rows=MAX_SUBWORD_INDEX + 2, row_of=get_subword_index_ids),
+    ),
+    # In the loss: an auxiliary head predicts word starts, which are not part of the input
+    BoundaryMethod(name="wb-head", has_head=True),
+    # In the masking: whole word masking
+    BoundaryMethod(name="wwm", choose=sample_whole_word_mask),
+    # Like `none` in pretraining and like `binary` in fine-tuning, with zero-initialized embeddings
+    BoundaryMethod(name="finetune-only", tuned_table=WORD_START_EMBEDDING),
 )
-BOUNDARIES = {boundary.name: boundary for boundary in ALL}
+BOUNDARY_METHODS = {boundary.name: boundary for boundary in _METHODS}
 
 
-def make_boundary(name: str) -> Boundary:
-    """Return the way called `name`.
+def get_boundary_method(name: str) -> BoundaryMethod:
+    """Look up a word-boundary method by name.
 
     Raises:
-        UserError: There is none.
+        UserError: The name is unknown.
     """
-    if name not in BOUNDARIES:
+    if name not in BOUNDARY_METHODS:
         raise unknown_name(
-            "boundary", name, BOUNDARIES, listing=f"choices: {', '.join(BOUNDARIES)}"
+            "boundary", name, BOUNDARY_METHODS, listing=f"choices: {', '.join(BOUNDARY_METHODS)}"
         )
-    return BOUNDARIES[name]
+    return BOUNDARY_METHODS[name]
 
 
-def check_tokenizer(boundary: Boundary, tokenizer: Tokenizer) -> None:
-    """Make sure that a tokenizer gives what a way needs, and no more.
-
-    Raises:
-        UserError: It does not.
-    """
+def check_tokenizer_compatibility(boundary: BoundaryMethod, tokenizer: Tokenizer) -> None:
+    """Raise a `UserError` unless the tokenizer meets the word-boundary method's requirements."""
     option = f"--boundary {boundary.name}"
     if boundary.needs == "marks":
         if not tokenizer.marker:
             raise UserError(
-                f"{option} needs marks of words in the vocabulary, and {tokenizer.name} has none",
-                "mlscale tokenize train --spaces default makes one that has",
+                f"{option} requires word-boundary markers in the vocabulary, but {tokenizer.name} "
+                "has none",
+                "train a suitable tokenizer with mlscale tokenize train --spaces default",
             )
         return
     if tokenizer.marker:
         raise UserError(
-            f"{option} needs pieces without marks of words, and {tokenizer.name} has "
-            f"{tokenizer.marker!r} in them",
-            "use --boundary marker, or a vocabulary of mlscale tokenize train --spaces prime",
+            f"{option} requires a vocabulary without word-boundary markers, but {tokenizer.name} "
+            f"uses {tokenizer.marker!r}",
+            "use --boundary marker, or train a tokenizer with mlscale tokenize train --spaces "
+            "prime",
         )
-    if boundary.needs == "spaces" and not _has_spaces(tokenizer):
+    if boundary.needs == "spaces" and not _has_space_tokens(tokenizer):
         raise UserError(
-            f"{option} needs tokens for spaces, and {tokenizer.name} has none",
-            "mlscale tokenize train --spaces prime makes one that has",
+            f"{option} requires space tokens, but {tokenizer.name} has none",
+            "train a suitable tokenizer with mlscale tokenize train --spaces prime",
         )
-    if not _knows_words(tokenizer):
+    if not _splits_at_spaces(tokenizer):
         raise UserError(
-            f"{tokenizer.name} joins words in its pieces, so a token may be of several words",
-            "mlscale tokenize train --spaces prime makes one that keeps them apart",
+            f"the tokenizer {tokenizer.name} has tokens that span several words",
+            "train a tokenizer that splits at spaces with mlscale tokenize train --spaces prime",
         )
 
 
-def _has_spaces(tokenizer: Tokenizer) -> bool:
-    """Return whether a space in a text becomes a token."""
+def _has_space_tokens(tokenizer: Tokenizer) -> bool:
+    """Return whether the tokenizer encodes a space as a separate token."""
     with_spaces = tokenizer.encode("a b", stream="kept")
     return len(with_spaces.ids_T) > len(tokenizer.encode("a b", stream="removed").ids_T)
 
 
-def _knows_words(tokenizer: Tokenizer) -> bool:
-    """Return whether words between spaces have tokens of their own."""
-    encoded = tokenizer.encode(PROBE, stream="removed")
+def _splits_at_spaces(tokenizer: Tokenizer) -> bool:
+    """Return whether no token spans a space between two words."""
+    encoded = tokenizer.encode(TOKENIZER_PROBE_TEXT, stream="removed")
     first_T, last_T = encoded.offsets_T2.T
-    spans = [PROBE[first:last].strip() for first, last in zip(first_T, last_T, strict=True)]
-    apart = not any(" " in span for span in spans)
-    return apart and int(encoded.start_T.sum()) >= len(PROBE.split())
+    spans = [
+        TOKENIZER_PROBE_TEXT[first:last].strip()
+        for first, last in zip(first_T, last_T, strict=True)
+    ]
+    has_no_multiword_token = not any(" " in span for span in spans)
+    return has_no_multiword_token and int(encoded.start_T.sum()) >= len(
+        TOKENIZER_PROBE_TEXT.split()
+    )

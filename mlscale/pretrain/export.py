@@ -1,4 +1,4 @@
-"""The trained model as transformers reads it: weights, configuration and tokenizer."""
+"""Export of trained models in Transformers format: weights, config and tokenizer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tokenizers import processors
 from mlscale.core.files import to_json, writing
 from mlscale.core.tokenizer_files import AS_WRITTEN_KEY, align_auto_tokenizer
 from mlscale.core.transformers_models import most_positions, quiet_transformers
-from mlscale.pretrain.data.tokenizer import find_specials
+from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.tokenize.tokenizer.loading import variant_of, vocabulary_of
 from mlscale.tokenize.tokenizer.saving import JSON_NAME, ROLES, files_of
 
@@ -29,24 +29,24 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.model.build import Head
+    from mlscale.pretrain.model.build import ModelHead
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-FOLDER = "model"
-SETTINGS = "tokenizer_config.json"
+MODEL_DIR_NAME = "model"
+TOKENIZER_CONFIG_FILE = "tokenizer_config.json"
 
 
-def export(
+def export_model(
     model: PreTrainedModel, tokenizer: Tokenizer, stream: Stream, boundary: str, run: Run
 ) -> None:
-    """Write the model and its tokenizer to the run's folder.
+    """Save a pretrained model and its tokenizer to the run's `model/` directory, if it has one.
 
     Args:
-        model: With a head for masked words.
-        tokenizer: That it was trained with.
-        stream: With the tokens of spaces or without, as it was trained.
-        boundary: Name of how it learnt word boundaries, kept in its configuration.
-        run: With a directory, or nothing is written.
+        model: A masked language model.
+        tokenizer: The tokenizer used in training.
+        stream: Whether space tokens were kept or removed in training.
+        boundary: Name of the word-boundary method, which is stored in the model config.
+        run: The run to save to.
 
     Raises:
         WorkFailed: The disk is full.
@@ -55,42 +55,41 @@ def export(
         return
     any_model: Any = model
     any_model.config.mlscale_boundary = boundary
-    folder = run.path / FOLDER
-    with whole_folder(folder) as unfinished:
-        write_model(model, unfinished, "MaskedLM")
-        write_tokenizer(tokenizer, stream, unfinished, most_tokens(model))
+    model_dir = run.path / MODEL_DIR_NAME
+    with staged_directory(model_dir) as staging_dir:
+        write_model(model, staging_dir, "MaskedLM")
+        write_tokenizer(tokenizer, stream, staging_dir, get_max_sequence_length(model))
     run.artifacts += [
         name
-        for name in sorted(f"{FOLDER}/{file.name}" for file in folder.iterdir())
+        for name in sorted(f"{MODEL_DIR_NAME}/{file.name}" for file in model_dir.iterdir())
         if name not in run.artifacts
     ]
 
 
 @contextlib.contextmanager
-def whole_folder(folder: Path) -> Iterator[Path]:
-    """Give a folder to write files to, which go where they belong once all are written.
+def staged_directory(directory: Path) -> Iterator[Path]:
+    """Yield a staging directory whose files are moved to `directory` if the block succeeds.
 
-    Args:
-        folder: Where they belong; other files there stay.
+    Other files in `directory` are kept.
 
     Raises:
-        WorkFailed: The disk is full; what was there is as it was.
-        UserError: The folder cannot be written.
+        WorkFailed: The disk is full. The existing files are unchanged.
+        UserError: The directory is not writable.
     """
-    unfinished = folder.with_name(f".{folder.name}.tmp")
-    with writing(folder):
-        shutil.rmtree(unfinished, ignore_errors=True)  # of a process that was killed
-        unfinished.mkdir(parents=True)
+    staging_dir = directory.with_name(f".{directory.name}.tmp")
+    with writing(directory):
+        shutil.rmtree(staging_dir, ignore_errors=True)  # left over from a killed process
+        staging_dir.mkdir(parents=True)
         try:
-            with _told_by_number():
-                yield unfinished
-            move_files(unfinished, folder)
+            with _convert_safetensors_os_errors():
+                yield staging_dir
+            move_files(staging_dir, directory)
         finally:
-            shutil.rmtree(unfinished, ignore_errors=True)
+            shutil.rmtree(staging_dir, ignore_errors=True)
 
 
 def move_files(source: Path, target: Path) -> None:
-    """Move files from one folder to another, in place of those that have their names."""
+    """Flush all files in `source` to disk and move them to `target`, replacing existing files."""
     target.mkdir(parents=True, exist_ok=True)
     for file in sorted(source.iterdir()):
         with file.open("rb") as opened:
@@ -99,118 +98,116 @@ def move_files(source: Path, target: Path) -> None:
 
 
 @contextlib.contextmanager
-def _told_by_number() -> Iterator[None]:
-    """Raise the operating system's refusals as such where safetensors puts them into words."""
+def _convert_safetensors_os_errors() -> Iterator[None]:
+    """Convert a `SafetensorError` that wraps an OS error number back into an `OSError`."""
     try:
         yield
     except SafetensorError as error:
-        number = re.search(r"os error (\d+)", str(error))
-        if number is None:
+        errno_match = re.search(r"os error (\d+)", str(error))
+        if errno_match is None:
             raise
-        raise OSError(int(number[1]), os.strerror(int(number[1]))) from error
+        raise OSError(int(errno_match[1]), os.strerror(int(errno_match[1]))) from error
 
 
 def write_model(
     model: PreTrainedModel,
-    folder: Path,
-    head: Head,
+    directory: Path,
+    head: ModelHead,
     weights: dict[str, Tensor] | None = None,
 ) -> None:
-    """Write a model as `AutoModelFor...` loads it, with its class where that is one of ours.
+    """Save a model for `AutoModelFor...`, with its class source if it has boundary embeddings.
 
-    Args:
-        model: Any.
-        folder: To write to.
-        head: What it predicts.
-        weights: To write in place of its own.
+    `weights`, if given, are saved instead of the model's own state dict.
     """
     if hasattr(model, "boundary_embeddings"):
         any_class: Any = type(model)
         any_class.register_for_auto_class(f"AutoModelFor{head}")
     with quiet_transformers():
-        model.save_pretrained(folder, state_dict=weights)
-    for file in folder.glob("*.safetensors"):  # which safetensors keeps from all other users
-        file.chmod((folder / "config.json").stat().st_mode)
+        model.save_pretrained(directory, state_dict=weights)
+    for file in directory.glob("*.safetensors"):  # safetensors makes them owner-only
+        file.chmod((directory / "config.json").stat().st_mode)
 
 
-def write_tokenizer(tokenizer: Tokenizer, stream: Stream, folder: Path, most: int) -> None:
-    """Write a tokenizer that gives what a model was trained on.
+def write_tokenizer(tokenizer: Tokenizer, stream: Stream, directory: Path, max_tokens: int) -> None:
+    """Save a tokenizer that reproduces the token IDs that the model was trained on.
 
-    Args:
-        tokenizer: Any.
-        stream: With the tokens of spaces or without.
-        folder: To write to.
-        most: Tokens that the model reads; others' tokenizers may ask for fewer.
+    `model_max_length` is set to `max_tokens`, unless the tokenizer's own limit is lower.
     """
-    files = tokenizer_files(tokenizer, stream)
-    settings = json.loads(files[SETTINGS])
-    settings["model_max_length"] = min(most, settings.get("model_max_length", most))
-    files[SETTINGS] = to_json(settings) + "\n"
+    files = build_tokenizer_files(tokenizer, stream)
+    settings = json.loads(files[TOKENIZER_CONFIG_FILE])
+    settings["model_max_length"] = min(max_tokens, settings.get("model_max_length", max_tokens))
+    files[TOKENIZER_CONFIG_FILE] = to_json(settings) + "\n"
     for name, content in files.items():
-        (folder / name).write_text(content, encoding="utf-8")
+        (directory / name).write_text(content, encoding="utf-8")
     if not tokenizer.facts:
-        align_auto_tokenizer(folder)
+        align_auto_tokenizer(directory)
 
 
-def most_tokens(model: PreTrainedModel) -> int:
-    """Return how many tokens a model reads at most, special ones included."""
+def get_max_sequence_length(model: PreTrainedModel) -> int:
+    """Return the model's maximum sequence length, including special tokens."""
     return most_positions(model, model.config.to_dict())
 
 
-def tokenizer_files(tokenizer: Tokenizer, stream: Stream) -> dict[str, str]:
-    """Return the files of a tokenizer that gives what a model was trained on."""
+def build_tokenizer_files(tokenizer: Tokenizer, stream: Stream) -> dict[str, str]:
+    """Return the contents of the tokenizer files to export, keyed by file name."""
     if not tokenizer.facts:
-        return _of_others(tokenizer)
+        return _build_third_party_tokenizer_files(tokenizer)
     variant = variant_of(tokenizer.facts)
     vocabulary = vocabulary_of(json.loads(tokenizer.backend.to_str())["model"], variant)
     if stream == "removed":
         variant = dataclasses.replace(variant, spaces="removed")
     files = files_of(variant, vocabulary, corpus=tokenizer.facts["corpus"])
-    files[JSON_NAME] = _framed(files[JSON_NAME], tokenizer)
+    files[JSON_NAME] = _add_special_token_template(files[JSON_NAME], tokenizer)
     return files
 
 
-def _of_others(tokenizer: Tokenizer) -> dict[str, str]:
-    """Return another library's tokenizer as it is, with the special tokens that it leaves unsaid.
+def _build_third_party_tokenizer_files(tokenizer: Tokenizer) -> dict[str, str]:
+    """Return the files of a third-party tokenizer, with its special tokens made explicit.
 
-    They follow from a model's class or from files beside it, neither of which go with it.
+    Special tokens are otherwise implied by the model class or by adjacent files, which are not
+    exported.
     """
-    path, beside = tokenizer.path, {}
-    text = tokenizer.backend.to_str()  # without special tokens around texts
-    if path is not None and path.suffix != ".model":  # of SentencePiece
+    path, config_files = tokenizer.path, {}
+    text = tokenizer.backend.to_str()  # has no special-token template
+    if path is not None and path.suffix != ".model":  # a .model file is SentencePiece
         text = path.read_text("utf-8-sig")
     if path is not None and path.name == JSON_NAME:
-        files = [path.with_name(name) for name in (SETTINGS, "special_tokens_map.json")]
-        beside = {file.name: file.read_text("utf-8-sig") for file in files if file.is_file()}
+        files = [
+            path.with_name(name) for name in (TOKENIZER_CONFIG_FILE, "special_tokens_map.json")
+        ]
+        config_files = {file.name: file.read_text("utf-8-sig") for file in files if file.is_file()}
     if not Backend.from_str(text).num_special_tokens_to_add(is_pair=False):
-        text = _framed(text, tokenizer)
-    settings: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", **_roles(tokenizer)}
-    for name in reversed(beside):
-        settings |= json.loads(beside[name])
+        text = _add_special_token_template(text, tokenizer)
+    settings: dict[str, Any] = {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        **_get_special_tokens_map(tokenizer),
+    }
+    for name in reversed(config_files):
+        settings |= json.loads(config_files[name])
     settings[AS_WRITTEN_KEY] = True
-    return {JSON_NAME: text, **beside, SETTINGS: to_json(settings) + "\n"}
+    return {JSON_NAME: text, **config_files, TOKENIZER_CONFIG_FILE: to_json(settings) + "\n"}
 
 
-def _roles(tokenizer: Tokenizer) -> dict[str, str]:
-    """Return the special tokens as transformers names them."""
-    ids = find_specials(tokenizer)
+def _get_special_tokens_map(tokenizer: Tokenizer) -> dict[str, str]:
+    """Return the special tokens, keyed by their Transformers attribute names."""
+    ids = find_special_token_ids(tokenizer)
     roles = (ids.pad, tokenizer.unk_id, ids.begin, ids.end, ids.mask)
-    pieces = {number: piece for piece, number in tokenizer.vocabulary.items()}
+    id_to_token = {token_id: token for token, token_id in tokenizer.vocabulary.items()}
     return {
-        role: pieces[number]
-        for role, number in zip(ROLES, roles, strict=True)
-        if number is not None
+        role: id_to_token[token_id]
+        for role, token_id in zip(ROLES, roles, strict=True)
+        if token_id is not None
     }
 
 
-def _framed(text: str, tokenizer: Tokenizer) -> str:
-    """Return a `tokenizer.json` that puts special tokens around texts, as in pre-training."""
-    document, roles = json.loads(text), _roles(tokenizer)
+def _add_special_token_template(text: str, tokenizer: Tokenizer) -> str:
+    """Add the `[CLS] ... [SEP]` template used in pretraining to the text of a `tokenizer.json`."""
+    document, roles = json.loads(text), _get_special_tokens_map(tokenizer)
     begin, end = roles["cls_token"], roles["sep_token"]
-    frame = processors.TemplateProcessing(
+    template = processors.TemplateProcessing(
         single=f"{begin} $A {end}",
         pair=f"{begin} $A {end} $B {end}",
         special_tokens=[(name, tokenizer.vocabulary[name]) for name in (begin, end)],
     )
-    document["post_processor"] = json.loads(frame.__getstate__())
+    document["post_processor"] = json.loads(template.__getstate__())
     return to_json(document)

@@ -1,4 +1,4 @@
-"""What commands need of stored runs: the newest one with a model, and the number format of each."""
+"""Helpers for stored runs: finding the latest model, and recording the dtype and tokenization."""
 
 from __future__ import annotations
 
@@ -9,62 +9,64 @@ from mlscale.core.devices import resolve_number_format
 from mlscale.core.errors import UserError
 from mlscale.core.files import write_atomic
 from mlscale.core.stored_runs import list_runs
-from mlscale.pretrain.export import FOLDER
+from mlscale.pretrain.export import MODEL_DIR_NAME
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
-LAST = Path("last")
-FILE = "number_format.txt"
+LATEST_RUN_ALIAS = Path("last")
+DTYPE_FILE = "number_format.txt"
 TOKENIZATION_FILE = "tokenization.txt"
 
 
-def newest_or(path: Path | None, study: str, run: Run, *, hint: str) -> Path:
-    """Return a path as it is, and for None and "last" the newest run of a study with a model.
+def resolve_model_path(path: Path | None, study: str, run: Run, *, hint: str) -> Path:
+    """Return `path`, or the study's latest run with a model if `path` is None or "last".
 
     Raises:
-        UserError: There is no such run.
+        UserError: No run of the study has a model.
     """
-    if path is not None and (path != LAST or path.exists()):
+    if path is not None and (path != LATEST_RUN_ALIAS or path.exists()):
         return path
-    complete = [one for one in list_runs() if (one.path / FOLDER / "config.json").is_file()]
-    found = [one.path for one in complete if one.study == study]
-    if not found:
-        raise UserError(f"no run of `mlscale {study.replace('.', ' ')}` here", hint)
-    run.note(f"model: {found[-1]}")
-    return found[-1]
+    complete = [
+        stored_run
+        for stored_run in list_runs()
+        if (stored_run.path / MODEL_DIR_NAME / "config.json").is_file()
+    ]
+    candidates = [stored_run.path for stored_run in complete if stored_run.study == study]
+    if not candidates:
+        raise UserError(f"no completed run of `mlscale {study.replace('.', ' ')}` found", hint)
+    run.note(f"model: {candidates[-1]}")
+    return candidates[-1]
 
 
-def number_format_of(name: str, run: Run) -> str:
-    """Return the number format for `name`: of "auto" that which the run began with.
-
-    Args:
-        name: auto, float32 or bfloat16.
-        run: On its device.
-    """
-    found = resolve_number_format(name, run.device)
-    if name != "auto" or run.path is None or not (run.path / FILE).is_file():
-        return found
-    kept = (run.path / FILE).read_text(encoding="utf-8").strip()
-    if kept != found:
-        run.note(f"computes in {kept}, as this run began; the device would take {found}")
-    return kept
+def resolve_run_dtype(name: str, run: Run) -> str:
+    """Resolve a dtype name for the run's device. A resumed "auto" run keeps its original dtype."""
+    resolved = resolve_number_format(name, run.device)
+    if name != "auto" or run.path is None or not (run.path / DTYPE_FILE).is_file():
+        return resolved
+    original = (run.path / DTYPE_FILE).read_text(encoding="utf-8").strip()
+    if original != resolved:
+        run.note(
+            f"using {original}, the dtype this run started with, instead of the device's default "
+            f"{resolved}"
+        )
+    return original
 
 
 def has_legacy_tokenization(run: Run) -> bool:
     """Return whether an earlier version began this fine-tuning run, with `AutoTokenizer`'s IDs."""
     if run.path is None or (run.path / TOKENIZATION_FILE).is_file():
         return False
-    return bool(run.records) or (run.path / FILE).is_file()
+    return bool(run.records) or (run.path / DTYPE_FILE).is_file()
 
 
-def keep_tokenization(run: Run) -> None:
-    """Record that this run uses `tokenizer.json` as written. Call before `keep_number_format`."""
+def record_tokenization(run: Run) -> None:
+    """Record that this run uses `tokenizer.json` as written. Call this before `record_dtype`."""
     if run.path is not None:
         write_atomic(run.path / TOKENIZATION_FILE, "tokenizer.json\n")
 
 
-def keep_number_format(number_format: str, run: Run) -> None:
-    """Write down what a run computes in, once nothing can be refused any more."""
+def record_dtype(number_format: str, run: Run) -> None:
+    """Record the run's dtype. Call this only after all inputs have been validated."""
     if run.path is not None:
-        write_atomic(run.path / FILE, number_format + "\n")
+        write_atomic(run.path / DTYPE_FILE, number_format + "\n")

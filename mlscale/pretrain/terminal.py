@@ -18,51 +18,69 @@ from mlscale.core.summary import (
     short_table,
 )
 from mlscale.pretrain.finetune.report import classes_table, floors_table, scores_table
-from mlscale.pretrain.predict.config import MASKS
-from mlscale.pretrain.study.report import cells_table
+from mlscale.pretrain.predict.config import MASK_SPELLINGS
+from mlscale.pretrain.study.report import build_cells_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 Row = dict[str, Any]
-MOST_ROWS = 20
-"""Of texts, or of labels of one text."""
-MOST_CLASSES = 10
+MAX_PRINTED_ROWS = 20
+"""Maximum number of texts, or of labels for one text, that are printed."""
+MAX_PRINTED_CLASSES = 10
+"""Per-class metrics are printed only for tasks with at most this many classes."""
+PRETRAINING_METRIC_LABELS = {
+    "validation_nll_per_char": ("validation NLL", "nats per character"),
+    "validation_words_right": ("validation accuracy", "fraction of masked words"),
+    "loss": ("training loss", "nats per masked token"),
+    "accuracy": ("training accuracy", "fraction of masked tokens"),
+    "tokens": ("tokens processed", "tokens"),
+    "chars": ("characters processed", "characters"),
+    "tokens_per_s": ("throughput", "tokens per second"),
+    "flops_utilisation": ("FLOPs utilization", "fraction of measured peak"),
+}
+"""Display name and unit of each metric of `pretrain run`."""
 
 
 def summarize_run(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what a training run came to, and what its numbers hold under."""
+    """Summarize a pretraining run's final metrics and model."""
     metrics, protocol = document["metrics"], document["protocol"]
     if not metrics:
         return
-    yield metrics_table(metrics)
+    displayed = {}
+    for key, metric in metrics.items():
+        label, unit = PRETRAINING_METRIC_LABELS.get(key, (key, metric["unit"]))
+        displayed[label] = {**metric, "unit": unit}
+    yield metrics_table(displayed)
     yield (
         f"{document['config']['architecture']}, {protocol['parameters'] / 1e6:,.1f} M parameters, "
-        f"boundary {protocol['boundary']}, tokeniser {protocol['tokenizer']}, "
+        f"boundary {protocol['boundary']}, tokenizer {protocol['tokenizer']}, "
         f"{protocol['number_format']}"
     )
 
 
 def summarize_fill(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the likeliest pieces of every mask."""
+    """List the most likely tokens for each mask."""
     for (text, mask), rows in itertools.groupby(
         document["tables"]["fillings"], key=lambda row: (row["text"], row["mask"])
     ):
-        is_only = sum(text.count(one) for one in MASKS) == 1
-        yield visible(text) + ("" if is_only else f" (mask {mask})")
-        yield _likely((row["probability"], row["piece"], row["filled"]) for row in rows)
+        has_single_mask = sum(text.count(spelling) for spelling in MASK_SPELLINGS) == 1
+        yield visible(text) + ("" if has_single_mask else f" (mask {mask})")
+        yield _build_probability_table(
+            (row["probability"], row["piece"], row["filled"]) for row in rows
+        )
 
 
-def _likely(rows: Iterable[tuple[float, *tuple[str, ...]]]) -> TextTable:
-    """Return a table of probabilities and what they are of."""
+def _build_probability_table(rows: Iterable[tuple[float, *tuple[str, ...]]]) -> TextTable:
+    """Build a table with a probability in the first column, followed by text cells."""
     table = TextTable([TextColumn(align="right", overflow="truncate")], show_header=False)
-    for share, *words in rows:
-        table.add_row(_percent(share), *map(visible, words))
+    for probability, *cells in rows:
+        table.add_row(_format_percent(probability), *map(visible, cells))
     return table
 
 
 def summarize_finetune(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the scores of a fine-tuned model and its baselines, and what they say."""
+    """Summarize the scores of a fine-tuned model and compare them with its baselines."""
     protocol, tables = document["protocol"], document["tables"]
     rows = [row for row in tables.get("models", ()) if row["scores"]]
     if not rows:
@@ -70,111 +88,125 @@ def summarize_finetune(document: Document) -> Iterator[SummaryBlock]:
     yield short_table(scores_table(tables, protocol["headline"]))
     texts = protocol["texts"]
     yield (
-        f"{protocol['task']}: learnt from {texts['train']:,} texts, measured on "
+        f"{protocol['task']}: trained on {texts['train']:,} examples, evaluated on "
         f"{tables['measured_texts']:,}; {counted(len(rows[0]['seeds']), 'seed')}"
     )
     if tables["differences"]:
-        floors = floors_table(tables["differences"])
-        yield short_table(floors)
-        yield floors.caption
+        baselines = floors_table(tables["differences"])
+        yield short_table(baselines)
+        yield baselines.caption
         yield tables["verdict"]
     classes = [row for row in tables.get("classes", ()) if row["model"] == rows[0]["model"]]
-    if 0 < len(classes) <= MOST_CLASSES:  # report.html has more, and the baselines'
+    if 0 < len(classes) <= MAX_PRINTED_CLASSES:  # report.html has all classes and baselines
         title = f"{rows[0]['model']}, by class"
         yield short_table(classes_table(classes), first_header=title)
-    kept = protocol.get("model")  # earlier versions kept none
-    if kept:
+    best = protocol.get("model")  # earlier versions saved no model
+    if best:
         yield (
-            f"model/ has the model of seed {kept['seed']}, after epoch {kept['epoch']}: the best "
-            f"on the texts to choose by ({kept['score'].replace('_', ' ')} {kept['dev']:.3f})"
+            f"saved to model/: seed {best['seed']}, epoch {best['epoch']} (best validation "
+            f"{best['score'].replace('_', ' ')}: {best['dev']:.3f})"
         )
 
 
 def summarize_predict(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the labels of each text, or all labels of the only one."""
+    """List the prediction for each text, or all label probabilities for a single text."""
     tables, protocol = document["tables"], document["protocol"]
     rows = tables["predictions"]
     total = int(document["metrics"]["texts"]["value"])
     if total == 1 and rows:
-        yield from _summarize_one(rows[0])
+        yield from _summarize_single_prediction(rows[0])
         return
     if rows:
         table = plain_table("predicted")
         if "probability" in rows[0]:
             table.columns.append(TextColumn("probability", "right"))
         table.columns.append(TextColumn("text", overflow="truncate"))
-        for row in rows[:MOST_ROWS]:
-            shares = [_shares(row["probability"])] if "probability" in row else []
+        for row in rows[:MAX_PRINTED_ROWS]:
+            probabilities = (
+                [_format_probabilities(row["probability"])] if "probability" in row else []
+            )
             texts = " / ".join(row[name] for name in ("text", "pair") if name in row)
-            table.add_row(_predicted(row["predicted"]), *shares, visible(texts))
+            table.add_row(_format_prediction(row["predicted"]), *probabilities, visible(texts))
         yield table
-        if total > MOST_ROWS:
-            yield f"... and {total - MOST_ROWS:,} more: --out FILE.csv writes them all"
+        if total > MAX_PRINTED_ROWS:
+            yield (
+                f"... and {total - MAX_PRINTED_ROWS:,} more; use --out FILE.csv to write all "
+                "predictions"
+            )
     labels = tables["labels"]
     if labels:
         counts = ", ".join(
-            f"{visible(one['label'])} {one['times']:,}" for one in labels[:MOST_ROWS]
+            f"{visible(entry['label'])} {entry['times']:,}" for entry in labels[:MAX_PRINTED_ROWS]
         )
         yield f"{total:,} texts: {counts}"
     if protocol["file"]:
-        yield f"answers to {total:,} texts: {visible(protocol['file'])}"
+        yield f"wrote {total:,} predictions to {visible(protocol['file'])}"
 
 
-def _summarize_one(row: Row) -> Iterator[SummaryBlock]:
+def _summarize_single_prediction(row: Row) -> Iterator[SummaryBlock]:
     """Summarize the prediction for one text: label probabilities, spans, or a number."""
     predicted = row["predicted"]
     if "probabilities" in row:
-        shares = sorted(row["probabilities"].items(), key=lambda item: -item[1])
-        yield _likely((share, name) for name, share in shares[:MOST_ROWS])
+        ranked = sorted(row["probabilities"].items(), key=lambda item: -item[1])
+        yield _build_probability_table(
+            (probability, name) for name, probability in ranked[:MAX_PRINTED_ROWS]
+        )
     elif isinstance(predicted, list) and predicted:
-        yield _likely((one["probability"], one["label"], one["text"]) for one in predicted)
+        yield _build_probability_table(
+            (span["probability"], span["label"], span["text"]) for span in predicted
+        )
     else:
-        yield "no spans" if predicted == [] else _predicted(predicted)
+        yield "no spans" if predicted == [] else _format_prediction(predicted)
 
 
-def _predicted(value: Any) -> str:
-    """Return a label, several, spans or a number in one line."""
+def _format_prediction(value: Any) -> str:
+    """Format a prediction (a label, several labels, spans or a number) as one line."""
     if isinstance(value, float):
         return f"{value:.4g}"
     if isinstance(value, str):
         return visible(value)
-    parts = [one if isinstance(one, str) else f"{one['label']} {one['text']}" for one in value]
+    parts = [item if isinstance(item, str) else f"{item['label']} {item['text']}" for item in value]
     return visible(", ".join(parts)) or "-"
 
 
-def _shares(value: Any) -> str:
-    return ", ".join(_percent(one) for one in (value if isinstance(value, list) else [value]))
+def _format_probabilities(value: Any) -> str:
+    return ", ".join(
+        _format_percent(probability)
+        for probability in (value if isinstance(value, list) else [value])
+    )
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize a table for each task and size, and what it says of word boundaries."""
+    """Show the score table and the finding for each task and model size."""
     tables, protocol = document["tables"], document["protocol"]
     if not tables.get("cells"):
         return
-    answers = {(one["task"], one["scale"]): one for one in tables["answers"]}
+    findings = {(entry["task"], entry["scale"]): entry for entry in tables["answers"]}
     for key, rows in itertools.groupby(tables["cells"], lambda row: (row["task"], row["scale"])):
-        answer = answers[key]
-        yield f"{answer['task']}, {answer['scale']}: {answer['score'].replace('_', ' ')}"
-        yield short_table(cells_table(list(rows)))
-        yield answer["answer"]
+        finding = findings[key]
+        yield f"{finding['task']}, {finding['scale']}: {finding['score'].replace('_', ' ')}"
+        yield short_table(build_cells_table(list(rows)))
+        yield finding["answer"]
         yield ""
-    over_seeds = [one["task"] for one in tables["answers"] if not one.get("over_texts")]
-    over = "seeds and texts"
-    if over_seeds:  # training runs of an earlier version kept no answers to single texts
-        is_all = len(over_seeds) == len(tables["answers"])
-        over = (
-            "seeds" if is_all else f"{over}, for {', '.join(dict.fromkeys(over_seeds))} over seeds"
+    seed_only_tasks = [entry["task"] for entry in tables["answers"] if not entry.get("over_texts")]
+    ci_scope = "seeds and examples"
+    if seed_only_tasks:  # runs of earlier versions stored no per-example predictions
+        is_all = len(seed_only_tasks) == len(tables["answers"])
+        ci_scope = (
+            "seeds"
+            if is_all
+            else f"{ci_scope} (seeds only for {', '.join(dict.fromkeys(seed_only_tasks))})"
         )
-    times = "once" if protocol["epochs"] == 1 else f"{protocol['epochs']:g} times"
+    epochs = "1 epoch" if protocol["epochs"] == 1 else f"{protocol['epochs']:g} epochs"
     yield (
-        f"{compact(protocol['chars'])} characters of text, read {times}; "
-        f"{counted(protocol['seeds'], 'seed')}; 95 % intervals over {over}"
+        f"{compact(protocol['chars'])} characters of text, {epochs}; "
+        f"{counted(protocol['seeds'], 'seed')}; 95% CIs over {ci_scope}"
     )
 
 
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what a grid would train and what that takes."""
-    titles = ("scale", "parameters", "trainings", "FLOPs", "hours")
+    """Show the training runs of a study grid and their estimated cost."""
+    titles = ("scale", "parameters", "training runs", "FLOPs", "hours")
     cells = [
         (
             row["scale"],
@@ -190,5 +222,5 @@ def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     yield document["protocol"]["hours"]
 
 
-def _percent(share: float) -> str:
-    return f"{100 * share:.1f} %"
+def _format_percent(fraction: float) -> str:
+    return f"{100 * fraction:.1f}%"

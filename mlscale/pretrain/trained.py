@@ -1,6 +1,6 @@
-"""A trained encoder with all that it was trained with: what fine-tuning and filling in start from.
+"""Loading of pretrained and fine-tuned encoders with their tokenizer and word-boundary method.
 
-Shape letters: B texts; T tokens of the longest, special ones included.
+Shape letters: B texts; T tokens in the longest text, including special tokens.
 """
 
 from __future__ import annotations
@@ -19,12 +19,23 @@ from mlscale.core.data.hub_models import hub_name, local_model
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.core.transformers_models import quiet_transformers
-from mlscale.pretrain.boundaries import Boundary, make_boundary
-from mlscale.pretrain.data.framing import Framed, LibraryTokenizer, fill_up, frame
-from mlscale.pretrain.data.tokenizer import find_specials
-from mlscale.pretrain.export import FOLDER, most_tokens
-from mlscale.pretrain.model.batches import Specials
-from mlscale.pretrain.model.build import Head, library_class, model_class, saved_head, with_table
+from mlscale.pretrain.boundaries import BoundaryMethod, get_boundary_method
+from mlscale.pretrain.data.framing import (
+    TokenizedInput,
+    TransformersTokenizer,
+    build_model_input,
+    pad_inputs,
+)
+from mlscale.pretrain.data.tokenizer import find_special_token_ids
+from mlscale.pretrain.export import MODEL_DIR_NAME, get_max_sequence_length
+from mlscale.pretrain.model.batches import SpecialTokenIds
+from mlscale.pretrain.model.build import (
+    ModelHead,
+    add_boundary_embedding,
+    get_auto_model_class,
+    get_model_class,
+    get_saved_head,
+)
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
@@ -32,215 +43,231 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
     from pathlib import Path
 
-FOREIGN = Boundary(name="its own", stream="kept")
-"""Of others' models: whatever their tokenizers do."""
-HINT = "a run of `mlscale pretrain run` has one when it is complete"
-TUNED_HINT = "a run of `mlscale pretrain finetune` has one when it is complete"
+THIRD_PARTY_BOUNDARY_METHOD = BoundaryMethod(name="its own", stream="kept")
+"""Word-boundary method of third-party models, which use their tokenizer's output unchanged."""
+PRETRAINED_MODEL_HINT = "pass the directory of a completed `mlscale pretrain run`"
+FINETUNED_MODEL_HINT = "pass the directory of a completed `mlscale pretrain finetune` run"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Trained:
-    """An encoder and what belongs to it.
+class LoadedEncoder:
+    """An encoder with everything needed to prepare its inputs.
 
-    Args:
-        model: With its head for masked words, or for what it was fine-tuned for.
-        tokenizer: That it was trained with.
-        boundary: How it learnt where words begin.
-        specials: Ids that are no text.
-        library: Frames texts for others' models; None of ours, which are framed as in training.
-        missing: Weights that the folder lacks, which are random.
-        pooler: Weights of the encoder that only heads for whole texts use, by name.
+    Attributes:
+        model: The encoder with its masked language modeling head or fine-tuned task head.
+        tokenizer: The tokenizer that the model was trained with.
+        boundary: The word-boundary method that the model was trained with.
+        specials: Special token IDs.
+        library: The Transformers tokenizer of a third-party model; None for mlscale models.
+        missing: Names of weights that the checkpoint lacks, which are randomly initialized.
+        pooler: Pooler weights by name. Only sequence classification heads use them.
         notes: Messages for the user about the tokenizer.
     """
 
     model: PreTrainedModel
     tokenizer: Tokenizer
-    boundary: Boundary
-    specials: Specials
-    library: LibraryTokenizer | None = None
+    boundary: BoundaryMethod
+    specials: SpecialTokenIds
+    library: TransformersTokenizer | None = None
     missing: tuple[str, ...] = ()
     pooler: dict[str, Tensor] = dataclasses.field(default_factory=dict)
     notes: tuple[str, ...] = ()
 
     @property
     def most_tokens(self) -> int:
-        """How many tokens the model reads at most, special ones included."""
-        most = most_tokens(self.model)
-        return most if self.library is None else min(most, self.library.most_tokens)
+        """Maximum sequence length, including special tokens."""
+        model_limit = get_max_sequence_length(self.model)
+        return model_limit if self.library is None else min(model_limit, self.library.most_tokens)
 
-    def for_tuning(self) -> Trained:
-        """Return it as fine-tuning begins: with the table that its boundary brings in then."""
+    def for_tuning(self) -> LoadedEncoder:
+        """Return the encoder to fine-tune, adding the boundary embedding of `finetune-only`."""
         table = self.boundary.tuned_table
         if table is None:
             return self
-        wider: Any = with_table(self.model, table.rows)
-        return dataclasses.replace(self, model=wider.eval(), boundary=as_tuned(self.boundary))
+        extended: Any = add_boundary_embedding(self.model, table.rows)
+        return dataclasses.replace(
+            self, model=extended.eval(), boundary=activate_finetune_embedding(self.boundary)
+        )
 
-    def read(self, texts: Sequence[Sequence[str]], *, length: int = 512) -> list[Framed]:
-        """Return texts in tokens, each by itself or two after one another.
+    def read(self, texts: Sequence[Sequence[str]], *, length: int = 512) -> list[TokenizedInput]:
+        """Tokenize single texts or text pairs and add special tokens.
 
         Args:
-            texts: One or two each. For models of ours whitespace is made one space, as in
-                pre-training; others' tokenizers take them as they are.
-            length: Most tokens, special ones included; what is longer is cut off, as is what the
-                model cannot read.
+            texts: One or two strings per example. For mlscale models, whitespace is collapsed as in
+                pretraining. Third-party tokenizers receive the strings unchanged.
+            length: Maximum sequence length, including special tokens. Sequences are truncated to
+                this or to the model's limit, whichever is lower.
         """
         length = min(length, self.most_tokens)
         if self.library is not None:
             return self.library.frame_all(texts, length)
-        plain = [plain_of(text) for together in texts for text in together]
-        encoded = iter(self.tokenizer.encode_all(plain, stream=self.boundary.stream))
+        normalized = [collapse_whitespace(text) for example in texts for text in example]
+        encoded = iter(self.tokenizer.encode_all(normalized, stream=self.boundary.stream))
         return [
-            frame([next(encoded) for _ in together], self.specials, self.boundary.table, length)
-            for together in texts
+            build_model_input(
+                [next(encoded) for _ in example], self.specials, self.boundary.table, length
+            )
+            for example in texts
         ]
 
-    def batch(self, texts: Sequence[Framed], *, multiple: int = 1) -> dict[str, Tensor]:
-        """Return texts in tokens as the model takes them: model(**batch).
+    def batch(self, texts: Sequence[TokenizedInput], *, multiple: int = 1) -> dict[str, Tensor]:
+        """Pad tokenized texts into the keyword arguments of `model(**batch)`.
 
         Args:
-            texts: As `read` gives them.
-            multiple: Of which the number of tokens is one, where the most that the model reads is.
+            texts: Output of `read`.
+            multiple: Pad to a multiple of this length, reduced if necessary to divide the model's
+                maximum sequence length.
         """
         multiple = math.gcd(multiple, self.most_tokens)
         has_types = self.library is not None and self.library.has_types
-        return fill_up(
+        return pad_inputs(
             texts, self.specials, self.boundary.table, has_types=has_types, multiple=multiple
         )
 
     def inputs(self, texts: Sequence[str], *, length: int = 512) -> dict[str, Tensor]:
-        """Return texts as the model takes them: model(**inputs).
+        """Tokenize, truncate and pad texts into the keyword arguments of `model(**inputs)`.
 
         Args:
-            texts: Any.
-            length: Most tokens of one; what is longer is cut off.
+            texts: The texts to encode.
+            length: Maximum sequence length, including special tokens.
 
         Returns:
-            (B, T) input_ids and attention_mask, and boundary_ids where the model reads them.
+            (B, T) `input_ids` and `attention_mask`, plus `boundary_ids` if the model uses them.
         """
         return self.batch(self.read([[text] for text in texts], length=length))
 
 
-def plain_of(text: str) -> str:
-    """Return a text with whitespace made one space, as encoders of ours read it."""
+def collapse_whitespace(text: str) -> str:
+    """Collapse each run of whitespace to one space, as in pretraining."""
     return " ".join(text.split())
 
 
-def as_tuned(boundary: Boundary) -> Boundary:
-    """Return a boundary as it is from fine-tuning on."""
+def activate_finetune_embedding(boundary: BoundaryMethod) -> BoundaryMethod:
+    """Return the word-boundary method with its fine-tuning embedding activated."""
     table = boundary.tuned_table or boundary.table
     return dataclasses.replace(boundary, table=table, tuned_table=None)
 
 
-def load_trained(path: Path | str, *, legacy: bool = False) -> Trained:
-    """Return the encoder that `mlscale pretrain run` wrote, or another masked language model.
+def load_trained(path: Path | str, *, legacy: bool = False) -> LoadedEncoder:
+    """Load an encoder saved by `mlscale pretrain run`, or any other masked language model.
 
     Args:
-        path: The run's directory, the folder of the model in it, any folder that
-            `AutoModelForMaskedLM` loads, or a name of the hub.
+        path: A run directory, its `model/` subdirectory, any directory that `AutoModelForMaskedLM`
+            can load, or a Hugging Face Hub model ID.
         legacy: Keep `AutoTokenizer`'s IDs, to resume a run of an earlier version.
 
     Raises:
-        UserError: There is none, or it cannot be read.
+        UserError: The model was not found or cannot be loaded.
     """
-    return load_model(path, "MaskedLM", HINT, legacy=legacy)
+    return load_encoder(path, "MaskedLM", PRETRAINED_MODEL_HINT, legacy=legacy)
 
 
-def load_tuned(path: Path | str) -> Trained:
-    """Return the model that `mlscale pretrain finetune` kept, or another that predicts labels.
+def load_tuned(path: Path | str) -> LoadedEncoder:
+    """Load a model saved by `mlscale pretrain finetune`, or any other fine-tuned encoder.
 
     Args:
-        path: The run's directory, any folder that `AutoModelForSequenceClassification` or
-            `AutoModelForTokenClassification` loads, or a name of the hub.
+        path: A run directory, any directory that `AutoModelForSequenceClassification` or
+            `AutoModelForTokenClassification` can load, or a Hugging Face Hub model ID.
 
     Raises:
-        UserError: There is none, it cannot be read, or it was not fine-tuned.
+        UserError: The model was not found, cannot be loaded or is not fine-tuned.
     """
-    tuned = load_model(path, None, TUNED_HINT)
+    tuned = load_encoder(path, None, FINETUNED_MODEL_HINT)
     if tuned.missing:
-        raise UserError(f"{path} was not fine-tuned: it lacks {tuned.missing[0]}", TUNED_HINT)
+        raise UserError(
+            f"{path} is not fine-tuned: the weight {tuned.missing[0]} is missing",
+            FINETUNED_MODEL_HINT,
+        )
     return tuned
 
 
-def load_model(path: Path | str, head: Head | None, hint: str, *, legacy: bool = False) -> Trained:
-    """Return a model with what belongs to it.
+def load_encoder(
+    path: Path | str, head: ModelHead | None, hint: str, *, legacy: bool = False
+) -> LoadedEncoder:
+    """Load an encoder with its tokenizer and word-boundary method.
 
     Args:
-        path: As `load_trained` takes it.
-        head: What it is to predict; None for what it was saved for.
-        hint: What the folder of such a model would be.
+        path: See `load_trained`.
+        head: The head to load. None selects the head that the model was saved with.
+        hint: Hint to attach to errors.
         legacy: See `load_trained`.
 
     Raises:
-        UserError: There is none, or it cannot be read.
+        UserError: The model was not found or cannot be loaded.
     """
-    # Its weights, all of its encoder's among them.
-    folder, name = model_folder(path, hint), hub_name(path)
-    with _readable(name or str(folder), hint), quiet_transformers():
-        shape: Any = AutoConfig.from_pretrained(folder, trust_remote_code=False)
-        is_ours = hasattr(shape, "mlscale_boundary")
-        kind = (model_class if is_ours else library_class)(shape, head or saved_head(shape))
-        model, found = kind.from_pretrained(
-            folder, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
+    # Load the weights. Only the head's may be missing.
+    model_dir, name = find_model_dir(path, hint), hub_name(path)
+    with _convert_load_errors(name or str(model_dir), hint), quiet_transformers():
+        config: Any = AutoConfig.from_pretrained(model_dir, trust_remote_code=False)
+        is_mlscale_model = hasattr(config, "mlscale_boundary")
+        model_cls = (get_model_class if is_mlscale_model else get_auto_model_class)(
+            config, head or get_saved_head(config)
         )
-        missing = tuple(sorted(found["missing_keys"]))
-        if any(one.startswith(f"{model.base_model_prefix}.") for one in missing):
-            raise UserError(f"{name or folder} lacks weights of its encoder, as {missing[0]}", hint)
-        # A model of others keeps its own tokenizer.
-        if not is_ours:
-            library = LibraryTokenizer(folder, model, legacy=legacy)
-            return Trained(
+        model, loading_info = model_cls.from_pretrained(
+            model_dir, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
+        )
+        missing = tuple(sorted(loading_info["missing_keys"]))
+        if any(key.startswith(f"{model.base_model_prefix}.") for key in missing):
+            raise UserError(
+                f"{name or model_dir} is missing encoder weights, e.g. {missing[0]}", hint
+            )
+        # Third-party models use their Transformers tokenizer.
+        if not is_mlscale_model:
+            library = TransformersTokenizer(model_dir, model, legacy=legacy)
+            return LoadedEncoder(
                 model=model.eval(),
-                tokenizer=load_tokenizer(folder, legacy=legacy),
-                boundary=FOREIGN,
+                tokenizer=load_tokenizer(model_dir, legacy=legacy),
+                boundary=THIRD_PARTY_BOUNDARY_METHOD,
                 specials=library.specials,
                 library=library,
                 missing=missing,
-                pooler=_pooler(folder, found["unexpected_keys"]),
+                pooler=_load_pooler_weights(model_dir, loading_info["unexpected_keys"]),
                 notes=get_tokenizer_notes(library.tokenizer),
             )
-    # One of ours has a boundary, with its table from fine-tuning on.
-    boundary = make_boundary(shape.mlscale_boundary)
-    if boundary.table is None and hasattr(shape, "boundary_rows"):
-        boundary = as_tuned(boundary)
+    # mlscale models store their word-boundary method. Fine-tuning may have added its embedding.
+    boundary = get_boundary_method(config.mlscale_boundary)
+    if boundary.table is None and hasattr(config, "boundary_rows"):
+        boundary = activate_finetune_embedding(boundary)
     notes: list[str] = []
-    tokenizer = load_tokenizer(folder, note=notes.append)
-    specials = find_specials(tokenizer)
-    return Trained(model.eval(), tokenizer, boundary, specials, missing=missing, notes=tuple(notes))
+    tokenizer = load_tokenizer(model_dir, note=notes.append)
+    specials = find_special_token_ids(tokenizer)
+    return LoadedEncoder(
+        model.eval(), tokenizer, boundary, specials, missing=missing, notes=tuple(notes)
+    )
 
 
-def model_folder(path: Path | str, hint: str) -> Path:
-    """Return the folder of a model: of a run, of one's own, or of the hub's cache.
+def find_model_dir(path: Path | str, hint: str) -> Path:
+    """Return the model directory for a run directory, a local model or a Hugging Face Hub ID.
 
     Raises:
-        UserError: There is no model.
+        UserError: The path contains no model.
     """
-    found = local_model(path, weights=True)
-    folder = found / FOLDER if (found / FOLDER).is_dir() else found
-    is_run = (folder / "result.json").is_file()  # then config.json has its settings
-    if is_run or not (folder / "config.json").is_file():
-        raise UserError(f"{path} has no trained model", hint)
-    return folder
+    root = local_model(path, weights=True)
+    model_dir = root / MODEL_DIR_NAME if (root / MODEL_DIR_NAME).is_dir() else root
+    is_run = (model_dir / "result.json").is_file()  # its config.json is the run config
+    if is_run or not (model_dir / "config.json").is_file():
+        raise UserError(f"no trained model found in {path}", hint)
+    return model_dir
 
 
 @contextlib.contextmanager
-def _readable(name: str, hint: str) -> Iterator[None]:
-    """Turn what libraries raise of a folder that they cannot read into one line.
-
-    Raises:
-        UserError: It cannot be read.
-    """
+def _convert_load_errors(name: str, hint: str) -> Iterator[None]:
+    """Convert any error raised while loading a model into a one-line `UserError`."""
     try:
         yield
     except UserError:
         raise
-    except Exception as error:  # readers of weights and tokenizers have no common type of error
-        raise UserError(f"{name} cannot be read: {one_line(error)}", hint) from error
+    except Exception as error:  # weight and tokenizer loaders share no exception type
+        raise UserError(f"cannot load {name}: {one_line(error)}", hint) from error
 
 
-def _pooler(folder: Path, unused: Collection[str]) -> dict[str, Tensor]:
-    """Return the encoder's weights that the head for masked words left unused, as BERT has them."""
+def _load_pooler_weights(model_dir: Path, unused: Collection[str]) -> dict[str, Tensor]:
+    """Load the pooler weights (e.g. BERT's) that the masked language model left unused, if any."""
     if not any("pooler." in name for name in unused):
         return {}
-    encoder: Any = AutoModel.from_pretrained(folder, trust_remote_code=False, dtype=torch.float32)
-    return {name: one for name, one in encoder.state_dict().items() if name.startswith("pooler.")}
+    encoder: Any = AutoModel.from_pretrained(
+        model_dir, trust_remote_code=False, dtype=torch.float32
+    )
+    return {
+        name: weight for name, weight in encoder.state_dict().items() if name.startswith("pooler.")
+    }

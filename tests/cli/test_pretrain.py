@@ -6,8 +6,14 @@ from typing import Any
 import pytest
 
 from mlscale.cli.main import run_command
-from mlscale.cli.pretrain_tables import draw_fill, draw_finetune, draw_predict, draw_study
 from mlscale.cli.render import make_console
+from mlscale.cli.summary import print_summary
+from mlscale.pretrain.terminal import (
+    summarize_fill,
+    summarize_finetune,
+    summarize_predict,
+    summarize_study,
+)
 
 
 def test_fillings_are_grouped_by_mask(capsys: pytest.CaptureFixture[str]) -> None:
@@ -16,7 +22,7 @@ def test_fillings_are_grouped_by_mask(capsys: pytest.CaptureFixture[str]) -> Non
         {"text": text, "mask": mask, "piece": "is", "probability": 0.256, "filled": "filled"}
         for mask in (1, 1, 2)
     ]
-    draw_fill({"tables": {"fillings": rows}}, make_console())
+    print_summary(summarize_fill({"tables": {"fillings": rows}}), make_console())
     lines = capsys.readouterr().out.splitlines()
     assert [line.rstrip() for line in lines] == [
         f"{text} (mask 1)",
@@ -55,7 +61,7 @@ def test_scores_stand_beside_floors(capsys: pytest.CaptureFixture[str]) -> None:
             "classes": [by_class("trained", "good"), by_class("bag-of-words", "good")],
         },
     }
-    draw_finetune(document, make_console())
+    print_summary(summarize_finetune(document), make_console())
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert lines == [
         "model macro f1 95 % accuracy",
@@ -74,7 +80,7 @@ def test_scores_stand_beside_floors(capsys: pytest.CaptureFixture[str]) -> None:
     ]
     document["tables"]["classes"] = [by_class("trained", str(place)) for place in range(11)]
     del document["tables"]["differences"][1]["p_texts"]  # as of an earlier version
-    draw_finetune(document, make_console())
+    print_summary(summarize_finetune(document), make_console())
     out = capsys.readouterr().out
     assert "by class" not in out
     assert "How much better the trained model is, over seeds.\n" in out
@@ -87,14 +93,14 @@ def test_labels_stand_beside_texts(capsys: pytest.CaptureFixture[str]) -> None:
         "protocol": {"file": None},
         "tables": {"predictions": [{"text": "fine", **answer}], "labels": []},
     }
-    draw_predict(document, make_console())
+    print_summary(summarize_predict(document), make_console())
     document["metrics"]["texts"]["value"] = 30
     spans = [{"label": "PER", "text": "Ann\x1b[2J", "probability": 0.9}]
     document["tables"] = {
         "predictions": [{"text": "Ann\x1b[2J went", "predicted": spans}] * 30,
         "labels": [{"label": "PER", "times": 30}],
     }
-    draw_predict(document, make_console())
+    print_summary(summarize_predict(document), make_console())
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert lines[:4] == [
         "90.0 % good",
@@ -117,8 +123,9 @@ def test_a_text_alone_has_its_number_or_spans(
     predicted: Any, shown: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tables = {"predictions": [{"text": "Ann went", "predicted": predicted}], "labels": []}
-    draw_predict(
-        {"metrics": {"texts": {"value": 1}}, "protocol": {}, "tables": tables}, make_console()
+    print_summary(
+        summarize_predict({"metrics": {"texts": {"value": 1}}, "protocol": {}, "tables": tables}),
+        make_console(),
     )
     assert " ".join(capsys.readouterr().out.split()) == shown
 
@@ -144,7 +151,7 @@ def test_a_grid_shows_what_each_way_changes(capsys: pytest.CaptureFixture[str]) 
             ],
         },
     }
-    draw_study(document, make_console())
+    print_summary(summarize_study(document), make_console())
     lines = capsys.readouterr().out.splitlines()
     assert max(map(len, lines)) <= 80
     assert [" ".join(line.split()) for line in lines] == [
@@ -157,7 +164,7 @@ def test_a_grid_shows_what_each_way_changes(capsys: pytest.CaptureFixture[str]) 
         "20M characters of text, read once; 1 seed; 95 % intervals over seeds",
     ]
     answer["over_texts"] = True
-    draw_study(document, make_console())
+    print_summary(summarize_study(document), make_console())
     assert capsys.readouterr().out.endswith("95 % intervals over seeds and texts\n")
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModel, AutoTokenizer, pipeline
 
-from mlscale.pretrain.data.framing import LibraryTokenizer
+from mlscale.pretrain.data.framing import TransformersTokenizer
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,7 @@ def test_two_texts_are_joined_as_the_model_was_trained(
     folder = pretrained(name)
     with torch.device("meta"):
         model = AutoModel.from_config(AutoConfig.from_pretrained(folder))
-    library, theirs = LibraryTokenizer(folder, model), AutoTokenizer.from_pretrained(folder)
+    library, theirs = TransformersTokenizer(folder, model), AutoTokenizer.from_pretrained(folder)
     for length in (512, 21, 20):
         for pair, framed in zip(PAIRS, library.frame_all(PAIRS, length), strict=True):
             expected = theirs(*pair, truncation=True, max_length=length)

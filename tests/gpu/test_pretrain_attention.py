@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from mlscale.pretrain.model.attention import documents_attention, has_kernel
+from mlscale.pretrain.model.attention import can_use_varlen_kernel, packed_attention
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
@@ -17,8 +17,8 @@ def test_the_kernel_gives_what_the_loop_gives(window: int | None) -> None:
     found = []
     for dtype in (torch.bfloat16, torch.float32):
         qkv = given.to(dtype).requires_grad_()
-        assert has_kernel(qkv[0], 0.0) is (dtype == torch.bfloat16)
-        taken, _ = documents_attention(
+        assert can_use_varlen_kernel(qkv[0], 0.0) is (dtype == torch.bfloat16)
+        taken, _ = packed_attention(
             None, *qkv, None, groups=GROUPS, scaling=0.125, sliding_window=window
         )
         taken.float().square().sum().backward()

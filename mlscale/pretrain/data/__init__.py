@@ -1,1 +1,1 @@
-"""The text of a training run: passages, their order, masked words and steps."""
+"""The pretraining data pipeline: tokenization, document order, masking and batching."""

@@ -1,10 +1,10 @@
-"""Texts in tokens as models read them: special tokens around them, filled up to equal length.
+"""Model input construction: special tokens, truncation and padding.
 
-Encoders of ours get them as in pre-training, others' from the tokenizer that transformers loads.
-Models differ in how they join two texts: BERT marks them by types of tokens, RoBERTa puts two
-separators between them.
+Inputs of mlscale encoders are built as in pretraining. Third-party models use their Transformers
+tokenizer, because models join text pairs differently: BERT uses token type IDs, and RoBERTa uses
+two separators.
 
-Shape letters: B texts; T tokens, special ones included.
+Shape letters: B texts; T tokens, including special tokens.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import torch
 from numpy.typing import NDArray
 
 from mlscale.core.tokenizer_files import load_transformers_tokenizer
-from mlscale.pretrain.boundaries import Words
-from mlscale.pretrain.model.batches import Specials
+from mlscale.pretrain.boundaries import WordAlignment
+from mlscale.pretrain.model.batches import SpecialTokenIds
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,193 +28,196 @@ if TYPE_CHECKING:
     from tokenizers import Encoding
     from torch import Tensor
 
-    from mlscale.pretrain.boundaries import Table
+    from mlscale.pretrain.boundaries import BoundaryEmbedding
     from mlscale.tokenize.tokenizer.tokenizer import Encoded
 
-Ints = NDArray[np.int64]
-TYPES = "token_type_ids"
+IntArray = NDArray[np.int64]
+TYPE_IDS_KEY = "token_type_ids"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Framed:
-    """A text, or several one after another, as a model reads them.
+class TokenizedInput:
+    """A tokenized text or text pair, with special tokens.
 
-    Args:
-        ids_T: (T,) ids.
-        rows_T: (T,) rows of the boundary's table; None without one.
-        spans_T2: (T, 2) where in its text each token begins and ends, in characters; 0 of special
-            ones.
-        word_T: (T,) number of the word in its text that each token is of, -1 of those of none.
-        text_T: (T,) the number of the text that each token is of, from 0.
-        is_cut: Whether tokens were left out for want of room.
+    Attributes:
+        ids_T: (T,) token IDs.
+        rows_T: (T,) boundary IDs, or None if the model has no boundary embedding.
+        spans_T2: (T, 2) start and end character offsets of each token; 0 for special tokens.
+        word_T: (T,) index of each token's word in its text; -1 for tokens outside words.
+        text_T: (T,) token type IDs: 0 for the first text and 1 for the second.
+        is_cut: Whether the input was truncated.
     """
 
-    ids_T: Ints
-    rows_T: Ints | None
-    spans_T2: Ints
-    word_T: Ints
-    text_T: Ints
+    ids_T: IntArray
+    rows_T: IntArray | None
+    spans_T2: IntArray
+    word_T: IntArray
+    text_T: IntArray
     is_cut: bool = False
 
 
-def frame(texts: Sequence[Encoded], specials: Specials, table: Table | None, length: int) -> Framed:
-    """Return one text or two with special tokens: begin, text, end, text, end.
+def build_model_input(
+    texts: Sequence[Encoded],
+    specials: SpecialTokenIds,
+    table: BoundaryEmbedding | None,
+    length: int,
+) -> TokenizedInput:
+    """Build the model input `[CLS] text [SEP]` or `[CLS] text [SEP] pair [SEP]`.
 
     Args:
-        texts: Their tokens.
-        specials: Ids that are no text.
-        table: Of the boundary; words are counted in each text by itself.
-        length: Most tokens of all; of two texts that are too long, the longer one is cut.
+        texts: One or two tokenized texts.
+        specials: Special token IDs.
+        table: The boundary embedding, if any. Word indices restart in each text.
+        length: Maximum sequence length. Pairs are truncated longest first.
     """
-    sizes = _cut([len(one.ids_T) for one in texts], length - 1 - len(texts))
-    zero, none = np.zeros(1, np.int64), np.full(1, -1)
-    ids, rows, numbers = [zero + specials.begin], [_special_row(table)], [zero]
-    spans, words = [np.zeros((1, 2), np.int64)], [none]
-    for number, (one, size) in enumerate(zip(texts, sizes, strict=True)):
+    sizes = _truncate_lengths([len(encoded.ids_T) for encoded in texts], length - 1 - len(texts))
+    zero, no_word = np.zeros(1, np.int64), np.full(1, -1)
+    ids, rows, numbers = [zero + specials.begin], [_special_boundary_id(table)], [zero]
+    spans, words = [np.zeros((1, 2), np.int64)], [no_word]
+    for number, (encoded, size) in enumerate(zip(texts, sizes, strict=True)):
         numbers.append(np.full(size + 1, number))
-        ids += [one.ids_T[:size], zero + specials.end]
-        spans += [one.offsets_T2[:size], spans[0]]
-        words += [one.word_T[:size], none]
+        ids += [encoded.ids_T[:size], zero + specials.end]
+        spans += [encoded.offsets_T2[:size], spans[0]]
+        words += [encoded.word_T[:size], no_word]
         if table:
-            rows.append(table.row_of(Words(one.word_T[:size], one.in_word_T[:size])))
-        rows.append(_special_row(table))
-    return Framed(
+            rows.append(
+                table.row_of(WordAlignment(encoded.word_T[:size], encoded.in_word_T[:size]))
+            )
+        rows.append(_special_boundary_id(table))
+    return TokenizedInput(
         ids_T=np.concatenate(ids),
         rows_T=np.concatenate(rows) if table else None,
         spans_T2=np.concatenate(spans),
         word_T=np.concatenate(words),
         text_T=np.repeat(
-            np.arange(len(sizes)), [size + 1 + (at == 0) for at, size in enumerate(sizes)]
+            np.arange(len(sizes)), [size + 1 + (index == 0) for index, size in enumerate(sizes)]
         ),
-        is_cut=any(len(one.ids_T) > size for one, size in zip(texts, sizes, strict=True)),
+        is_cut=any(len(encoded.ids_T) > size for encoded, size in zip(texts, sizes, strict=True)),
     )
 
 
-def _special_row(table: Table | None) -> Ints:
+def _special_boundary_id(table: BoundaryEmbedding | None) -> IntArray:
     return np.array([table.special if table else 0], np.int64)
 
 
-def _cut(sizes: Sequence[int], room: int) -> list[int]:
-    """Return how much of one text or two there is room for."""
+def _truncate_lengths(sizes: Sequence[int], max_tokens: int) -> list[int]:
+    """Return the lengths of one or two texts after longest-first truncation to `max_tokens`."""
     if len(sizes) == 1:
-        return [min(sizes[0], room)]
+        return [min(sizes[0], max_tokens)]
     first, second = sizes
-    if first + second > room:  # as the tokenizers library cuts
+    if first + second > max_tokens:  # matches the tokenizers library
         shorter, longer = sorted(sizes)
-        shorter = min(shorter, room // 2)
-        longer = room - shorter
+        shorter = min(shorter, max_tokens // 2)
+        longer = max_tokens - shorter
         first, second = (longer, shorter) if first > second else (shorter, longer)
     return [first, second]
 
 
-def fill_up(
-    texts: Sequence[Framed],
-    specials: Specials,
-    table: Table | None,
+def pad_inputs(
+    texts: Sequence[TokenizedInput],
+    specials: SpecialTokenIds,
+    table: BoundaryEmbedding | None,
     *,
     has_types: bool = False,
     multiple: int = 1,
 ) -> dict[str, Tensor]:
-    """Return texts side by side: (B, T) input_ids and attention_mask, and what else is read.
+    """Pad tokenized texts into (B, T) `input_ids`, `attention_mask` and optional extra inputs.
 
     Args:
-        texts: Of any lengths.
-        specials: Ids that are no text.
-        table: Of the boundary; gives boundary_ids.
-        has_types: Whether the model reads which text a token is of; gives token_type_ids.
-        multiple: Of which T is one.
+        texts: Tokenized texts of any length.
+        specials: Special token IDs.
+        table: The boundary embedding. If given, the result includes `boundary_ids`.
+        has_types: Whether to include `token_type_ids`.
+        multiple: T is rounded up to a multiple of this.
     """
-    longest = max((len(one.ids_T) for one in texts), default=2)
+    longest = max((len(text.ids_T) for text in texts), default=2)
     shape = len(texts), -(-longest // multiple) * multiple
     ids_BT = np.full(shape, specials.pad, np.int64)
-    seen_BT = np.zeros(shape, np.int64)
+    attention_mask_BT = np.zeros(shape, np.int64)
     rows_BT = np.full(shape, table.special if table else 0, np.int64)
     types_BT = np.zeros(shape, np.int64)
-    for row, one in enumerate(texts):
-        size = len(one.ids_T)
-        ids_BT[row, :size] = one.ids_T
-        seen_BT[row, :size] = 1
-        types_BT[row, :size] = one.text_T
-        if one.rows_T is not None:
-            rows_BT[row, :size] = one.rows_T
-    found = {"input_ids": ids_BT, "attention_mask": seen_BT}
+    for row, text in enumerate(texts):
+        size = len(text.ids_T)
+        ids_BT[row, :size] = text.ids_T
+        attention_mask_BT[row, :size] = 1
+        types_BT[row, :size] = text.text_T
+        if text.rows_T is not None:
+            rows_BT[row, :size] = text.rows_T
+    inputs = {"input_ids": ids_BT, "attention_mask": attention_mask_BT}
     if table:
-        found["boundary_ids"] = rows_BT
+        inputs["boundary_ids"] = rows_BT
     if has_types:
-        found["token_type_ids"] = types_BT
-    return {name: torch.from_numpy(array) for name, array in found.items()}
+        inputs["token_type_ids"] = types_BT
+    return {name: torch.from_numpy(array) for name, array in inputs.items()}
 
 
-class LibraryTokenizer:
-    """A tokenizer of transformers.
+class TransformersTokenizer:
+    """Adapter for the Transformers tokenizer of a third-party model.
 
     Args:
-        folder: Holds it.
-        model: That it is of.
+        folder: Directory that contains the tokenizer files.
+        model: The model that the tokenizer belongs to.
         legacy: Keep `AutoTokenizer`'s IDs instead of those of `tokenizer.json`.
 
     Attributes:
-        tokenizer: Itself.
-        has_types: Whether the model reads which of two texts a token is of.
-        most_tokens: How many it gives at most, special ones included.
+        tokenizer: The wrapped tokenizer.
+        has_types: Whether the model takes `token_type_ids`.
+        most_tokens: The tokenizer's maximum sequence length, including special tokens.
     """
 
     def __init__(self, folder: Path, model: Any, *, legacy: bool = False) -> None:
         self.tokenizer: Any = load_transformers_tokenizer(folder, legacy=legacy)
-        takes_types = TYPES in inspect.signature(model.forward).parameters
-        self.has_types = takes_types and TYPES in self.tokenizer.model_input_names
+        takes_types = TYPE_IDS_KEY in inspect.signature(model.forward).parameters
+        self.has_types = takes_types and TYPE_IDS_KEY in self.tokenizer.model_input_names
         self.most_tokens = int(self.tokenizer.model_max_length)
 
     @property
-    def specials(self) -> Specials:
-        """Ids that are no text; -1 of those that it has not."""
-        known = self.tokenizer
+    def specials(self) -> SpecialTokenIds:
+        """Special token IDs, with -1 for tokens that the tokenizer lacks."""
+        tokenizer = self.tokenizer
 
         def first(*names: str) -> int:
-            ids = [getattr(known, f"{name}_token_id") for name in names]
-            return next((one for one in ids if one is not None), -1)
+            ids = [getattr(tokenizer, f"{name}_token_id") for name in names]
+            return next((token_id for token_id in ids if token_id is not None), -1)
 
-        return Specials(
+        return SpecialTokenIds(
             pad=first("pad"), begin=first("cls", "bos"), end=first("sep", "eos"), mask=first("mask")
         )
 
-    def frame_all(self, texts: Sequence[Sequence[str]], length: int) -> list[Framed]:
-        """Return texts in tokens, each by itself or two joined.
-
-        Args:
-            texts: One or two each, as they are.
-            length: Most tokens; what is longer is cut off, of two texts from the longer one.
-        """
+    def frame_all(self, texts: Sequence[Sequence[str]], length: int) -> list[TokenizedInput]:
+        """Tokenize single texts or text pairs, truncating longest first to `length` tokens."""
         if not texts:
             return []
         firsts, *seconds = (list(part) for part in zip(*texts, strict=True))
-        found = self.tokenizer(
+        output = self.tokenizer(
             firsts,
             *seconds,
             truncation="longest_first",
             max_length=length,
             return_token_type_ids=self.has_types,
         )
-        parts = found.encodings or [None] * len(texts)  # of tokenizers that know no places
+        encodings = output.encodings or [None] * len(texts)  # slow tokenizers have no offsets
         return [
-            _of_library(ids, part, found[TYPES][number] if self.has_types else ())
-            for number, (ids, part) in enumerate(zip(found["input_ids"], parts, strict=True))
+            _convert_encoding(ids, part, output[TYPE_IDS_KEY][number] if self.has_types else ())
+            for number, (ids, part) in enumerate(zip(output["input_ids"], encodings, strict=True))
         ]
 
 
-def _of_library(ids: Sequence[int], part: Encoding | None, types: Sequence[int]) -> Framed:
-    """Return a text in tokens, with what its tokenizer knows of where they are from."""
-    words = part.word_ids if part else ()
-    return Framed(
+def _convert_encoding(
+    ids: Sequence[int], encoding: Encoding | None, types: Sequence[int]
+) -> TokenizedInput:
+    """Convert a Transformers encoding, keeping its offsets and word IDs if available."""
+    words = encoding.word_ids if encoding else ()
+    return TokenizedInput(
         ids_T=np.array(ids, np.int64),
         rows_T=None,
-        spans_T2=np.array(part.offsets if part else [(0, 0)] * len(ids), np.int64),
-        word_T=_column([-1 if word is None else word for word in words], len(ids)),
-        text_T=_column(types, len(ids)),
-        is_cut=bool(part and part.overflowing),
+        spans_T2=np.array(encoding.offsets if encoding else [(0, 0)] * len(ids), np.int64),
+        word_T=_array_or_zeros([-1 if word is None else word for word in words], len(ids)),
+        text_T=_array_or_zeros(types, len(ids)),
+        is_cut=bool(encoding and encoding.overflowing),
     )
 
 
-def _column(values: Sequence[int], size: int) -> Any:
-    """Return (T,) values, zeros where there are none."""
+def _array_or_zeros(values: Sequence[int], size: int) -> Any:
+    """Return the values as a (T,) array, or zeros if there are none."""
     return np.array(values, np.int64) if len(values) else np.zeros(size, np.int64)

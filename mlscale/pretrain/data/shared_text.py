@@ -13,45 +13,49 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.data.text import Text
+    from mlscale.pretrain.data.text import TokenizedCorpus
     from mlscale.pretrain.training.config import RunConfig
-    from mlscale.pretrain.training.distributed import Team
+    from mlscale.pretrain.training.distributed import TrainingGroup
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 from mlscale.tokenize.corpus.read import corpus_of
 
 
 def load_on_all_ranks(
-    load: Callable[[Path], tuple[Tokenizer, Text]],
+    load: Callable[[Path], tuple[Tokenizer, TokenizedCorpus]],
     config: RunConfig,
     run: Run,
-    team: Team,
-    folder: Path,
-) -> tuple[Tokenizer, Text]:
-    """Load the text on rank 0 first, then on the other ranks, and check that all have the same.
+    group: TrainingGroup,
+    directory: Path,
+) -> tuple[Tokenizer, TokenizedCorpus]:
+    """Load the corpus on rank 0 first, then on the other ranks, and check that all ranks agree.
 
     Args:
-        load: Opens the tokenizer and text in a folder, and writes them first if they are missing.
+        load: Opens the tokenizer and tokenized corpus in a directory, creating them if needed.
         config: Names the corpus and the tokenizer.
-        run: Receives progress.
-        team: The ranks.
-        folder: This rank's own folder, which it uses unless it sees that of rank 0.
+        run: Receives progress updates.
+        group: The process group.
+        directory: This rank's directory, which it uses unless it can access that of rank 0.
 
     Raises:
         UserError: A rank's corpus, tokenizer or token IDs differ from those of rank 0.
     """
-    if team.size == 1:
-        return load(folder)
-    with team.heartbeat():  # tokenizing a corpus can take longer than any timeout
-        loaded = load(folder) if team.rank == 0 else None
-        local_digest = _hash_local_corpus(config, run) if team.rank and not team.local_rank else ""
-    shared, excluded = team.share_directory(folder)
-    with team.heartbeat():
-        tokenizer, text = loaded or load(folder if team.rank in excluded else shared or folder)
+    if group.size == 1:
+        return load(directory)
+    with group.heartbeat():  # tokenizing a corpus can take longer than any timeout
+        loaded = load(directory) if group.rank == 0 else None
+        local_digest = (
+            _hash_local_corpus(config, run) if group.rank and not group.local_rank else ""
+        )
+    shared, excluded = group.share_directory(directory)
+    with group.heartbeat():
+        tokenizer, text = loaded or load(
+            directory if group.rank in excluded else shared or directory
+        )
         vocabulary = json.dumps(sorted(tokenizer.vocabulary.items())).encode()
         ids_digest = _hash_ids(text) if excluded else ""
     corpus_name = f"corpus {', '.join(config.corpus) or text.source.name}"
-    team.check_inputs(
+    group.check_inputs(
         [
             (corpus_name, local_digest or text.source.sha256),
             (
@@ -74,7 +78,7 @@ def _hash_local_corpus(config: RunConfig, run: Run) -> str:
     return corpus.source().sha256
 
 
-def _hash_ids(text: Text) -> str:
+def _hash_ids(text: TokenizedCorpus) -> str:
     digest = hashlib.sha256()
     for array in (text.ids.ids_T, text.ids.begin_D, text.ids.word_bits):
         digest.update(np.ascontiguousarray(array).data)

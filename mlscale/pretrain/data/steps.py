@@ -1,8 +1,8 @@
-"""The batches of an optimizer step, the same for every process that takes part in it.
+"""Deterministic batch construction for each optimizer step, consistent across ranks.
 
-A step has as many characters of text as any other, whatever the tokenizer.
+Batches are sized in characters, so every tokenizer sees the same text in each step.
 
-Shape letters: D documents; N tokens of the step's documents; S sequences.
+Shape letters: D documents; N tokens in the step's documents; S sequences.
 """
 
 from __future__ import annotations
@@ -14,36 +14,43 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import generator
-from mlscale.pretrain.model.batches import Batch, Tokens, divide_among, pack, sequences
+from mlscale.pretrain.model.batches import (
+    MaskedTokens,
+    PackedBatch,
+    pack_sequences,
+    slice_micro_batches_for_ranks,
+    split_into_sequences,
+)
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from mlscale.pretrain.boundaries import Boundary
-    from mlscale.pretrain.data.text import Text
-    from mlscale.pretrain.model.batches import Specials
+    from mlscale.pretrain.boundaries import BoundaryMethod
+    from mlscale.pretrain.data.text import TokenizedCorpus
+    from mlscale.pretrain.model.batches import SpecialTokenIds
     from mlscale.pretrain.training.config import RunConfig
 
-MASKED, SWAPPED = 0.8, 0.1
-"""Shares that become the mask and a token drawn from all; the rest stays as it is.
+MASK_TOKEN_PROB, RANDOM_TOKEN_PROB = 0.8, 0.1
+"""Probabilities of replacing a selected token with the mask or with a random token.
 
-Source: Devlin et al. 2019, "BERT", appendix A.1.
+The remaining selected tokens are unchanged (Devlin et al. 2019, "BERT", appendix A.1).
 """
 
 
-class Order:
-    """Documents shuffled anew for every pass and divided among its steps.
+class DocumentSampler:
+    """Reshuffles documents every epoch and divides them into steps of similar character counts.
 
-    What a step has follows from its number alone, so that nothing of it is in a checkpoint.
+    A step's documents depend only on the seed and the step index, so checkpoints need no sampler
+    state.
 
     Args:
-        chars_D: (D,) characters of each document.
-        batch_chars: Characters of a step; steps of a pass are equal, so it is met within one part
-            in as many as there are steps.
-        seed: Of the shuffles.
+        chars_D: (D,) number of characters in each document.
+        batch_chars: Target number of characters per step. It is adjusted slightly so that an epoch
+            divides into equal steps.
+        seed: Shuffling seed.
 
     Raises:
-        UserError: There is less text than a step needs.
+        UserError: The corpus is smaller than one batch.
     """
 
     def __init__(self, chars_D: NDArray[np.int64], batch_chars: int, seed: int) -> None:
@@ -51,32 +58,34 @@ class Order:
         total = int(chars_D.sum())
         if total < batch_chars:
             raise UserError(
-                f"the corpus has {total:,} characters to train on, less than one batch of "
+                f"the corpus has {total:,} training characters, fewer than one batch of "
                 f"{batch_chars:,}",
                 "use more text, or a smaller --batch-chars",
             )
         self.steps_per_epoch = round(total / batch_chars)
         self._epoch = -1
         self._order_D: NDArray[np.int64] = np.zeros(0, np.int64)
-        self._cuts: NDArray[np.int64] = np.zeros(0, np.int64)
+        self._step_offsets: NDArray[np.int64] = np.zeros(0, np.int64)
 
     def documents(self, step: int) -> NDArray[np.int64]:
-        """Return the numbers of a step's documents, in the order they are read in."""
-        epoch, place = divmod(step, self.steps_per_epoch)
+        """Return the document indices of a step, in order."""
+        epoch, step_in_epoch = divmod(step, self.steps_per_epoch)
         if epoch != self._epoch:
             self._shuffle(epoch)
-        return self._order_D[self._cuts[place] : self._cuts[place + 1]]
+        return self._order_D[
+            self._step_offsets[step_in_epoch] : self._step_offsets[step_in_epoch + 1]
+        ]
 
     def _shuffle(self, epoch: int) -> None:
         self._epoch = epoch
         self._order_D = generator(self._seed, "order", epoch).permutation(len(self._chars_D))
-        read_D = np.cumsum(self._chars_D[self._order_D])
-        marks = np.linspace(0, read_D[-1], self.steps_per_epoch + 1)
-        self._cuts = np.searchsorted(read_D, marks[1:-1], side="left") + 1
-        self._cuts = np.concatenate([[0], self._cuts, [len(read_D)]])
+        cumulative_chars_D = np.cumsum(self._chars_D[self._order_D])
+        targets = np.linspace(0, cumulative_chars_D[-1], self.steps_per_epoch + 1)
+        self._step_offsets = np.searchsorted(cumulative_chars_D, targets[1:-1], side="left") + 1
+        self._step_offsets = np.concatenate([[0], self._step_offsets, [len(cumulative_chars_D)]])
 
 
-def masked(
+def apply_mlm_masking(
     ids_N: NDArray[np.int64],
     chosen_N: NDArray[np.bool_],
     rng: np.random.Generator,
@@ -84,101 +93,103 @@ def masked(
     mask: int,
     text_ids: NDArray[np.int64],
 ) -> NDArray[np.int64]:
-    """Return what the model reads instead of the text.
+    """Apply BERT's 80/10/10 masking and return the corrupted token IDs.
 
     Args:
-        ids_N: (N,) tokens.
-        chosen_N: (N,) whether each is to be predicted.
-        rng: What is drawn from.
-        mask: Id of the mask.
-        text_ids: Ids of all tokens that stand for text.
+        ids_N: (N,) original token IDs.
+        chosen_N: (N,) whether each token is selected for prediction.
+        rng: Random number generator.
+        mask: ID of the mask token.
+        text_ids: Token IDs from which random replacements are sampled.
     """
-    number = int(chosen_N.sum())
-    drawn = rng.random(number)
-    others = text_ids[rng.integers(0, len(text_ids), number)]
-    read_N = ids_N.copy()
-    read_N[chosen_N] = np.where(
-        drawn < MASKED, mask, np.where(drawn < MASKED + SWAPPED, others, ids_N[chosen_N])
+    num_chosen = int(chosen_N.sum())
+    uniform = rng.random(num_chosen)
+    random_ids = text_ids[rng.integers(0, len(text_ids), num_chosen)]
+    corrupted_N = ids_N.copy()
+    corrupted_N[chosen_N] = np.where(
+        uniform < MASK_TOKEN_PROB,
+        mask,
+        np.where(uniform < MASK_TOKEN_PROB + RANDOM_TOKEN_PROB, random_ids, ids_N[chosen_N]),
     )
-    return read_N
+    return corrupted_N
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Step:
-    """One step's work.
+class StepBatches:
+    """The micro-batches of one optimizer step on this rank, with counts across all ranks.
 
-    Args:
-        batches: This process's.
-        num_tokens: Tokens of text, of all processes, as are the numbers below.
-        num_chars: Characters of text.
-        num_asked: Tokens to predict.
-        num_word_tokens: Tokens of words.
+    Attributes:
+        batches: This rank's micro-batches.
+        num_tokens: Number of tokens, excluding special tokens.
+        num_chars: Number of characters.
+        num_masked: Number of tokens to predict.
+        num_word_tokens: Number of tokens that belong to words.
     """
 
-    batches: tuple[Batch, ...]
+    batches: tuple[PackedBatch, ...]
     num_tokens: int
     num_chars: int
-    num_asked: int
+    num_masked: int
     num_word_tokens: int
 
 
-class Steps:
-    """Makes each step's batches from its number.
+class StepLoader:
+    """Builds the masked and packed micro-batches of each optimizer step from its index.
 
     Args:
-        text: What is read.
-        config: Sizes, seed and share of masked tokens.
-        boundary: What is masked and added.
-        specials: Ids that are no text.
-        text_ids: Ids of all tokens that stand for text.
+        text: The tokenized corpus.
+        config: Provides the batch size, seed and masking rate.
+        boundary: Determines the masking strategy and the boundary IDs.
+        specials: Special token IDs.
+        text_ids: Token IDs from which random replacements are sampled.
     """
 
     def __init__(
         self,
-        text: Text,
+        text: TokenizedCorpus,
         config: RunConfig,
-        boundary: Boundary,
+        boundary: BoundaryMethod,
         *,
-        specials: Specials,
+        specials: SpecialTokenIds,
         text_ids: NDArray[np.int64],
     ) -> None:
         self._text, self._config, self._boundary = text, config, boundary
         self._specials, self._text_ids = specials, text_ids
-        self._order = Order(text.chars_D, config.step_chars, config.seed)
+        self._order = DocumentSampler(text.chars_D, config.step_chars, config.seed)
         self.per_epoch = self._order.steps_per_epoch
         self.total = max(1, round(config.epochs * self.per_epoch))
 
-    def make(self, number: int, *, rank: int = 0, world_size: int = 1) -> Step:
-        """Return a step's batches for one of the processes that share it.
+    def make(self, step: int, *, rank: int = 0, world_size: int = 1) -> StepBatches:
+        """Build one rank's micro-batches for a zero-based step index.
 
-        Args:
-            number: Of the step, from 0.
-            rank: Of the process.
-            world_size: Processes; their batches together are the same for any number of them.
+        The union of all ranks' micro-batches does not depend on `world_size`.
         """
         config, table = self._config, self._boundary.table
-        documents = self._order.documents(number)
-        read = self._text.read(documents)
-        ids_N, words = read.ids_N, read.words
-        rng = generator(config.seed, "masks", number)
+        documents = self._order.documents(step)
+        doc_tokens = self._text.read(documents)
+        ids_N, words = doc_tokens.ids_N, doc_tokens.words
+        rng = generator(config.seed, "masks", step)
         chosen_N = self._boundary.choose(words, config.mask_frac, rng)
-        tokens = Tokens(
-            ids_N=masked(ids_N, chosen_N, rng, mask=self._specials.mask, text_ids=self._text_ids),
+        tokens = MaskedTokens(
+            ids_N=apply_mlm_masking(
+                ids_N, chosen_N, rng, mask=self._specials.mask, text_ids=self._text_ids
+            ),
             targets_N=np.where(chosen_N, ids_N, -1),
-            rows_N=table.row_of(words) if table else None,
+            boundary_ids_N=table.row_of(words) if table else None,
             starts_N=np.where(words.word_N < 0, -1, words.in_word_N == 0),
-            sizes=read.sizes,
+            sizes=doc_tokens.sizes,
         )
-        begin_S, length_S = sequences(read.sizes, config.length - 2)
-        runs = divide_among(length_S + 2, config.micro_tokens, world_size)
-        own = slice(rank, None, world_size)
-        begin_S, length_S = begin_S[own], length_S[own]
-        return Step(
+        begin_S, length_S = split_into_sequences(doc_tokens.sizes, config.length - 2)
+        slices = slice_micro_batches_for_ranks(length_S + 2, config.micro_tokens, world_size)
+        rank_slice = slice(rank, None, world_size)
+        begin_S, length_S = begin_S[rank_slice], length_S[rank_slice]
+        return StepBatches(
             batches=tuple(
-                pack(tokens, begin_S[run], length_S[run], self._specials, table) for run in runs
+                pack_sequences(tokens, begin_S[span], length_S[span], self._specials, table)
+                for span in slices
             ),
             num_tokens=len(ids_N),
             num_chars=int(self._text.chars_D[documents].sum()),
-            num_asked=int(chosen_N.sum()),
+            num_masked=int(chosen_N.sum()),
             num_word_tokens=int((words.word_N >= 0).sum()),
         )

@@ -1,9 +1,9 @@
-"""A corpus in tokens, mapped into memory, and whole texts that are held out.
+"""The memory-mapped tokenized corpus and its held-out validation documents.
 
-It is written once for a run, by the first of its processes. Resuming the run reads what was
-written, whatever has become of the corpus since.
+Rank 0 writes the corpus once per run. A resumed run reads those files, even if the source corpus
+has changed.
 
-Shape letters: N tokens of some documents; D documents.
+Shape letters: N tokens of the selected documents; D documents.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from numpy.typing import NDArray
 from mlscale.core.data.source import Source
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, write_atomic, writing
-from mlscale.pretrain.boundaries import Words, check_tokenizer
+from mlscale.pretrain.boundaries import WordAlignment, check_tokenizer_compatibility
 from mlscale.pretrain.data.shared_text import load_on_all_ranks
-from mlscale.pretrain.data.tokenizer import find_specials, find_tokenizer
+from mlscale.pretrain.data.tokenizer import find_special_token_ids, load_or_train_tokenizer
 from mlscale.tokenize.corpus.read import corpus_of
 from mlscale.tokenize.encoding.choose import coder_for
 from mlscale.tokenize.encoding.cutting import START
@@ -39,77 +39,75 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.boundaries import Boundary
+    from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.training.config import RunConfig
-    from mlscale.pretrain.training.distributed import Team
+    from mlscale.pretrain.training.distributed import TrainingGroup
     from mlscale.tokenize.encoding.coded import Coded
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-FOLDER = "text"
+CORPUS_DIR_NAME = "text"
 HELD_OUT_EVERY = 50
-"""Documents of which one may be held out."""
-AT_ONCE = 1_000
-IDS, CHARS, REST = "ids", "chars.npy", "text.json"
-AS_WRITTEN = "tokenizer_as_written"
+"""One in this many documents is a candidate for the validation set."""
+DOCUMENTS_PER_CHUNK = 1_000
+TOKEN_IDS_STEM, CHAR_COUNTS_FILE, CORPUS_METADATA_FILE = "ids", "chars.npy", "text.json"
+TOKENIZER_AS_WRITTEN_KEY = "tokenizer_as_written"
 """Key in `text.json` that is missing if an earlier version encoded it with `AutoTokenizer`."""
 
 
-def passages(blocks: Iterable[str], most_chars: int) -> Iterator[str]:
-    """Yield documents, runs of whitespace in them made one space.
+def iter_documents(blocks: Iterable[str], max_chars: int) -> Iterator[str]:
+    """Join lines into documents of at most `max_chars` characters, collapsing whitespace.
 
-    Args:
-        blocks: Text, each block in whole lines.
-        most_chars: Of a document. Lines are joined while it stays within this, longer ones cut.
+    Each block must consist of whole lines. Lines longer than `max_chars` are split.
     """
-    held: list[str] = []
+    lines: list[str] = []
     size = -1
-    for text in _lines(blocks, most_chars):
-        if held and size + 1 + len(text) > most_chars:
-            yield " ".join(held)
-            held, size = [], -1
-        held.append(text)
+    for text in _iter_lines(blocks, max_chars):
+        if lines and size + 1 + len(text) > max_chars:
+            yield " ".join(lines)
+            lines, size = [], -1
+        lines.append(text)
         size += 1 + len(text)
-    if held:
-        yield " ".join(held)
+    if lines:
+        yield " ".join(lines)
 
 
-def _lines(blocks: Iterable[str], most_chars: int) -> Iterator[str]:
-    """Yield lines that are not empty, long ones in parts that end with a word where one does."""
+def _iter_lines(blocks: Iterable[str], max_chars: int) -> Iterator[str]:
+    """Yield nonempty lines, splitting those longer than `max_chars` at a space if possible."""
     for block in blocks:
         for line in block.split("\n"):
             text = " ".join(line.split())
-            while len(text) > most_chars:
-                cut = text.rfind(" ", 1, most_chars + 1)
-                yield text[: cut if cut > 0 else most_chars]
-                text = text[cut + 1 if cut > 0 else most_chars :]
+            while len(text) > max_chars:
+                split_at = text.rfind(" ", 1, max_chars + 1)
+                yield text[: split_at if split_at > 0 else max_chars]
+                text = text[split_at + 1 if split_at > 0 else max_chars :]
             if text:
                 yield text
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Read:
-    """The tokens of some documents, one after another.
+class DocumentTokens:
+    """The concatenated tokens of several documents.
 
-    Args:
-        ids_N: (N,) ids.
-        words: Which word each is of.
-        sizes: Tokens of each document.
+    Attributes:
+        ids_N: (N,) token IDs.
+        words: Alignment of the tokens to words.
+        sizes: Number of tokens in each document.
     """
 
     ids_N: NDArray[np.int64]
-    words: Words
+    words: WordAlignment
     sizes: NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Text:
-    """Documents in tokens.
+class TokenizedCorpus:
+    """A tokenized training corpus with its held-out validation documents.
 
-    Args:
-        ids: All tokens, on disk until they are looked at.
-        chars_D: (D,) characters of each document's text.
-        held_out: Texts that are not among them.
-        source: Where all were read from.
+    Attributes:
+        ids: Memory-mapped token IDs.
+        chars_D: (D,) number of characters in each training document.
+        held_out: Untokenized validation documents, which are excluded from training.
+        source: Provenance of the corpus.
     """
 
     ids: Ids
@@ -117,159 +115,172 @@ class Text:
     held_out: tuple[str, ...]
     source: Source
 
-    def read(self, documents: NDArray[np.int64]) -> Read:
-        """Return the tokens of documents in the order they are named."""
+    def read(self, documents: NDArray[np.int64]) -> DocumentTokens:
+        """Read the tokens of the given documents, in the given order."""
         begins = self.ids.begin_D[documents]
         sizes = self.ids.end_D[documents] - begins
         edges = np.cumsum(sizes) - sizes
-        from_N = np.arange(int(sizes.sum())) + np.repeat(begins - edges, sizes)
-        place_N = 2 * (from_N % TOKENS_A_BYTE)
-        bits_N = self.ids.word_bits[from_N // TOKENS_A_BYTE] << place_N
+        source_index_N = np.arange(int(sizes.sum())) + np.repeat(begins - edges, sizes)
+        bit_offset_N = 2 * (source_index_N % TOKENS_A_BYTE)
+        bits_N = self.ids.word_bits[source_index_N // TOKENS_A_BYTE] << bit_offset_N
         word_N, in_word_N = number_in_documents(
             (bits_N & 0x80).astype(bool), (bits_N & 0x40).astype(bool), edges
         )
-        return Read(self.ids.ids_T[from_N].astype(np.int64), Words(word_N, in_word_N), sizes)
+        return DocumentTokens(
+            self.ids.ids_T[source_index_N].astype(np.int64), WordAlignment(word_N, in_word_N), sizes
+        )
 
 
 @contextmanager
-def text_folder(run: Run) -> Iterator[Path]:
-    """Yield where a run's text goes: into its directory, or one that is gone with the block."""
+def corpus_directory(run: Run) -> Iterator[Path]:
+    """Yield the directory for the tokenized corpus: in the run directory, or a temporary one."""
     if run.path is None:
         with TemporaryDirectory() as temporary:
             yield Path(temporary)
         return
-    folder = run.path / FOLDER
-    is_new = not folder.exists()
+    directory = run.path / CORPUS_DIR_NAME
+    is_new = not directory.exists()
     try:
-        yield folder
+        yield directory
     except UserError:
-        if is_new:  # a run that is refused leaves nothing behind
-            shutil.rmtree(folder, ignore_errors=True)
+        if is_new:  # a rejected run leaves no files behind
+            shutil.rmtree(directory, ignore_errors=True)
         raise
 
 
-def is_written(folder: Path) -> bool:
-    """Return whether a folder holds a whole corpus in tokens."""
-    return (folder / REST).is_file()
+def has_tokenized_corpus(directory: Path) -> bool:
+    """Return whether a directory contains a completely written tokenized corpus."""
+    return (directory / CORPUS_METADATA_FILE).is_file()
 
 
-def is_legacy(folder: Path) -> bool:
+def has_legacy_corpus(directory: Path) -> bool:
     """Return whether a directory holds a corpus that an earlier version encoded."""
-    return is_written(folder) and AS_WRITTEN not in json.loads((folder / REST).read_bytes())
+    return has_tokenized_corpus(directory) and TOKENIZER_AS_WRITTEN_KEY not in json.loads(
+        (directory / CORPUS_METADATA_FILE).read_bytes()
+    )
 
 
-def load_text(
-    config: RunConfig, tokenizer: Tokenizer, stream: Stream, run: Run, folder: Path
-) -> Text:
-    """Return the corpus in tokens; what is in the folder already is not read again.
+def load_tokenized_corpus(
+    config: RunConfig, tokenizer: Tokenizer, stream: Stream, run: Run, directory: Path
+) -> TokenizedCorpus:
+    """Load the tokenized corpus from a directory, tokenizing it first if it is not there.
 
     Raises:
-        UserError: The corpus cannot be read or has no words.
+        UserError: The corpus cannot be read or contains no words.
         WorkFailed: The disk is full.
     """
-    if not is_written(folder):
-        write_text(config, tokenizer, stream, run, folder)
-    rest: dict[str, Any] = json.loads((folder / REST).read_text(encoding="utf-8"))
-    return Text(
-        ids=open_ids(folder / f"{IDS}.bin"),
-        chars_D=np.load(folder / CHARS, allow_pickle=False),
-        held_out=tuple(rest["held_out"]),
-        source=Source(**rest["source"]),
+    if not has_tokenized_corpus(directory):
+        write_tokenized_corpus(config, tokenizer, stream, run, directory)
+    metadata: dict[str, Any] = json.loads(
+        (directory / CORPUS_METADATA_FILE).read_text(encoding="utf-8")
+    )
+    return TokenizedCorpus(
+        ids=open_ids(directory / f"{TOKEN_IDS_STEM}.bin"),
+        chars_D=np.load(directory / CHAR_COUNTS_FILE, allow_pickle=False),
+        held_out=tuple(metadata["held_out"]),
+        source=Source(**metadata["source"]),
     )
 
 
-def write_text(
-    config: RunConfig, tokenizer: Tokenizer, stream: Stream, run: Run, folder: Path
+def write_tokenized_corpus(
+    config: RunConfig, tokenizer: Tokenizer, stream: Stream, run: Run, directory: Path
 ) -> None:
-    """Read a corpus, and write its tokens to a folder; see `load_text`."""
+    """Read the corpus, hold out validation documents, and write the tokenized rest to disk."""
     corpus = corpus_of(config, run)
     held_out: list[str] = []
-    found = passages(corpus.blocks(run.reporter.progress), config.passage_chars)
-    chars = write_documents(
-        _set_aside(found, held_out, config.validation_chars), tokenizer, stream, folder
+    documents = iter_documents(corpus.blocks(run.reporter.progress), config.passage_chars)
+    chars = write_tokenized_documents(
+        _split_off_validation(documents, held_out, config.validation_chars),
+        tokenizer,
+        stream,
+        directory,
     )
     if not chars:
-        raise UserError(f"{', '.join(corpus.names)}: no words in it", "is the corpus empty?")
-    rest = {"source": corpus.source().to_json(), "held_out": held_out, AS_WRITTEN: True}
-    write_atomic(folder / REST, to_json(rest, indent=None) + "\n")
+        raise UserError(
+            f"the corpus {', '.join(corpus.names)} contains no words",
+            "pass a nonempty text with --corpus",
+        )
+    metadata = {
+        "source": corpus.source().to_json(),
+        "held_out": held_out,
+        TOKENIZER_AS_WRITTEN_KEY: True,
+    }
+    write_atomic(directory / CORPUS_METADATA_FILE, to_json(metadata, indent=None) + "\n")
 
 
-def _set_aside(texts: Iterable[str], held_out: list[str], room: int) -> Iterator[str]:
-    """Yield texts but for some from all over them, which are put into a list at the end.
+def _split_off_validation(
+    texts: Iterable[str], held_out: list[str], max_chars: int
+) -> Iterator[str]:
+    """Yield the training documents, then append the validation documents to `held_out`.
 
-    One in so many may be held out. Where those have more characters than there is room for, the
-    ones with the smallest hashes are, and the others are yielded once that is known.
+    Every `HELD_OUT_EVERY`-th document is a candidate. If the candidates exceed `max_chars`
+    characters, those with the smallest hashes are held out, and the others are yielded as they are
+    evicted.
     """
-    held: list[tuple[int, int, str]] = []  # a heap, the largest hash first
+    heap: list[tuple[int, int, str]] = []  # largest hash first
     size = 0
     for number, text in enumerate(texts, 1):
-        if number % HELD_OUT_EVERY or len(text) > room:
+        if number % HELD_OUT_EVERY or len(text) > max_chars:
             yield text
             continue
         digest = hashlib.sha256(f"{number} {text}".encode()).digest()
-        heapq.heappush(held, (-int.from_bytes(digest), number, text))
+        heapq.heappush(heap, (-int.from_bytes(digest), number, text))
         size += len(text)
-        while size > room:
-            _, _, dropped = heapq.heappop(held)
+        while size > max_chars:
+            _, _, dropped = heapq.heappop(heap)
             size -= len(dropped)
             yield dropped
-    held_out += [text for _, _, text in sorted(held, key=lambda one: one[1])]
+    held_out += [text for _, _, text in sorted(heap, key=lambda entry: entry[1])]
 
 
-def write_documents(
-    texts: Iterable[str], tokenizer: Tokenizer, stream: Stream, folder: Path
+def write_tokenized_documents(
+    texts: Iterable[str], tokenizer: Tokenizer, stream: Stream, directory: Path
 ) -> list[int]:
-    """Write the tokens of documents; return how many characters each has.
-
-    Args:
-        texts: None of them empty.
-        tokenizer: What cuts them.
-        stream: With the tokens of spaces or without.
-        folder: Where to; made when missing.
-    """
+    """Tokenize nonempty documents into a directory and return their lengths in characters."""
     coder, chars = coder_for(tokenizer, stream), list[int]()
     size = max(tokenizer.vocabulary.values()) + 1
-    facts: dict[str, Any] = {"tokenizer": {"vocabulary_size": size}, "num_tokens": 0}
+    metadata: dict[str, Any] = {"tokenizer": {"vocabulary_size": size}, "num_tokens": 0}
 
     def coded() -> Iterator[Coded]:
-        rest = iter(texts)
-        while group := list(itertools.islice(rest, AT_ONCE)):
+        remaining = iter(texts)
+        while group := list(itertools.islice(remaining, DOCUMENTS_PER_CHUNK)):
             chars.extend(map(len, group))
-            found = coder.code(b"".join(START + text.encode() for text in group))
-            facts["num_tokens"] += len(found.codes_T)  # `write_ids` writes facts last
-            yield found
+            encoded = coder.code(b"".join(START + text.encode() for text in group))
+            metadata["num_tokens"] += len(encoded.codes_T)  # `write_ids` writes the metadata last
+            yield encoded
 
-    with writing(folder):
-        folder.mkdir(parents=True, exist_ok=True)
-    write_ids(folder / IDS, coded(), facts)
+    with writing(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+    write_ids(directory / TOKEN_IDS_STEM, coded(), metadata)
     file = io.BytesIO()
     np.save(file, np.array(chars, np.int64), allow_pickle=False)
-    write_atomic(folder / CHARS, file.getvalue())
+    write_atomic(directory / CHAR_COUNTS_FILE, file.getvalue())
     return chars
 
 
-def read_together(
-    config: RunConfig, boundary: Boundary, run: Run, team: Team, folder: Path
-) -> tuple[Tokenizer, Text]:
-    """Return tokenizer and text: the first process writes them, and the others open its files.
+def load_tokenizer_and_corpus(
+    config: RunConfig, boundary: BoundaryMethod, run: Run, group: TrainingGroup, directory: Path
+) -> tuple[Tokenizer, TokenizedCorpus]:
+    """Load the tokenizer and tokenized corpus. Rank 0 writes them, and the other ranks open them.
 
     Args:
-        config: What to read.
-        boundary: What it needs of a tokenizer.
-        run: Told of progress.
-        team: The processes.
-        folder: Where this one keeps its text if it does not see what the first one wrote.
+        config: Names the corpus and the tokenizer.
+        boundary: The word-boundary method that the tokenizer must support.
+        run: Receives progress updates.
+        group: The process group.
+        directory: Directory for this rank's copy if it cannot access the files of rank 0.
 
     Raises:
-        UserError: They cannot be read or do not go together, or a machine with a disk of its own
-            has others.
-        WorkFailed: The disk is full, or another process is gone.
+        UserError: The inputs cannot be read, are incompatible, or differ between machines.
+        WorkFailed: The disk is full, or another rank has exited.
     """
 
-    def load(folder: Path) -> tuple[Tokenizer, Text]:
-        tokenizer = find_tokenizer(config, boundary, run, folder, legacy=is_legacy(folder))
-        find_specials(tokenizer)  # refuses before the corpus is read, as the next one does
-        check_tokenizer(boundary, tokenizer)
-        return tokenizer, load_text(config, tokenizer, boundary.stream, run, folder)
+    def load(directory: Path) -> tuple[Tokenizer, TokenizedCorpus]:
+        tokenizer = load_or_train_tokenizer(
+            config, boundary, run, directory, legacy=has_legacy_corpus(directory)
+        )
+        find_special_token_ids(tokenizer)  # both checks fail before the corpus is read
+        check_tokenizer_compatibility(boundary, tokenizer)
+        return tokenizer, load_tokenized_corpus(config, tokenizer, boundary.stream, run, directory)
 
-    return load_on_all_ranks(load, config, run, team, folder)
+    return load_on_all_ranks(load, config, run, group, directory)

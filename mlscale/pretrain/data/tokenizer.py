@@ -1,4 +1,4 @@
-"""The tokenizer of a training run: that asked for, or byte-pair encoding trained on its text."""
+"""The pretraining tokenizer: loaded from `--tokenizer`, or a BPE trained on the corpus."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import numpy as np
 
 from mlscale.core.errors import UserError
 from mlscale.core.files import write_atomic, writing
-from mlscale.pretrain.model.batches import Specials
+from mlscale.pretrain.model.batches import SpecialTokenIds
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.saving import OURS, files_of
 from mlscale.tokenize.tokenizer.variants import Variant
@@ -23,48 +23,52 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.boundaries import Boundary
+    from mlscale.pretrain.boundaries import BoundaryMethod
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-NAMES = {
+SPECIAL_TOKEN_SPELLINGS = {
     "pad": ("[PAD]", "<pad>"),
     "begin": ("[CLS]", "<s>", "<cls>"),
     "end": ("[SEP]", "</s>", "<sep>"),
     "mask": ("[MASK]", "<mask>"),
 }
-"""Of each special token, as tokenizers call it."""
+"""Conventional spellings of each special token."""
 
 
-def find_specials(tokenizer: Tokenizer) -> Specials:
-    """Return the ids of the special tokens that masked language models need.
+def find_special_token_ids(tokenizer: Tokenizer) -> SpecialTokenIds:
+    """Find the pad, begin, end and mask token IDs that masked language modeling requires.
 
     Raises:
-        UserError: The tokenizer has no mask, or lacks another.
+        UserError: The tokenizer lacks one of these tokens.
     """
-    known = tokenizer.vocabulary
-    found = {}
-    for role, names in NAMES.items():
-        ids = [known[name] for name in names if name in known]
+    vocabulary = tokenizer.vocabulary
+    ids_by_role = {}
+    for role, names in SPECIAL_TOKEN_SPELLINGS.items():
+        ids = [vocabulary[name] for name in names if name in vocabulary]
         if not ids:
             raise UserError(
-                f"{tokenizer.name} has no {names[0]}, which masked language models need",
-                "mlscale tokenize train makes tokenisers that have it",
+                f"the tokenizer {tokenizer.name} has no {names[0]} token, which masked language "
+                "modeling requires",
+                "train a tokenizer with mlscale tokenize train, which adds the special tokens",
             )
-        found[role] = ids[0]
-    return Specials(**found)
+        ids_by_role[role] = ids[0]
+    return SpecialTokenIds(**ids_by_role)
 
 
-def text_ids(tokenizer: Tokenizer) -> NDArray[np.int64]:
-    """Return the ids of pieces that words are made of, in order."""
-    others = tokenizer.special_ids | tokenizer.space_ids
-    return np.array([one for one in tokenizer.vocabulary.values() if one not in others], np.int64)
+def get_regular_token_ids(tokenizer: Tokenizer) -> NDArray[np.int64]:
+    """Return the IDs of all tokens other than special and space tokens, in vocabulary order."""
+    excluded = tokenizer.special_ids | tokenizer.space_ids
+    return np.array(
+        [token_id for token_id in tokenizer.vocabulary.values() if token_id not in excluded],
+        np.int64,
+    )
 
 
-def find_tokenizer(
-    config: RunConfig, boundary: Boundary, run: Run, folder: Path, *, legacy: bool = False
+def load_or_train_tokenizer(
+    config: RunConfig, boundary: BoundaryMethod, run: Run, directory: Path, *, legacy: bool = False
 ) -> Tokenizer:
-    """Load `config.tokenizer`, or train a tokenizer on the corpus and store it in `folder`.
+    """Load `config.tokenizer`, or train a tokenizer on the corpus and store it in `directory`.
 
     With `legacy`, use `AutoTokenizer`'s IDs, as the version that encoded the corpus did.
 
@@ -75,34 +79,36 @@ def find_tokenizer(
     if config.tokenizer is not None:
         return load_tokenizer(config.tokenizer, note=run.note, legacy=legacy)
     variant = Variant(model="bpe", spaces="default" if boundary.needs == "marks" else "prime")
-    own = folder / name_of(variant)
-    if not (own / OURS).is_file():
-        run.note("no --tokenizer: byte-pair encoding is trained on the corpus first")
-        train_tokenizer(config, variant, run, own)
-    return load_tokenizer(own)
+    tokenizer_dir = directory / name_of(variant)
+    if not (tokenizer_dir / OURS).is_file():
+        run.note("no --tokenizer given: training a BPE tokenizer on the corpus first")
+        train_tokenizer(config, variant, run, tokenizer_dir)
+    return load_tokenizer(tokenizer_dir)
 
 
-def train_tokenizer(config: RunConfig, variant: Variant, run: Run, own: Path) -> None:
-    """Train a tokenizer on the corpus, and write it to a folder of its own.
+def train_tokenizer(config: RunConfig, variant: Variant, run: Run, tokenizer_dir: Path) -> None:
+    """Train a tokenizer on the corpus and save it to `tokenizer_dir`.
 
     Raises:
         UserError: The corpus cannot be read.
         WorkFailed: The disk is full.
     """
-    wanted = VocabularyConfig(
+    vocabulary_config = VocabularyConfig(
         corpus=config.corpus,
         column=config.column,
         errors=config.errors,
         long_lines=config.long_lines,
         max_line_bytes=config.max_line_bytes,
     )
-    corpus, words = read_words(wanted, run)
-    alphabet = alphabet_of_corpus(words, wanted.coverage)
+    corpus, words = read_words(vocabulary_config, run)
+    alphabet = alphabet_of_corpus(words, vocabulary_config.coverage)
     if alphabet.left_out:
-        run.note(f"{len(alphabet.left_out):,} rare characters are unknown to it")
+        run.note(
+            f"{len(alphabet.left_out):,} rare characters are not in the tokenizer's vocabulary"
+        )
     vocabulary = train_vocabulary(variant, words, config.vocab_size, alphabet)
-    with writing(own):
-        own.mkdir(parents=True, exist_ok=True)
+    with writing(tokenizer_dir):
+        tokenizer_dir.mkdir(parents=True, exist_ok=True)
     files = files_of(variant, vocabulary, corpus=corpus.source().to_json())
-    for name in sorted(files, key=lambda name: name == OURS):  # the one that is looked for last
-        write_atomic(own / name, files[name])
+    for name in sorted(files, key=lambda name: name == OURS):  # write the completion marker last
+        write_atomic(tokenizer_dir / name, files[name])

@@ -1,1 +1,1 @@
-"""`mlscale pretrain finetune`: from a trained encoder and a task to a model, and its scores."""
+"""`mlscale pretrain finetune`: fine-tune a pretrained encoder on a task and evaluate it."""

@@ -1,4 +1,4 @@
-"""The baseline that needs neither the order of words nor pre-training."""
+"""The bag-of-words baseline, which uses neither word order nor pretraining."""
 
 from __future__ import annotations
 
@@ -10,81 +10,87 @@ if TYPE_CHECKING:
 
     from mlscale.pretrain.finetune.tasks.base import Example, Task
 
-WORD = r"(?u)\w+|[^\w\s]"
-PENALTY, MOST_STEPS = 10.0, 1_000
-"""Of the linear model: the inverse of its penalty on weights, and how long it is fitted."""
+WORD_PATTERN = r"(?u)\w+|[^\w\s]"
+INVERSE_REGULARIZATION, MAX_SOLVER_ITERATIONS = 10.0, 1_000
+"""Inverse regularization strength (C) and iteration limit of the logistic regression."""
 
 
-def predict_by_words(task: Task, train: Sequence[Example], asked: Sequence[Example]) -> list[Any]:
-    """Return labels of texts, in the form of `Task.targets`.
+def predict_bag_of_words(
+    task: Task, train: Sequence[Example], test: Sequence[Example]
+) -> list[Any]:
+    """Fit the bag-of-words baseline and return its predictions in the format of `Task.targets`.
 
-    Classes, labels and numbers are predicted by a linear model of which words a text has, weighted
-    by rarity; of single words, of which letters in a row. Of two texts those in both count apart.
-    Tags are those that a word has most often.
+    Classification and regression use a linear model on TF-IDF word features, or on character
+    n-grams if the texts are single words. Text pairs add the product of both texts' features.
+    Tagging predicts each word's most frequent training tag.
     """
     if task.kind == "tags":
-        return _most_frequent_tags(task, train, asked)
+        return _predict_most_frequent_tags(task, train, test)
     from sklearn.linear_model import LogisticRegression, Ridge
 
-    x_train, x_asked = _features(train, asked)
+    x_train, x_test = _compute_tfidf_features(train, test)
     if task.kind == "number":
-        numbers: list[float] = Ridge().fit(x_train, task.targets(train)).predict(x_asked).tolist()
-        return numbers
-    known = task.targets(train)
+        values: list[float] = Ridge().fit(x_train, task.targets(train)).predict(x_test).tolist()
+        return values
+    targets = task.targets(train)
     if task.kind == "labels":
-        return _each_label(x_train, known, x_asked)
-    if len(set(known)) == 1:
-        return known[:1] * len(asked)
-    model = LogisticRegression(C=PENALTY, max_iter=MOST_STEPS).fit(x_train, known)
-    classes: list[int] = model.predict(x_asked).tolist()
+        return _predict_multilabel(x_train, targets, x_test)
+    if len(set(targets)) == 1:
+        return targets[:1] * len(test)
+    model = LogisticRegression(C=INVERSE_REGULARIZATION, max_iter=MAX_SOLVER_ITERATIONS).fit(
+        x_train, targets
+    )
+    classes: list[int] = model.predict(x_test).tolist()
     return classes
 
 
-def _each_label(x_train: Any, known: list[list[int]], x_asked: Any) -> list[list[int]]:
-    """Return which labels texts have, each predicted by a model of its own."""
+def _predict_multilabel(x_train: Any, targets: list[list[int]], x_test: Any) -> list[list[int]]:
+    """Predict multi-label indicators with one binary logistic regression per label."""
     from sklearn.linear_model import LogisticRegression
 
     predicted = []
-    for owned in zip(*known, strict=True):  # by text
-        if len(set(owned)) == 1:
-            predicted.append([owned[0]] * x_asked.shape[0])
+    for indicators in zip(*targets, strict=True):  # one label's indicators across texts
+        if len(set(indicators)) == 1:
+            predicted.append([indicators[0]] * x_test.shape[0])
         else:
-            model = LogisticRegression(C=PENALTY, max_iter=MOST_STEPS).fit(x_train, owned)
-            predicted.append(model.predict(x_asked).tolist())
-    return [list(one) for one in zip(*predicted, strict=True)]
+            model = LogisticRegression(
+                C=INVERSE_REGULARIZATION, max_iter=MAX_SOLVER_ITERATIONS
+            ).fit(x_train, indicators)
+            predicted.append(model.predict(x_test).tolist())
+    return [list(row) for row in zip(*predicted, strict=True)]
 
 
-def _features(train: Sequence[Example], asked: Sequence[Example]) -> tuple[Any, Any]:
+def _compute_tfidf_features(train: Sequence[Example], test: Sequence[Example]) -> tuple[Any, Any]:
     from scipy.sparse import hstack
     from sklearn.feature_extraction.text import TfidfVectorizer
 
-    are_words = not any(" " in one.text for one in train)
-    counter = (
+    are_words = not any(" " in example.text for example in train)
+    vectorizer = (
         TfidfVectorizer(analyzer="char_wb", ngram_range=(2, 5), sublinear_tf=True)
         if are_words
-        else TfidfVectorizer(token_pattern=WORD, sublinear_tf=True)
+        else TfidfVectorizer(token_pattern=WORD_PATTERN, sublinear_tf=True)
     )
-    counter.fit([text for one in train for text in (one.text, one.pair or "")])
+    vectorizer.fit([text for example in train for text in (example.text, example.pair or "")])
 
     def features(examples: Sequence[Example]) -> Any:
-        first = counter.transform([one.text for one in examples])
-        if all(one.pair is None for one in examples):
+        first = vectorizer.transform([example.text for example in examples])
+        if all(example.pair is None for example in examples):
             return first
-        second = counter.transform([one.pair or "" for one in examples])
+        second = vectorizer.transform([example.pair or "" for example in examples])
         return hstack([first, second, first.multiply(second)]).tocsr()
 
-    return features(train), features(asked)
+    return features(train), features(test)
 
 
-def _most_frequent_tags(
-    task: Task, train: Sequence[Example], asked: Sequence[Example]
+def _predict_most_frequent_tags(
+    task: Task, train: Sequence[Example], test: Sequence[Example]
 ) -> list[list[int]]:
-    times: defaultdict[str, Counter[int]] = defaultdict(Counter)
-    every: Counter[int] = Counter()
-    for one, tags in zip(train, task.targets(train), strict=True):
-        for word, tag in zip(one.text.split(" "), tags, strict=True):
-            times[word][tag] += 1
-            every[tag] += 1
-    usual = every.most_common(1)[0][0]
-    best = {word: found.most_common(1)[0][0] for word, found in times.items()}
-    return [[best.get(word, usual) for word in one.text.split(" ")] for one in asked]
+    tag_counts: defaultdict[str, Counter[int]] = defaultdict(Counter)
+    overall_counts: Counter[int] = Counter()
+    for example, tags in zip(train, task.targets(train), strict=True):
+        for word, tag in zip(example.text.split(" "), tags, strict=True):
+            tag_counts[word][tag] += 1
+            overall_counts[tag] += 1
+    default_tag = overall_counts.most_common(1)[0][0]
+    best = {word: counts.most_common(1)[0][0] for word, counts in tag_counts.items()}
+    return [[best.get(word, default_tag) for word in example.text.split(" ")] for example in test]

@@ -1,16 +1,15 @@
-"""Is a model better than another, for other training runs and for other texts too?
+"""Significance tests of score differences between models, across seeds and evaluation examples.
 
-Seeds are compared one by one, and the interval of their mean difference has the variance over seeds
-and that over texts.
+Models are paired by seed. The confidence interval of the mean difference includes the variance
+across seeds and the variance across examples.
 
-Both models are judged on the same texts, so a difference is taken text by text. How it varies with
-the texts follows from a bootstrap over them (Efron and Tibshirani 1993, chapter 6). That is too
-sure where two models differ on a handful of texts, so a permutation test stands beside it (Yeh
-2000, arXiv cs/0008005): how often is a difference as large where chance deals the answers to the
-models?
+Both models are evaluated on the same examples, so the example variance comes from a paired
+bootstrap (Efron and Tibshirani 1993, chapter 6). The bootstrap is overconfident when the models
+differ on only a few examples, so a paired permutation test is also required (Yeh 2000, arXiv
+cs/0008005).
 
-Shape letters: T texts; N groups of texts that belong together, or texts; K training runs; C classes
-and 3 counts, see `scores`; B resamples.
+Shape letters: T examples; N resampling units (example groups or examples); K training runs; C
+classes and 3 counts (see `scores`); B resamples.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ import numpy as np
 
 from mlscale.core.comparison import over_seeds, side, with_texts
 from mlscale.core.seeding import generator
-from mlscale.pretrain.finetune.job import BAG_OF_WORDS, TRAINED
-from mlscale.pretrain.finetune.predictions import TOLD, unpack
-from mlscale.pretrain.finetune.scores import SUMMED, counts_of, headline_of
+from mlscale.pretrain.finetune.job import BAG_OF_WORDS_BASELINE, PRETRAINED_MODEL
+from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, unpack
+from mlscale.pretrain.finetune.scores import POOLED_METRICS, compute_primary_metric, count_outcomes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -39,107 +38,110 @@ if TYPE_CHECKING:
     PerText = NDArray[Any]
 
 Row = dict[str, Any]
-BySeed = dict[int, tuple[float, "PerText | None"]]
-"""By seed the headline, and what `per_text` gives, which records of earlier versions lack."""
-CHANCE = 0.05
-"""How often chance may make a difference that counts."""
-MOST_RESAMPLES, FEWEST_RESAMPLES = 2_000, 200
-AT_ONCE = 100
-"""Resamples, which bounds memory."""
-FEW_GROUPS = 20
-"""With fewer groups, texts are drawn one by one."""
+ScoresBySeed = dict[int, tuple[float, "PerText | None"]]
+"""For each seed, the primary metric and per-example statistics (None for older records)."""
+SIGNIFICANCE_LEVEL = 0.05
+"""Largest permutation test p-value at which a difference is significant."""
+MAX_RESAMPLES, MIN_RESAMPLES = 2_000, 200
+RESAMPLES_PER_CHUNK = 100
+"""Number of resamples computed at once, which bounds memory use."""
+MIN_GROUPS_FOR_RESAMPLING = 20
+"""With fewer groups than this, examples are resampled individually."""
 
 
-class Scored:
-    """What models scored for a task, seed by seed.
+class TaskScores:
+    """The scores of all models on one task, indexed by model and seed.
 
     Args:
-        task: Its headline counts.
-        records: Of training runs for it.
-        names: What records say of a model beside `model`, as the cell of a grid that it is of.
+        task: The task, whose primary metric is compared.
+        records: Log records of the task's fine-tuning runs.
+        names: Record keys that identify a model in addition to `model`, e.g. its grid cell.
     """
 
     def __init__(
         self, task: Task, records: Sequence[Mapping[str, Any]], names: Sequence[str] = ()
     ) -> None:
         self._task, self._names = task, names
-        self._found: dict[tuple[object, ...], BySeed] = {}
-        for one in records:
-            if one.get("outcome") != "trained":
+        self._scores: dict[tuple[object, ...], ScoresBySeed] = {}
+        for record in records:
+            if record.get("outcome") != "trained":
                 continue
-            known = per_text(task, task.measured, unpack(one[TOLD])) if TOLD in one else None
-            by_seed = self._found.setdefault(self._key(one, one["model"]), {})
-            by_seed[one["seed"]] = one[task.headline], known
+            statistics = (
+                compute_example_statistics(task, task.eval_split, unpack(record[PREDICTIONS_KEY]))
+                if PREDICTIONS_KEY in record
+                else None
+            )
+            by_seed = self._scores.setdefault(self._key(record, record["model"]), {})
+            by_seed[record["seed"]] = record[task.primary_metric], statistics
 
     def _key(self, names: Mapping[str, Any], model: str) -> tuple[object, ...]:
         return (*(names[name] for name in self._names), model)
 
-    def of(self, names: Mapping[str, Any], model: str) -> BySeed:
-        """Return the training runs of a model.
+    def get_scores(self, names: Mapping[str, Any], model: str) -> ScoresBySeed:
+        """Return a model's scores by seed.
 
         Args:
-            names: Anything with the names of an encoder.
-            model: The encoder, or a baseline beside it.
+            names: A mapping that contains the keys identifying an encoder.
+            model: "trained" or the name of a baseline.
         """
-        if model != BAG_OF_WORDS:
-            return self._found.get(self._key(names, model), {})
-        words = self._found.get(self._key(dict.fromkeys(self._names), model))
-        if not words:
+        if model != BAG_OF_WORDS_BASELINE:
+            return self._scores.get(self._key(names, model), {})
+        bag_of_words = self._scores.get(self._key(dict.fromkeys(self._names), model))
+        if not bag_of_words:
             return {}
-        # it is trained once for all encoders, and stands for every seed
-        return dict.fromkeys(self.of(names, TRAINED), next(iter(words.values())))
+        # The bag-of-words baseline is fitted once and paired with every encoder and seed.
+        return dict.fromkeys(
+            self.get_scores(names, PRETRAINED_MODEL), next(iter(bag_of_words.values()))
+        )
 
-    def less(self, pairs: Sequence[tuple[BySeed, BySeed]]) -> Row | None:
-        """Return how much better the first of each pair is, averaged over pairs within a seed.
+    def compute_difference(self, pairs: Sequence[tuple[ScoresBySeed, ScoresBySeed]]) -> Row | None:
+        """Return the score difference (first minus second), averaged over pairs within a seed.
 
-        Args:
-            pairs: Those without a common seed are left out.
+        Pairs without a common seed are skipped.
 
         Returns:
-            The seeds that all pairs have, with values, mean and ci95 as `over_seeds` has them, and
-            p_texts: how often chance makes a difference as large on these texts. It is missing, and
-            the interval over seeds alone, where a record does not have its predictions. None
-            without a common seed.
+            The seeds common to all pairs, the `values`, `mean` and `ci95` of `over_seeds`, and
+            `p_texts`, the permutation test p-value. If a record lacks predictions, `p_texts` is
+            omitted and the interval covers seeds only. None if there is no common seed.
         """
-        known = [(mine, others) for mine, others in pairs if mine.keys() & others.keys()]
-        if not known:
+        matched = [(first, second) for first, second in pairs if first.keys() & second.keys()]
+        if not matched:
             return None
-        seeds = sorted(set.intersection(*({*mine} & {*others} for mine, others in known)))
+        seeds = sorted(set.intersection(*({*first} & {*second} for first, second in matched)))
         values = [
-            sum(mine[seed][0] - others[seed][0] for mine, others in known) / len(known)
+            sum(first[seed][0] - second[seed][0] for first, second in matched) / len(matched)
             for seed in seeds
         ]
-        found = over_seeds(values)
-        if found is None:
+        summary = over_seeds(values)
+        if summary is None:
             return None
-        mine, others = (
-            [one[seed][1] for one in models for seed in seeds]
-            for models in zip(*known, strict=True)
+        first, second = (
+            [by_seed[seed][1] for by_seed in models for seed in seeds]
+            for models in zip(*matched, strict=True)
         )
-        if any(one is None for one in (*mine, *others)):
-            return {"seeds": seeds, **found}
-        texts = over_texts(self._task, self._task.measured, mine, others)
-        ci95 = with_texts(found, texts.variance, texts.num_texts)
-        return {"seeds": seeds, **found, "ci95": ci95, "p_texts": texts.p}
+        if any(by_seed is None for by_seed in (*first, *second)):
+            return {"seeds": seeds, **summary}
+        resampled = resample_difference(self._task, self._task.eval_split, first, second)
+        ci95 = with_texts(summary, resampled.variance, resampled.num_texts)
+        return {"seeds": seeds, **summary, "ci95": ci95, "p_texts": resampled.p}
 
 
-def direction(found: Row) -> int | None:
-    """Return 1 where a difference is clearly above zero, -1 where clearly below, and else 0.
+def get_significant_sign(difference: Row) -> int | None:
+    """Return 1 or -1 if a difference is significantly positive or negative, otherwise 0.
 
-    Returns:
-        None of a single seed, unless chance makes such a difference on these texts.
+    Returns None for a single seed, unless the permutation test already rules out significance.
     """
-    return 0 if found.get("p_texts", 0) > CHANCE else side(found["ci95"])
+    return 0 if difference.get("p_texts", 0) > SIGNIFICANCE_LEVEL else side(difference["ci95"])
 
 
 @dataclass(frozen=True, slots=True)
-class OverTexts:
-    """How a difference between two models, averaged over seeds, varies with texts.
+class ResamplingResult:
+    """Sampling variability across evaluation examples of a seed-averaged score difference.
 
-    Args:
-        variance: Of the difference.
-        num_texts: Texts, or groups of them, that were drawn.
-        p: How often chance alone makes a difference as large, either way.
+    Attributes:
+        variance: Bootstrap variance of the difference.
+        num_texts: Number of resampling units (examples or example groups).
+        p: Two-sided permutation test p-value.
     """
 
     variance: float
@@ -147,180 +149,207 @@ class OverTexts:
     p: float
 
 
-class Pair(Protocol):
-    """Two models on the same texts.
+class PairedPredictions(Protocol):
+    """The predictions of two models on the same examples, ready for resampling.
 
     Attributes:
-        num: N.
-        most_draws: Texts drawn over all resamples, which bounds the time for many texts.
+        num: Number of resampling units, N.
+        max_draws: Budget of units drawn across all resamples, which bounds the running time.
     """
 
     num: int
-    most_draws: int
+    max_draws: int
 
-    def drawn(self, times_BN: Ints) -> Floats:
-        """Return (B,) the difference on texts that are each taken so many times."""
+    def bootstrap_differences(self, repeats_BN: Ints) -> Floats:
+        """Return the (B,) score differences for the given bootstrap repeat counts."""
         ...
 
-    def dealt(self, is_swapped_BN: Ints) -> Floats:
-        """Return (B,) the difference where the models swap their answers to some texts."""
+    def permutation_differences(self, is_swapped_BN: Ints) -> Floats:
+        """Return the (B,) score differences when the models swap predictions on the given units."""
         ...
 
 
-def per_text(task: Task, examples: Sequence[Example], predicted: Sequence[Any]) -> PerText:
-    """Return what `over_texts` needs of a training's answers, which is short and slow to count.
+def compute_example_statistics(
+    task: Task, examples: Sequence[Example], predicted: Sequence[Any]
+) -> PerText:
+    """Reduce one run's predictions to the compact statistics that resampling needs.
 
     Args:
-        task: Its headline is compared.
-        examples: The T texts.
-        predicted: The answers to them, as `Task.targets` has them.
+        task: The task, whose primary metric is compared.
+        examples: The T evaluation examples.
+        predicted: Predictions in the format of `Task.targets`.
 
     Returns:
-        (N, C, 3) counts, with C = 1 where the headline needs no classes; (T,) numbers.
+        (N, C, 3) counts, with C = 1 if the metric pools classes; for regression, (T,) predictions.
     """
     if task.kind == "number":
         return np.array(predicted, np.float64)
-    counts_TC3, group_T = counts_of(task, task.targets(examples), predicted), _groups(examples)
-    if task.headline in SUMMED:
+    counts_TC3, group_T = (
+        count_outcomes(task, task.targets(examples), predicted),
+        _get_group_indices(examples),
+    )
+    if task.primary_metric in POOLED_METRICS:
         counts_TC3 = counts_TC3.sum(1, keepdims=True)
     sums_NC3 = np.zeros((int(group_T.max()) + 1, *counts_TC3.shape[1:]))
     np.add.at(sums_NC3, group_T, counts_TC3)
     return sums_NC3.astype(np.min_scalar_type(int(sums_NC3.max())))
 
 
-def over_texts(
-    task: Task, examples: Sequence[Example], mine: Sequence[PerText], others: Sequence[PerText]
-) -> OverTexts:
-    """Return how a difference in a task's headline varies with the texts.
+def resample_difference(
+    task: Task, examples: Sequence[Example], first: Sequence[PerText], second: Sequence[PerText]
+) -> ResamplingResult:
+    """Run a paired bootstrap and a permutation test on the difference in the primary metric.
 
     Args:
-        task: Its headline is compared.
-        examples: The T texts.
-        mine: Of K training runs, as `per_text` gives it.
-        others: The same of the other model, training by training.
+        task: The task, whose primary metric is compared.
+        examples: The T evaluation examples.
+        first: Per-example statistics of the first model's K runs.
+        second: Per-example statistics of the second model's K runs, in matching order.
     """
-    pair: Pair = (
-        _Ranks(task.targets(examples), mine, others)
+    pair: PairedPredictions = (
+        _PairedRanks(task.targets(examples), first, second)
         if task.kind == "number"
-        else _Counts(task, mine, others)
+        else _PairedCounts(task, first, second)
     )
-    num_resamples = max(FEWEST_RESAMPLES, min(MOST_RESAMPLES, pair.most_draws // pair.num))
-    drawn, dealt = [], []
-    for times_BN, is_swapped_BN in zip(*_chance(pair.num, num_resamples), strict=True):
-        drawn.append(pair.drawn(times_BN))
-        dealt.append(pair.dealt(is_swapped_BN))
-    measured = pair.drawn(np.ones((1, pair.num), np.int64))[0]
-    is_as_large = np.abs(np.concatenate(dealt)) >= abs(measured) - 1e-9
-    return OverTexts(
-        variance=float(np.concatenate(drawn).var(ddof=1)),
+    num_resamples = max(MIN_RESAMPLES, min(MAX_RESAMPLES, pair.max_draws // pair.num))
+    bootstrapped, permuted = [], []
+    for repeats_BN, is_swapped_BN in zip(*_sample_resamples(pair.num, num_resamples), strict=True):
+        bootstrapped.append(pair.bootstrap_differences(repeats_BN))
+        permuted.append(pair.permutation_differences(is_swapped_BN))
+    observed = pair.bootstrap_differences(np.ones((1, pair.num), np.int64))[0]
+    is_as_large = np.abs(np.concatenate(permuted)) >= abs(observed) - 1e-9
+    return ResamplingResult(
+        variance=float(np.concatenate(bootstrapped).var(ddof=1)),
         num_texts=pair.num,
         p=float((1 + is_as_large.sum()) / (1 + len(is_as_large))),
     )
 
 
-@lru_cache(maxsize=1)  # all differences of a task are judged by the same draws
-def _chance(num: int, num_resamples: int) -> tuple[list[NDArray[Any]], list[NDArray[Any]]]:
-    """Return (B, N) how often texts are drawn, and whether their answers are swapped, in parts."""
+@lru_cache(maxsize=1)  # all comparisons on a task share the same resamples
+def _sample_resamples(
+    num_units: int, num_resamples: int
+) -> tuple[list[NDArray[Any]], list[NDArray[Any]]]:
+    """Sample chunks of (B, N) bootstrap repeat counts and permutation swap indicators."""
     rng = generator(0, "texts measured on")
-    times, is_swapped = [], []
-    for _ in range(0, num_resamples, AT_ONCE):
-        times.append(rng.multinomial(num, [1 / num] * num, AT_ONCE).astype(np.uint16))
-        is_swapped.append(rng.integers(0, 2, (AT_ONCE, num)).astype(bool))
-    return times, is_swapped
+    repeats, is_swapped = [], []
+    for _ in range(0, num_resamples, RESAMPLES_PER_CHUNK):
+        repeats.append(
+            rng.multinomial(num_units, [1 / num_units] * num_units, RESAMPLES_PER_CHUNK).astype(
+                np.uint16
+            )
+        )
+        is_swapped.append(rng.integers(0, 2, (RESAMPLES_PER_CHUNK, num_units)).astype(bool))
+    return repeats, is_swapped
 
 
-def _groups(examples: Sequence[Example]) -> Ints:
-    """Return (T,) the number of each text's group; where those are few, of the text itself."""
-    names = {name: place for place, name in enumerate(dict.fromkeys(one.group for one in examples))}
-    if len(names) < FEW_GROUPS:
+def _get_group_indices(examples: Sequence[Example]) -> Ints:
+    """Return each example's (T,) group index, or its own index if there are few groups."""
+    group_indices = {
+        name: index
+        for index, name in enumerate(dict.fromkeys(example.group for example in examples))
+    }
+    if len(group_indices) < MIN_GROUPS_FOR_RESAMPLING:
         return np.arange(len(examples))
-    return np.array([names[one.group] for one in examples])
+    return np.array([group_indices[example.group] for example in examples])
 
 
-class _Counts:
-    """Models that are compared by counts, which add up over texts."""
+class _PairedCounts:
+    """Paired predictions for metrics computed from counts that are additive over examples."""
 
-    most_draws = 8_000_000
+    max_draws = 8_000_000
 
-    def __init__(self, task: Task, mine: Sequence[PerText], others: Sequence[PerText]) -> None:
-        self.num = len(mine[0])
+    def __init__(self, task: Task, first: Sequence[PerText], second: Sequence[PerText]) -> None:
+        self.num = len(first[0])
         self._task = task
-        self._shape = len(mine), *mine[0].shape[1:]
-        self._mine_Nx, self._others_Nx = (
-            np.stack(one, 1).reshape(self.num, -1).astype(np.float64) for one in (mine, others)
+        self._shape = len(first), *first[0].shape[1:]
+        self._first_Nx, self._second_Nx = (
+            np.stack(runs, 1).reshape(self.num, -1).astype(np.float64) for runs in (first, second)
         )
 
-    def _difference(self, mine_Bx: Floats, others_Bx: Floats) -> Floats:
-        """Return (B,) the difference of counts (B, K * C * 3)."""
+    def _difference(self, first_Bx: Floats, second_Bx: Floats) -> Floats:
+        """Return the (B,) metric differences for summed counts of shape (B, K * C * 3)."""
         scores = [
-            headline_of(self._task, one.reshape(-1, *self._shape)).mean(1)
-            for one in (mine_Bx, others_Bx)
+            compute_primary_metric(self._task, counts_Bx.reshape(-1, *self._shape)).mean(1)
+            for counts_Bx in (first_Bx, second_Bx)
         ]
-        found: Floats = scores[0] - scores[1]
-        return found
+        difference_B: Floats = scores[0] - scores[1]
+        return difference_B
 
-    def drawn(self, times_BN: Ints) -> Floats:
-        """See `Pair`."""
-        times = times_BN.astype(np.float64)
-        return self._difference(times @ self._mine_Nx, times @ self._others_Nx)
+    def bootstrap_differences(self, repeats_BN: Ints) -> Floats:
+        """Return the (B,) score differences for the given bootstrap repeat counts."""
+        repeats = repeats_BN.astype(np.float64)
+        return self._difference(repeats @ self._first_Nx, repeats @ self._second_Nx)
 
-    def dealt(self, is_swapped_BN: Ints) -> Floats:
-        """See `Pair`."""
-        moved_Bx = is_swapped_BN.astype(np.float64) @ (self._others_Nx - self._mine_Nx)
-        return self._difference(self._mine_Nx.sum(0) + moved_Bx, self._others_Nx.sum(0) - moved_Bx)
+    def permutation_differences(self, is_swapped_BN: Ints) -> Floats:
+        """Return the (B,) score differences after swapping the given units between the models."""
+        moved_Bx = is_swapped_BN.astype(np.float64) @ (self._second_Nx - self._first_Nx)
+        return self._difference(self._first_Nx.sum(0) + moved_Bx, self._second_Nx.sum(0) - moved_Bx)
 
 
-class _Ranks:
-    """Models that are compared by rank correlation with what is true."""
+class _PairedRanks:
+    """Paired predictions for the Spearman correlation with regression targets."""
 
-    most_draws = 4_000_000
+    max_draws = 4_000_000
 
     def __init__(
-        self, true: Sequence[float], mine: Sequence[Floats], others: Sequence[Floats]
+        self, true: Sequence[float], first: Sequence[Floats], second: Sequence[Floats]
     ) -> None:
         self.num = len(true)
         self._true_N = np.array(true)
-        self._mine, self._others = mine, others
+        self._first, self._second = first, second
 
-    def drawn(self, times_BN: Ints) -> Floats:
-        """See `Pair`."""
-        times_BN = times_BN.astype(np.int64)  # sums of small integers would overflow
-        true_BN = _ranks(self._true_N, times_BN)
+    def bootstrap_differences(self, repeats_BN: Ints) -> Floats:
+        """Return the (B,) Spearman differences for the given bootstrap repeat counts."""
+        repeats_BN = repeats_BN.astype(np.int64)  # sums of small integers would overflow
+        true_BN = _weighted_ranks(self._true_N, repeats_BN)
         scores = [
-            np.mean([_correlation(true_BN, _ranks(one, times_BN), times_BN) for one in model], 0)
-            for model in (self._mine, self._others)
+            np.mean(
+                [
+                    _weighted_correlation(true_BN, _weighted_ranks(run, repeats_BN), repeats_BN)
+                    for run in model
+                ],
+                0,
+            )
+            for model in (self._first, self._second)
         ]
-        found: Floats = scores[0] - scores[1]
-        return found
+        difference_B: Floats = scores[0] - scores[1]
+        return difference_B
 
-    def dealt(self, is_swapped_BN: Ints) -> Floats:
-        """See `Pair`; a text keeps the rank that it has among the answers of its model."""
+    def permutation_differences(self, is_swapped_BN: Ints) -> Floats:
+        """Return the (B,) Spearman differences after swapping ranks between the models."""
         once_1N = np.ones((1, self.num), np.int64)
-        true_1N = _ranks(self._true_N, once_1N)
-        found = np.zeros(len(is_swapped_BN))
-        for one, other in zip(self._mine, self._others, strict=True):
-            mine_1N, others_1N = _ranks(one, once_1N), _ranks(other, once_1N)
-            moved_BN = is_swapped_BN * (others_1N - mine_1N)
-            found += _correlation(true_1N, mine_1N + moved_BN, once_1N)
-            found -= _correlation(true_1N, others_1N - moved_BN, once_1N)
-        return found / len(self._mine)
+        true_1N = _weighted_ranks(self._true_N, once_1N)
+        total_B = np.zeros(len(is_swapped_BN))
+        for first, second in zip(self._first, self._second, strict=True):
+            first_1N, second_1N = _weighted_ranks(first, once_1N), _weighted_ranks(second, once_1N)
+            moved_BN = is_swapped_BN * (second_1N - first_1N)
+            total_B += _weighted_correlation(true_1N, first_1N + moved_BN, once_1N)
+            total_B -= _weighted_correlation(true_1N, second_1N - moved_BN, once_1N)
+        return total_B / len(self._first)
 
 
-def _ranks(x_N: Floats, times_BN: Ints) -> Floats:
-    """Return (B, N) the rank of each value where each is there so many times; ties share one."""
-    _, place_N, num_D = np.unique(x_N, return_inverse=True, return_counts=True)  # D distinct values
-    sorted_BN = times_BN[:, np.argsort(place_N, kind="stable")]
-    times_BD = np.add.reduceat(sorted_BN, np.cumsum(num_D) - num_D, axis=1)
-    ranks_BD = times_BD.cumsum(1) - (times_BD - 1) / 2
-    found: Floats = ranks_BD[:, place_N]
-    return found
+def _weighted_ranks(x_N: Floats, repeats_BN: Ints) -> Floats:
+    """Return the (B, N) ranks of values repeated the given number of times, averaging ties."""
+    _, inverse_N, num_D = np.unique(
+        x_N, return_inverse=True, return_counts=True
+    )  # D distinct values
+    sorted_BN = repeats_BN[:, np.argsort(inverse_N, kind="stable")]
+    repeats_BD = np.add.reduceat(sorted_BN, np.cumsum(num_D) - num_D, axis=1)
+    ranks_BD = repeats_BD.cumsum(1) - (repeats_BD - 1) / 2
+    ranks_BN: Floats = ranks_BD[:, inverse_N]
+    return ranks_BN
 
 
-def _correlation(x_BN: Floats, y_BN: Floats, times_BN: Ints) -> Floats:
-    """Return (B,) correlations of values that are there so many times, 0 where one is constant."""
-    num = times_BN.shape[1]
-    x_BN, y_BN = (one - (times_BN * one).sum(1, keepdims=True) / num for one in (x_BN, y_BN))
-    spread_B = np.sqrt((times_BN * x_BN**2).sum(1) * (times_BN * y_BN**2).sum(1))
-    both_B = (times_BN * x_BN * y_BN).sum(1)
-    found: Floats = np.divide(both_B, spread_B, out=np.zeros_like(both_B), where=spread_B > 0)
-    return found
+def _weighted_correlation(x_BN: Floats, y_BN: Floats, repeats_BN: Ints) -> Floats:
+    """Return (B,) Pearson correlations weighted by repeat counts; 0 if a variable is constant."""
+    num = repeats_BN.shape[1]
+    x_BN, y_BN = (
+        values_BN - (repeats_BN * values_BN).sum(1, keepdims=True) / num
+        for values_BN in (x_BN, y_BN)
+    )
+    norm_B = np.sqrt((repeats_BN * x_BN**2).sum(1) * (repeats_BN * y_BN**2).sum(1))
+    covariance_B = (repeats_BN * x_BN * y_BN).sum(1)
+    correlation_B: Floats = np.divide(
+        covariance_B, norm_B, out=np.zeros_like(covariance_B), where=norm_B > 0
+    )
+    return correlation_B

@@ -1,4 +1,4 @@
-"""Settings of `mlscale pretrain finetune`. Standard library only: `--help` imports this."""
+"""Config of `mlscale pretrain finetune`. `--help` imports this module, so keep it light."""
 
 from __future__ import annotations
 
@@ -10,76 +10,127 @@ from mlscale.core.config import BadValue, Seeded, check_fields, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 
-KindName = Literal["classes", "regression", "tags", "multilabel"]
-FloorName = Literal["random-start", "bag-of-words"]
+TaskTypeName = Literal["classes", "regression", "tags", "multilabel"]
+BaselineName = Literal["random-start", "bag-of-words"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FinetuneConfig(Seeded, JobSettings):
-    """Settings of `mlscale pretrain finetune`."""
+    """Config of `mlscale pretrain finetune`."""
 
-    ckpt: Path = opt(help="Run of mlscale pretrain run, or any masked model.", argument=True)
+    ckpt: Path = opt(
+        help=(
+            "Encoder to fine-tune: a `pretrain run` directory, a masked language model directory "
+            "or a Hugging Face Hub model ID."
+        ),
+        argument=True,
+    )
     task: str = opt(
-        help="Name, FILE, FOLDER or hf:OWNER/NAME; names: movies, rotten, brown-genre, "
-        "brown-names, brown-tags, and GLUE's such as sst2.",
+        help=(
+            "Task to fine-tune on: a file, a directory, hf:OWNER/NAME, or a built-in task "
+            "(movies, rotten, brown-genre, brown-names, brown-tags, or a GLUE task such as sst2)."
+        ),
         metavar="TASK",
     )
-    data: Path | None = opt(None, help="Where a named task is read from.", metavar="PATH")
-    text: str | None = opt(None, help="Column of texts.", metavar="COLUMN")
-    pair: str | None = opt(None, help="Column of second texts.", metavar="COLUMN")
-    label: str | None = opt(
-        None, help="Column of labels; several of 0 and 1 with commas between.", metavar="COLUMN"
+    data: Path | None = opt(
+        None, help="Archive or directory that contains the data of a built-in task.", metavar="PATH"
     )
-    kind: KindName | None = opt(
+    text: str | None = opt(
+        None, help="Name of the text column. Default: detected from the header.", metavar="COLUMN"
+    )
+    pair: str | None = opt(
+        None, help="Name of the second text column, for text-pair tasks.", metavar="COLUMN"
+    )
+    label: str | None = opt(
         None,
-        help="What labels are: classes, regression, tags or multilabel; else guessed.",
+        help=(
+            "Name of the label column, or comma-separated names of 0/1 indicator columns for a "
+            "multi-label task."
+        ),
+        metavar="COLUMN",
+    )
+    kind: TaskTypeName | None = opt(
+        None,
+        help=(
+            "Task type: classes, regression, tags or multilabel. Default: inferred from the labels."
+        ),
         metavar="KIND",
     )
-    seeds: int = opt(3, help="Training runs, for intervals.", ge=1, may_change=True)
-    floors: tuple[FloorName, ...] = opt(
-        (), help="Baselines: random-start, bag-of-words.", metavar="NAMES", may_change=True
+    seeds: int = opt(
+        3, help="Number of fine-tuning seeds, used for confidence intervals.", ge=1, may_change=True
+    )
+    floors: tuple[BaselineName, ...] = opt(
+        (),
+        help=(
+            "Comma-separated baselines to compare with: random-start (no pretraining) and "
+            "bag-of-words."
+        ),
+        cli_name="baselines",
+        metavar="NAMES",
+        may_change=True,
     )
     epochs: int = opt(
-        5, help="Passes over the texts; the best one on the development part counts.", ge=1
+        5,
+        help="Number of fine-tuning epochs. The epoch with the best validation score is kept.",
+        ge=1,
     )
-    lr: float | None = opt(None, help="Largest learning rate; else by width.", gt=0)
-    batch: int = opt(32, help="Texts of a step.", ge=1)
-    train_texts: int | None = opt(None, help="Most texts to learn from.", ge=2)
+    lr: float | None = opt(
+        None, help="Peak learning rate. Default: 2e-5 * (768 / hidden size)^2.", gt=0
+    )
+    batch: int = opt(32, help="Number of examples per batch.", ge=1, cli_name="batch-size")
+    train_texts: int | None = opt(
+        None, help="Maximum number of training examples to use.", ge=2, cli_name="max-train-samples"
+    )
     number_format: Literal["auto", "float32", "bfloat16"] = opt(
-        "auto", help="Of activations.", flag=False
+        "auto",
+        help="Activation dtype. auto selects bfloat16 if the device supports it natively.",
+        flag=False,
     )
     checkpoint_every_s: float = opt(
         60.0, help="Seconds between checkpoints.", ge=0, may_change=True, flag=False
     )
-    length: int = opt(512, help="Most tokens of a text.", ge=8, flag=False)
-    dropout: float = opt(
-        0.1, help="Share of activations and attention weights dropped.", ge=0, le=0.9, flag=False
+    length: int = opt(
+        512,
+        help="Maximum sequence length in tokens. Longer inputs are truncated.",
+        ge=8,
+        flag=False,
     )
-    weight_decay: float = opt(0.1, help="Of matrices.", ge=0, flag=False)
+    dropout: float = opt(
+        0.1,
+        help="Dropout probability for activations and attention weights.",
+        ge=0,
+        le=0.9,
+        flag=False,
+    )
+    weight_decay: float = opt(
+        0.1, help="AdamW weight decay, applied to weight matrices only.", ge=0, flag=False
+    )
     warmup_frac: float = opt(
-        0.06, help="Share of training in which lr rises.", ge=0, le=1, flag=False
+        0.06, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
     )
     max_grad_norm: float = opt(
-        1.0, help="Norm that gradients are scaled down to.", gt=0, flag=False
+        1.0, help="Maximum global L2 norm for gradient clipping.", gt=0, flag=False
     )
-    report: bool = opt(True, help="Write report.html.", may_change=True, flag=False)
+    report: bool = opt(
+        True, help="Write the HTML report (report.html).", may_change=True, flag=False
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and reject duplicate baselines."""
         check_fields(self)
         check_device_name(self.device)
         if len(set(self.floors)) != len(self.floors):
-            raise BadValue(("floors",), "must name each once", has_flag=True)
+            raise BadValue(("floors",), "must not contain duplicates", has_flag=True)
 
 
-def tiny() -> FinetuneConfig:
-    """Return settings for seconds; name a model and a task."""
+def make_tiny_config() -> FinetuneConfig:
+    """Return the preset that finishes in seconds, with a placeholder model and task."""
     return FinetuneConfig(ckpt=Path("run"), task="movies", epochs=1, seeds=2, train_texts=256)
 
 
-def paper() -> FinetuneConfig:
-    """Return the recipe of the 2022 models; name a model and a task."""
+def make_paper_config() -> FinetuneConfig:
+    """Return the fine-tuning recipe of Gow-Smith et al. 2022, with a placeholder model and task."""
     return FinetuneConfig(ckpt=Path("run"), task="sst2", epochs=20, lr=2e-5)
 
 
-PRESETS = {"tiny": tiny, "paper": paper}
+PRESETS = {"tiny": make_tiny_config, "paper": make_paper_config}

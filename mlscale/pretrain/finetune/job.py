@@ -1,4 +1,4 @@
-"""One fine-tuning or baseline as a job: it yields a record an epoch, and what it came to."""
+"""The job that runs one fine-tuning or baseline and yields per-epoch and final records."""
 
 from __future__ import annotations
 
@@ -16,100 +16,108 @@ from mlscale.core.devices import use_threads
 from mlscale.core.engine.jobs import Progress, Record
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import generator
-from mlscale.pretrain.finetune.bag_of_words import predict_by_words
+from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
-from mlscale.pretrain.finetune.scores import scores
-from mlscale.pretrain.finetune.tasks.columns import Columns
-from mlscale.pretrain.finetune.tasks.registry import NAMES, load_task
-from mlscale.pretrain.finetune.tuner import Tuner
+from mlscale.pretrain.finetune.scores import compute_metrics
+from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
+from mlscale.pretrain.finetune.tasks.registry import BUILTIN_TASK_NAMES, load_task
+from mlscale.pretrain.finetune.tuner import Finetuner
 from mlscale.pretrain.trained import load_trained
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
 
     from mlscale.pretrain.finetune.tasks.base import Example, Task
-    from mlscale.pretrain.finetune.tuner import Read
+    from mlscale.pretrain.finetune.tuner import TokenizedExamples
 
-PULSE_S = 0.5
-"""Between two signs of life."""
-TRAINED, RANDOM_START, BAG_OF_WORDS = "trained", "random-start", "bag-of-words"
+HEARTBEAT_INTERVAL_S = 0.5
+"""Seconds between progress heartbeats."""
+PRETRAINED_MODEL, RANDOM_INIT_BASELINE, BAG_OF_WORDS_BASELINE = (
+    "trained",
+    "random-start",
+    "bag-of-words",
+)
 
 
-def tune_job(
+def run_finetune_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Fine-tune a model and measure it, or measure a baseline; see `Work`.
+    """Fine-tune and evaluate one model, or fit and evaluate the bag-of-words baseline.
 
     Args:
-        payload: names (what every record begins with: model and seed), config (all settings),
-            device, data (hash of the task's texts), folder for checkpoints or None, kept (where
-            the model goes; left out or None for nowhere).
-        finished: Records of earlier attempts.
+        payload: Contains `names` (the model and seed, added to every record), `config`, `device`,
+            `data` (the dataset hash), `checkpoint_dir` (checkpoint directory or None) and
+            optionally `kept`
+            (the directory to save the model to).
+        finished: Records from earlier attempts of this job.
 
     Raises:
-        UserError: The task or the model cannot be read, or the texts are others than before.
+        UserError: The task or the model cannot be loaded, or the dataset has changed.
     """
-    # What is learnt, from the same texts as before.
+    # Load the task and check that its data has not changed.
     names: Record = {**payload["names"], "data": payload["data"]}
-    config = from_dict(FinetuneConfig, dict(payload["config"]), where="settings of the job")
+    config = from_dict(FinetuneConfig, dict(payload["config"]), where="job config")
     if payload["device"] == "cpu":
         use_threads()
         keep_freed_memory()
-    task = task_of(config)
+    task = load_configured_task(config)
     if task.source.sha256 != payload["data"]:
-        raise UserError(f"the texts of {task.name} have changed", "start again in another run")
-    examples = chosen(task, config)
+        raise UserError(
+            f"the data of task {task.name} has changed since the run started",
+            "start a new run with another --out directory",
+        )
+    examples = select_train_examples(task, config)
     yield None
-    # The baseline that takes no steps.
-    if names["model"] == BAG_OF_WORDS:
-        predicted = predict_by_words(task, examples, task.measured)
-        found = scores(task, task.targets(task.measured), predicted)
-        yield {**names, "outcome": "trained", **found}
+    # The bag-of-words baseline needs no training loop.
+    if names["model"] == BAG_OF_WORDS_BASELINE:
+        predicted = predict_bag_of_words(task, examples, task.eval_split)
+        metrics = compute_metrics(task, task.targets(task.eval_split), predicted)
+        yield {**names, "outcome": "trained", **metrics}
         return
-    # An encoder, from its last checkpoint on.
-    tuner = Tuner(
+    # Fine-tune the encoder, resuming from its last checkpoint.
+    tuner = Finetuner(
         config,
         load_trained(config.ckpt, legacy=bool(payload.get("legacy"))),
         task,
         examples,
         seed=int(str(names["seed"])),
-        keeps=names["model"] == TRAINED,
+        use_pretrained=names["model"] == PRETRAINED_MODEL,
         device=str(payload["device"]),
     )
-    folder = None if payload["folder"] is None else Path(payload["folder"])
+    checkpoint_dir = None if payload["folder"] is None else Path(payload["folder"])
     recorded = {record.get("epoch") for record in finished}
-    for item in _tune(tuner, task, config, folder):
+    for item in _run_finetune_loop(tuner, task, config, checkpoint_dir):
         if item is None or isinstance(item, Progress):
             yield item
         elif "outcome" in item:
             if payload.get("kept") and item["outcome"] == "trained":
-                _keep(tuner, task, {**names, **item}, Path(payload["kept"]))
+                _save_best_model(tuner, task, {**names, **item}, Path(payload["kept"]))
             yield {**names, **item}
         elif item["epoch"] not in recorded:
             yield {**names, **item}
 
 
-def _keep(tuner: Tuner, task: Task, outcome: Record, folder: Path) -> None:
-    """Write the weights of the best epoch, where the run's directory is to be seen."""
-    if not folder.parent.parent.is_dir():
-        return  # a machine of Ray's with a disk of its own
-    tuner.recall()
-    facts = {"task": task.name, "kind": task.kind, "score": task.headline}
-    tuner.write(
-        folder,
-        facts | {"seed": outcome["seed"], "epoch": outcome["best_epoch"], "dev": outcome["dev"]},
+def _save_best_model(tuner: Finetuner, task: Task, outcome: Record, model_dir: Path) -> None:
+    """Save the best epoch's model, unless this worker cannot access the run directory."""
+    if not model_dir.parent.parent.is_dir():
+        return  # a Ray node without the shared file system
+    tuner.restore_best_weights()
+    metadata = {"task": task.name, "kind": task.kind, "score": task.primary_metric}
+    tuner.save_model(
+        model_dir,
+        metadata | {"seed": outcome["seed"], "epoch": outcome["best_epoch"], "dev": outcome["dev"]},
     )
 
 
-def task_of(config: FinetuneConfig) -> Task:
-    """Return the task of a configuration."""
-    columns = Columns(config.text, config.pair, config.label)
+def load_configured_task(config: FinetuneConfig) -> Task:
+    """Load the task that a fine-tuning config names."""
+    columns = ColumnSelection(config.text, config.pair, config.label)
     return load_task(config.task, config.data, columns, kind=config.kind)
 
 
-def with_whole_paths(config: FinetuneConfig) -> FinetuneConfig:
-    """Return settings that mean the same in a worker with another working directory."""
-    is_name = config.task in NAMES or config.task.startswith(HUB)
+def make_paths_absolute(config: FinetuneConfig) -> FinetuneConfig:
+    """Return the config with absolute paths, for workers with a different working directory."""
+    is_name = config.task in BUILTIN_TASK_NAMES or config.task.startswith(HUB)
     return replace(
         config,
         ckpt=config.ckpt if hub_name(config.ckpt) else config.ckpt.absolute(),
@@ -118,43 +126,35 @@ def with_whole_paths(config: FinetuneConfig) -> FinetuneConfig:
     )
 
 
-def check_texts(task: Task, records: Sequence[Record]) -> None:
-    """Check that earlier training runs for a task have learnt from the texts that it has now.
-
-    Args:
-        task: As it is now.
-        records: Of `tune_job`, all of tasks with this name.
-
-    Raises:
-        UserError: They had others.
-    """
-    if any(one.get("data", task.source.sha256) != task.source.sha256 for one in records):
+def check_dataset_unchanged(task: Task, records: Sequence[Record]) -> None:
+    """Raise a `UserError` if the task's earlier records were trained on a different dataset."""
+    if any(record.get("data", task.source.sha256) != task.source.sha256 for record in records):
         raise UserError(
-            f"this run has results for other texts called {task.name}",
+            f"this run already has results for a different dataset named {task.name}",
             "choose another directory with --out DIR",
         )
 
 
-def chosen(task: Task, config: FinetuneConfig) -> Sequence[Example]:
-    """Return the texts to learn from: all, or so many that are the same for every seed."""
+def select_train_examples(task: Task, config: FinetuneConfig) -> Sequence[Example]:
+    """Return the training examples, subsampled to `train_texts` independently of the seed."""
     if config.train_texts is None or config.train_texts >= len(task.train):
         return task.train
     order = generator(0, "texts").permutation(len(task.train))[: config.train_texts]
-    return [task.train[place] for place in sorted(order)]
+    return [task.train[index] for index in sorted(order)]
 
 
-def _tune(
-    tuner: Tuner, task: Task, config: FinetuneConfig, folder: Path | None
+def _run_finetune_loop(
+    tuner: Finetuner, task: Task, config: FinetuneConfig, checkpoint_dir: Path | None
 ) -> Iterator[Record | Progress | None]:
-    """Train to the end, yielding a record of every epoch; those of a checkpoint come again."""
-    # From the last checkpoint on, whose records were perhaps not logged.
+    """Run the fine-tuning loop and yield a record per epoch, including epochs from a checkpoint."""
+    # Resume from the last checkpoint, whose records may not have been logged.
     state: dict[str, Any] = {"records": [], "loss": 0.0, "best": {}}
-    if folder is not None:
-        state = tuner.restore(folder) or state
+    if checkpoint_dir is not None:
+        state = tuner.load_checkpoint(checkpoint_dir) or state
     yield from state["records"]
-    dev, test = tuner.read(task.dev), tuner.read(task.test) if task.test else None
-    # Steps, with a record of every epoch.
-    seen_s = saved_s = time.monotonic()
+    dev, test = tuner.tokenize(task.dev), tuner.tokenize(task.test) if task.test else None
+    # Train, and evaluate on the validation split after each epoch.
+    heartbeat_s = saved_s = time.monotonic()
     while tuner.step < config.epochs * tuner.steps_per_epoch:
         loss = tuner.advance()
         if not math.isfinite(loss):
@@ -163,32 +163,36 @@ def _tune(
         state["loss"] += loss / tuner.steps_per_epoch
         if tuner.step % tuner.steps_per_epoch == 0:
             yield (yield from _end_epoch(tuner, task, dev, state))
-        if folder is not None and time.monotonic() - saved_s >= config.checkpoint_every_s:
-            tuner.save(folder, state)
+        if checkpoint_dir is not None and time.monotonic() - saved_s >= config.checkpoint_every_s:
+            tuner.save_checkpoint(checkpoint_dir, state)
             saved_s = time.monotonic()
-        if time.monotonic() - seen_s > PULSE_S:
-            seen_s = time.monotonic()
+        if time.monotonic() - heartbeat_s > HEARTBEAT_INTERVAL_S:
+            heartbeat_s = time.monotonic()
             yield Progress({"step": tuner.step})
-    # The best epoch, measured on texts that chose nothing.
-    found = state["best"]["scores"]
+    # Evaluate the best epoch on the test split, if there is one.
+    metrics = state["best"]["scores"]
     if test is not None:
-        tuner.recall()
-        found = scores(task, test.targets, (yield from tuner.predict(test)))
-    own = {"outcome": "trained", "head": type(tuner.model).__name__}
-    yield {**own, **state["best"]["chosen"], **found}
+        tuner.restore_best_weights()
+        metrics = compute_metrics(task, test.targets, (yield from tuner.predict(test)))
+    outcome = {"outcome": "trained", "head": type(tuner.model).__name__}
+    yield {**outcome, **state["best"]["chosen"], **metrics}
 
 
 def _end_epoch(
-    tuner: Tuner, task: Task, dev: Read, state: dict[str, Any]
+    tuner: Finetuner, task: Task, dev: TokenizedExamples, state: dict[str, Any]
 ) -> Generator[None, None, Record]:
-    """Return the record of an epoch; keep the weights of the one that is best on `dev`."""
-    found = scores(task, dev.targets, (yield from tuner.predict(dev)))
-    value = found[task.headline]
+    """Evaluate on the validation split, snapshot the best weights and return the epoch's record."""
+    metrics = compute_metrics(task, dev.targets, (yield from tuner.predict(dev)))
+    value = metrics[task.primary_metric]
     epoch = tuner.step // tuner.steps_per_epoch
     if not state["best"] or value > state["best"]["chosen"]["dev"]:
-        tuner.keep()
-        state["best"] = {"chosen": {"best_epoch": epoch, "dev": value}, "scores": found}
-    record: Record = {"epoch": epoch, "train_loss": state["loss"], f"dev_{task.headline}": value}
+        tuner.snapshot_best_weights()
+        state["best"] = {"chosen": {"best_epoch": epoch, "dev": value}, "scores": metrics}
+    record: Record = {
+        "epoch": epoch,
+        "train_loss": state["loss"],
+        f"dev_{task.primary_metric}": value,
+    }
     state["loss"] = 0.0
     state["records"].append(record)
     return record

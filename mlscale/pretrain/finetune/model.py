@@ -1,9 +1,9 @@
-"""An encoder with a new head for a task: made, written as transformers loads it, and the best kept.
+"""Creation, export and selection of encoders with a task head.
 
-Each training run leaves its own model below `kept/`. When all have ended, the one that is best on
-the development part becomes `model/`, and the others are deleted.
+Each fine-tuning run saves its model under `kept/`. When all runs have finished, the model with the
+best validation score is moved to `model/` and the others are deleted.
 
-Shape letters: C classes, tags, labels, or the one number; D features.
+Shape letters: C outputs (classes, tags, labels, or 1 for regression); D hidden size.
 """
 
 from __future__ import annotations
@@ -19,8 +19,14 @@ from torch import nn
 from mlscale.core.files import writing
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tokenizer_files import save_transformers_tokenizer
-from mlscale.pretrain.export import FOLDER, move_files, whole_folder, write_model, write_tokenizer
-from mlscale.pretrain.model.build import library_class, model_class
+from mlscale.pretrain.export import (
+    MODEL_DIR_NAME,
+    move_files,
+    staged_directory,
+    write_model,
+    write_tokenizer,
+)
+from mlscale.pretrain.model.build import get_auto_model_class, get_model_class
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -30,196 +36,202 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.finetune.tasks.base import Kind, Task
-    from mlscale.pretrain.model.build import Head
-    from mlscale.pretrain.trained import Trained
+    from mlscale.pretrain.finetune.tasks.base import Task, TaskType
+    from mlscale.pretrain.model.build import ModelHead
+    from mlscale.pretrain.trained import LoadedEncoder
 
-PROBLEMS: dict[Kind, str | None] = {
+PROBLEM_TYPES: dict[TaskType, str | None] = {
     "classes": "single_label_classification",
     "number": "regression",
     "labels": "multi_label_classification",
     "tags": None,
 }
-"""How transformers names what is predicted, and computes a loss and probabilities of it."""
-KEPT = "kept"
-FACTS = "mlscale_finetuned"
-"""Of a model's configuration: which task it learnt, in which training, and how well."""
-README = """# {task}
+"""The Transformers `problem_type` of each task type, which selects the loss and activation."""
+CANDIDATES_DIR_NAME = "kept"
+FINETUNE_METADATA_KEY = "mlscale_finetuned"
+"""Model config key that stores the task, seed, epoch and validation score of the fine-tuning."""
+MODEL_README_TEMPLATE = """# {task}
 
-Fine-tuned by `mlscale pretrain finetune`: {score} {dev:.3f} on the texts to choose by, after epoch
-{epoch} of the training run with seed {seed}.
+Fine-tuned with `mlscale pretrain finetune`. Validation {score}: {dev:.3f} (seed {seed},
+epoch {epoch}). In the code below, `MODEL_DIR` is the path of this directory.
 
 ```python
 {code}
 ```
 """
-PLAIN = """from transformers import AutoModelFor{head}, AutoTokenizer
+LOAD_SNIPPET = """from transformers import AutoModelFor{head}, AutoTokenizer
 
-model = AutoModelFor{head}.from_pretrained(FOLDER)
-tokenizer = AutoTokenizer.from_pretrained(FOLDER)"""
-WITH_BOUNDARIES = """# It gets word boundaries as boundary_ids, which mlscale makes of the text.
-from mlscale.pretrain.trained import load_tuned
+model = AutoModelFor{head}.from_pretrained(MODEL_DIR)
+tokenizer = AutoTokenizer.from_pretrained(MODEL_DIR)"""
+BOUNDARY_LOAD_SNIPPET = """# This model takes boundary_ids, which mlscale computes from the text.
+from mlscale.pretrain import load_tuned
 
-tuned = load_tuned(FOLDER)
+tuned = load_tuned(MODEL_DIR)
 logits = tuned.model(**tuned.inputs(["a text"])).logits
 
-# Without mlscale, and without what it learnt of boundaries:
+# Without mlscale, the model loads but does not use its boundary embeddings:
 from transformers import AutoModelFor{head}
 
-model = AutoModelFor{head}.from_pretrained(FOLDER, trust_remote_code=True)"""
+model = AutoModelFor{head}.from_pretrained(MODEL_DIR, trust_remote_code=True)"""
 
 
-def head_of(task: Task) -> Head:
-    """Return the head that a model for a task has."""
+def get_task_head(task: Task) -> ModelHead:
+    """Return the name of the Transformers head that a task requires."""
     return "TokenClassification" if task.kind == "tags" else "SequenceClassification"
 
 
 def make_task_model(
-    trained: Trained, task: Task, *, dropout: float, seed: int, keeps: bool
+    trained: LoadedEncoder, task: Task, *, dropout: float, seed: int, use_pretrained: bool
 ) -> PreTrainedModel:
-    """Return an encoder with a head for a task, in float32 on the CPU.
+    """Create an encoder with a task head, in float32 on the CPU.
 
-    Heads of one seed begin with the same weights, whether the encoder's are kept or not.
+    For a given seed, the head has the same initial weights with and without pretrained weights.
 
     Args:
-        trained: The encoder, as `Trained.for_tuning` gives it.
-        task: Says what is predicted.
-        dropout: Share of activations and attention weights that are dropped.
-        seed: Of the head, and of all weights without `keeps`.
-        keeps: Whether the encoder's weights are kept; else they are drawn anew.
+        trained: The encoder, as returned by `LoadedEncoder.for_tuning`.
+        task: Determines the head and its labels.
+        dropout: Dropout probability for activations and attention weights.
+        seed: Seed of all randomly initialized weights.
+        use_pretrained: Whether to copy the pretrained encoder weights.
     """
-    head, shape = head_of(task), _shape(trained.model.config, task, dropout)
+    head, config = get_task_head(task), _make_task_config(trained.model.config, task, dropout)
     torch.manual_seed(derive_seed(seed, "task weights"))
     if trained.library is None:
-        model = model_class(shape, head)(shape)
+        model = get_model_class(config, head)(config)
     else:
-        model = library_class(shape, head).from_config(shape)
-    if keeps:
-        _take_over(model, trained)
-    made: PreTrainedModel = model
-    return made
+        model = get_auto_model_class(config, head).from_config(config)
+    if use_pretrained:
+        _copy_pretrained_weights(model, trained)
+    task_model: PreTrainedModel = model
+    return task_model
 
 
-def _shape(given: Any, task: Task, dropout: float) -> PreTrainedConfig:
-    """Return a configuration that names the labels of a task."""
-    shape = copy.deepcopy(given)
-    for name, value in shape.to_dict().items():
+def _make_task_config(base_config: Any, task: Task, dropout: float) -> PreTrainedConfig:
+    """Return a copy of the model config with the task's labels and the given dropout."""
+    config = copy.deepcopy(base_config)
+    for name, value in config.to_dict().items():
         if "dropout" in name and isinstance(value, float):
-            setattr(shape, name, dropout)
+            setattr(config, name, dropout)
     names = task.labels or ("number",)
-    shape.id2label = dict(enumerate(names))  # which also sets how many there are
-    shape.label2id = {name: number for number, name in enumerate(names)}
-    shape.problem_type = PROBLEMS[task.kind]
-    if hasattr(shape, "mlscale_boundary") and hasattr(shape, "classifier_pooling"):
-        shape.classifier_pooling = "mean"  # our encoders learnt nothing for their first token
-    made: PreTrainedConfig = shape
-    return made
+    config.id2label = dict(enumerate(names))  # also sets num_labels
+    config.label2id = {name: index for index, name in enumerate(names)}
+    config.problem_type = PROBLEM_TYPES[task.kind]
+    if hasattr(config, "mlscale_boundary") and hasattr(config, "classifier_pooling"):
+        config.classifier_pooling = "mean"  # pretraining does not train the [CLS] position
+    task_config: PreTrainedConfig = config
+    return task_config
 
 
 @torch.no_grad()
-def _take_over(model: Any, trained: Trained) -> None:
-    """Copy into a model the weights that it shares with a trained one, by name."""
-    encoder = {f"{model.base_model_prefix}.{name}": one for name, one in trained.pooler.items()}
-    own = model.state_dict()
-    for name, weight in (trained.model.state_dict() | encoder).items():
-        if name in own and own[name].shape == weight.shape:
-            own[name].copy_(weight)
+def _copy_pretrained_weights(model: Any, trained: LoadedEncoder) -> None:
+    """Copy the pretrained weights whose names and shapes match into the model."""
+    pooler = {
+        f"{model.base_model_prefix}.{name}": tensor for name, tensor in trained.pooler.items()
+    }
+    state = model.state_dict()
+    for name, weight in (trained.model.state_dict() | pooler).items():
+        if name in state and state[name].shape == weight.shape:
+            state[name].copy_(weight)
 
 
-def output_layer(model: nn.Module) -> str:
-    """Return the name of the layer that gives the C numbers, the last one of a head."""
-    names = [str(name) for name, one in model.named_modules() if isinstance(one, nn.Linear)]
+def get_output_layer_name(model: nn.Module) -> str:
+    """Return the name of the head's final linear layer, which produces the C outputs."""
+    names = [str(name) for name, module in model.named_modules() if isinstance(module, nn.Linear)]
     return names[-1]
 
 
-def kept_folder(run_folder: Path, seed: int) -> Path:
-    """Return where the training run of a seed leaves its model."""
-    return run_folder / KEPT / f"seed-{seed}"
+def get_candidate_dir(run_dir: Path, seed: int) -> Path:
+    """Return the directory in which a seed's fine-tuning run saves its model."""
+    return run_dir / CANDIDATES_DIR_NAME / f"seed-{seed}"
 
 
-def write_tuned(
-    folder: Path,
-    trained: Trained,
+def save_finetuned_model(
+    directory: Path,
+    trained: LoadedEncoder,
     model: PreTrainedModel,
-    head: Head,
-    facts: Mapping[str, Any],
+    head: ModelHead,
+    metadata: Mapping[str, Any],
     *,
     scale: float,
     shift: float,
 ) -> None:
-    """Write a fine-tuned model with its tokenizer, the names of its labels and how to load it.
+    """Save a fine-tuned model with its tokenizer, label names and a README on loading it.
 
     Args:
-        folder: Of the model.
-        trained: The encoder that it started from.
-        model: As it is to be kept.
-        head: What it predicts.
-        facts: Of the training run: `task`, `seed`, `epoch`, `score` and its value `dev`.
-        scale: What its outputs are multiplied by, since numbers were divided by it to be learnt.
-        shift: What is added then.
+        directory: Output directory.
+        trained: The encoder that fine-tuning started from.
+        model: The fine-tuned model.
+        head: The model's head type.
+        metadata: The `task`, `seed`, `epoch`, metric name `score` and validation score `dev`.
+        scale: Standard deviation of the regression targets, folded into the output layer.
+        shift: Mean of the regression targets, folded into the output layer.
 
     Raises:
         WorkFailed: The disk is full.
     """
-    setattr(model.config, FACTS, dict(facts))
-    code = (PLAIN if trained.boundary.table is None else WITH_BOUNDARIES).format(head=head)
-    with whole_folder(folder) as unfinished:
-        write_model(model, unfinished, head, _scaled(model, scale, shift))
+    setattr(model.config, FINETUNE_METADATA_KEY, dict(metadata))
+    code = (LOAD_SNIPPET if trained.boundary.table is None else BOUNDARY_LOAD_SNIPPET).format(
+        head=head
+    )
+    with staged_directory(directory) as staging_dir:
+        write_model(model, staging_dir, head, _rescale_output_layer(model, scale, shift))
         if trained.library is None:
             stream = trained.boundary.stream
-            write_tokenizer(trained.tokenizer, stream, unfinished, trained.most_tokens)
+            write_tokenizer(trained.tokenizer, stream, staging_dir, trained.most_tokens)
         else:
-            save_transformers_tokenizer(trained.library.tokenizer, unfinished)
-        (unfinished / "README.md").write_text(README.format(**facts, code=code), encoding="utf-8")
+            save_transformers_tokenizer(trained.library.tokenizer, staging_dir)
+        (staging_dir / "README.md").write_text(
+            MODEL_README_TEMPLATE.format(**metadata, code=code), encoding="utf-8"
+        )
 
 
 @torch.no_grad()
-def _scaled(model: PreTrainedModel, scale: float, shift: float) -> dict[str, Tensor]:
-    """Return weights whose outputs are those of the model times `scale` plus `shift`."""
-    weights = {name: one.detach().cpu() for name, one in model.state_dict().items()}
-    name = output_layer(model)
+def _rescale_output_layer(model: PreTrainedModel, scale: float, shift: float) -> dict[str, Tensor]:
+    """Return a state dict whose outputs equal the model's outputs times `scale` plus `shift`."""
+    weights = {name: tensor.detach().cpu() for name, tensor in model.state_dict().items()}
+    name = get_output_layer_name(model)
     weights[f"{name}.weight"] = weights[f"{name}.weight"] * scale
     weights[f"{name}.bias"] = weights[f"{name}.bias"] * scale + shift
     return weights
 
 
-def keep_best(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
-    """Keep the best model that there is, and return what its folder says of it; None without one.
+def select_best_model(run: Run, outcomes: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
+    """Move the model with the best validation score to `model/` and return its metadata, if any.
 
     Args:
-        run: With a directory.
-        outcomes: Of the training runs that may be kept, each with its `seed` and `dev`.
+        run: The fine-tuning run.
+        outcomes: Final records of the candidate runs, each with `seed` and `dev`.
 
     Raises:
         WorkFailed: The disk is full.
     """
     if run.path is None:
         return None
-    target = run.path / FOLDER
-    earlier = _facts(target)
-    for one in sorted(outcomes, key=lambda one: (-one["dev"], one["seed"])):
-        folder = kept_folder(run.path, one["seed"])
-        if folder.is_dir():
+    target = run.path / MODEL_DIR_NAME
+    previous = _read_finetune_metadata(target)
+    for outcome in sorted(outcomes, key=lambda outcome: (-outcome["dev"], outcome["seed"])):
+        candidate_dir = get_candidate_dir(run.path, outcome["seed"])
+        if candidate_dir.is_dir():
             with writing(target):
-                move_files(folder, target)
-        elif earlier is None or earlier["seed"] != one["seed"]:
-            run.note(f"the model of seed {one['seed']} was not kept")
+                move_files(candidate_dir, target)
+        elif previous is None or previous["seed"] != outcome["seed"]:
+            run.note(f"no saved model found for seed {outcome['seed']}")
             continue
-        shutil.rmtree(run.path / KEPT, ignore_errors=True)
+        shutil.rmtree(run.path / CANDIDATES_DIR_NAME, ignore_errors=True)
         run.artifacts += [
             name
-            for name in sorted(f"{FOLDER}/{file.name}" for file in target.iterdir())
+            for name in sorted(f"{MODEL_DIR_NAME}/{file.name}" for file in target.iterdir())
             if name not in run.artifacts
         ]
-        return _facts(target)
+        return _read_finetune_metadata(target)
     return None
 
 
-def _facts(folder: Path) -> dict[str, Any] | None:
-    """Return what a model's configuration says of its fine-tuning, None without one."""
+def _read_finetune_metadata(model_dir: Path) -> dict[str, Any] | None:
+    """Read the fine-tuning metadata from a saved model's config, or return None if it has none."""
     try:
-        settings = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+        settings = json.loads((model_dir / "config.json").read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return None
-    found: dict[str, Any] | None = settings.get(FACTS)
-    return found
+    metadata: dict[str, Any] | None = settings.get(FINETUNE_METADATA_KEY)
+    return metadata

@@ -1,4 +1,4 @@
-"""What a model predicted for each text, short enough for a record."""
+"""Compact encoding of per-example predictions in log records."""
 
 from __future__ import annotations
 
@@ -10,33 +10,31 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-TOLD = "told"
-"""Where records have it."""
+PREDICTIONS_KEY = "told"
+"""Record key under which the packed predictions are stored."""
 Predictions = dict[str, dict[int, list[Any]]]
-"""Of each model for the texts measured on, by seed."""
+"""Predictions on the evaluation split, by model and seed."""
 
 
-def pack(predicted: Sequence[Any]) -> str:
-    """Return predictions in the form of `Task.targets` as text: JSON, zlib, base64.
-
-    Args:
-        predicted: For each text; six digits of numbers are kept.
-    """
-    plain = [float(f"{one:.6g}") if isinstance(one, float) else one for one in predicted]
-    packed = zlib.compress(json.dumps(plain, separators=(",", ":")).encode(), 9)
+def pack_predictions(predicted: Sequence[Any]) -> str:
+    """Encode predictions as base64 of zlib-compressed JSON, with 6 significant digits per float."""
+    rounded = [float(f"{value:.6g}") if isinstance(value, float) else value for value in predicted]
+    packed = zlib.compress(json.dumps(rounded, separators=(",", ":")).encode(), 9)
     return base64.b64encode(packed).decode()
 
 
 def unpack(text: str) -> list[Any]:
-    """Return what was packed."""
-    found: list[Any] = json.loads(zlib.decompress(base64.b64decode(text)))
-    return found
+    """Decode the packed predictions of a log record into a list in evaluation example order."""
+    predictions: list[Any] = json.loads(zlib.decompress(base64.b64decode(text)))
+    return predictions
 
 
-def predictions_of(records: Sequence[Mapping[str, Any]]) -> Predictions:
-    """Return the predictions that records keep; those of earlier versions have none."""
-    found: Predictions = {}
-    for one in records:
-        if TOLD in one and "outcome" in one:
-            found.setdefault(one["model"], {})[one["seed"]] = unpack(one[TOLD])
-    return found
+def collect_predictions(records: Sequence[Mapping[str, Any]]) -> Predictions:
+    """Collect the predictions stored in log records. Records of earlier versions have none."""
+    predictions: Predictions = {}
+    for record in records:
+        if PREDICTIONS_KEY in record and "outcome" in record:
+            predictions.setdefault(record["model"], {})[record["seed"]] = unpack(
+                record[PREDICTIONS_KEY]
+            )
+    return predictions

@@ -1,4 +1,4 @@
-"""The report of a fine-tuning: scores beside baselines, by class, and confusion matrices."""
+"""HTML report of `mlscale pretrain finetune`: scores, baselines and per-class results."""
 
 from __future__ import annotations
 
@@ -15,49 +15,53 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 Row = dict[str, Any]
-DIGITS = 3
+SCORE_DECIMALS = 3
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Write `report.html` into the run's directory."""
-    from mlscale.core.report.build import report_on, write_page  # a terminal needs tables alone
+    """Write `report.html` to the run directory."""
+    from mlscale.core.report.build import report_on, write_page  # not needed for terminal output
 
     tables = result.tables
-    found: list[SortableTable | Facts] = [scores_table(tables, result.protocol["headline"])]
+    blocks: list[SortableTable | Facts] = [scores_table(tables, result.protocol["headline"])]
     if tables["differences"]:
-        found = [Facts({"found": tables["verdict"]}), *found, floors_table(tables["differences"])]
-    sections = [Section("Scores", tuple(found))]
+        blocks = [
+            Facts({"finding": tables["verdict"]}),
+            *blocks,
+            floors_table(tables["differences"]),
+        ]
+    sections = [Section("Scores", tuple(blocks))]
     if tables["classes"]:
-        sections.append(Section("By class", (classes_table(tables["classes"]),)))
+        sections.append(Section("Per-class metrics", (classes_table(tables["classes"]),)))
     if tables["confusion"]:
         maps = tuple(
-            _confusion(model, tables["confusion"]["labels"], counts)
+            _build_confusion_heat_map(model, tables["confusion"]["labels"], counts)
             for model, counts in tables["confusion"]["counts"].items()
         )
         sections.append(Section("Confusion matrix", maps))
-    title = f"Fine-tuned for {result.protocol['task']}"
+    title = f"Fine-tuning on {result.protocol['task']}"
     write_page(run, report_on(run, result, title=title, sections=tuple(sections)))
 
 
-def scores_table(tables: Mapping[str, Any], headline: str) -> SortableTable:
-    """Return all scores of all models, the headline with its interval."""
+def scores_table(tables: Mapping[str, Any], primary_metric: str) -> SortableTable:
+    """Build the table of each model's metrics, with a confidence interval for the primary one."""
     rows = [row for row in tables["models"] if row["scores"]]
-    names = [name for name in rows[0]["scores"] if name != headline] if rows else []
+    names = [name for name in rows[0]["scores"] if name != primary_metric] if rows else []
     return SortableTable(
-        caption=f"Means over seeds, measured on {tables['measured_texts']:,} texts.",
+        caption=f"Means over seeds, evaluated on {tables['measured_texts']:,} examples.",
         columns=(
             Column("model", short="model"),
             Column("seeds", "number", 0),
-            _score(headline),
-            Column("95 %", short="95 %"),
-            *map(_score, names),
+            _score_column(primary_metric),
+            Column("95% CI", short="95% CI"),
+            *map(_score_column, names),
         ),
         rows=tuple(
             (
                 row["model"],
                 len(row["seeds"]),
-                row["scores"][headline]["mean"],
-                interval_of(row["scores"][headline], DIGITS),
+                row["scores"][primary_metric]["mean"],
+                interval_of(row["scores"][primary_metric], SCORE_DECIMALS),
                 *(row["scores"][name]["mean"] for name in names),
             )
             for row in rows
@@ -65,67 +69,80 @@ def scores_table(tables: Mapping[str, Any], headline: str) -> SortableTable:
     )
 
 
-def _score(name: str) -> Column:
+def _score_column(name: str) -> Column:
     title = name.replace("_", " ")
-    return Column(title, "number", DIGITS, short=title)
+    return Column(title, "number", SCORE_DECIMALS, short=title)
 
 
 def floors_table(rows: Sequence[Row]) -> SortableTable:
-    """Return how much better the trained model is than each baseline."""
-    has_p = all(row.get("p_texts") is not None for row in rows)  # not of earlier versions
+    """Build the table of the pretrained model's improvement over each baseline."""
+    has_p = all(row.get("p_texts") is not None for row in rows)  # missing in older runs
     return SortableTable(
-        caption="How much better the trained model is, over seeds"
-        + (" and texts; p: permutation test." if has_p else "."),
+        caption=(
+            "Improvement of the pretrained model over each baseline. The confidence interval "
+            "covers seeds"
+        )
+        + (" and examples; p is from a permutation test." if has_p else "."),
         columns=(
-            Column("baseline", short="better than"),
-            Column("better by", "number", DIGITS, short="by"),
-            Column("95 %", short="95 %"),
-            Column("p", "magnitude", 2, help="over texts", short="p" if has_p else ""),
+            Column("baseline", short="baseline"),
+            Column("improvement", "number", SCORE_DECIMALS, short="improvement"),
+            Column("95% CI", short="95% CI"),
+            Column(
+                "p",
+                "magnitude",
+                2,
+                help="permutation test over examples",
+                short="p" if has_p else "",
+            ),
         ),
         rows=tuple(
-            (row["floor"], row["mean"], interval_of(row, DIGITS), row.get("p_texts"))
+            (row["floor"], row["mean"], interval_of(row, SCORE_DECIMALS), row.get("p_texts"))
             for row in rows
         ),
     )
 
 
 def classes_table(rows: Sequence[Row]) -> SortableTable:
-    """Return precision, recall and F1 of each class."""
-    measures = {"precision": "precision", "recall": "recall", "f1": "F1"}
+    """Build the table of per-class precision, recall, F1 and support."""
+    metrics = {"precision": "precision", "recall": "recall", "f1": "F1"}
     return SortableTable(
-        caption="Means over seeds; support is how often a class is there.",
+        caption="Means over seeds. Support is the number of true instances of a class.",
         columns=(
             Column("class", short="class"),
             Column("model"),
-            *(Column(title, "number", DIGITS, short=title) for title in measures.values()),
+            *(Column(title, "number", SCORE_DECIMALS, short=title) for title in metrics.values()),
             Column("support", "number", 0, short="support"),
         ),
         rows=tuple(
-            (row["label"] or "span", row["model"], *(row[one] for one in measures), row["support"])
+            (row["label"] or "span", row["model"], *(row[name] for name in metrics), row["support"])
             for row in rows
         ),
     )
 
 
-def _confusion(model: str, labels: list[str], counts: list[list[float]]) -> HeatMap:
-    """Return a matrix, a class a row, colored by the share of the class."""
+def _build_confusion_heat_map(model: str, labels: list[str], counts: list[list[float]]) -> HeatMap:
+    """Build a confusion matrix heat map, with rows for true classes and row-normalized colors."""
 
     def cell(true: int, predicted: int) -> HeatCell:
-        count, whole = counts[true][predicted], sum(counts[true])
-        share = count / whole if whole else None
+        count, row_total = counts[true][predicted], sum(counts[true])
+        fraction = count / row_total if row_total else None
         text = fixed(count, 0 if count == round(count) else 1)
-        percent = "" if share is None else f"\n{100 * share:.0f} % of {labels[true]}"
+        percent = "" if fraction is None else f"\n{100 * fraction:.0f}% of {labels[true]}"
         return HeatCell(
-            text, share, f"{labels[true]} taken for {labels[predicted]}: {text}{percent}"
+            text, fraction, f"{labels[true]} predicted as {labels[predicted]}: {text}{percent}"
         )
 
-    places = range(len(labels))
+    indices = range(len(labels))
     return HeatMap(
-        caption=f"{model}: texts of each class (a row) by the class that was predicted, means over "
-        "seeds.",
-        corner="class",
+        caption=(
+            f"{model}: number of examples by true class (rows) and predicted class (columns), "
+            "averaged over seeds."
+        ),
+        corner="true class",
         columns=tuple(labels),
-        rows=tuple((labels[one], tuple(cell(one, other) for other in places)) for one in places),
-        scale=((0.0, "0 %"), (0.5, "50 %"), (1.0, "100 %")),
-        scale_title="share of the class",
+        rows=tuple(
+            (labels[row], tuple(cell(row, column) for column in indices)) for row in indices
+        ),
+        scale=((0.0, "0%"), (0.5, "50%"), (1.0, "100%")),
+        scale_title="fraction of the true class",
     )

@@ -1,7 +1,6 @@
-"""The result of a fine-tuning: scores with intervals, and whether pre-training paid.
+"""Results of fine-tuning: scores with confidence intervals, and comparisons with baselines.
 
-That one model is better must hold for other training runs and for other texts: intervals of
-differences have the variance of both.
+Confidence intervals of differences include the variance across both seeds and examples.
 """
 
 from __future__ import annotations
@@ -13,10 +12,15 @@ import numpy as np
 from mlscale.core.comparison import over_seeds
 from mlscale.core.report.numbers import counted
 from mlscale.core.results import Metric, Result
-from mlscale.pretrain.finetune.comparison import Scored, direction
-from mlscale.pretrain.finetune.job import TRAINED, chosen
-from mlscale.pretrain.finetune.predictions import predictions_of
-from mlscale.pretrain.finetune.scores import UNITS, by_class, confusion, counts_of
+from mlscale.pretrain.finetune.comparison import TaskScores, get_significant_sign
+from mlscale.pretrain.finetune.job import PRETRAINED_MODEL, select_train_examples
+from mlscale.pretrain.finetune.predictions import collect_predictions
+from mlscale.pretrain.finetune.scores import (
+    METRIC_UNITS,
+    compute_class_metrics,
+    compute_confusion_matrix,
+    count_outcomes,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,46 +30,50 @@ if TYPE_CHECKING:
     from mlscale.pretrain.finetune.config import FinetuneConfig
     from mlscale.pretrain.finetune.predictions import Predictions
     from mlscale.pretrain.finetune.tasks.base import Task
-    from mlscale.pretrain.trained import Trained
+    from mlscale.pretrain.trained import LoadedEncoder
 
 Row = dict[str, Any]
-MOST_SHOWN = 20
-"""Classes of a confusion matrix."""
+MAX_CONFUSION_CLASSES = 20
+"""Largest number of classes for which a confusion matrix is computed."""
 
 
-def outcome(
-    run: Run, config: FinetuneConfig, task: Task, trained: Trained, *, status: Status
+def build_finetune_result(
+    run: Run, config: FinetuneConfig, task: Task, trained: LoadedEncoder, *, status: Status
 ) -> Result:
-    """Return the result of a run's records, and write its report."""
-    # What the records come to.
-    rows = model_rows(run.records, (TRAINED, *config.floors))
-    predicted = predictions_of(run.records)
-    differences = compare(task, run.records, config.floors)
-    note_diverged(run, sum(len(row["diverged"]) for row in rows))
-    # What the numbers hold under.
+    """Summarize the fine-tuning records and write the HTML report."""
+    rows = build_model_rows(run.records, (PRETRAINED_MODEL, *config.floors))
+    predicted = collect_predictions(run.records)
+    differences = compare_with_baselines(task, run.records, config.floors)
+    note_diverged_runs(run, sum(len(row["diverged"]) for row in rows))
     protocol = {
         "task": task.name,
         "kind": task.kind,
-        "headline": task.headline,
+        "headline": task.primary_metric,
         "labels": list(task.labels),
-        "texts": {"train": len(chosen(task, config)), "dev": len(task.dev), "test": len(task.test)},
+        "texts": {
+            "train": len(select_train_examples(task, config)),
+            "dev": len(task.dev),
+            "test": len(task.test),
+        },
         "measured_on": "test" if task.test else "dev",
-        "epoch": "of each training run the one with the best headline on dev",
+        "epoch": "for each run, the epoch with the best primary metric on the validation split",
         "boundary": trained.boundary.name,
         "tokenizer": trained.tokenizer.name,
-        "parameters": sum(one.numel() for one in trained.model.parameters()),
+        "parameters": sum(param.numel() for param in trained.model.parameters()),
         "number_format": config.number_format,
-        "interval": "95% t-interval over seeds, for these evaluation texts",
-        "differences": "95 %, of other training runs and other texts: the variance over seeds "
-        "and that of a bootstrap over texts; p_texts is a permutation test over texts",
+        "interval": "95% t-interval over seeds, conditional on these evaluation examples",
+        "differences": (
+            "95% CI that combines the variance over seeds with a bootstrap over examples; "
+            "p_texts is from a permutation test over examples"
+        ),
         "data": task.source.to_json(),
     }
     metrics = {
         f"{row['model']}/{name}": Metric(
-            found["mean"], UNITS[name], len(row["seeds"]), found["ci95"]
+            summary["mean"], METRIC_UNITS[name], len(row["seeds"]), summary["ci95"]
         )
         for row in rows
-        for name, found in row["scores"].items()
+        for name, summary in row["scores"].items()
     }
     result = Result(
         study=run.study,
@@ -74,9 +82,11 @@ def outcome(
         tables={
             "models": rows,
             "differences": differences,
-            "verdict": verdict(differences),
-            **class_tables(task, {row["model"]: predicted.get(row["model"], {}) for row in rows}),
-            "measured_texts": len(task.measured),
+            "verdict": describe_baseline_comparison(differences),
+            **build_class_tables(
+                task, {row["model"]: predicted.get(row["model"], {}) for row in rows}
+            ),
+            "measured_texts": len(task.eval_split),
         },
         status=status,
     )
@@ -87,7 +97,7 @@ def outcome(
     return result
 
 
-def note_diverged(run: Run, num_diverged: int) -> None:
+def note_diverged_runs(run: Run, num_diverged: int) -> None:
     """Report training runs that the means and intervals exclude."""
     if num_diverged:
         run.note(
@@ -96,81 +106,103 @@ def note_diverged(run: Run, num_diverged: int) -> None:
         )
 
 
-def model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]) -> list[Row]:
-    """Return of each model its seeds, those that diverged, and its scores over seeds.
+def build_model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]) -> list[Row]:
+    """Return a row per model with its completed seeds, diverged seeds and scores over seeds.
 
-    Args:
-        records: Of training runs; the last of each says what it came to.
-        models: In the order of rows.
+    If a seed has several final records, the last one is used.
     """
     rows = []
     for model in models:
-        own = {one["seed"]: one for one in records if one["model"] == model and "outcome" in one}
-        done = [own[seed] for seed in sorted(own) if own[seed]["outcome"] == "trained"]
-        names = [name for name in UNITS if done and name in done[0]]
+        final_by_seed = {
+            record["seed"]: record
+            for record in records
+            if record["model"] == model and "outcome" in record
+        }
+        completed = [
+            final_by_seed[seed]
+            for seed in sorted(final_by_seed)
+            if final_by_seed[seed]["outcome"] == "trained"
+        ]
+        names = [name for name in METRIC_UNITS if completed and name in completed[0]]
         rows.append(
             {
                 "model": model,
-                "seeds": [one["seed"] for one in done],
-                "diverged": [seed for seed in sorted(own) if own[seed]["outcome"] == "diverged"],
-                "scores": {name: over_seeds([one[name] for one in done]) for name in names},
+                "seeds": [record["seed"] for record in completed],
+                "diverged": [
+                    seed
+                    for seed in sorted(final_by_seed)
+                    if final_by_seed[seed]["outcome"] == "diverged"
+                ],
+                "scores": {
+                    name: over_seeds([record[name] for record in completed]) for name in names
+                },
             }
         )
     return rows
 
 
-def compare(
+def compare_with_baselines(
     task: Task, records: Sequence[Mapping[str, Any]], baselines: Sequence[str]
 ) -> list[Row]:
-    """Return how much better the trained model is than each baseline, over seeds and texts.
+    """Return the pretrained model's improvement over each baseline.
 
-    Returns:
-        Rows with floor (the baseline), score, and what `Scored.less` returns but for seeds.
+    Each row has `floor` (the baseline's name), `score` (the metric's name) and the fields of
+    `TaskScores.compute_difference` except `seeds`.
     """
-    scored = Scored(task, records)
+    task_scores = TaskScores(task, records)
     rows = []
     for name in baselines:
-        found = scored.less([(scored.of({}, TRAINED), scored.of({}, name))])
-        if found is not None:
-            del found["seeds"]
-            rows.append({"floor": name, "score": task.headline, **found})
+        difference = task_scores.compute_difference(
+            [(task_scores.get_scores({}, PRETRAINED_MODEL), task_scores.get_scores({}, name))]
+        )
+        if difference is not None:
+            del difference["seeds"]
+            rows.append({"floor": name, "score": task.primary_metric, **difference})
     return rows
 
 
-def class_tables(task: Task, predicted: Predictions) -> Row:
-    """Return the tables `classes`, of scores by class and model, and `confusion`.
+def build_class_tables(task: Task, predicted: Predictions) -> Row:
+    """Return the per-class metrics table `classes` and the confusion matrices `confusion`.
 
-    Returns:
-        Rows of `classes` with model, label, precision, recall, f1 (means over seeds) and support,
-        how often the class is there. `confusion` has labels and, of each model, how many texts of
-        each class (a row) were predicted to be of each, a mean over seeds; {} of more than
-        `MOST_SHOWN` classes, and of texts with tags or several labels.
+    Rows of `classes` have the model, label, support, and the precision, recall and F1 averaged over
+    seeds. `confusion` has the labels and each model's counts by true and predicted
+    class, averaged
+    over seeds. It is empty unless the task is single-label classification with at most
+    `MAX_CONFUSION_CLASSES` classes.
     """
-    known = {model: list(answers.values()) for model, answers in predicted.items() if answers}
-    if task.kind == "number" or not known:
+    runs_by_model = {model: list(runs.values()) for model, runs in predicted.items() if runs}
+    if task.kind == "number" or not runs_by_model:
         return {"classes": [], "confusion": {}}
-    true = task.targets(task.measured)
+    true = task.targets(task.eval_split)
     classes = [
         {"model": model, **row}
-        for model, answers in known.items()
-        for row in by_class(task, np.stack([counts_of(task, true, one).sum(0) for one in answers]))
+        for model, runs in runs_by_model.items()
+        for row in compute_class_metrics(
+            task, np.stack([count_outcomes(task, true, run).sum(0) for run in runs])
+        )
     ]
-    if task.kind != "classes" or len(task.labels) > MOST_SHOWN:
+    if task.kind != "classes" or len(task.labels) > MAX_CONFUSION_CLASSES:
         return {"classes": classes, "confusion": {}}
-    counts = {model: confusion(task, true, answers) for model, answers in known.items()}
+    counts = {
+        model: compute_confusion_matrix(task, true, runs) for model, runs in runs_by_model.items()
+    }
     return {"classes": classes, "confusion": {"labels": list(task.labels), "counts": counts}}
 
 
-def verdict(differences: Sequence[Row]) -> str:
-    """Return in words whether the trained model is better than its baselines; "" without any."""
+def describe_baseline_comparison(differences: Sequence[Row]) -> str:
+    """Describe whether the pretrained model beats its baselines; "" if there are no baselines."""
     if not differences:
         return ""
-    below = dict.fromkeys(one["floor"] for one in differences if direction(one) in {0, -1})
-    if below:
+    unbeaten = dict.fromkeys(
+        row["floor"] for row in differences if get_significant_sign(row) in {0, -1}
+    )
+    if unbeaten:
         return (
-            f"this task cannot discriminate: the trained model does not clearly beat "
-            f"{' and '.join(below)}"
+            "this task cannot discriminate between pretraining methods: the pretrained model "
+            f"does not significantly beat {' and '.join(unbeaten)}"
         )
-    if any(one["ci95"] is None for one in differences):
-        return "too few seeds to tell whether the trained model beats its baselines"
-    return "the trained model beats its baselines, so this task can show what pre-training changes"
+    if any(row["ci95"] is None for row in differences):
+        return "too few seeds to determine whether the pretrained model beats its baselines"
+    return (
+        "the pretrained model beats its baselines, so this task can show the effects of pretraining"
+    )

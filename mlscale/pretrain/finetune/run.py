@@ -1,6 +1,6 @@
-"""`mlscale pretrain finetune`: a trained encoder learns a task, several times, beside baselines.
+"""`mlscale pretrain finetune`: fine-tune an encoder with several seeds and compare baselines.
 
-Each training run is a job and a function of its model and seed alone.
+Each fine-tuning run is a job whose result depends only on its model and seed.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from mlscale.core.engine.make import engine_for
 from mlscale.core.files import remove_written
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.pretrain.finetune.job import (
-    BAG_OF_WORDS,
-    TRAINED,
-    check_texts,
-    chosen,
-    task_of,
-    with_whole_paths,
+    BAG_OF_WORDS_BASELINE,
+    PRETRAINED_MODEL,
+    check_dataset_unchanged,
+    load_configured_task,
+    make_paths_absolute,
+    select_train_examples,
 )
-from mlscale.pretrain.finetune.model import keep_best, kept_folder
-from mlscale.pretrain.finetune.results import outcome
+from mlscale.pretrain.finetune.model import get_candidate_dir, select_best_model
+from mlscale.pretrain.finetune.results import build_finetune_result
 from mlscale.pretrain.runs import (
     has_legacy_tokenization,
-    keep_number_format,
-    keep_tokenization,
-    number_format_of,
+    record_dtype,
+    record_tokenization,
+    resolve_run_dtype,
 )
 from mlscale.pretrain.trained import load_trained
 
@@ -40,141 +40,153 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.pretrain.finetune.config import FinetuneConfig
 
-WORK = "mlscale.pretrain.finetune.job:tune_job"
-PRELOAD = ("torch._dynamo", "sklearn.metrics")
-UNFINISHED = "unfinished"
-"""Folder of the checkpoints of training runs under way."""
+JOB_FUNCTION = "mlscale.pretrain.finetune.job:run_finetune_job"
+PRELOADED_MODULES = ("torch._dynamo", "sklearn.metrics")
+JOB_CHECKPOINTS_DIR_NAME = "unfinished"
+"""Directory for the checkpoints of fine-tuning runs in progress."""
 
 
 def run(config: FinetuneConfig, run: Run) -> Result:
-    """Run the training runs that are missing and compare all of them.
+    """Run the missing fine-tuning jobs, compare all models and save the best one.
 
     Raises:
-        UserError: The model or the task cannot be read.
-        WorkFailed: A training run failed; `partial` holds the result of those that did not.
+        UserError: The model or the task cannot be loaded.
+        WorkFailed: A job failed. `partial` holds the result of the other jobs.
     """
-    # The model, the task, and what to bear in mind about it.
+    # Load the model and the task.
     run.device = resolve_device(config.device)
-    number_format: Any = number_format_of(config.number_format, run)
+    number_format: Any = resolve_run_dtype(config.number_format, run)
     config = replace(config, number_format=number_format)
     legacy = has_legacy_tokenization(run)
     trained = load_trained(config.ckpt, legacy=legacy)
-    task = task_of(config)
-    check_texts(task, run.records)
+    task = load_configured_task(config)
+    check_dataset_unchanged(task, run.records)
     run.note(task.source.sentence())
     for note in (*trained.notes, *task.notes):
         run.note(note)
-    # One job for each model and seed.
-    folder = None if run.path is None or config.engine == "ray" else run.path / UNFINISHED
+    # Create one job per model and seed.
+    checkpoint_dir = (
+        None if run.path is None or config.engine == "ray" else run.path / JOB_CHECKPOINTS_DIR_NAME
+    )
     devices = devices_for_jobs(run.device)
-    jobs = make_jobs(
+    jobs = make_finetune_jobs(
         config,
         data=task.source.sha256,
         devices=devices,
-        folder=folder,
-        kept=run.path,
+        checkpoint_dir=checkpoint_dir,
+        run_dir=run.path,
         legacy=legacy,
     )
-    grid = without_older_heads(run, Grid(work=WORK, jobs=jobs, key_of=key_of))
-    # Train those that are not finished.
-    engine = engine_for(config, devices, PRELOAD)
-    steps = config.epochs * -(-len(chosen(task, config)) // config.batch)
+    grid = retrain_legacy_heads(run, Grid(work=JOB_FUNCTION, jobs=jobs, key_of=get_job_key))
+    # Run the unfinished jobs.
+    engine = engine_for(config, devices, PRELOADED_MODULES)
+    steps = config.epochs * -(-len(select_train_examples(task, config)) // config.batch)
 
     def begin() -> None:
         if trained.library is not None and not legacy:
-            keep_tokenization(run)
-        keep_number_format(number_format, run)
+            record_tokenization(run)
+        record_dtype(number_format, run)
 
-    ended = run_grid(
+    grid_result = run_grid(
         run,
         grid,
         engine,
         take=GridProgress(run, "step", {job.key: steps for job in jobs}).take,
         begin=begin,
     )
-    if folder is not None and not ended.failures:
-        remove_written(folder)
-    # Compare them, and keep the best model.
-    result = outcome(run, config, task, trained, status=ended.status)
-    kept = keep_best(run, [one for one in run.records if is_kept(one)])
+    if checkpoint_dir is not None and not grid_result.failures:
+        remove_written(checkpoint_dir)
+    # Compare the models and save the best one.
+    result = build_finetune_result(run, config, task, trained, status=grid_result.status)
+    kept = select_best_model(
+        run, [record for record in run.records if is_best_model_candidate(record)]
+    )
     result = replace(result, protocol={**result.protocol, "model": kept})
     if kept and trained.for_tuning().boundary.table:
-        run.note("the model takes boundary_ids beside input_ids: model/README.md says how")
-    return ended.checked(result)
+        run.note("the model takes boundary_ids in addition to input_ids; see model/README.md")
+    return grid_result.checked(result)
 
 
-def without_older_heads(run: Run, grid: Grid) -> Grid:
-    """Return a grid in which models of an earlier version, with another head, are trained anew.
+def retrain_legacy_heads(run: Run, grid: Grid) -> Grid:
+    """Return a grid that retrains the models that an earlier version fine-tuned with another head.
 
-    Their scores would stand beside others in one mean. A grid that is finished stays as it is.
+    Their scores would otherwise be averaged with those of the current head. A finished grid is
+    returned unchanged.
     """
     finished = grid.finished(run)
     if all(grid.is_done(job, finished[job.key]) for job in grid.jobs):
         return grid
     has_head = {
-        _names(record): "head" in record
+        _identify_model(record): "head" in record
         for record in run.records
-        if record.get("outcome") == "trained" and record.get("model") not in (None, BAG_OF_WORDS)
+        if record.get("outcome") == "trained"
+        and record.get("model") not in (None, BAG_OF_WORDS_BASELINE)
     }
     older = {names for names, has in has_head.items() if not has}
     if older:
-        run.note(f"{len(older)} models of an earlier version had another head: trained anew")
+        run.note(
+            f"retraining {len(older)} models that an earlier version fine-tuned with another head"
+        )
     return replace(
-        grid, key_of=lambda record: "" if _names(record) in older else grid.key_of(record)
+        grid, key_of=lambda record: "" if _identify_model(record) in older else grid.key_of(record)
     )
 
 
-def _names(record: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return what tells the models of a run apart, also those of `mlscale pretrain study`."""
+def _identify_model(record: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return the values that identify a record's model, also in `mlscale pretrain study`."""
     names = ("task", "model", "seed", "scale", "tokenizer", "boundary")
     return tuple(record.get(name) for name in names)
 
 
-def is_kept(record: Mapping[str, Any]) -> bool:
-    """Return whether a record is of a training run whose model may be kept."""
-    return record["model"] == TRAINED and record.get("outcome") == "trained"
+def is_best_model_candidate(record: Mapping[str, Any]) -> bool:
+    """Return whether a record belongs to a completed fine-tuning of the pretrained model."""
+    return record["model"] == PRETRAINED_MODEL and record.get("outcome") == "trained"
 
 
-def make_jobs(
+def make_finetune_jobs(
     config: FinetuneConfig,
     *,
     data: str,
     devices: Sequence[str],
-    folder: Path | None,
-    kept: Path | None = None,
+    checkpoint_dir: Path | None,
+    run_dir: Path | None = None,
     legacy: bool = False,
 ) -> list[Job]:
-    """Return one job for each training run; bags of words have no seed, so there is one of them.
+    """Create one job per model and seed, and a single job for the deterministic bag of words.
 
     Args:
-        config: The model, the task and the baselines.
-        data: Hash of the task's texts.
-        devices: Where they train, taking turns.
-        folder: Of checkpoints; None for nowhere.
-        kept: The run's directory, for models; None for nowhere.
+        config: Names the model, the task and the baselines.
+        data: Hash of the task's dataset.
+        devices: Devices, assigned to the jobs round-robin.
+        checkpoint_dir: Checkpoint directory, or None to save no checkpoints.
+        run_dir: Run directory to save models in, or None to save no models.
         legacy: Keep `AutoTokenizer`'s IDs, to resume a run of an earlier version.
     """
-    settings = to_dict(with_whole_paths(config))
+    settings = to_dict(make_paths_absolute(config))
     jobs: list[Job] = []
     for seed in range(config.seed, config.seed + config.seeds):
-        for model in (TRAINED, *config.floors):
-            if model == BAG_OF_WORDS and seed != config.seed:
+        for model in (PRETRAINED_MODEL, *config.floors):
+            if model == BAG_OF_WORDS_BASELINE and seed != config.seed:
                 continue
             names: Record = {"model": model, "seed": seed}
-            own = f"{model}-{seed}-{data[:8]}"
+            subdir = f"{model}-{seed}-{data[:8]}"
             payload = {
                 "names": names,
                 "config": settings,
                 "data": data,
                 "legacy": legacy,
                 "device": devices[len(jobs) % len(devices)],
-                "folder": None if folder is None else str((folder / own).absolute()),
-                "kept": None if kept is None or model != TRAINED else str(kept_folder(kept, seed)),
+                "folder": None
+                if checkpoint_dir is None
+                else str((checkpoint_dir / subdir).absolute()),
+                "kept": None
+                if run_dir is None or model != PRETRAINED_MODEL
+                else str(get_candidate_dir(run_dir, seed)),
             }
-            jobs.append(Job(key_of(names), payload))
+            jobs.append(Job(get_job_key(names), payload))
     return jobs
 
 
-def key_of(names: Mapping[str, Any]) -> str:
-    """Return what a training run is called, of a record's names."""
+def get_job_key(names: Mapping[str, Any]) -> str:
+    """Return the job key for a record's model and seed."""
     return f"{names['model']}, seed {names['seed']}"

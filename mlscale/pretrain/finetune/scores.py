@@ -1,10 +1,10 @@
-"""How well labels are predicted, by the measures that each kind of task is judged by.
+"""Evaluation metrics for classification, regression, tagging and multi-label tasks.
 
-Counts of each class are kept text by text: sums over any choice of texts give all scores but those
-of numbers, so texts can be drawn again and again at little cost, and scores by class.
+Per-class counts are kept for each example. Their sums over any subset of examples give all metrics
+except the regression ones, which makes resampling and per-class metrics cheap.
 
-Shape letters: T texts; C classes, with one more for those that were not learnt from; 3 counts: how
-often a class is right, there, predicted; K training runs.
+Shape letters: T examples; C classes, plus one for classes unseen in training; 3 counts (true
+positives, true instances, predictions); K training runs.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mlscale.pretrain.finetune.predictions import TOLD, pack
-from mlscale.pretrain.finetune.tasks.tags import have_spans, span_scores, spans_of
+from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, pack_predictions
+from mlscale.pretrain.finetune.tasks.tags import are_span_tags, compute_span_metrics, extract_spans
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from numpy.typing import NDArray
 
-    from mlscale.pretrain.finetune.tasks.base import Kind, Task
+    from mlscale.pretrain.finetune.tasks.base import Task, TaskType
 
     Floats = NDArray[np.float64]
     Ints = NDArray[np.int64]
 
-RIGHT, THERE, GIVEN = 0, 1, 2
-UNITS = {
+TRUE_POSITIVE_COLUMN, SUPPORT_COLUMN, PREDICTED_COLUMN = 0, 1, 2
+METRIC_UNITS = {
     "accuracy": "share of labels",
     "macro_f1": "mean F1 of classes",
     "micro_f1": "F1 over all labels of all texts",
@@ -45,144 +45,159 @@ UNITS = {
 }
 
 
-def classes_of(task: Task) -> tuple[str, ...]:
-    """Return what is counted: classes, labels or tags; of spans their kinds."""
-    if task.kind == "tags" and have_spans(task.labels):
-        return tuple(dict.fromkeys(one[2:] for one in sorted(task.labels) if one != "O"))
+def get_class_names(task: Task) -> tuple[str, ...]:
+    """Return the names of the counted classes: the labels, or the entity types for span tagging."""
+    if task.kind == "tags" and are_span_tags(task.labels):
+        return tuple(dict.fromkeys(tag[2:] for tag in sorted(task.labels) if tag != "O"))
     return task.labels
 
 
-def counts_of(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -> Floats:
-    """Return (T, C, 3) counts.
+def count_outcomes(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -> Floats:
+    """Return (T, C, 3) per-example counts of true positives, true instances and predictions.
 
-    Args:
-        task: Of any kind but "number".
-        true: As `Task.targets` gives it.
-        predicted: The same, of a model.
+    `true` and `predicted` are in the format of `Task.targets`. Regression is not supported.
     """
-    counts_TC3 = np.zeros((len(true), len(classes_of(task)) + 1, 3))
+    counts_TC3 = np.zeros((len(true), len(get_class_names(task)) + 1, 3))
     if task.kind == "labels":
-        there_TC, given_TC = np.array(true), np.array(predicted)
-        counts_TC3[:, :-1] = np.stack([there_TC & given_TC, there_TC, given_TC], -1)
+        true_TC, predicted_TC = np.array(true), np.array(predicted)
+        counts_TC3[:, :-1] = np.stack([true_TC & predicted_TC, true_TC, predicted_TC], -1)
         return counts_TC3
-    if task.kind == "tags" and have_spans(task.labels):
-        return _of_spans(task, true, predicted, counts_TC3)
+    if task.kind == "tags" and are_span_tags(task.labels):
+        return _count_span_outcomes(task, true, predicted, counts_TC3)
     if task.kind == "tags":
-        text_W: Ints = np.repeat(np.arange(len(true)), [len(one) for one in true])
-        there_W, given_W = (np.concatenate(one).astype(np.int64) for one in (true, predicted))
+        text_W: Ints = np.repeat(np.arange(len(true)), [len(tags) for tags in true])
+        true_W, predicted_W = (
+            np.concatenate(labels).astype(np.int64) for labels in (true, predicted)
+        )
     else:
         text_W = np.arange(len(true))
-        there_W, given_W = (np.array(one, np.int64) for one in (true, predicted))
-    is_right_W = there_W == given_W
-    np.add.at(counts_TC3[..., RIGHT], (text_W[is_right_W], there_W[is_right_W]), 1)
-    np.add.at(counts_TC3[..., THERE], (text_W, there_W), 1)  # -1, which was not learnt, is the last
-    np.add.at(counts_TC3[..., GIVEN], (text_W, given_W), 1)
+        true_W, predicted_W = (np.array(labels, np.int64) for labels in (true, predicted))
+    is_right_W = true_W == predicted_W
+    np.add.at(counts_TC3[..., TRUE_POSITIVE_COLUMN], (text_W[is_right_W], true_W[is_right_W]), 1)
+    np.add.at(
+        counts_TC3[..., SUPPORT_COLUMN], (text_W, true_W), 1
+    )  # -1 (unseen class) is the last column
+    np.add.at(counts_TC3[..., PREDICTED_COLUMN], (text_W, predicted_W), 1)
     return counts_TC3
 
 
-def _of_spans(
+def _count_span_outcomes(
     task: Task, true: Sequence[Any], predicted: Sequence[Any], counts_TC3: Floats
 ) -> Floats:
     names = dict(enumerate(task.labels)) | {-1: "?-?"}
-    places = {name: place for place, name in enumerate(classes_of(task))}
-    for text, (one, other) in enumerate(zip(true, predicted, strict=True)):
-        there, given = (spans_of([names[tag] for tag in tags]) for tags in (one, other))
-        for count, spans in ((RIGHT, there & given), (THERE, there), (GIVEN, given)):
+    class_indices = {name: index for index, name in enumerate(get_class_names(task))}
+    for text, (true_tags, predicted_tags) in enumerate(zip(true, predicted, strict=True)):
+        true_spans, predicted_spans = (
+            extract_spans([names[tag] for tag in tags]) for tags in (true_tags, predicted_tags)
+        )
+        for count, spans in (
+            (TRUE_POSITIVE_COLUMN, true_spans & predicted_spans),
+            (SUPPORT_COLUMN, true_spans),
+            (PREDICTED_COLUMN, predicted_spans),
+        ):
             for span in spans:
-                counts_TC3[text, places.get(span.kind, -1), count] += 1
+                counts_TC3[text, class_indices.get(span.kind, -1), count] += 1
     return counts_TC3
 
 
-def headline_of(task: Task, sums_xC3: Floats) -> Floats:
-    """Return (...) a task's headline, as `scores` has it, of counts (..., C, 3) summed over texts.
+def compute_primary_metric(task: Task, sums_xC3: Floats) -> Floats:
+    """Compute the task's primary metric, of shape (...), from summed counts of shape (..., C, 3).
 
     Raises:
-        KeyError: It does not follow from counts.
+        KeyError: The metric cannot be computed from counts.
     """
-    right_xC, there_xC, given_xC = np.moveaxis(sums_xC3, -1, 0)
-    found: Floats = _HEADLINES[task.headline](right_xC, there_xC, given_xC)
-    return found
+    correct_xC, true_xC, predicted_xC = np.moveaxis(sums_xC3, -1, 0)
+    metric_x: Floats = _METRICS_FROM_COUNTS[task.primary_metric](correct_xC, true_xC, predicted_xC)
+    return metric_x
 
 
-def _share(part: Floats, whole: Floats) -> Floats:
-    """Return part / whole, 0 of nothing."""
-    found: Floats = np.divide(part, whole, out=np.zeros(np.shape(part)), where=whole > 0)
-    return found
+def _safe_divide(numerator: Floats, denominator: Floats) -> Floats:
+    """Divide elementwise, returning 0 where the denominator is 0."""
+    ratio: Floats = np.divide(
+        numerator, denominator, out=np.zeros(np.shape(numerator)), where=denominator > 0
+    )
+    return ratio
 
 
-def _matthews(right_xC: Floats, there_xC: Floats, given_xC: Floats) -> Floats:
-    """Return the correlation of Gorodkin 2004, which scikit-learn has too."""
-    num_x = there_xC.sum(-1)
-    both_x = right_xC.sum(-1) * num_x - (there_xC * given_xC).sum(-1)
-    spread_x = (num_x**2 - (there_xC**2).sum(-1)) * (num_x**2 - (given_xC**2).sum(-1))
-    return _share(both_x, np.sqrt(np.maximum(spread_x, 0)))
+def _matthews(correct_xC: Floats, true_xC: Floats, predicted_xC: Floats) -> Floats:
+    """Compute the multiclass Matthews correlation (Gorodkin 2004), as scikit-learn does."""
+    num_x = true_xC.sum(-1)
+    covariance_x = correct_xC.sum(-1) * num_x - (true_xC * predicted_xC).sum(-1)
+    variance_product_x = (num_x**2 - (true_xC**2).sum(-1)) * (num_x**2 - (predicted_xC**2).sum(-1))
+    return _safe_divide(covariance_x, np.sqrt(np.maximum(variance_product_x, 0)))
 
 
-_HEADLINES: dict[str, Any] = {
-    "accuracy": lambda right, there, _: _share(right.sum(-1), there.sum(-1)),
-    "macro_f1": lambda right, there, given: _share(2 * right, there + given)[..., :-1].mean(-1),
-    "f1": lambda right, there, given: _share(2 * right, there + given)[..., 1],
-    "span_f1": lambda right, there, given: _share(2 * right.sum(-1), (there + given).sum(-1)),
+_METRICS_FROM_COUNTS: dict[str, Any] = {
+    "accuracy": lambda correct, true, _: _safe_divide(correct.sum(-1), true.sum(-1)),
+    "macro_f1": lambda correct, true, pred: _safe_divide(2 * correct, true + pred)[..., :-1].mean(
+        -1
+    ),
+    "f1": lambda correct, true, pred: _safe_divide(2 * correct, true + pred)[..., 1],
+    "span_f1": lambda correct, true, pred: _safe_divide(2 * correct.sum(-1), (true + pred).sum(-1)),
     "matthews": _matthews,
 }
-SUMMED = ("accuracy", "span_f1")
-"""Headlines that follow from counts over all classes together."""
+POOLED_METRICS = ("accuracy", "span_f1")
+"""Metrics that depend only on the counts pooled over all classes."""
 
 
-def by_class(task: Task, sums_KC3: Floats) -> list[dict[str, Any]]:
-    """Return precision, recall and F1 of each class, means over training runs, and how often it is.
+def compute_class_metrics(task: Task, sums_KC3: Floats) -> list[dict[str, Any]]:
+    """Return each class's support and its precision, recall and F1 averaged over K runs.
 
-    Args:
-        task: Names the classes.
-        sums_KC3: Counts over all texts of each of K training runs.
+    `sums_KC3` holds each run's counts, summed over examples.
     """
-    right_KC, there_KC, given_KC = np.moveaxis(sums_KC3, -1, 0)
-    measures = {
-        "precision": _share(right_KC, given_KC),
-        "recall": _share(right_KC, there_KC),
-        "f1": _share(2 * right_KC, there_KC + given_KC),
+    correct_KC, true_KC, predicted_KC = np.moveaxis(sums_KC3, -1, 0)
+    metrics = {
+        "precision": _safe_divide(correct_KC, predicted_KC),
+        "recall": _safe_divide(correct_KC, true_KC),
+        "f1": _safe_divide(2 * correct_KC, true_KC + predicted_KC),
     }
     return [
         {
             "label": name,
-            **{measure: float(value_KC[:, place].mean()) for measure, value_KC in measures.items()},
-            "support": int(there_KC[0, place]),
+            **{metric: float(value_KC[:, index].mean()) for metric, value_KC in metrics.items()},
+            "support": int(true_KC[0, index]),
         }
-        for place, name in enumerate(classes_of(task))
+        for index, name in enumerate(get_class_names(task))
     ]
 
 
-def confusion(
+def compute_confusion_matrix(
     task: Task, true: Sequence[int], predicted: Sequence[Sequence[int]]
 ) -> list[list[float]]:
-    """Return of each class how many texts were predicted to be of each, a mean over training runs.
+    """Return the confusion matrix (true class by predicted class), averaged over runs.
 
-    Args:
-        task: Of the kind "classes".
-        true: The class of each text; those that were not learnt from are left out.
-        predicted: The same of each training run.
+    `predicted` has one sequence per run. Examples of classes unseen in training are skipped.
     """
     num = len(task.labels)
     counts_CC = np.zeros((num, num))
-    for answers in predicted:
-        pairs = [(one, other) for one, other in zip(true, answers, strict=True) if one >= 0]
+    for predictions in predicted:
+        pairs = [
+            (target, prediction)
+            for target, prediction in zip(true, predictions, strict=True)
+            if target >= 0
+        ]
         np.add.at(counts_CC, tuple(np.array(pairs).T), 1)
-    found: list[list[float]] = (counts_CC / len(predicted)).tolist()
-    return found
+    matrix: list[list[float]] = (counts_CC / len(predicted)).tolist()
+    return matrix
 
 
-def scores(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -> dict[str, Any]:
-    """Return every measure of a task's kind, and `predicted`: the answers themselves, packed.
+def compute_metrics(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -> dict[str, Any]:
+    """Compute all metrics for the task's type, and include the packed predictions.
 
-    Scores of texts in another choice, or by class, follow from the answers alone.
+    The predictions allow resampled and per-class metrics to be computed later.
     """
-    return {**_SCORES[task.kind](task, true, predicted), TOLD: pack(predicted)}
+    return {
+        **_METRIC_FUNCTIONS[task.kind](task, true, predicted),
+        PREDICTIONS_KEY: pack_predictions(predicted),
+    }
 
 
-def _of_classes(task: Task, true: Sequence[int], predicted: Sequence[int]) -> dict[str, float]:
+def _classification_metrics(
+    task: Task, true: Sequence[int], predicted: Sequence[int]
+) -> dict[str, float]:
     from sklearn.metrics import accuracy_score, f1_score, matthews_corrcoef
 
-    found = {
+    metrics = {
         "accuracy": accuracy_score(true, predicted),
         "macro_f1": f1_score(
             true, predicted, average="macro", labels=range(len(task.labels)), zero_division=0
@@ -190,47 +205,51 @@ def _of_classes(task: Task, true: Sequence[int], predicted: Sequence[int]) -> di
         "matthews": matthews_corrcoef(true, predicted),
     }
     if len(task.labels) == 2:
-        found["f1"] = f1_score(true, predicted, pos_label=1, labels=[1], average="macro")
-    return {name: float(value) for name, value in found.items()}
+        metrics["f1"] = f1_score(true, predicted, pos_label=1, labels=[1], average="macro")
+    return {name: float(value) for name, value in metrics.items()}
 
 
-def _of_labels(
+def _multilabel_metrics(
     _: Task, true: Sequence[Sequence[int]], predicted: Sequence[Sequence[int]]
 ) -> dict[str, float]:
     from sklearn.metrics import accuracy_score, f1_score
 
-    both = np.array(true), np.array(predicted)
+    arrays = np.array(true), np.array(predicted)
     return {
-        "macro_f1": float(f1_score(*both, average="macro", zero_division=0)),
-        "micro_f1": float(f1_score(*both, average="micro", zero_division=0)),
-        "exact_match": float(accuracy_score(*both)),
+        "macro_f1": float(f1_score(*arrays, average="macro", zero_division=0)),
+        "micro_f1": float(f1_score(*arrays, average="micro", zero_division=0)),
+        "exact_match": float(accuracy_score(*arrays)),
     }
 
 
-def _of_numbers(_: Task, true: Sequence[float], predicted: Sequence[float]) -> dict[str, float]:
+def _regression_metrics(
+    _: Task, true: Sequence[float], predicted: Sequence[float]
+) -> dict[str, float]:
     from scipy.stats import pearsonr, spearmanr
 
-    with warnings.catch_warnings():  # of what is constant, as a model is that learnt nothing
+    with warnings.catch_warnings():  # a collapsed model predicts a constant
         warnings.simplefilter("ignore")
-        found = {"spearman": spearmanr(true, predicted), "pearson": pearsonr(true, predicted)}
-    known = {name: float(value.statistic) for name, value in found.items()}
-    return {name: value if value == value else 0.0 for name, value in known.items()}
+        results = {"spearman": spearmanr(true, predicted), "pearson": pearsonr(true, predicted)}
+    metrics = {name: float(value.statistic) for name, value in results.items()}
+    return {name: value if value == value else 0.0 for name, value in metrics.items()}
 
 
-def _of_tags(
+def _tagging_metrics(
     task: Task, true: Sequence[Sequence[int]], predicted: Sequence[Sequence[int]]
 ) -> dict[str, float]:
     names = dict(enumerate(task.labels)) | {-1: "?-?"}
-    tags = [[[names[tag] for tag in one] for one in part] for part in (true, predicted)]
+    tags = [[[names[tag] for tag in sentence] for sentence in part] for part in (true, predicted)]
     flat = [list(itertools.chain.from_iterable(part)) for part in (true, predicted)]
     accuracy = sum(map(operator.eq, *flat)) / max(1, len(flat[0]))
-    found = span_scores(*tags) if have_spans(task.labels) else {}
-    return {"accuracy": accuracy, **found}
+    span_metrics = compute_span_metrics(*tags) if are_span_tags(task.labels) else {}
+    return {"accuracy": accuracy, **span_metrics}
 
 
-_SCORES: dict[Kind, Callable[[Task, Sequence[Any], Sequence[Any]], dict[str, float]]] = {
-    "classes": _of_classes,
-    "number": _of_numbers,
-    "tags": _of_tags,
-    "labels": _of_labels,
+_METRIC_FUNCTIONS: dict[
+    TaskType, Callable[[Task, Sequence[Any], Sequence[Any]], dict[str, float]]
+] = {
+    "classes": _classification_metrics,
+    "number": _regression_metrics,
+    "tags": _tagging_metrics,
+    "labels": _multilabel_metrics,
 }

@@ -1,1 +1,1 @@
-"""The encoders: transformers' own, fed with documents side by side instead of padded."""
+"""Transformers encoders, trained on packed sequences without padding."""

@@ -1,14 +1,13 @@
-"""Attention inside documents that stand side by side, without padding and without a mask.
+"""Attention over packed sequences, without padding or a document mask.
 
-Documents of one length lie next to one another, so their tokens are a block (n, l) that needs no
-copying. Registered with transformers, it serves every model that looks attention up by name. GPUs
-that have a kernel for it take documents of all lengths at once.
+Sequences of equal length are contiguous, so each such group is an (n, l) view that needs no copy.
+The function is registered with Transformers, so any model that looks up attention by name can use
+it. On supported GPUs, one variable-length kernel handles all sequences.
 
-On a CPU it is computed in float32 whatever the model's format: with a new shape for nearly every
-group, bfloat16 spends most of its time on preparing kernels.
+On CPUs, attention runs in float32 regardless of the model's dtype: nearly every group has a new
+shape, and in bfloat16 kernel setup would dominate the time.
 
-Shape letters: P tokens of all documents; H heads; D features of a head; S documents; n documents of
-l tokens.
+Shape letters: P packed tokens; H heads; D head dimension; S sequences; n sequences of l tokens.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-Groups = tuple[tuple[int, int], ...]
-ALIGNED = 8
-"""The kernel takes heads of a multiple of so many features."""
-FORMATS = (torch.bfloat16, torch.float16)
-OLDEST = (8, 0)
-"""Compute capability of the first devices that have it, Ampere's."""
-NAME = "mlscale_documents"
+LengthGroups = tuple[tuple[int, int], ...]
+HEAD_DIM_MULTIPLE = 8
+"""The variable-length kernel requires a head dimension that is a multiple of this."""
+VARLEN_KERNEL_DTYPES = (torch.bfloat16, torch.float16)
+MIN_COMPUTE_CAPABILITY = (8, 0)
+"""Minimum CUDA compute capability of the variable-length kernel (Ampere)."""
+PACKED_ATTENTION_NAME = "mlscale_documents"
 
 
-def _find_kernel() -> Callable[..., Any] | None:
+def _find_varlen_kernel() -> Callable[..., Any] | None:
     try:
         from torch.nn.attention.varlen import varlen_attn
     except ImportError:  # before torch 2.10
@@ -44,15 +43,15 @@ def _find_kernel() -> Callable[..., Any] | None:
     return varlen_attn if "window_size" in inspect.signature(varlen_attn).parameters else None
 
 
-KERNEL = _find_kernel()
+VARLEN_KERNEL = _find_varlen_kernel()
 
 
-def has_kernel(q_PHD: Tensor, dropout: float) -> bool:
-    """Return whether the kernel takes such queries; it drops no attention weights."""
-    fits = q_PHD.dtype in FORMATS and q_PHD.shape[-1] % ALIGNED == 0
-    if KERNEL is None or not q_PHD.is_cuda or not fits or dropout:
+def can_use_varlen_kernel(q_PHD: Tensor, dropout: float) -> bool:
+    """Return whether the variable-length kernel supports these queries. It has no dropout."""
+    fits = q_PHD.dtype in VARLEN_KERNEL_DTYPES and q_PHD.shape[-1] % HEAD_DIM_MULTIPLE == 0
+    if VARLEN_KERNEL is None or not q_PHD.is_cuda or not fits or dropout:
         return False
-    return torch.cuda.get_device_capability(q_PHD.device) >= OLDEST
+    return torch.cuda.get_device_capability(q_PHD.device) >= MIN_COMPUTE_CAPABILITY
 
 
 def varlen_attention(
@@ -60,47 +59,53 @@ def varlen_attention(
     k_PHD: Tensor,
     v_PHD: Tensor,
     *,
-    groups: Groups,
+    groups: LengthGroups,
     scaling: float | None,
     sliding_window: int | None,
 ) -> Tensor:
-    """Return what each token takes from its own document, (P, H, D).
+    """Compute attention within each packed sequence with the variable-length kernel.
 
     Args:
         q_PHD: Queries.
         k_PHD: Keys.
         v_PHD: Values.
-        groups: Numbers of documents and their length, in the order they stand in.
-        scaling: Of products of queries and keys.
-        sliding_window: One more than how far a token sees, or None.
+        groups: (count, length) of each group of equal-length sequences, in order.
+        scaling: Scale of the attention logits.
+        sliding_window: A token attends to positions less than this distance away, or to all if
+            None.
+
+    Returns:
+        The (P, H, D) attention output.
     """
-    ends_S1 = _ends(groups, q_PHD.device)
+    offsets_S1 = _cumulative_lengths(groups, q_PHD.device)
     longest = max(length for _, length in groups)
-    reach = -1 if sliding_window is None else sliding_window - 1
-    if KERNEL is None:
-        raise RuntimeError("this torch has no such kernel: ask has_kernel first")
-    taken_PHD: Tensor = KERNEL(
+    max_distance = -1 if sliding_window is None else sliding_window - 1
+    if VARLEN_KERNEL is None:
+        raise RuntimeError(
+            "this PyTorch version has no varlen_attn; check can_use_varlen_kernel() first"
+        )
+    output_PHD: Tensor = VARLEN_KERNEL(
         q_PHD,
         k_PHD,
         v_PHD,
-        ends_S1,
-        ends_S1,
+        offsets_S1,
+        offsets_S1,
         longest,
         longest,
         scale=scaling,
-        window_size=(reach, reach),
+        window_size=(max_distance, max_distance),
     )
-    return taken_PHD
+    return output_PHD
 
 
-@lru_cache(maxsize=8)  # of a batch, for its layers
-def _ends(groups: Groups, device: torch.device) -> Tensor:
-    """Return 0 and where each document ends, (S + 1,)."""
-    lengths = chain.from_iterable(repeat(length, number) for number, length in groups)
+@lru_cache(maxsize=8)  # reused by all layers for a batch
+def _cumulative_lengths(groups: LengthGroups, device: torch.device) -> Tensor:
+    """Return the (S + 1,) cumulative sequence lengths, starting at 0."""
+    lengths = chain.from_iterable(repeat(length, count) for count, length in groups)
     return torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device)
 
 
-def documents_attention(
+def packed_attention(
     module: Any,
     q_1HPD: Tensor,
     k_1HPD: Tensor,
@@ -113,53 +118,54 @@ def documents_attention(
     sliding_window: int | None = None,
     **_: Any,
 ) -> tuple[Tensor, None]:
-    """Return what each token takes from its own document, (1, P, H, D).
+    """Compute attention within each packed sequence and return the (1, P, H, D) output.
 
     Args:
-        module: The attention layer; not used.
+        module: The attention layer. Unused.
         q_1HPD: (1, H, P, D) queries.
         k_1HPD: (1, H, P, D) keys.
         v_1HPD: (1, H, P, D) values.
-        attention_mask: None.
-        groups: Numbers of documents and their length, in the order they stand in.
-        dropout: Share of attention weights that are dropped.
-        scaling: Of products of queries and keys.
-        sliding_window: One more than how far a token sees, or None.
+        attention_mask: Unused; `groups` defines the sequence boundaries.
+        groups: (count, length) of each group of equal-length sequences, in order.
+        dropout: Attention dropout probability.
+        scaling: Scale of the attention logits.
+        sliding_window: A token attends to positions less than this distance away, or to all if
+            None.
     """
-    # All documents at once, where there is a kernel for it.
-    if has_kernel(q_1HPD, dropout):
+    # Use one kernel call for all sequences if possible.
+    if can_use_varlen_kernel(q_1HPD, dropout):
         qkv_PHD = (x_1HPD[0].transpose(0, 1) for x_1HPD in (q_1HPD, k_1HPD, v_1HPD))
-        taken_PHD = varlen_attention(
+        output_PHD = varlen_attention(
             *qkv_PHD, groups=tuple(groups), scaling=scaling, sliding_window=sliding_window
         )
-        return taken_PHD[None], None
-    # Else those of one length together.
-    sizes = [number * length for number, length in groups]
-    given = q_1HPD.dtype
-    dtype = torch.float32 if q_1HPD.device.type == "cpu" else given
+        return output_PHD[None], None
+    # Otherwise, call SDPA once per group of equal-length sequences.
+    sizes = [count * length for count, length in groups]
+    input_dtype = q_1HPD.dtype
+    dtype = torch.float32 if q_1HPD.device.type == "cpu" else input_dtype
     split = [torch.split(x[0].transpose(0, 1).to(dtype), sizes) for x in (q_1HPD, k_1HPD, v_1HPD)]
-    taken = []
+    outputs = []
     for group, *rows in zip(groups, *split, strict=True):
         q_nHlD, k_nHlD, v_nHlD = (x_RHD.unflatten(0, group).transpose(1, 2) for x_RHD in rows)
         with torch.autocast(q_nHlD.device.type, enabled=False):
-            own_nHlD = F.scaled_dot_product_attention(
+            output_nHlD = F.scaled_dot_product_attention(
                 q_nHlD,
                 k_nHlD,
                 v_nHlD,
-                attn_mask=_band(group[1], sliding_window, q_nHlD.device),
+                attn_mask=_sliding_window_mask(group[1], sliding_window, q_nHlD.device),
                 dropout_p=dropout,
                 scale=scaling,
             )
-        taken.append(own_nHlD.transpose(1, 2).flatten(0, 1))
-    return torch.cat(taken)[None].to(given), None
+        outputs.append(output_nHlD.transpose(1, 2).flatten(0, 1))
+    return torch.cat(outputs)[None].to(input_dtype), None
 
 
-def _band(length: int, window: int | None, device: torch.device) -> Tensor | None:
-    """Return which tokens (l, l) see which; None where all see all."""
+def _sliding_window_mask(length: int, window: int | None, device: torch.device) -> Tensor | None:
+    """Return the (l, l) sliding-window attention mask, or None if the window covers everything."""
     if window is None or length <= window:
         return None
-    place = torch.arange(length, device=device)
-    return (place[:, None] - place[None, :]).abs() < window
+    position = torch.arange(length, device=device)
+    return (position[:, None] - position[None, :]).abs() < window
 
 
-ALL_ATTENTION_FUNCTIONS.register(NAME, documents_attention)
+ALL_ATTENTION_FUNCTIONS.register(PACKED_ATTENTION_NAME, packed_attention)

@@ -1,11 +1,11 @@
-"""What a step's documents become: sequences without padding, in batches of about equal length.
+"""Packing of a step's documents into micro-batches of unpadded sequences.
 
-Documents are put one after another with a special token at each end, sorted by length, so that
-those of one length lie side by side and attention takes them together. One longer than the model
-reads is cut into several sequences.
+Each sequence gets a special token at both ends. Sequences are sorted by length, so that attention
+can process those of equal length together. A document longer than the maximum sequence length is
+split into several sequences.
 
-Shape letters: N tokens of the step's documents; S sequences; P tokens of a batch, special ones
-included; M tokens to predict.
+Shape letters: N tokens in the step's documents; S sequences; P tokens in a micro-batch, including
+special tokens; M tokens to predict.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
-    from mlscale.pretrain.boundaries import Table
+    from mlscale.pretrain.boundaries import BoundaryEmbedding
 
-Ints = NDArray[np.int64]
+IntArray = NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True)
-class Specials:
-    """Ids of the tokens that are no text.
+class SpecialTokenIds:
+    """The special token IDs of a masked language model.
 
-    Args:
-        pad: Fills up.
-        begin: In front of a sequence.
-        end: Behind it.
-        mask: In place of what is to be predicted.
+    Attributes:
+        pad: Padding token.
+        begin: Start-of-sequence token ([CLS]).
+        end: End-of-sequence token ([SEP]).
+        mask: Mask token.
     """
 
     pad: int
@@ -40,137 +40,144 @@ class Specials:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Tokens:
-    """The tokens of some documents, masked.
+class MaskedTokens:
+    """The concatenated tokens of several documents, after masking.
 
-    Args:
-        ids_N: (N,) as the model reads them.
-        targets_N: (N,) as they are in the text, -1 where nothing is to be predicted.
-        rows_N: (N,) rows of the boundary's table, or None.
-        starts_N: (N,) 1 where a word begins, 0 where one goes on, -1 elsewhere.
-        sizes: Tokens of each document.
+    Attributes:
+        ids_N: (N,) input token IDs.
+        targets_N: (N,) original token IDs at the positions to predict, and -1 elsewhere.
+        boundary_ids_N: (N,) boundary IDs, or None.
+        starts_N: (N,) 1 at word starts, 0 within words and -1 elsewhere.
+        sizes: Number of tokens in each document.
     """
 
-    ids_N: Ints
-    targets_N: Ints
-    rows_N: Ints | None
-    starts_N: Ints
-    sizes: Ints
+    ids_N: IntArray
+    targets_N: IntArray
+    boundary_ids_N: IntArray | None
+    starts_N: IntArray
+    sizes: IntArray
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Batch:
-    """Sequences that go through the model together.
+class PackedBatch:
+    """A micro-batch of packed sequences.
 
-    Args:
-        ids_P: (P,) tokens.
-        places_P: (P,) place of each in its sequence, from 0.
-        rows_P: (P,) rows of the boundary's table, or None.
-        starts_P: (P,) 1 where a word begins, 0 where one goes on, -1 elsewhere.
-        groups: Numbers of sequences and their length, in the order they stand in.
-        asked_M: (M,) where something is to be predicted.
-        targets_M: (M,) what.
+    Attributes:
+        ids_P: (P,) token IDs.
+        positions_P: (P,) zero-based position of each token in its sequence.
+        boundary_ids_P: (P,) boundary IDs, or None.
+        starts_P: (P,) 1 at word starts, 0 within words and -1 elsewhere.
+        groups: (count, length) of each group of equal-length sequences, in order.
+        masked_M: (M,) indices of the tokens to predict.
+        targets_M: (M,) target token IDs.
     """
 
-    ids_P: Ints
-    places_P: Ints
-    rows_P: Ints | None
-    starts_P: Ints
+    ids_P: IntArray
+    positions_P: IntArray
+    boundary_ids_P: IntArray | None
+    starts_P: IntArray
     groups: tuple[tuple[int, int], ...]
-    asked_M: Ints
-    targets_M: Ints
+    masked_M: IntArray
+    targets_M: IntArray
 
 
-def sequences(sizes: Ints, most: int) -> tuple[Ints, Ints]:
-    """Return where sequences begin and how long they are, without special tokens.
+def split_into_sequences(sizes: IntArray, max_length: int) -> tuple[IntArray, IntArray]:
+    """Split documents into sequences of at most `max_length` tokens, excluding special tokens.
 
     Args:
-        sizes: Tokens of each document; those without any have no sequence.
-        most: Tokens of a sequence.
+        sizes: Number of tokens in each document. Empty documents produce no sequence.
+        max_length: Maximum sequence length.
 
     Returns:
-        (S,) positions and (S,) lengths, sorted by length, equal ones as they came.
+        (S,) start offsets and (S,) lengths, stably sorted by length.
     """
-    parts = -(-sizes // most)
+    parts = -(-sizes // max_length)
     document_S = np.repeat(np.arange(len(sizes)), parts)
     part_S = np.arange(len(document_S)) - np.repeat(np.cumsum(parts) - parts, parts)
     begins = np.cumsum(sizes) - sizes
-    length_S = np.minimum(sizes[document_S] - part_S * most, most)
+    length_S = np.minimum(sizes[document_S] - part_S * max_length, max_length)
     order = np.argsort(length_S, kind="stable")
-    return (begins[document_S] + part_S * most)[order], length_S[order]
+    return (begins[document_S] + part_S * max_length)[order], length_S[order]
 
 
-def divide(length_S: Ints, most_tokens: int) -> list[slice]:
-    """Return runs of sequences that have so many tokens together at most, or are one.
+def slice_micro_batches(length_S: IntArray, max_tokens: int) -> list[slice]:
+    """Group consecutive sequences into micro-batches of at most `max_tokens` tokens.
 
-    Args:
-        length_S: (S,) tokens of each, special tokens included.
-        most_tokens: Of a run.
+    `length_S` includes special tokens. A sequence longer than `max_tokens` forms its own
+    micro-batch.
     """
     ends_S = np.cumsum(length_S)
-    runs, first, before = [], 0, 0
+    slices, first, offset = [], 0, 0
     while first < len(length_S):
-        last = int(np.searchsorted(ends_S, before + most_tokens, side="right"))
+        last = int(np.searchsorted(ends_S, offset + max_tokens, side="right"))
         last = max(last, first + 1)
-        runs.append(slice(first, last))
-        first, before = last, int(ends_S[last - 1])
-    return runs
+        slices.append(slice(first, last))
+        first, offset = last, int(ends_S[last - 1])
+    return slices
 
 
-def divide_among(length_S: Ints, most_tokens: int, num_processes: int) -> list[slice]:
-    """Return runs for processes that take sequences in turns: as many for each, none of them empty.
+def slice_micro_batches_for_ranks(
+    length_S: IntArray, max_tokens: int, world_size: int
+) -> list[slice]:
+    """Return micro-batch slices that apply to every rank's round-robin share of the sequences.
 
-    Where a model is divided among processes, each of them has to compute as often as the others.
-
-    Args:
-        length_S: (S,) tokens of each, special tokens included, in rising order.
-        most_tokens: Of a run, but for what is left of an unfinished turn.
-        num_processes: How many take turns.
-    """
-    runs = divide(length_S[num_processes - 1 :: num_processes], most_tokens)  # the longest of turns
-    return [*runs[:-1], *(slice(run.start, None) for run in runs[-1:])]
-
-
-def pack(
-    tokens: Tokens, begin_S: Ints, length_S: Ints, specials: Specials, table: Table | None
-) -> Batch:
-    """Return a batch of sequences.
+    All ranks get the same number of nonempty micro-batches, because a sharded model needs every
+    rank to run the same number of forward passes.
 
     Args:
-        tokens: Of the step.
-        begin_S: (S,) where sequences begin in them.
-        length_S: (S,) their lengths, in rising order.
-        specials: What stands at their ends.
-        table: The boundary's, for the row of special tokens.
+        length_S: (S,) sequence lengths in ascending order, including special tokens.
+        max_tokens: Token limit per micro-batch. The last one can exceed it by a leftover sequence.
+        world_size: Number of ranks.
     """
-    # Where each token of the batch is from.
+    # The last rank has the longest sequence of each round.
+    slices = slice_micro_batches(length_S[world_size - 1 :: world_size], max_tokens)
+    return [*slices[:-1], *(slice(last.start, None) for last in slices[-1:])]
+
+
+def pack_sequences(
+    tokens: MaskedTokens,
+    begin_S: IntArray,
+    length_S: IntArray,
+    specials: SpecialTokenIds,
+    table: BoundaryEmbedding | None,
+) -> PackedBatch:
+    """Pack sequences into a micro-batch, adding special tokens around each.
+
+    Args:
+        tokens: The step's masked tokens.
+        begin_S: (S,) start offset of each sequence in `tokens`.
+        length_S: (S,) sequence lengths in ascending order.
+        specials: Special token IDs.
+        table: The boundary embedding, which provides the boundary ID of special tokens.
+    """
+    # Map each packed position to its source token.
     size_S = length_S + 2
     first_S = np.cumsum(size_S) - size_S
-    places_P = np.arange(int(size_S.sum())) - np.repeat(first_S, size_S)
-    begins_P, ends_P = places_P == 0, places_P == np.repeat(size_S - 1, size_S)
+    positions_P = np.arange(int(size_S.sum())) - np.repeat(first_S, size_S)
+    begins_P, ends_P = positions_P == 0, positions_P == np.repeat(size_S - 1, size_S)
     is_text_P = ~(begins_P | ends_P)
-    from_P = (np.repeat(begin_S, size_S) + places_P - 1)[is_text_P]
+    source_index_P = (np.repeat(begin_S, size_S) + positions_P - 1)[is_text_P]
 
-    def spread(values_N: Ints, elsewhere: int) -> Ints:
-        values_P = np.full(len(places_P), elsewhere, np.int64)
-        values_P[is_text_P] = values_N[from_P]
+    def gather(values_N: IntArray, fill_value: int) -> IntArray:
+        values_P = np.full(len(positions_P), fill_value, np.int64)
+        values_P[is_text_P] = values_N[source_index_P]
         return values_P
 
-    # What the model reads, and what it has to predict.
-    ids_P = spread(tokens.ids_N, specials.begin)
+    # Gather the inputs and the targets.
+    ids_P = gather(tokens.ids_N, specials.begin)
     ids_P[ends_P] = specials.end
-    targets_P = spread(tokens.targets_N, -1)
-    asked_M = np.flatnonzero(targets_P >= 0)
+    targets_P = gather(tokens.targets_N, -1)
+    masked_M = np.flatnonzero(targets_P >= 0)
     lengths, counts = np.unique(size_S, return_counts=True)
     rows_P = None
-    if tokens.rows_N is not None and table is not None:
-        rows_P = spread(tokens.rows_N, table.special)
-    return Batch(
+    if tokens.boundary_ids_N is not None and table is not None:
+        rows_P = gather(tokens.boundary_ids_N, table.special)
+    return PackedBatch(
         ids_P=ids_P,
-        places_P=places_P,
-        rows_P=rows_P,
-        starts_P=spread(tokens.starts_N, -1),
+        positions_P=positions_P,
+        boundary_ids_P=rows_P,
+        starts_P=gather(tokens.starts_N, -1),
         groups=tuple(zip(counts.tolist(), lengths.tolist(), strict=True)),
-        asked_M=asked_M,
-        targets_M=targets_P[asked_M],
+        masked_M=masked_M,
+        targets_M=targets_P[masked_M],
     )

@@ -1,7 +1,8 @@
-"""Encoders whose input can also say where words begin.
+"""Encoders with an additional input embedding for word boundaries.
 
-This file needs torch and transformers alone: it is saved with the models that use it, so that
-`from_pretrained(FOLDER, trust_remote_code=True)` of transformers' Auto classes loads them anywhere.
+This file depends only on PyTorch and Transformers. It is saved with the models that use it, so that
+the Auto classes can load them anywhere with `from_pretrained(path, trust_remote_code=True)`. Saved
+configs refer to these classes by name, so do not rename them.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from transformers import (
 
 
 class BoundaryInputs:
-    """Adds a vector to each token's embedding, chosen by `boundary_ids` (B, T).
+    """Mixin that adds a boundary embedding, indexed by `boundary_ids` (B, T), to the inputs.
 
-    To be named before a model class of transformers whose configuration has `boundary_rows`.
-    Without `boundary_ids` the model is the plain one. The vectors begin as zeros.
+    List it before a Transformers model class whose config has `boundary_rows`. Without
+    `boundary_ids`, the model behaves like the base class. The embedding is initialized to zero.
     """
 
     def __init__(self, config: Any) -> None:
@@ -39,7 +40,7 @@ class BoundaryInputs:
         inputs_embeds: Tensor | None = None,
         **options: Any,
     ) -> Any:
-        """Return what the plain model returns."""
+        """Add the boundary embeddings, if `boundary_ids` is given, and run the base model."""
         model: Any = super()
         if boundary_ids is not None:
             if inputs_embeds is None:
@@ -50,32 +51,32 @@ class BoundaryInputs:
 
 
 class BoundaryRobertaForMaskedLM(BoundaryInputs, RobertaForMaskedLM):  # type: ignore[no-untyped-call]
-    """RoBERTa with boundary inputs."""
+    """RoBERTa masked language model with word-boundary embeddings."""
 
 
 class BoundaryModernBertForMaskedLM(BoundaryInputs, ModernBertForMaskedLM):  # type: ignore[no-untyped-call]
-    """ModernBERT with boundary inputs."""
+    """ModernBERT masked language model with word-boundary embeddings."""
 
 
 class BoundaryRobertaForSequenceClassification(  # type: ignore[no-untyped-call]
     BoundaryInputs, RobertaForSequenceClassification
 ):
-    """RoBERTa with boundary inputs, for classes or numbers of texts."""
+    """RoBERTa with word-boundary embeddings, for sequence classification or regression."""
 
 
 class BoundaryModernBertForSequenceClassification(  # type: ignore[no-untyped-call]
     BoundaryInputs, ModernBertForSequenceClassification
 ):
-    """ModernBERT with boundary inputs, for classes or numbers of texts."""
+    """ModernBERT with word-boundary embeddings, for sequence classification or regression."""
 
 
 class BoundaryRobertaForTokenClassification(  # type: ignore[no-untyped-call]
     BoundaryInputs, RobertaForTokenClassification
 ):
-    """RoBERTa with boundary inputs, for tags of words."""
+    """RoBERTa with word-boundary embeddings, for token classification."""
 
 
 class BoundaryModernBertForTokenClassification(  # type: ignore[no-untyped-call]
     BoundaryInputs, ModernBertForTokenClassification
 ):
-    """ModernBERT with boundary inputs, for tags of words."""
+    """ModernBERT with word-boundary embeddings, for token classification."""

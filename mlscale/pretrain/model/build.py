@@ -1,4 +1,4 @@
-"""An encoder of a scale, its weights drawn from the seed."""
+"""Construction and seeded initialization of RoBERTa and ModernBERT encoders."""
 
 from __future__ import annotations
 
@@ -13,135 +13,141 @@ from transformers import ModernBertConfig, RobertaConfig
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
 from mlscale.pretrain.model import boundary_inputs
-from mlscale.pretrain.model.attention import NAME
-from mlscale.pretrain.training.config import SCALES
+from mlscale.pretrain.model.attention import PACKED_ATTENTION_NAME
+from mlscale.pretrain.training.config import MODEL_SCALES
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
-    from mlscale.pretrain.model.batches import Specials
-    from mlscale.pretrain.training.config import ArchitectureName, Scale, ScaleName
+    from mlscale.pretrain.model.batches import SpecialTokenIds
+    from mlscale.pretrain.training.config import ArchitectureName, ModelScale, ScaleName
 
-WIDE, STD_WHEN_WIDE = 768, 0.02
-"""The standard deviation of weights is that of RoBERTa-base at its width and grows as the width's
-root falls, so that layers of any width begin with outputs of one size. A `very-low` encoder that
-began with 0.02 needed twice the text."""
-ALIGNED = 32
-"""Features come in multiples of this, which processors multiply fastest."""
-MOST_TOKENS = {"roberta": 512, "modernbert": 8_192}
-"""Tokens of a sequence that a model can read."""
+REFERENCE_HIDDEN_SIZE, REFERENCE_INIT_STD = 768, 0.02
+"""RoBERTa-base's hidden size and weight initialization standard deviation.
 
-Head = Literal["MaskedLM", "SequenceClassification", "TokenClassification"]
-"""What a model predicts, as transformers names it: masked words, labels of texts, tags of words."""
-TUNED_HEADS: tuple[Head, ...] = ("SequenceClassification", "TokenClassification")
-_MAPPINGS: dict[Head, str] = {
+The standard deviation scales with 1 / sqrt(hidden size), which keeps initial activations the same
+size at any width. With a fixed 0.02, a `very-low` encoder needs twice as much text.
+"""
+INTERMEDIATE_SIZE_MULTIPLE = 32
+"""The feed-forward size is rounded to a multiple of this, for fast matmuls."""
+MAX_SEQUENCE_LENGTHS = {"roberta": 512, "modernbert": 8_192}
+"""Maximum sequence length of each architecture."""
+
+ModelHead = Literal["MaskedLM", "SequenceClassification", "TokenClassification"]
+"""Model head, named by its Transformers class suffix."""
+CLASSIFICATION_HEADS: tuple[ModelHead, ...] = ("SequenceClassification", "TokenClassification")
+_MAPPINGS: dict[ModelHead, str] = {
     "MaskedLM": "MASKED_LM",
     "SequenceClassification": "SEQUENCE_CLASSIFICATION",
     "TokenClassification": "TOKEN_CLASSIFICATION",
 }
-_FAILS: dict[Head, str] = {
-    "MaskedLM": "fills in no masks",
-    "SequenceClassification": "predicts no labels of texts",
-    "TokenClassification": "predicts no tags of words",
+_HEAD_DESCRIPTIONS: dict[ModelHead, str] = {
+    "MaskedLM": "masked language modeling",
+    "SequenceClassification": "sequence classification",
+    "TokenClassification": "token classification",
 }
-_NAMES = {"roberta": "Roberta", "modernbert": "ModernBert"}
-WHATEVER_DOCUMENTS = ("intermediate", "output", "mlp")
-"""Parts of blocks that do not ask where documents end, so that one program serves all batches."""
+_CLASS_PREFIXES = {"roberta": "Roberta", "modernbert": "ModernBert"}
+POSITIONWISE_MODULE_NAMES = ("intermediate", "output", "mlp")
+"""Submodules that do not depend on sequence boundaries, so one compiled graph fits all batches."""
 
 
-def make_model(
+def make_masked_lm(
     architecture: ArchitectureName,
     scale: ScaleName,
     *,
     vocabulary_size: int,
-    specials: Specials,
+    specials: SpecialTokenIds,
     table_rows: int | None = None,
     dropout: float = 0.0,
     seed: int = 0,
 ) -> PreTrainedModel:
-    """Return an encoder with a head for masked words, in float32 on the CPU.
+    """Create a masked language model, in float32 on the CPU.
 
-    Models of one seed begin with the same weights, with a table and without.
+    For a given seed, the initial weights are the same with and without a boundary embedding.
 
     Args:
-        architecture: Its kind.
-        scale: Its size.
-        vocabulary_size: Rows of the embedding.
-        specials: Ids that are no text.
-        table_rows: Of the boundary's table; None for none.
-        dropout: Share of activations and attention weights that are dropped.
-        seed: Of its weights.
+        architecture: RoBERTa or ModernBERT.
+        scale: Name of the model size.
+        vocabulary_size: Number of rows in the token embedding.
+        specials: Special token IDs.
+        table_rows: Number of rows in the boundary embedding, or None for no such embedding.
+        dropout: Dropout probability for activations and attention weights.
+        seed: Seed of the weight initialization.
     """
-    shape = _SHAPES[architecture](SCALES[scale], specials, dropout)
-    shape.vocab_size = vocabulary_size
-    shape.initializer_range = STD_WHEN_WIDE * math.sqrt(WIDE / shape.hidden_size)
+    config = _CONFIG_BUILDERS[architecture](MODEL_SCALES[scale], specials, dropout)
+    config.vocab_size = vocabulary_size
+    config.initializer_range = REFERENCE_INIT_STD * math.sqrt(
+        REFERENCE_HIDDEN_SIZE / config.hidden_size
+    )
     torch.manual_seed(derive_seed(seed, "weights"))
-    model: PreTrainedModel = model_class(shape)(shape)
+    model: PreTrainedModel = get_model_class(config)(config)
     if table_rows is not None:
-        model = with_table(model, table_rows)
-    attend_within_documents(model)
+        model = add_boundary_embedding(model, table_rows)
+    enable_packed_attention(model)
     return model
 
 
-def model_class(shape: PreTrainedConfig, head: Head = "MaskedLM") -> Any:
-    """Return the class of a model, with a boundary's table where its configuration has one.
+def get_model_class(config: PreTrainedConfig, head: ModelHead = "MaskedLM") -> Any:
+    """Return the class of an mlscale encoder, with boundary embeddings if its config has them.
 
     Raises:
-        KeyError: It is of another architecture.
+        KeyError: The architecture is neither RoBERTa nor ModernBERT.
     """
-    name = f"{_NAMES[shape.model_type]}For{head}"
-    if hasattr(shape, "boundary_rows"):
+    name = f"{_CLASS_PREFIXES[config.model_type]}For{head}"
+    if hasattr(config, "boundary_rows"):
         return getattr(boundary_inputs, f"Boundary{name}")
     return getattr(transformers, name)
 
 
-def library_class(shape: PreTrainedConfig, head: Head) -> Any:
-    """Return the class that loads another's model.
+def get_auto_model_class(config: PreTrainedConfig, head: ModelHead) -> Any:
+    """Return the Transformers Auto class that loads a third-party model with the given head.
 
     Raises:
-        UserError: Models of its architecture have no such head.
+        UserError: The architecture does not support the head.
     """
-    known: Any = getattr(transformers, f"MODEL_FOR_{_MAPPINGS[head]}_MAPPING")
-    if type(shape) not in known:
+    supported: Any = getattr(transformers, f"MODEL_FOR_{_MAPPINGS[head]}_MAPPING")
+    if type(config) not in supported:
         raise UserError(
-            f"a {shape.model_type} model {_FAILS[head]}",
-            "encoders such as google-bert/bert-base-uncased are",
+            f"the {config.model_type} architecture does not support {_HEAD_DESCRIPTIONS[head]}",
+            "use an encoder such as google-bert/bert-base-uncased",
         )
     return getattr(transformers, f"AutoModelFor{head}")
 
 
-def saved_head(shape: PreTrainedConfig) -> Head:
-    """Return what a fine-tuned model predicts, by how it was saved.
+def get_saved_head(config: PreTrainedConfig) -> ModelHead:
+    """Return the head that a fine-tuned model was saved with.
 
     Raises:
-        UserError: It was not fine-tuned for labels of texts or words.
+        UserError: The model has no sequence or token classification head.
     """
-    saved = (shape.architectures or ["nothing that is known"])[0]
-    for head in TUNED_HEADS:
+    saved = (config.architectures or ["an unknown architecture"])[0]
+    for head in CLASSIFICATION_HEADS:
         if saved.endswith(f"For{head}"):
             return head
     raise UserError(
-        f"this model is saved as {saved}, which predicts no labels",
-        "teach it some with `mlscale pretrain finetune`",
+        f"the model was saved as {saved}, which has no classification head",
+        "fine-tune it first with `mlscale pretrain finetune`",
     )
 
 
-def with_table(model: PreTrainedModel, rows: int) -> PreTrainedModel:
-    """Return a plain model with a boundary's table of zeros, which changes nothing yet."""
-    shape = copy.deepcopy(model.config)
-    shape.boundary_rows = rows
-    wider: PreTrainedModel = model_class(shape)(shape)
-    wider.load_state_dict(model.state_dict(), strict=False)
-    return wider
+def add_boundary_embedding(model: PreTrainedModel, rows: int) -> PreTrainedModel:
+    """Return a copy of the model with a zero boundary embedding, which leaves outputs unchanged."""
+    config = copy.deepcopy(model.config)
+    config.boundary_rows = rows
+    extended: PreTrainedModel = get_model_class(config)(config)
+    extended.load_state_dict(model.state_dict(), strict=False)
+    return extended
 
 
-def attend_within_documents(model: PreTrainedModel) -> None:
-    """Let a model take documents side by side: `groups` then says where they are."""
-    model.config._attn_implementation = NAME  # which `base_model` shares
+def enable_packed_attention(model: PreTrainedModel) -> None:
+    """Switch the model to packed attention, which takes the sequence boundaries as `groups`."""
+    model.config._attn_implementation = PACKED_ATTENTION_NAME  # `base_model` shares this config
 
 
-def _roberta(scale: Scale, specials: Specials, dropout: float) -> PreTrainedConfig:
-    """Return RoBERTa's configuration; it numbers places from one behind the id that fills up."""
+def _make_roberta_config(
+    scale: ModelScale, specials: SpecialTokenIds, dropout: float
+) -> PreTrainedConfig:
+    """Build a RoBERTa config. RoBERTa's position IDs start at the padding ID plus 1."""
     return RobertaConfig(
         hidden_size=scale.width,
         num_hidden_layers=scale.layers,
@@ -149,7 +155,7 @@ def _roberta(scale: Scale, specials: Specials, dropout: float) -> PreTrainedConf
         intermediate_size=scale.inner,
         hidden_dropout_prob=dropout,
         attention_probs_dropout_prob=dropout,
-        max_position_embeddings=MOST_TOKENS["roberta"] + specials.pad + 1,
+        max_position_embeddings=MAX_SEQUENCE_LENGTHS["roberta"] + specials.pad + 1,
         type_vocab_size=1,
         layer_norm_eps=1e-5,
         pad_token_id=specials.pad,
@@ -158,17 +164,20 @@ def _roberta(scale: Scale, specials: Specials, dropout: float) -> PreTrainedConf
     )
 
 
-def _modernbert(scale: Scale, specials: Specials, dropout: float) -> PreTrainedConfig:
-    """Return ModernBERT's configuration, with about as many parameters in a block as RoBERTa's."""
+def _make_modernbert_config(
+    scale: ModelScale, specials: SpecialTokenIds, dropout: float
+) -> PreTrainedConfig:
+    """Build a ModernBERT config with about as many parameters per layer as RoBERTa's."""
     return ModernBertConfig(
         hidden_size=scale.width,
         num_hidden_layers=scale.layers,
         num_attention_heads=scale.heads,
-        intermediate_size=round(2 * scale.inner / 3 / ALIGNED) * ALIGNED,
+        intermediate_size=round(2 * scale.inner / 3 / INTERMEDIATE_SIZE_MULTIPLE)
+        * INTERMEDIATE_SIZE_MULTIPLE,
         embedding_dropout=dropout,
         mlp_dropout=dropout,
         attention_dropout=dropout,
-        max_position_embeddings=MOST_TOKENS["modernbert"],
+        max_position_embeddings=MAX_SEQUENCE_LENGTHS["modernbert"],
         pad_token_id=specials.pad,
         bos_token_id=specials.begin,
         eos_token_id=specials.end,
@@ -177,18 +186,18 @@ def _modernbert(scale: Scale, specials: Specials, dropout: float) -> PreTrainedC
     )
 
 
-_SHAPES = {"roberta": _roberta, "modernbert": _modernbert}
+_CONFIG_BUILDERS = {"roberta": _make_roberta_config, "modernbert": _make_modernbert_config}
 
 
-def compute_twice(model: PreTrainedModel) -> None:
-    """Keep only what goes from block to block, and compute the rest again in the backward pass."""
+def enable_activation_checkpointing(model: PreTrainedModel) -> None:
+    """Enable activation checkpointing: recompute each layer's activations in the backward pass."""
     any_model: Any = model
     enable = getattr(any_model, "activation_checkpointing_enable", None)  # not in older versions
     (enable or any_model.gradient_checkpointing_enable)({"use_reentrant": False})
 
 
-def compile_blocks(model: PreTrainedModel) -> None:
-    """Let torch compile what blocks do to each token by itself, when it is first called."""
+def compile_positionwise_modules(model: PreTrainedModel) -> None:
+    """Apply `torch.compile` to the position-wise submodules of each layer."""
     for name, module in model.base_model.named_modules():
-        if name.rpartition(".")[2] in WHATEVER_DOCUMENTS:
+        if name.rpartition(".")[2] in POSITIONWISE_MODULE_NAMES:
             module.compile(dynamic=True)

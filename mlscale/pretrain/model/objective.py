@@ -1,9 +1,10 @@
-"""What is minimized: masked words, and where the boundary asks for it, where words begin.
+"""The pretraining loss: masked language modeling, with an optional word-boundary head.
 
-The loss over the vocabulary never holds all logits: its gradients are made with it, a few rows at a
-time, while their logits are at hand.
+The cross-entropy never materializes all logits. It processes a chunk of rows at a time and computes
+the chunk's gradients during the forward pass.
 
-Shape letters: P tokens of a batch; M tokens to predict; D features; V words; R rows at a time.
+Shape letters: P tokens in a micro-batch; M tokens to predict; D hidden size; V vocabulary size; R
+rows in a chunk.
 """
 
 from __future__ import annotations
@@ -21,146 +22,152 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from transformers import PreTrainedModel
 
-    from mlscale.pretrain.model.batches import Batch
+    from mlscale.pretrain.model.batches import PackedBatch
 
-MOST_LOGITS = 2**22
-"""Logits at a time: 16 MiB in float32."""
-LOSS_ROWS = 64
-"""Rows are filled up to a multiple of this: products in bfloat16 are slow in shapes not met yet."""
-ROWS = 256
-"""Batches are filled up to a multiple of so many tokens: a processor that multiplies in bfloat16
-prepares for every shape it has not met, which takes it longer than the product."""
+MAX_LOGITS_PER_CHUNK = 2**22
+"""Maximum number of logits per chunk: 16 MiB in float32."""
+LOSS_ROW_MULTIPLE = 64
+"""Loss rows are padded to a multiple of this, because bfloat16 matmuls are slow on new shapes."""
+PACKED_TOKEN_MULTIPLE = 256
+"""Micro-batches are padded to a multiple of this many tokens.
+
+On CPUs, the bfloat16 kernel setup for a new shape costs more than the matmul itself.
+"""
 
 
-class _WordLoss(torch.autograd.Function):
-    """See `word_loss`."""
+class _ChunkedCrossEntropy(torch.autograd.Function):
+    """Fused linear layer and cross-entropy; see `chunked_cross_entropy`."""
 
     @staticmethod
     def forward(
         ctx: Any, x_MD: Tensor, weight_VD: Tensor, bias_V: Tensor, targets_M: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """Return losses and hits, and keep the gradients of the sum of losses."""
-        num_asked = len(x_MD)
-        missing = -num_asked % LOSS_ROWS
-        x_MD, targets_M = F.pad(x_MD, (0, 0, 0, missing)), F.pad(targets_M, (0, missing))
+        """Return the summed loss and per-target correctness, and save the loss's gradients."""
+        num_targets = len(x_MD)
+        num_padding = -num_targets % LOSS_ROW_MULTIPLE
+        x_MD, targets_M = F.pad(x_MD, (0, 0, 0, num_padding)), F.pad(targets_M, (0, num_padding))
         w_VD = weight_VD.to(x_MD.dtype)
         grad_x_MD = torch.empty_like(x_MD)
         grad_w_VD = torch.zeros_like(weight_VD)
         grad_b_V = torch.zeros_like(bias_V)
-        nll_M, hit_M = _empty(targets_M)
-        size = max(1, MOST_LOGITS // len(weight_VD) // LOSS_ROWS) * LOSS_ROWS
-        for first in range(0, len(x_MD), size):
-            rows = slice(first, first + size)
+        nll_M, correct_M = _allocate_outputs(targets_M)
+        chunk_rows = (
+            max(1, MAX_LOGITS_PER_CHUNK // len(weight_VD) // LOSS_ROW_MULTIPLE) * LOSS_ROW_MULTIPLE
+        )
+        for first in range(0, len(x_MD), chunk_rows):
+            rows = slice(first, first + chunk_rows)
             x_RD, targets_R1 = x_MD[rows], targets_M[rows, None]
-            p_RV = _score(x_RD, w_VD, bias_V, targets_R1, nll_M[rows], hit_M[rows])
+            p_RV = _score_chunk(x_RD, w_VD, bias_V, targets_R1, nll_M[rows], correct_M[rows])
             p_RV.scatter_add_(1, targets_R1, torch.full_like(targets_R1, -1, dtype=p_RV.dtype))
-            p_RV[max(0, num_asked - first) :] = 0
+            p_RV[max(0, num_targets - first) :] = 0
             grad_b_V += p_RV.sum(0)
             p_RV = p_RV.to(x_MD.dtype)
             grad_x_MD[rows] = p_RV @ w_VD
             grad_w_VD += p_RV.T @ x_RD
-        ctx.save_for_backward(grad_x_MD[:num_asked], grad_w_VD, grad_b_V)
-        hit_M = hit_M[:num_asked].clone()
-        ctx.mark_non_differentiable(hit_M)
-        return nll_M[:num_asked].sum(), hit_M
+        ctx.save_for_backward(grad_x_MD[:num_targets], grad_w_VD, grad_b_V)
+        correct_M = correct_M[:num_targets].clone()
+        ctx.mark_non_differentiable(correct_M)
+        return nll_M[:num_targets].sum(), correct_M
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
-        """Return the gradients, scaled by that of the loss."""
-        return *(kept * grad.to(kept.dtype) for kept in ctx.saved_tensors), None
+        """Return the saved gradients, scaled by the upstream gradient."""
+        return *(saved * grad.to(saved.dtype) for saved in ctx.saved_tensors), None
 
 
-def _empty(targets_M: Tensor) -> tuple[Tensor, Tensor]:
+def _allocate_outputs(targets_M: Tensor) -> tuple[Tensor, Tensor]:
     nll_M = torch.empty(len(targets_M), device=targets_M.device)
     return nll_M, torch.empty(len(targets_M), dtype=torch.bool, device=targets_M.device)
 
 
-def _score(
-    x_RD: Tensor, w_VD: Tensor, bias_V: Tensor, targets_R1: Tensor, nll_R: Tensor, hit_R: Tensor
+def _score_chunk(
+    x_RD: Tensor, w_VD: Tensor, bias_V: Tensor, targets_R1: Tensor, nll_R: Tensor, correct_R: Tensor
 ) -> Tensor:
-    """Fill in losses and hits of some rows; return the probabilities (R, V) of all words."""
+    """Write a chunk's losses and correctness in place, and return its (R, V) probabilities."""
     logits_RV = (x_RD @ w_VD.T).float().add_(bias_V)
-    most_R1 = logits_RV.amax(1, keepdim=True)
-    own_R1 = logits_RV.gather(1, targets_R1)
-    torch.ge(own_R1, most_R1, out=hit_R[:, None])
-    p_RV = logits_RV.sub_(most_R1).exp_()
+    max_logit_R1 = logits_RV.amax(1, keepdim=True)
+    target_logit_R1 = logits_RV.gather(1, targets_R1)
+    torch.ge(target_logit_R1, max_logit_R1, out=correct_R[:, None])
+    p_RV = logits_RV.sub_(max_logit_R1).exp_()
     sum_R1 = p_RV.sum(1, keepdim=True)
-    torch.sub(sum_R1.log() + most_R1, own_R1, out=nll_R[:, None])
+    torch.sub(sum_R1.log() + max_logit_R1, target_logit_R1, out=nll_R[:, None])
     return p_RV.div_(sum_R1)
 
 
-def word_loss(
+def chunked_cross_entropy(
     x_MD: Tensor, weight_VD: Tensor, bias_V: Tensor, targets_M: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Return the summed cross entropy of linear logits, in nats, and which targets come first.
+    """Compute the summed cross-entropy of a linear layer's logits, in nats, chunk by chunk.
 
     Args:
-        x_MD: (M, D) features; products are computed in their type.
-        weight_VD: (V, D) in float32.
-        bias_V: (V,) in float32.
-        targets_M: (M,) words.
+        x_MD: (M, D) features. Matmuls use their dtype.
+        weight_VD: (V, D) output weights in float32.
+        bias_V: (V,) output bias in float32.
+        targets_M: (M,) target token IDs.
 
     Returns:
-        The sum, and (M,) whether the target has the largest logit.
+        The summed loss, and (M,) whether each target has the largest logit.
     """
     with torch.autocast(x_MD.device.type, enabled=False):
-        apply: Any = _WordLoss.apply
-        total, hit_M = apply(x_MD, weight_VD, bias_V, targets_M)
-    return total, hit_M
+        apply: Any = _ChunkedCrossEntropy.apply
+        total, correct_M = apply(x_MD, weight_VD, bias_V, targets_M)
+    return total, correct_M
 
 
 @torch.no_grad()
-def word_scores(
+def compute_token_losses(
     x_MD: Tensor, weight_VD: Tensor, bias_V: Tensor, targets_M: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Return the cross entropy (M,) of every target, and whether it comes first, no gradients."""
-    nll_M, hit_M = _empty(targets_M)
+    """Return each target's (M,) cross-entropy and top-1 correctness, without gradients."""
+    nll_M, correct_M = _allocate_outputs(targets_M)
     w_VD = weight_VD.to(x_MD.dtype)
-    size = max(1, MOST_LOGITS // len(weight_VD))
+    chunk_rows = max(1, MAX_LOGITS_PER_CHUNK // len(weight_VD))
     with torch.autocast(x_MD.device.type, enabled=False):
-        for first in range(0, len(x_MD), size):
-            rows = slice(first, first + size)
-            _score(x_MD[rows], w_VD, bias_V, targets_M[rows, None], nll_M[rows], hit_M[rows])
-    return nll_M, hit_M
+        for first in range(0, len(x_MD), chunk_rows):
+            rows = slice(first, first + chunk_rows)
+            _score_chunk(
+                x_MD[rows], w_VD, bias_V, targets_M[rows, None], nll_M[rows], correct_M[rows]
+            )
+    return nll_M, correct_M
 
 
-class Inputs(NamedTuple):
-    """A batch on the model's device, with a last sequence that fills it up; see `batches.Batch`."""
+class PackedTensors(NamedTuple):
+    """A `PackedBatch` as tensors on the model's device, with a final padding sequence."""
 
     ids_P: Tensor
-    places_P: Tensor
-    rows_P: Tensor | None
+    positions_P: Tensor
+    boundary_ids_P: Tensor | None
     starts_P: Tensor
     groups: tuple[tuple[int, int], ...]
-    asked_M: Tensor
+    masked_M: Tensor
     targets_M: Tensor
 
 
-def to_inputs(batch: Batch, device: str) -> Inputs:
-    """Return a batch on a device."""
-    missing = -len(batch.ids_P) % ROWS
+def move_batch_to_device(batch: PackedBatch, device: str) -> PackedTensors:
+    """Pad a packed micro-batch to a multiple of `PACKED_TOKEN_MULTIPLE` and move it to a device."""
+    num_padding = -len(batch.ids_P) % PACKED_TOKEN_MULTIPLE
 
-    def filled_up(array_P: NDArray[np.int64], value: int = 0) -> Tensor:
-        return torch.from_numpy(np.pad(array_P, (0, missing), constant_values=value)).to(device)
+    def pad(array_P: NDArray[np.int64], value: int = 0) -> Tensor:
+        return torch.from_numpy(np.pad(array_P, (0, num_padding), constant_values=value)).to(device)
 
-    return Inputs(
-        ids_P=filled_up(batch.ids_P),
-        places_P=filled_up(batch.places_P),
-        rows_P=None if batch.rows_P is None else filled_up(batch.rows_P),
-        starts_P=filled_up(batch.starts_P, -1),
-        groups=(*batch.groups, (1, missing)) if missing else batch.groups,
-        asked_M=torch.from_numpy(batch.asked_M).to(device),
+    return PackedTensors(
+        ids_P=pad(batch.ids_P),
+        positions_P=pad(batch.positions_P),
+        boundary_ids_P=None if batch.boundary_ids_P is None else pad(batch.boundary_ids_P),
+        starts_P=pad(batch.starts_P, -1),
+        groups=(*batch.groups, (1, num_padding)) if num_padding else batch.groups,
+        masked_M=torch.from_numpy(batch.masked_M).to(device),
         targets_M=torch.from_numpy(batch.targets_M).to(device),
     )
 
 
-class Objective(nn.Module):
-    """A model and what it is trained for.
+class PretrainingObjective(nn.Module):
+    """Wraps a masked language model and computes its pretraining loss.
 
     Args:
-        model: From `make_model`.
-        has_head: Whether it also has to predict which tokens begin words.
-        head_weight: Weight of that.
+        model: A model from `make_masked_lm`.
+        has_head: Whether to add an auxiliary head that predicts word starts.
+        head_weight: Weight of the auxiliary loss.
     """
 
     def __init__(self, model: PreTrainedModel, *, has_head: bool, head_weight: float) -> None:
@@ -168,57 +175,61 @@ class Objective(nn.Module):
         self.model = model
         self.head = nn.Linear(model.config.hidden_size, 1) if has_head else None
         self._head_weight = head_weight
-        self._features: Callable[[Any, Tensor], Tensor] = _FEATURES[model.config.model_type]
+        self._features: Callable[[Any, Tensor], Tensor] = _LM_HEAD_TRANSFORMS[
+            model.config.model_type
+        ]
 
     def forward(
-        self, inputs: Inputs, num_asked: int, num_word_tokens: int
+        self, inputs: PackedTensors, num_masked: int, num_word_tokens: int
     ) -> tuple[Tensor, Tensor]:
-        """Return this batch's part of a step's loss, and its sum of losses and its hits.
+        """Return the micro-batch's contribution to the step loss, and [loss sum, number correct].
 
         Args:
-            inputs: The batch.
-            num_asked: Tokens to predict in the whole step.
-            num_word_tokens: Tokens of words in the whole step.
+            inputs: The micro-batch.
+            num_masked: Number of tokens to predict in the whole step.
+            num_word_tokens: Number of non-space tokens in the whole step.
         """
-        hidden_PD = self._hidden(inputs)
-        x_MD = self._asked(hidden_PD, inputs)
-        output = self._output()
-        total, hit_M = word_loss(x_MD, output.weight, output.bias, inputs.targets_M)
-        loss = total / max(1, num_asked)
+        hidden_PD = self._encode(inputs)
+        x_MD = self._masked_features(hidden_PD, inputs)
+        output = self._output_layer()
+        total, correct_M = chunked_cross_entropy(x_MD, output.weight, output.bias, inputs.targets_M)
+        loss = total / max(1, num_masked)
         if self.head is not None:
             head_loss = self._boundary_loss(self.head, hidden_PD, inputs)
             loss = loss + self._head_weight * head_loss / num_word_tokens
-        return loss, torch.stack([total.detach(), hit_M.sum()])
+        return loss, torch.stack([total.detach(), correct_M.sum()])
 
-    def _asked(self, hidden_PD: Tensor, inputs: Inputs) -> Tensor:
-        """Return the features (M, D) of tokens to predict, in the type of products."""
-        x_MD = self._features(self.model, hidden_PD[inputs.asked_M])
-        kind = x_MD.device.type
-        if torch.is_autocast_enabled(kind):  # GPUs end a norm in float32, CPUs do not
-            x_MD = x_MD.to(torch.get_autocast_dtype(kind))
+    def _masked_features(self, hidden_PD: Tensor, inputs: PackedTensors) -> Tensor:
+        """Return the (M, D) LM head features of the tokens to predict, in the matmul dtype."""
+        x_MD = self._features(self.model, hidden_PD[inputs.masked_M])
+        device_type = x_MD.device.type
+        if torch.is_autocast_enabled(device_type):  # LayerNorm returns float32 on GPUs
+            x_MD = x_MD.to(torch.get_autocast_dtype(device_type))
         return x_MD
 
-    def _output(self) -> Any:
-        """Return the layer that multiplies by the vocabulary."""
+    def _output_layer(self) -> Any:
+        """Return the linear layer that produces the vocabulary logits."""
         model: Any = self.model
         return model.get_output_embeddings()
 
-    def _hidden(self, inputs: Inputs) -> Tensor:
-        """Return the last hidden state (P, D)."""
+    def _encode(self, inputs: PackedTensors) -> Tensor:
+        """Run the encoder and return its (P, D) last hidden state."""
         model: Any = self.model
         x_1PD = model.get_input_embeddings()(inputs.ids_P[None])
-        if inputs.rows_P is not None:
-            x_1PD = x_1PD + model.boundary_embeddings(inputs.rows_P[None])
-        places_1P = inputs.places_P[None]
+        if inputs.boundary_ids_P is not None:
+            x_1PD = x_1PD + model.boundary_embeddings(inputs.boundary_ids_P[None])
+        positions_1P = inputs.positions_P[None]
         if model.config.model_type == "roberta":
-            places_1P = places_1P + model.config.pad_token_id + 1
-        output = model.base_model(inputs_embeds=x_1PD, position_ids=places_1P, groups=inputs.groups)
+            positions_1P = positions_1P + model.config.pad_token_id + 1
+        output = model.base_model(
+            inputs_embeds=x_1PD, position_ids=positions_1P, groups=inputs.groups
+        )
         hidden_PD: Tensor = output.last_hidden_state[0]
         return hidden_PD
 
     @staticmethod
-    def _boundary_loss(head: nn.Module, hidden_PD: Tensor, inputs: Inputs) -> Tensor:
-        """Return the summed binary cross entropy over tokens of words."""
+    def _boundary_loss(head: nn.Module, hidden_PD: Tensor, inputs: PackedTensors) -> Tensor:
+        """Return the word-start head's binary cross-entropy, summed over non-space tokens."""
         logits_P = head(hidden_PD)[:, 0].float()
         is_word_P = inputs.starts_P >= 0
         return F.binary_cross_entropy_with_logits(
@@ -226,11 +237,11 @@ class Objective(nn.Module):
         )
 
     @torch.no_grad()
-    def scores(self, inputs: Inputs) -> tuple[Tensor, Tensor]:
-        """Return the loss (M,) of each token to predict, in nats, and whether it comes first."""
-        x_MD = self._asked(self._hidden(inputs), inputs)
-        output = self._output()
-        return word_scores(x_MD, output.weight, output.bias, inputs.targets_M)
+    def scores(self, inputs: PackedTensors) -> tuple[Tensor, Tensor]:
+        """Return each masked token's (M,) loss in nats and top-1 correctness."""
+        x_MD = self._masked_features(self._encode(inputs), inputs)
+        output = self._output_layer()
+        return compute_token_losses(x_MD, output.weight, output.bias, inputs.targets_M)
 
 
 def _roberta_features(model: Any, hidden_MD: Tensor) -> Tensor:
@@ -244,5 +255,5 @@ def _modernbert_features(model: Any, hidden_MD: Tensor) -> Tensor:
     return features_MD
 
 
-_FEATURES = {"roberta": _roberta_features, "modernbert": _modernbert_features}
-"""What each kind of model makes of hidden states before it multiplies by the vocabulary."""
+_LM_HEAD_TRANSFORMS = {"roberta": _roberta_features, "modernbert": _modernbert_features}
+"""Each architecture's LM head transform, which precedes the vocabulary projection."""

@@ -1,1 +1,1 @@
-"""`mlscale pretrain predict` and `fill`: what trained models make of new texts."""
+"""`mlscale pretrain predict` and `fill`: inference with fine-tuned and pretrained encoders."""

@@ -1,9 +1,9 @@
-"""Texts put to a fine-tuned model, and its outputs as labels with probabilities.
+"""Batched inference with a fine-tuned model, and conversion of its logits to predictions.
 
-Those of like length go to the model together, long ones with tags in windows that overlap. A word
-has the tag of its first token: the aggregation strategy "first" of transformers' pipeline.
+Texts are batched by length. For tagging, long texts are processed in overlapping windows, and each
+word gets the tag of its first token, as with `aggregation_strategy="first"` in Transformers.
 
-Shape letters: B texts; T tokens, special ones included; C outputs.
+Shape letters: B texts; T tokens, including special tokens; C outputs.
 """
 
 from __future__ import annotations
@@ -17,82 +17,80 @@ import torch
 from numpy.typing import NDArray
 from scipy.special import expit, softmax
 
-from mlscale.pretrain.data.framing import Framed
-from mlscale.pretrain.finetune.tasks.tags import LETTERS, have_spans, spans_of
-from mlscale.pretrain.trained import plain_of
+from mlscale.pretrain.data.framing import TokenizedInput
+from mlscale.pretrain.finetune.tasks.tags import (
+    IOBES_PREFIX_TRANSLATION,
+    are_span_tags,
+    extract_spans,
+)
+from mlscale.pretrain.trained import collapse_whitespace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from mlscale.pretrain.trained import Trained
+    from mlscale.pretrain.trained import LoadedEncoder
 
-Kind = Literal["classes", "number", "labels", "spans"]
-Answer = dict[str, Any]
-"""`predicted` and `probability`, and `probabilities` by label where a text has one or several."""
-Floats = NDArray[np.float32]
-ABOVE = 0.5
-"""The probability from which on a text has a label, where it may have several."""
-CHARS_A_TOKEN = 16
-"""So much of a long text is cut into tokens for each token that fits into a window."""
-OVERLAP_FRAC = 1 / 4
-"""Of a window, read again at the beginning of the next one: tags need words on both sides."""
-MOST_TOKENS = 16_384
-"""Of a batch, with those that fill it up: long texts go to the model a few at a time."""
+PredictionType = Literal["classes", "number", "labels", "spans"]
+Prediction = dict[str, Any]
+"""`predicted`, plus `probability` and per-label `probabilities` for classification."""
+FloatArray = NDArray[np.float32]
+MULTILABEL_THRESHOLD = 0.5
+"""Probability above which a label is predicted in multi-label classification."""
+MAX_CHARS_PER_TOKEN = 16
+"""Characters of a long text that are tokenized for each token that fits in a window."""
+WINDOW_OVERLAP_FRACTION = 1 / 4
+"""Fraction by which consecutive windows overlap, so that tags have context on both sides."""
+MAX_BATCH_TOKENS = 16_384
+"""Maximum number of tokens per batch, including padding. Long texts get smaller batches."""
 
 
-def kind_of(settings: Any) -> Kind:
-    """Return what a model predicts, by its configuration."""
-    if str((settings.architectures or [""])[0]).endswith("ForTokenClassification"):
+def infer_prediction_type(config: Any) -> PredictionType:
+    """Infer the prediction type from a fine-tuned model's config."""
+    if str((config.architectures or [""])[0]).endswith("ForTokenClassification"):
         return "spans"
-    if settings.problem_type == "multi_label_classification":
+    if config.problem_type == "multi_label_classification":
         return "labels"
-    return "number" if settings.num_labels == 1 else "classes"
+    return "number" if config.num_labels == 1 else "classes"
 
 
-def answer_of(logits_C: Floats, kind: Kind, settings: Any) -> Answer:
-    """Return what a model predicts of a text.
-
-    Args:
-        logits_C: (C,) its outputs.
-        kind: Anything but "spans".
-        settings: The model's configuration.
-    """
+def decode_logits(logits_C: FloatArray, kind: PredictionType, config: Any) -> Prediction:
+    """Convert one text's (C,) logits to a prediction. `kind` must not be "spans"."""
     if kind == "number":
         value = float(logits_C[0])
-        is_number = settings.problem_type == "regression"
-        return {"predicted": value if is_number else float(expit(value))}
-    shares_C = softmax(logits_C) if kind == "classes" else expit(logits_C)
-    shares = {str(settings.id2label[place]): float(p) for place, p in enumerate(shares_C)}
+        is_regression = config.problem_type == "regression"
+        return {"predicted": value if is_regression else float(expit(value))}
+    probs_C = softmax(logits_C) if kind == "classes" else expit(logits_C)
+    probs = {str(config.id2label[index]): float(p) for index, p in enumerate(probs_C)}
     if kind == "classes":
-        best = str(settings.id2label[int(np.argmax(logits_C))])
-        return {"predicted": best, "probability": shares[best], "probabilities": shares}
-    above = [name for name, share in shares.items() if share > ABOVE]
+        best = str(config.id2label[int(np.argmax(logits_C))])
+        return {"predicted": best, "probability": probs[best], "probabilities": probs}
+    predicted = [name for name, prob in probs.items() if prob > MULTILABEL_THRESHOLD]
     return {
-        "predicted": above,
-        "probability": [shares[name] for name in above],
-        "probabilities": shares,
+        "predicted": predicted,
+        "probability": [probs[name] for name in predicted],
+        "probabilities": probs,
     }
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Window:
-    """A part of a text that fits into the model.
+class TextWindow:
+    """A part of a long text that fits in the model's maximum sequence length.
 
-    Args:
-        framed: Its tokens.
-        begin: Where it begins in the text, in characters.
-        first: From where on its words count.
-        last: Up to where.
+    Attributes:
+        tokenized: The window's tokens.
+        begin: Character offset of the window in the text.
+        first: First character offset for which this window's predictions are used.
+        last: End of the character range for which its predictions are used, exclusive.
     """
 
-    framed: Framed
+    tokenized: TokenizedInput
     begin: int
     first: int
     last: int
 
 
-class Word(NamedTuple):
-    """A word of a text: where it begins and ends, its tag, and how probable that is."""
+class TaggedWord(NamedTuple):
+    """A word's character offsets, with its predicted tag and the tag's probability."""
 
     begin: int
     end: int
@@ -100,155 +98,172 @@ class Word(NamedTuple):
     probability: float
 
 
-def windows_of(trained: Trained, text: str, framed: Framed) -> list[Window]:
-    """Return the parts in which a text is read, one of most texts."""
-    found, begin, first, end = [], 0, 0, len(text)
+def split_into_windows(
+    trained: LoadedEncoder, text: str, tokenized: TokenizedInput
+) -> list[TextWindow]:
+    """Split a text into overlapping windows that fit in the model. Short texts need only one."""
+    windows, begin, first, end = [], 0, 0, len(text)
     while True:
-        starts = _starts(framed)
-        if (end == len(text) and not framed.is_cut) or len(starts) < 2:
-            found.append(Window(framed, begin, first, len(text)))
-            return found
-        step = starts[int((1 - OVERLAP_FRAC) * len(starts))]
-        last = begin + starts[int((1 - OVERLAP_FRAC / 2) * len(starts))]
-        found.append(Window(framed, begin, first, last))
+        starts = _word_start_offsets(tokenized)
+        if (end == len(text) and not tokenized.is_cut) or len(starts) < 2:
+            windows.append(TextWindow(tokenized, begin, first, len(text)))
+            return windows
+        step = starts[int((1 - WINDOW_OVERLAP_FRACTION) * len(starts))]
+        last = begin + starts[int((1 - WINDOW_OVERLAP_FRACTION / 2) * len(starts))]
+        windows.append(TextWindow(tokenized, begin, first, last))
         begin, first = begin + step, last
-        end = min(len(text), begin + CHARS_A_TOKEN * trained.most_tokens)
-        (framed,) = trained.read([[text[begin:end]]], length=trained.most_tokens)
+        end = min(len(text), begin + MAX_CHARS_PER_TOKEN * trained.most_tokens)
+        (tokenized,) = trained.read([[text[begin:end]]], length=trained.most_tokens)
 
 
-def _starts(framed: Framed) -> list[int]:
-    """Return where words begin, in characters."""
-    begins = np.flatnonzero((np.diff(framed.word_T, prepend=-1) != 0) & (framed.word_T >= 0))
-    starts: list[int] = framed.spans_T2[begins, 0].tolist()
+def _word_start_offsets(tokenized: TokenizedInput) -> list[int]:
+    """Return the character offset at which each word starts."""
+    begins = np.flatnonzero((np.diff(tokenized.word_T, prepend=-1) != 0) & (tokenized.word_T >= 0))
+    starts: list[int] = tokenized.spans_T2[begins, 0].tolist()
     return starts
 
 
-def words_in(window: Window, text: str, logits_TC: Floats, labels: Mapping[int, str]) -> list[Word]:
-    """Return the words of a window that count.
+def decode_window_words(
+    window: TextWindow, text: str, logits_TC: FloatArray, labels: Mapping[int, str]
+) -> list[TaggedWord]:
+    """Decode a window's (T, C) logits into tagged words, keeping those in its assigned range.
 
-    Args:
-        window: The window.
-        text: The whole text.
-        logits_TC: (T, C) outputs of its tokens.
-        labels: Names of tags.
+    `text` is the whole text, and `labels` maps tag indices to names.
     """
-    words: list[Word] = []
-    shares_TC, number = softmax(logits_TC, axis=-1), -1
-    tokens = zip(window.framed.word_T.tolist(), window.framed.spans_T2.tolist(), strict=True)
-    for place, (word, span) in enumerate(tokens):
-        begin, end = (window.begin + one for one in span)
-        begin += len(text[begin:end]) - len(text[begin:end].lstrip())  # a space may go with a word
+    words: list[TaggedWord] = []
+    probs_TC, previous_word = softmax(logits_TC, axis=-1), -1
+    tokens = zip(window.tokenized.word_T.tolist(), window.tokenized.spans_T2.tolist(), strict=True)
+    for index, (word, span) in enumerate(tokens):
+        begin, end = (window.begin + offset for offset in span)
+        begin += len(text[begin:end]) - len(text[begin:end].lstrip())  # offsets can include a space
         if word < 0 or begin == end:
             continue
-        if word == number:
+        if word == previous_word:
             words[-1] = words[-1]._replace(end=end)
             continue
-        tag, number = int(shares_TC[place].argmax()), word
-        words.append(Word(begin, end, str(labels[tag]), float(shares_TC[place, tag])))
-    return [one for one in words if window.first <= one.begin < window.last]
+        tag, previous_word = int(probs_TC[index].argmax()), word
+        words.append(TaggedWord(begin, end, str(labels[tag]), float(probs_TC[index, tag])))
+    return [tagged for tagged in words if window.first <= tagged.begin < window.last]
 
 
-def placed(text: str, words: Sequence[Word]) -> list[Word]:
-    """Return the words of a text whose whitespace was made one space, placed in the text itself."""
-    places: list[int] = []
+def restore_word_offsets(text: str, words: Sequence[TaggedWord]) -> list[TaggedWord]:
+    """Map word offsets from the whitespace-collapsed text back to the original text."""
+    offsets: list[int] = []
     for chunk in re.finditer(r"\S+", text):
-        places += range(chunk.start(), chunk.end() + 1)  # with the one space behind it
-    return [one._replace(begin=places[one.begin], end=places[one.end - 1] + 1) for one in words]
+        offsets += range(chunk.start(), chunk.end() + 1)  # including the following space
+    return [
+        word._replace(begin=offsets[word.begin], end=offsets[word.end - 1] + 1) for word in words
+    ]
 
 
-def answer_of_words(text: str, words: Sequence[Word], labels: Mapping[int, str]) -> Answer:
-    """Return the spans of a text, or its words where no tag stands for none."""
-    tags = [one.tag for one in words]
+def merge_words_into_spans(
+    text: str, words: Sequence[TaggedWord], labels: Mapping[int, str]
+) -> Prediction:
+    """Merge tagged words into spans. If the tag set has no O, every word is its own span."""
+    tags = [word.tag for word in words]
     if "O" not in labels.values():
-        spans = [(place, place, tag) for place, tag in enumerate(tags)]
+        spans = [(index, index, tag) for index, tag in enumerate(tags)]
     else:
-        if have_spans(labels.values()):
-            tags = [one[0].translate(LETTERS) + one[1:] for one in tags]
+        if are_span_tags(labels.values()):
+            tags = [tag[0].translate(IOBES_PREFIX_TRANSLATION) + tag[1:] for tag in tags]
         else:
-            tags = [one if one == "O" else f"I-{one}" for one in tags]
-        spans = [(one.first, one.last, one.kind) for one in sorted(spans_of(tags))]
+            tags = [tag if tag == "O" else f"I-{tag}" for tag in tags]
+        spans = [(span.first, span.last, span.kind) for span in sorted(extract_spans(tags))]
     predicted: list[dict[str, Any]] = []
     for first, last, label in spans:
         begin, end = words[first].begin, words[last].end
-        shares = [one.probability for one in words[first : last + 1]]
+        probs = [word.probability for word in words[first : last + 1]]
         predicted.append(
             {
                 "label": label,
                 "text": text[begin:end],
                 "begin": begin,
                 "end": end,
-                "probability": sum(shares) / len(shares),
+                "probability": sum(probs) / len(probs),
             }
         )
     return {"predicted": predicted}
 
 
-class Model:
-    """A fine-tuned model that answers.
+class Predictor:
+    """Runs batched inference with a fine-tuned model.
 
     Attributes:
-        kind: What it predicts.
-        num_cut: Texts so far that were longer than what it reads.
+        kind: The prediction type.
+        num_cut: Number of texts truncated so far.
     """
 
-    def __init__(self, tuned: Trained, *, device: str, batch: int) -> None:
+    def __init__(self, tuned: LoadedEncoder, *, device: str, batch: int) -> None:
         model: Any = tuned.model
         self._tuned, self._model, self._device = tuned, model.to(device), device
-        self._batch = batch if tuned.specials.pad >= 0 else 1
-        self._settings = model.config
-        self.kind = kind_of(model.config)
-        self.num_cut = 0
+        self._batch_size = batch if tuned.specials.pad >= 0 else 1
+        self._model_config = model.config
+        self.kind = infer_prediction_type(model.config)
+        self.num_truncated = 0
 
-    def ask(self, texts: Sequence[tuple[str, ...]]) -> list[Answer]:
-        """Return the answer to each text, or to each two texts that are judged together."""
-        framed = self._tuned.read(texts, length=self._tuned.most_tokens)
+    def predict(self, texts: Sequence[tuple[str, ...]]) -> list[Prediction]:
+        """Return the prediction for each text or text pair."""
+        tokenized = self._tuned.read(texts, length=self._tuned.most_tokens)
         if self.kind == "spans":
-            return self._tag([one[0] for one in texts], framed)
-        self.num_cut += sum(one.is_cut for one in framed)
-        answers: list[Answer] = [{}] * len(texts)
-        for place, logits_C in self._outputs(framed):
-            answers[place] = answer_of(logits_C, self.kind, self._settings)
-        return answers
+            return self._predict_spans([example[0] for example in texts], tokenized)
+        self.num_truncated += sum(item.is_cut for item in tokenized)
+        predictions: list[Prediction] = [{}] * len(texts)
+        for index, logits_C in self._iter_logits(tokenized):
+            predictions[index] = decode_logits(logits_C, self.kind, self._model_config)
+        return predictions
 
-    def _tag(self, texts: Sequence[str], framed: Sequence[Framed]) -> list[Answer]:
-        labels = self._settings.id2label
-        given, is_ours = texts, self._tuned.library is None
-        if is_ours:  # which read whitespace as one space
-            texts = [plain_of(text) for text in texts]
+    def _predict_spans(
+        self, texts: Sequence[str], tokenized: Sequence[TokenizedInput]
+    ) -> list[Prediction]:
+        labels = self._model_config.id2label
+        originals, is_mlscale_model = texts, self._tuned.library is None
+        if is_mlscale_model:  # mlscale models collapse whitespace
+            texts = [collapse_whitespace(text) for text in texts]
         windows = [
-            (place, window)
-            for place, (text, one) in enumerate(zip(texts, framed, strict=True))
-            for window in windows_of(self._tuned, text, one)
+            (text_index, window)
+            for text_index, (text, tokens) in enumerate(zip(texts, tokenized, strict=True))
+            for window in split_into_windows(self._tuned, text, tokens)
         ]
-        found: list[list[Word]] = [[]] * len(windows)
-        for number, logits_TC in self._outputs([window.framed for _, window in windows]):
-            place, window = windows[number]
-            found[number] = words_in(window, texts[place], logits_TC, labels)
-        words: list[list[Word]] = [[] for _ in texts]
-        for (place, _), own in zip(windows, found, strict=True):
-            words[place] += own
-        if is_ours:
-            words = [placed(*one) for one in zip(given, words, strict=True)]
-        return [answer_of_words(*one, labels) for one in zip(given, words, strict=True)]
+        window_words: list[list[TaggedWord]] = [[]] * len(windows)
+        for window_index, logits_TC in self._iter_logits(
+            [window.tokenized for _, window in windows]
+        ):
+            text_index, window = windows[window_index]
+            window_words[window_index] = decode_window_words(
+                window, texts[text_index], logits_TC, labels
+            )
+        words: list[list[TaggedWord]] = [[] for _ in texts]
+        for (text_index, _), tagged_words in zip(windows, window_words, strict=True):
+            words[text_index] += tagged_words
+        if is_mlscale_model:
+            words = [restore_word_offsets(*pair) for pair in zip(originals, words, strict=True)]
+        return [
+            merge_words_into_spans(*pair, labels) for pair in zip(originals, words, strict=True)
+        ]
 
-    def _outputs(self, texts: Sequence[Framed]) -> Iterator[tuple[int, Floats]]:
-        """Yield the place of each text and its outputs, (C,) or (T, C)."""
-        for places in self._batches([len(one.ids_T) for one in texts]):
-            batch = self._tuned.batch([texts[place] for place in places])
+    def _iter_logits(self, texts: Sequence[TokenizedInput]) -> Iterator[tuple[int, FloatArray]]:
+        """Yield each text's index and its logits, of shape (C,) or (T, C)."""
+        for indices in self._iter_batches([len(text.ids_T) for text in texts]):
+            batch = self._tuned.batch([texts[index] for index in indices])
             with torch.inference_mode():
-                inputs = {name: one.to(self._device) for name, one in batch.items()}
+                inputs = {name: tensor.to(self._device) for name, tensor in batch.items()}
                 logits = self._model(**inputs).logits.float().cpu().numpy()
-            for place, one in zip(places, logits, strict=True):
-                yield place, one[: len(texts[place].ids_T)] if self.kind == "spans" else one
+            for index, text_logits in zip(indices, logits, strict=True):
+                yield (
+                    index,
+                    text_logits[: len(texts[index].ids_T)] if self.kind == "spans" else text_logits,
+                )
 
-    def _batches(self, sizes: Sequence[int]) -> Iterator[list[int]]:
-        """Yield places of texts that are read together, the shortest first."""
+    def _iter_batches(self, sizes: Sequence[int]) -> Iterator[list[int]]:
+        """Yield batches of text indices in order of increasing length."""
         batch: list[int] = []
-        for place in sorted(range(len(sizes)), key=sizes.__getitem__):
-            is_full = len(batch) == self._batch or (len(batch) + 1) * sizes[place] > MOST_TOKENS
+        for index in sorted(range(len(sizes)), key=sizes.__getitem__):
+            is_full = (
+                len(batch) == self._batch_size or (len(batch) + 1) * sizes[index] > MAX_BATCH_TOKENS
+            )
             if batch and is_full:
                 yield batch
                 batch = []
-            batch.append(place)
+            batch.append(index)
         if batch:
             yield batch

@@ -1,4 +1,4 @@
-"""Settings of `mlscale pretrain predict` and `fill`. `--help` imports this: no heavy imports."""
+"""Configs of `mlscale pretrain predict` and `fill`. Keep this light: `--help` imports it."""
 
 from __future__ import annotations
 
@@ -9,71 +9,97 @@ from mlscale.core.config import Seeded, check_fields, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.errors import UserError
 
-SUFFIXES = (".csv", ".jsonl")
-MASK = "[MASK]"
-MASKS = (MASK, "<mask>")
-"""As models spell it; each of them takes both."""
+OUTPUT_SUFFIXES = (".csv", ".jsonl")
+MASK_PLACEHOLDER = "[MASK]"
+MASK_SPELLINGS = (MASK_PLACEHOLDER, "<mask>")
+"""Accepted spellings of the mask token. Both work with every model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PredictConfig(Seeded):
-    """Settings of `mlscale pretrain predict`."""
+    """Config of `mlscale pretrain predict`."""
 
     model: Path = opt(
-        help="Run of mlscale pretrain finetune, last, or another fine-tuned model.",
+        help=(
+            "Fine-tuned model: a `pretrain finetune` run directory, `last` for the latest run, a "
+            "model directory or a Hugging Face Hub model ID."
+        ),
         argument=True,
         metavar="RUN",
     )
     texts: str = opt(
-        help="CSV, TSV, JSON lines, Parquet, .txt with a text a line, -, or one text.",
+        help=(
+            "A single text, a table (CSV, TSV, JSON Lines, Parquet), a .txt file with one text "
+            "per line, or - for standard input."
+        ),
         argument=True,
         metavar="FILE|TEXT",
     )
     pair: str | None = opt(
-        None, help="Second text, or the column of second texts.", metavar="TEXT|COLUMN"
+        None,
+        help="Second text of a pair, or the name of the column that contains the second texts.",
+        metavar="TEXT|COLUMN",
     )
-    text: str | None = opt(None, help="Column of texts.", metavar="COLUMN")
-    batch: int = opt(32, help="Texts read at one time.", ge=1)
-    device: str = opt("auto", help="auto, cpu, cuda, cuda:N or mps.")
-    file: Path | None = opt(None, help="Where answers are written.", flag=False)
+    text: str | None = opt(
+        None, help="Name of the text column. Default: detected from the header.", metavar="COLUMN"
+    )
+    batch: int = opt(32, help="Maximum number of texts per batch.", cli_name="batch-size", ge=1)
+    device: str = opt("auto", help="Device to run inference on: auto, cpu, cuda, cuda:N or mps.")
+    file: Path | None = opt(
+        None, help="CSV or JSON Lines file to write the predictions to.", flag=False
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and the output file's extension."""
         check_fields(self)
         check_device_name(self.device)
-        if self.file is not None and self.file.suffix.lower() not in SUFFIXES:
+        if self.file is not None and self.file.suffix.lower() not in OUTPUT_SUFFIXES:
             raise UserError(
-                f"--out {self.file} ends in neither {' nor '.join(SUFFIXES)}",
-                "answers go into a file of one of these forms",
+                f"--out {self.file} has an unsupported file extension",
+                f"use {' or '.join(OUTPUT_SUFFIXES)}",
             )
 
 
-def written_to(config: PredictConfig, out: Path | None) -> PredictConfig:
-    """Return the settings with the file that `--out` names.
+def set_output_file(config: PredictConfig, out: Path | None) -> PredictConfig:
+    """Return the config with its output file set to `--out`, if that was given.
 
     Raises:
-        UserError: It is of another form.
+        UserError: The file extension is not supported.
     """
     return config if out is None else replace(config, file=out)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FillConfig(Seeded):
-    """Settings of `mlscale pretrain fill`."""
+    """Config of `mlscale pretrain fill`."""
 
     texts: tuple[str, ...] = opt(
-        help=f'Texts with {MASK} in them, as in "un{MASK}able".', argument=True, metavar="TEXTS"
+        help=f'Texts that contain {MASK_PLACEHOLDER}, e.g. "un{MASK_PLACEHOLDER}able".',
+        argument=True,
+        metavar="TEXTS",
     )
     ckpt: Path | None = opt(
-        None, help="Run, or a masked language model by folder or name; else last.", metavar="RUN"
+        None,
+        help=(
+            "Masked language model: a `pretrain run` directory, a model directory or a Hugging "
+            "Face Hub model ID. Default: the latest run."
+        ),
+        metavar="RUN",
     )
-    top: int = opt(5, help="Pieces shown of each mask.", ge=1, le=1_000)
+    top: int = opt(
+        5,
+        help="Number of candidate tokens to show for each mask.",
+        cli_name="top-k",
+        ge=1,
+        le=1_000,
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and check that every text contains a mask."""
         check_fields(self)
         for text in self.texts:
-            if not any(mask in text for mask in MASKS):
+            if not any(mask in text for mask in MASK_SPELLINGS):
                 raise UserError(
-                    f"{text!r} has no {MASK}", f'write it where a piece is: "un{MASK}able"'
+                    f"{text!r} contains no {MASK_PLACEHOLDER}",
+                    f'mark the token to predict, e.g. "un{MASK_PLACEHOLDER}able"',
                 )

@@ -1,8 +1,8 @@
-"""`mlscale pretrain fill`: what a trained encoder puts in place of masks.
+"""`mlscale pretrain fill`: predict the most likely tokens for the masks in a text.
 
-A text is cut as if a piece stood in place of each mask.
+The text is tokenized as if a regular token stood in place of each mask.
 
-Shape letters: V words; T tokens of a text, special ones included; M masks in it.
+Shape letters: V vocabulary size; T tokens, including special tokens; M masks.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
-from mlscale.pretrain.data.framing import frame
-from mlscale.pretrain.predict.config import MASK, MASKS
-from mlscale.pretrain.runs import newest_or
-from mlscale.pretrain.trained import load_trained, plain_of
+from mlscale.pretrain.data.framing import build_model_input
+from mlscale.pretrain.predict.config import MASK_PLACEHOLDER, MASK_SPELLINGS
+from mlscale.pretrain.runs import resolve_model_path
+from mlscale.pretrain.trained import collapse_whitespace, load_trained
 from mlscale.tokenize.tokenizer.splitting import CONTINUATION
 from mlscale.tokenize.tokenizer.tokenizer import Encoded
 
@@ -26,37 +26,39 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.data.framing import Framed
+    from mlscale.pretrain.data.framing import TokenizedInput
     from mlscale.pretrain.predict.config import FillConfig
-    from mlscale.pretrain.trained import Trained
+    from mlscale.pretrain.trained import LoadedEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-Ints = NDArray[np.int64]
+IntArray = NDArray[np.int64]
 
 
-def encode_masked(text: str, tokenizer: Tokenizer, mask: int, stream: Stream) -> Encoded:
-    """Return the tokens of a text, each mask one token of the word that it touches.
+def encode_masked_text(text: str, tokenizer: Tokenizer, mask: int, stream: Stream) -> Encoded:
+    """Tokenize a text, treating each mask as one token of the word that it touches.
 
     Args:
-        text: With whitespace made one space.
-        tokenizer: Any.
-        mask: Id of the token for what is to be predicted.
-        stream: With the tokens of spaces or without.
+        text: A text with collapsed whitespace.
+        tokenizer: The model's tokenizer.
+        mask: ID of the mask token.
+        stream: Whether space tokens are kept or removed.
     """
-    one_mask = _encoded(np.array([mask]), np.zeros(1, np.int64), np.zeros(1, np.int64))
-    parts = text.split(MASK)
-    # Where pieces have marks, the space in front of a word is of its first piece: of the mask here.
-    cut = [one.removesuffix(" ") if tokenizer.marker else one for one in parts[:-1]]
-    found = tokenizer.encode(cut[0], stream=stream)
-    for before, after in zip(parts, [*cut[1:], parts[-1]], strict=False):
-        found = _side_by_side(found, one_mask, goes_on=not before or before[-1].isalnum())
+    encoded_mask = _make_encoding(np.array([mask]), np.zeros(1, np.int64), np.zeros(1, np.int64))
+    parts = text.split(MASK_PLACEHOLDER)
+    # With boundary markers, a word's leading space belongs to its first token, here the mask.
+    trimmed = [part.removesuffix(" ") if tokenizer.marker else part for part in parts[:-1]]
+    encoded = tokenizer.encode(trimmed[0], stream=stream)
+    for before, after in zip(parts, [*trimmed[1:], parts[-1]], strict=False):
+        encoded = _concatenate_encodings(
+            encoded, encoded_mask, continues_word=not before or before[-1].isalnum()
+        )
         if after:
-            right = _after_mask(after, tokenizer, stream)
-            found = _side_by_side(found, right, goes_on=after[0].isalnum())
-    return found
+            right = _encode_after_mask(after, tokenizer, stream)
+            encoded = _concatenate_encodings(encoded, right, continues_word=after[0].isalnum())
+    return encoded
 
 
-def _encoded(ids_T: Ints, word_T: Ints, in_word_T: Ints) -> Encoded:
+def _make_encoding(ids_T: IntArray, word_T: IntArray, in_word_T: IntArray) -> Encoded:
     return Encoded(
         ids_T=ids_T,
         word_T=word_T,
@@ -66,134 +68,127 @@ def _encoded(ids_T: Ints, word_T: Ints, in_word_T: Ints) -> Encoded:
     )
 
 
-def _side_by_side(left: Encoded, right: Encoded, *, goes_on: bool) -> Encoded:
-    """Return tokens one after another, the last word of the left continued on the right or not."""
-    goes_on = goes_on and len(left.ids_T) > 0
+def _concatenate_encodings(left: Encoded, right: Encoded, *, continues_word: bool) -> Encoded:
+    """Concatenate two encodings. If `continues_word`, `right` extends the last word of `left`."""
+    continues_word = continues_word and len(left.ids_T) > 0
     last = int(left.word_T.max(initial=-1))
-    word_T = np.where(right.word_T >= 0, right.word_T + last + (not goes_on), -1)
+    word_T = np.where(right.word_T >= 0, right.word_T + last + (not continues_word), -1)
     in_word_T = right.in_word_T.copy()
-    if goes_on:
+    if continues_word:
         in_word_T[right.word_T == 0] += left.in_word_T[-1] + 1
-    return _encoded(
+    return _make_encoding(
         np.concatenate([left.ids_T, right.ids_T]),
         np.concatenate([left.word_T, word_T]),
         np.concatenate([left.in_word_T, in_word_T]),
     )
 
 
-def _after_mask(part: str, tokenizer: Tokenizer, stream: Stream) -> Encoded:
-    """Return the tokens of what follows a mask, as they are in the middle of a text.
+def _encode_after_mask(part: str, tokenizer: Tokenizer, stream: Stream) -> Encoded:
+    """Tokenize the text after a mask as if it were in the middle of a text.
 
-    A letter or a bracket stands in front, whichever never joins what follows, and is taken off.
+    A letter or a bracket, whichever cannot merge with the text, is prepended and then dropped.
     """
-    found = tokenizer.encode(("]" if part[0].isalnum() else "a") + part, stream=stream)
-    kept_T = found.offsets_T2[:, 1] > 1
-    ids_T, word_T, place_T = found.ids_T[kept_T], found.word_T[kept_T], found.in_word_T[kept_T]
+    encoded = tokenizer.encode(("]" if part[0].isalnum() else "a") + part, stream=stream)
+    kept_T = encoded.offsets_T2[:, 1] > 1
+    ids_T, word_T, in_word_T = (
+        encoded.ids_T[kept_T],
+        encoded.word_T[kept_T],
+        encoded.in_word_T[kept_T],
+    )
     if part[0].isalnum() and tokenizer.marker == CONTINUATION and len(ids_T):
-        piece = CONTINUATION + tokenizer.surface(int(ids_T[0]))
-        ids_T[0] = tokenizer.vocabulary.get(piece, ids_T[0])
+        token = CONTINUATION + tokenizer.surface(int(ids_T[0]))
+        ids_T[0] = tokenizer.vocabulary.get(token, ids_T[0])
     has_word_T = word_T >= 0
     if has_word_T.any():
         first = word_T[has_word_T][0]
-        place_T = np.where(word_T == first, place_T - place_T[has_word_T][0], place_T)
+        in_word_T = np.where(word_T == first, in_word_T - in_word_T[has_word_T][0], in_word_T)
         word_T = np.where(has_word_T, word_T - first, -1)
-    return _encoded(ids_T, word_T, place_T)
+    return _make_encoding(ids_T, word_T, in_word_T)
 
 
 def run(config: FillConfig, run: Run) -> Result:
-    """Return the likeliest pieces of every mask.
+    """Predict the most likely tokens for every mask in the texts.
 
     Raises:
-        UserError: There is no model, or it cannot be read.
+        UserError: The model was not found or cannot be loaded.
     """
-    hint = "name a model with --ckpt, or train one"
-    path = newest_or(config.ckpt, "pretrain.run", run, hint=hint)
+    hint = "pass a model with --ckpt, or train one with `mlscale pretrain run`"
+    path = resolve_model_path(config.ckpt, "pretrain.run", run, hint=hint)
     trained = load_trained(path)
     if trained.missing:
-        raise UserError(f"the model in {path} has not learnt to fill in masks: it lacks weights")
+        raise UserError(f"the model in {path} has no trained masked language modeling head")
     for note in trained.notes:
         run.note(note)
-    own = _mask_of(trained)
-    pieces = {number: piece for piece, number in trained.tokenizer.vocabulary.items()}
+    model_mask = _get_mask_token(trained)
+    id_to_token = {number: piece for piece, number in trained.tokenizer.vocabulary.items()}
     rows = []
     for text in config.texts:
-        spelled = next(mask for mask in MASKS if mask in text)
-        if spelled != own:
-            run.note(f"this model's mask is {own}, which {spelled} is taken for")
-        masked = text if trained.library else plain_of(text)
-        for mask in MASKS:
-            masked = masked.replace(mask, MASK)
+        user_mask = next(mask for mask in MASK_SPELLINGS if mask in text)
+        if user_mask != model_mask:
+            run.note(f"treating {user_mask} as this model's mask token {model_mask}")
+        masked = text if trained.library else collapse_whitespace(text)
+        for mask in MASK_SPELLINGS:
+            masked = masked.replace(mask, MASK_PLACEHOLDER)
         with torch.no_grad():
-            p_MV = masked_logits(trained, masked).float().softmax(-1)
-        parts, top = masked.split(MASK), min(config.top, p_MV.shape[1])
+            p_MV = compute_mask_logits(trained, masked).float().softmax(-1)
+        parts, top = masked.split(MASK_PLACEHOLDER), min(config.top, p_MV.shape[1])
         for number, (p_K, ids_K) in enumerate(zip(*p_MV.topk(top), strict=True), 1):
             for p, token in zip(p_K.tolist(), ids_K.tolist(), strict=True):
-                before, after = spelled.join(parts[:number]), spelled.join(parts[number:])
-                row = {"text": text, "mask": number, "piece": pieces.get(token, "")}
-                filled = _joined(before, token, trained) + after
+                before, after = user_mask.join(parts[:number]), user_mask.join(parts[number:])
+                row = {"text": text, "mask": number, "piece": id_to_token.get(token, "")}
+                filled = _append_token(before, token, trained) + after
                 rows.append({**row, "probability": p, "filled": filled})
     return Result(study=run.study, protocol={"model": str(path)}, tables={"fillings": rows})
 
 
-def _mask_of(trained: Trained) -> str:
-    """Return how a model spells its mask.
-
-    Raises:
-        UserError: It has none.
-    """
+def _get_mask_token(trained: LoadedEncoder) -> str:
+    """Return the spelling of the model's mask token, or raise a `UserError` if it has none."""
     if trained.specials.mask < 0:
-        raise UserError(f"the tokeniser {trained.tokenizer.name} has no mask")
+        raise UserError(f"the tokenizer {trained.tokenizer.name} has no mask token")
     return trained.tokenizer.surface(trained.specials.mask)
 
 
-def _joined(before: str, token: int, trained: Trained) -> str:
-    """Return a text with a piece behind it, in a word of its own or not, as its marks say.
+def _append_token(before: str, token: int, trained: LoadedEncoder) -> str:
+    """Append a predicted token to the text before the mask, spaced as its boundary marker implies.
 
-    Args:
-        before: What stands in front of the mask.
-        token: Id of the piece.
-        trained: Its tokenizer knows the marks; without any the text stays as it was typed.
+    If the tokenizer has no boundary markers, the spacing of the text is kept.
     """
     tokenizer = trained.tokenizer
     piece, surface = tokenizer.backend.id_to_token(token) or "", tokenizer.surface(token)
     if not tokenizer.marker:
         return before + surface
-    goes_on = piece.startswith(tokenizer.marker) is (tokenizer.marker == CONTINUATION)
-    if goes_on:
+    continues_word = piece.startswith(tokenizer.marker) is (tokenizer.marker == CONTINUATION)
+    if continues_word:
         return before.rstrip(" ") + surface
-    is_apart = not (before[-1:].isalnum() and surface[:1].isalnum())
-    return before + ("" if is_apart else " ") + surface
+    is_separated = not (before[-1:].isalnum() and surface[:1].isalnum())
+    return before + ("" if is_separated else " ") + surface
 
 
-def masked_logits(trained: Trained, text: str) -> Tensor:
-    """Return logits (M, V) of the masks in a text.
-
-    Args:
-        trained: An encoder.
-        text: With [MASK] for every mask.
+def compute_mask_logits(trained: LoadedEncoder, text: str) -> Tensor:
+    """Return the (M, V) logits at the [MASK] positions of a text.
 
     Raises:
-        UserError: The text is longer than the model reads.
+        UserError: The text exceeds the model's maximum sequence length.
     """
-    framed = _framed(trained, text)
-    if framed.is_cut:
-        most = trained.most_tokens - 2
-        raise UserError(f"a text has more tokens than the {most:,} that the model reads")
-    batch: dict[str, Any] = trained.batch([framed])
+    tokenized = _tokenize_with_masks(trained, text)
+    if tokenized.is_cut:
+        max_length = trained.most_tokens - 2
+        raise UserError(f"the text is longer than the model's limit of {max_length:,} tokens")
+    batch: dict[str, Any] = trained.batch([tokenized])
     model: Any = trained.model
     logits_TV: Tensor = model(**batch).logits[0]
     return logits_TV[batch["input_ids"][0] == trained.specials.mask]
 
 
-def _framed(trained: Trained, text: str) -> Framed:
-    """Return the tokens of a text with masks in it."""
-    specials, boundary, most = trained.specials, trained.boundary, trained.most_tokens
+def _tokenize_with_masks(trained: LoadedEncoder, text: str) -> TokenizedInput:
+    """Build the model input for a text that contains masks."""
+    specials, boundary, max_length = trained.specials, trained.boundary, trained.most_tokens
     if trained.library is not None:
         tokenizer = trained.library.tokenizer
         if tokenizer.mask_token not in tokenizer.get_added_vocab():
             # tokenizer.json may list the mask as a regular token, which text never matches.
             tokenizer.add_tokens(tokenizer.mask_token, special_tokens=True)
-        own = text.replace(MASK, tokenizer.mask_token)
-        return trained.library.frame_all([[own]], most)[0]
-    encoded = encode_masked(text, trained.tokenizer, specials.mask, boundary.stream)
-    return frame([encoded], specials, boundary.table, most)
+        model_text = text.replace(MASK_PLACEHOLDER, tokenizer.mask_token)
+        return trained.library.frame_all([[model_text]], max_length)[0]
+    encoded = encode_masked_text(text, trained.tokenizer, specials.mask, boundary.stream)
+    return build_model_input([encoded], specials, boundary.table, max_length)

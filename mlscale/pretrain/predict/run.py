@@ -1,4 +1,4 @@
-"""`mlscale pretrain predict`: a fine-tuned model labels texts, however many there are."""
+"""`mlscale pretrain predict`: stream texts through a fine-tuned model."""
 
 from __future__ import annotations
 
@@ -9,63 +9,62 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.devices import resolve_device
 from mlscale.core.results import Metric, Result
-from mlscale.pretrain.predict.answers import Model
-from mlscale.pretrain.predict.texts import answers_file, open_texts
-from mlscale.pretrain.runs import newest_or
-from mlscale.pretrain.trained import TUNED_HINT, load_tuned
+from mlscale.pretrain.predict.answers import Predictor
+from mlscale.pretrain.predict.texts import open_prediction_inputs, open_prediction_writer
+from mlscale.pretrain.runs import resolve_model_path
+from mlscale.pretrain.trained import FINETUNED_MODEL_HINT, load_tuned
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.predict.answers import Answer, Kind
+    from mlscale.pretrain.predict.answers import Prediction, PredictionType
     from mlscale.pretrain.predict.config import PredictConfig
-    from mlscale.pretrain.predict.texts import Asked
+    from mlscale.pretrain.predict.texts import InputRow
 
-AT_ONCE = 1_024
-"""Texts that are in memory, and among which those of like length are found."""
-MOST_SHOWN = 10_000
-"""Answers that a result holds; a file of answers holds all."""
-KEYS: dict[Kind, tuple[str, ...]] = {
+TEXTS_PER_CHUNK = 1_024
+"""Number of texts that are held in memory and sorted by length together."""
+MAX_RESULT_PREDICTIONS = 10_000
+"""Maximum number of predictions in the result. An output file receives all of them."""
+CSV_PREDICTION_FIELDS: dict[PredictionType, tuple[str, ...]] = {
     "classes": ("predicted", "probability"),
     "labels": ("predicted", "probability"),
     "number": ("predicted",),
     "spans": ("predicted",),
 }
-"""Of answers, what stands in a CSV file."""
+"""Prediction fields written to CSV files, for each prediction type."""
 
 
 def run(config: PredictConfig, run: Run) -> Result:
-    """Ask a model about every text.
+    """Predict labels for all input texts.
 
     Raises:
-        UserError: There is no such model or file, or it cannot be read.
+        UserError: The model or the input file was not found or cannot be read.
         WorkFailed: The disk is full.
     """
-    # The model and the texts.
     run.device = resolve_device(config.device)
-    path = newest_or(config.model, "pretrain.finetune", run, hint=TUNED_HINT)
-    with open_texts(config) as texts, contextlib.ExitStack() as stack:
+    path = resolve_model_path(config.model, "pretrain.finetune", run, hint=FINETUNED_MODEL_HINT)
+    with open_prediction_inputs(config) as texts, contextlib.ExitStack() as stack:
         tuned = load_tuned(path)
-        model = Model(tuned, device=run.device, batch=config.batch)
+        model = Predictor(tuned, device=run.device, batch=config.batch)
         for note in (*tuned.notes, *texts.notes):
             run.note(note)
-        # Answers go to the file as they come; without one some of them stay for the terminal.
+        # Stream predictions to the output file, or keep the first ones for the terminal.
         write = None
         if config.file is not None:
-            keys = KEYS[model.kind]
-            write = stack.enter_context(answers_file(config.file, texts.columns, keys))
+            keys = CSV_PREDICTION_FIELDS[model.kind]
+            write = stack.enter_context(open_prediction_writer(config.file, texts.columns, keys))
         shown: list[dict[str, Any]] = []
-        times: Counter[str] = Counter()
-        for done, (one, answer) in enumerate(_answers(model, texts.rows()), 1):
-            times.update(_labels(answer))
+        label_counts: Counter[str] = Counter()
+        for done, (row, prediction) in enumerate(_iter_predictions(model, texts.rows()), 1):
+            label_counts.update(_get_predicted_labels(prediction))
             if write is not None:
-                write(one.cells, answer)
-            elif len(shown) < MOST_SHOWN:
-                shown.append({**dict(zip(("text", "pair"), one.texts, strict=False)), **answer})
+                write(row.cells, prediction)
+            elif len(shown) < MAX_RESULT_PREDICTIONS:
+                shown.append({**dict(zip(("text", "pair"), row.texts, strict=False)), **prediction})
             if done % config.batch == 0:
                 run.reporter.progress(done, texts.total, "texts")
-    _say_what_was_left_out(run, model, texts.total, tuned.most_tokens, is_filed=write is not None)
+    _note_truncation(run, model, texts.total, tuned.most_tokens, has_output_file=write is not None)
     return Result(
         study=run.study,
         metrics={"texts": Metric(texts.total, "texts", 1)},
@@ -76,33 +75,40 @@ def run(config: PredictConfig, run: Run) -> Result:
         },
         tables={
             "predictions": shown,
-            "labels": [{"label": name, "times": number} for name, number in times.most_common()],
+            "labels": [
+                {"label": name, "times": count} for name, count in label_counts.most_common()
+            ],
         },
     )
 
 
-def _answers(model: Model, rows: Iterator[Asked]) -> Iterator[tuple[Asked, Answer]]:
-    """Yield each text with the answer to it, in their order."""
-    while some := list(itertools.islice(rows, AT_ONCE)):
-        yield from zip(some, model.ask([one.texts for one in some]), strict=True)
+def _iter_predictions(
+    model: Predictor, rows: Iterator[InputRow]
+) -> Iterator[tuple[InputRow, Prediction]]:
+    """Yield each input row with its prediction, in input order."""
+    while chunk := list(itertools.islice(rows, TEXTS_PER_CHUNK)):
+        yield from zip(chunk, model.predict([row.texts for row in chunk]), strict=True)
 
 
-def _labels(answer: Answer) -> Iterable[str]:
-    """Return the labels of an answer, to be counted."""
-    predicted = answer["predicted"]
+def _get_predicted_labels(prediction: Prediction) -> Iterable[str]:
+    """Return the labels in a prediction, for the label counts."""
+    predicted = prediction["predicted"]
     if isinstance(predicted, str):
         return (predicted,)
-    several: Sequence[Any] = predicted if isinstance(predicted, list) else ()
-    return [one if isinstance(one, str) else one["label"] for one in several]
+    items: Sequence[Any] = predicted if isinstance(predicted, list) else ()
+    return [item if isinstance(item, str) else item["label"] for item in items]
 
 
-def _say_what_was_left_out(
-    run: Run, model: Model, total: int, most_tokens: int, *, is_filed: bool
+def _note_truncation(
+    run: Run, model: Predictor, total: int, max_tokens: int, *, has_output_file: bool
 ) -> None:
-    if model.num_cut:
+    if model.num_truncated:
         run.note(
-            f"{model.num_cut:,} of {total:,} texts are longer than the {most_tokens:,} tokens that "
-            "the model reads: the rest of them was left out"
+            f"{model.num_truncated:,} of {total:,} texts were truncated to the model's limit of "
+            f"{max_tokens:,} tokens"
         )
-    if total > MOST_SHOWN and not is_filed:
-        run.note(f"the first {MOST_SHOWN:,} answers are kept: --out FILE.csv writes all {total:,}")
+    if total > MAX_RESULT_PREDICTIONS and not has_output_file:
+        run.note(
+            f"only the first {MAX_RESULT_PREDICTIONS:,} predictions are kept; use --out FILE.csv "
+            f"to write all {total:,}"
+        )

@@ -1,7 +1,7 @@
-"""The texts that a model is asked about, and the file that answers go to.
+"""Input texts and output files of `mlscale pretrain predict`.
 
-Texts are one, a line each, or a column of a table. Nothing is read whole: rows come as a stream,
-and their number is counted beforehand.
+The input is a single text, a file with one text per line, or a table column. Files are streamed,
+after a first pass that counts their rows.
 """
 
 from __future__ import annotations
@@ -24,27 +24,27 @@ from mlscale.core.errors import UserError, nearest
 from mlscale.core.files import to_json, writing
 from mlscale.core.results import clean
 from mlscale.core.safe_text import csv_cell
-from mlscale.pretrain.finetune.tasks.columns import KNOWN, PAIRS, TEXTS
+from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, TEXT_COLUMNS, TEXT_PAIR_COLUMNS
 
 if TYPE_CHECKING:
     from typing import TextIO
 
     from mlscale.core.data.tables import Table
-    from mlscale.pretrain.predict.answers import Answer
+    from mlscale.pretrain.predict.answers import Prediction
     from mlscale.pretrain.predict.config import PredictConfig
 
-LINES = ".txt"
-BETWEEN = " | "
-"""In CSV, between the labels of one text."""
+TEXT_FILE_SUFFIX = ".txt"
+CSV_LABEL_SEPARATOR = " | "
+"""Separates multiple labels within one CSV cell."""
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
-    """One text, or two that are judged together.
+class InputRow:
+    """One input text or text pair, with the row that it came from.
 
-    Args:
-        texts: One or two.
-        cells: The row that they are from, in the order of `Texts.columns`.
+    Attributes:
+        texts: One or two strings.
+        cells: The row's cells, in the order of `PredictionInputs.columns`.
     """
 
     texts: tuple[str, ...]
@@ -52,215 +52,221 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True)
-class Texts:
-    """All texts that are asked about.
+class PredictionInputs:
+    """A stream of the input rows to predict.
 
-    Args:
-        columns: Of their rows.
-        total: How many there are.
-        rows: Begins to read them.
-        notes: What was assumed of the file.
+    Attributes:
+        columns: Column names of the rows.
+        total: Number of rows.
+        rows: Returns an iterator over the rows.
+        notes: Messages about assumptions made while reading the file.
     """
 
     columns: tuple[str, ...]
     total: int
-    rows: Callable[[], Iterator[Asked]]
+    rows: Callable[[], Iterator[InputRow]]
     notes: tuple[str, ...] = ()
 
 
 @contextlib.contextmanager
-def open_texts(config: PredictConfig) -> Iterator[Texts]:
-    """Give the texts that were named on the command line.
+def open_prediction_inputs(config: PredictConfig) -> Iterator[PredictionInputs]:
+    """Open the input named on the command line: a literal text, a text file or a table.
 
     Raises:
-        UserError: There is no such file, it cannot be read, or has no such column.
+        UserError: The file is missing or unreadable, or lacks the requested column.
     """
     if not _is_file(config.texts):
         pair = () if config.pair is None else (config.pair,)
-        one = Asked((config.texts, *pair), (config.texts, *pair))
-        yield Texts(("text", "pair")[: len(one.texts)], 1, lambda: iter([one]))
+        row = InputRow((config.texts, *pair), (config.texts, *pair))
+        yield PredictionInputs(("text", "pair")[: len(row.texts)], 1, lambda: iter([row]))
         return
     with kept(Path(config.texts)) as (path, name):
-        if _has_lines(path, name, config):
-            yield _lines(path, name)
+        if _has_one_text_per_line(path, name, config):
+            yield _read_lines(path, name)
             return
-        with open_table(path, known=KNOWN) as table:
-            yield _column(table, config)
+        with open_table(path, known=KNOWN_COLUMNS) as table:
+            yield _read_table_column(table, config)
 
 
 def _is_file(text: str) -> bool:
-    """Return whether a text is the name of a file, of one that is missing too.
+    """Return whether a command-line argument names an input file and is not a literal text.
 
     Raises:
-        UserError: It is the name of a table, and there is no such file.
+        UserError: It names a directory, or looks like the name of a file that does not exist.
     """
     if text == "-":
         return True
     try:
         if Path(text).is_file() or (Path(text).exists() and not Path(text).is_dir()):
             return True
-    except (OSError, ValueError):  # too long for a name
+    except (OSError, ValueError):  # too long to be a file name
         return False
-    # A file name with a slip, as in reviews.cvs, would be taken for a text else.
+    # Do not treat a mistyped file name, such as reviews.cvs, as a text.
     looks_like_name = " " not in text and nearest(Path(text).suffix, SUFFIXES | PACKED)
     if looks_like_name or Path(text).is_dir():
-        beside = [one.name for one in Path(text).parent.glob("*")]
-        close = nearest(Path(text).name, beside)
-        what = "is a folder" if Path(text).is_dir() else "no such file"
-        raise UserError(f"{text}: {what}", close and f"did you mean {close!r}?")
+        siblings = [path.name for path in Path(text).parent.glob("*")]
+        close = nearest(Path(text).name, siblings)
+        problem = "is a directory" if Path(text).is_dir() else "no such file"
+        raise UserError(f"{text}: {problem}", close and f"did you mean {close!r}?")
     return False
 
 
-def _has_lines(path: Path, name: str, config: PredictConfig) -> bool:
-    """Return whether a file has a text a line: .txt, and what comes without a header."""
+def _has_one_text_per_line(path: Path, name: str, config: PredictConfig) -> bool:
+    """Return whether a file has one text per line: a .txt file, or one without a header."""
     if config.text is not None or is_parquet(path) or is_workbook(path, name):
         return False
-    endings = [one.lower() for one in Path(config.texts).suffixes]
-    if LINES in endings:
+    suffixes = [suffix.lower() for suffix in Path(config.texts).suffixes]
+    if TEXT_FILE_SUFFIX in suffixes:
         return True
-    if config.texts != "-" and SUFFIXES & set(endings):
+    if config.texts != "-" and SUFFIXES & set(suffixes):
         return False
-    found = find_text(path, name)
-    if is_json(found):
+    text_file = find_text(path, name)
+    if is_json(text_file):
         return False
-    with found.open() as stream:
+    with text_file.open() as stream:
         first = stream.readline()
-    known = {fold(one) for one in KNOWN}
+    known = {fold(column) for column in KNOWN_COLUMNS}
     return not any(fold(cell) in known for cell in first.replace("\t", ",").split(","))
 
 
-def _lines(path: Path, name: str) -> Texts:
-    """Return the lines of a file that are not blank."""
-    found = find_text(path, name)
+def _read_lines(path: Path, name: str) -> PredictionInputs:
+    """Read each nonblank line of a file as one text."""
+    text_file = find_text(path, name)
 
-    def rows() -> Iterator[Asked]:
-        with found.open() as stream:
+    def rows() -> Iterator[InputRow]:
+        with text_file.open() as stream:
             for line in stream:
                 text = line.rstrip("\r\n")
                 if text.strip():
-                    yield Asked((text,), (text,))
+                    yield InputRow((text,), (text,))
 
     total = sum(1 for _ in rows())
     if not total:
         raise UserError(f"{name} is empty")
-    return Texts(("text",), total, rows, found.notes)
+    return PredictionInputs(("text",), total, rows, text_file.notes)
 
 
-def _column(table: Table, config: PredictConfig) -> Texts:
-    """Return a column of a table, or two."""
-    places = _places(table, config)
+def _read_table_column(table: Table, config: PredictConfig) -> PredictionInputs:
+    """Read the text column of a table, and its pair column if there is one."""
+    indices = _find_text_columns(table, config)
 
-    def rows() -> Iterator[Asked]:
+    def rows() -> Iterator[InputRow]:
         for _, cells in table.rows():
-            texts = tuple("" if cells[one] is None else str(cells[one]) for one in places)
-            yield Asked(texts, cells)
+            texts = tuple("" if cells[index] is None else str(cells[index]) for index in indices)
+            yield InputRow(texts, cells)
 
     total = sum(1 for _ in table.rows())
     if not total:
-        raise table.error("it has a header and no rows")
-    return Texts(table.names, total, rows, table.notes)
+        raise table.error("the table has a header but no rows")
+    return PredictionInputs(table.names, total, rows, table.notes)
 
 
-def _places(table: Table, config: PredictConfig) -> list[int]:
-    """Return where the texts are, and the second ones where the model is asked about pairs."""
-    named = [one for one in (config.text, config.pair) if one is not None]
+def _find_text_columns(table: Table, config: PredictConfig) -> list[int]:
+    """Return the index of the text column, followed by that of the pair column if there is one."""
+    named = [column for column in (config.text, config.pair) if column is not None]
     for name in named:
         if name not in table.names:
             close = nearest(name, table.names)
             raise table.error(
-                f"it has no column {name!r}",
+                f"column {name!r} not found",
                 f"did you mean {close!r}?" if close else f"columns: {', '.join(table.names)}",
             )
     if config.text is not None:
-        return [table.names.index(one) for one in named]
+        return [table.names.index(column) for column in named]
     if config.pair is None:
-        for pair in PAIRS:
+        for pair in TEXT_PAIR_COLUMNS:
             both = table.places({name: (name,) for name in pair})
             if len(both) == 2:
                 return [both[name] for name in pair]
-    others = {name: (name,) for name in TEXTS if name != config.pair}
-    found = list(table.places(others).values())
-    if not found and len(table.names) == 1 + len(named):
-        found = [place for place, name in enumerate(table.names) if name != config.pair]
-    if not found:
+    others = {name: (name,) for name in TEXT_COLUMNS if name != config.pair}
+    candidates = list(table.places(others).values())
+    if not candidates and len(table.names) == 1 + len(named):
+        candidates = [index for index, name in enumerate(table.names) if name != config.pair]
+    if not candidates:
         raise table.error(
-            "which column holds the texts?", f"name one with --text: {', '.join(table.names)}"
+            "cannot detect the text column", f"choose one with --text: {', '.join(table.names)}"
         )
-    return [found[0], *(table.names.index(one) for one in named)]
+    return [candidates[0], *(table.names.index(column) for column in named)]
 
 
 @contextlib.contextmanager
-def answers_file(
+def open_prediction_writer(
     path: Path, columns: Sequence[str], keys: Sequence[str]
-) -> Iterator[Callable[[Sequence[Any], Answer], None]]:
-    """Give a function that writes a row: the cells of a text, and the answer to it.
+) -> Iterator[Callable[[Sequence[Any], Prediction], None]]:
+    """Yield a function that writes an input row and its prediction. The file is written atomically.
 
     Args:
-        path: Ends in .csv or .jsonl.
-        columns: Names of the cells.
-        keys: Of answers, those that go into a CSV file.
+        path: Output path, ending in .csv or .jsonl.
+        columns: Names of the input columns.
+        keys: Prediction fields to write if the file is a CSV file.
 
     Raises:
         WorkFailed: The disk is full.
-        UserError: The file cannot be written.
+        UserError: The file is not writable.
     """
-    unfinished = path.with_name(f".{path.name}.{os.getpid()}.tmp")
-    write_rows = _csv if path.suffix.lower() == ".csv" else _json_lines
+    temp_path = path.with_name(f".{path.name}.{os.getpid()}.tmp")
+    make_writer = _make_csv_writer if path.suffix.lower() == ".csv" else _make_jsonl_writer
     with writing(path):
         try:
-            with unfinished.open("w", encoding="utf-8", newline="") as file:
-                yield write_rows(file, columns, keys)
+            with temp_path.open("w", encoding="utf-8", newline="") as file:
+                yield make_writer(file, columns, keys)
                 file.flush()
                 os.fsync(file.fileno())
-            unfinished.replace(path)
+            temp_path.replace(path)
         finally:
-            unfinished.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
 
 
-def _csv(
+def _make_csv_writer(
     file: TextIO, columns: Sequence[str], keys: Sequence[str]
-) -> Callable[[Sequence[Any], Answer], None]:
+) -> Callable[[Sequence[Any], Prediction], None]:
     writer = csv.writer(file, lineterminator="\n")
-    writer.writerow([csv_cell(one) for one in (*columns, *free_names(keys, columns))])
+    writer.writerow(
+        [csv_cell(cell) for cell in (*columns, *deduplicate_field_names(keys, columns))]
+    )
 
-    def write(cells: Sequence[Any], answer: Answer) -> None:
-        writer.writerow([csv_cell(_flat(one)) for one in (*cells, *(answer[key] for key in keys))])
+    def write(cells: Sequence[Any], prediction: Prediction) -> None:
+        writer.writerow(
+            [csv_cell(_flatten_cell(cell)) for cell in (*cells, *(prediction[key] for key in keys))]
+        )
 
     return write
 
 
-def _flat(value: Any) -> Any:
-    """Return a value as one cell: labels one after another, spans as `PER: Angela Merkel`."""
+def _flatten_cell(value: Any) -> Any:
+    """Format a value as one CSV cell. Lists are joined, and spans become `PER: Angela Merkel`."""
     if isinstance(value, dict):
         return json.dumps(value, ensure_ascii=False)
     if not isinstance(value, list):
         return value
-    return BETWEEN.join(
-        f"{one['label']}: {one['text']}" if isinstance(one, dict) and "label" in one else str(one)
-        for one in value
+    return CSV_LABEL_SEPARATOR.join(
+        f"{item['label']}: {item['text']}"
+        if isinstance(item, dict) and "label" in item
+        else str(item)
+        for item in value
     )
 
 
-def _json_lines(
+def _make_jsonl_writer(
     file: TextIO, columns: Sequence[str], keys: Sequence[str]
-) -> Callable[[Sequence[Any], Answer], None]:
-    def write(cells: Sequence[Any], answer: Answer) -> None:
-        names = free_names(list(answer), columns)
-        row = {name: _plain(cell) for name, cell in zip(columns, cells, strict=True)}
-        file.write(to_json(row | dict(zip(names, answer.values(), strict=True)), indent=None))
+) -> Callable[[Sequence[Any], Prediction], None]:
+    def write(cells: Sequence[Any], prediction: Prediction) -> None:
+        names = deduplicate_field_names(list(prediction), columns)
+        row = {name: _to_json_value(cell) for name, cell in zip(columns, cells, strict=True)}
+        file.write(to_json(row | dict(zip(names, prediction.values(), strict=True)), indent=None))
         file.write("\n")
 
     return write
 
 
-def _plain(cell: Any) -> Any:
-    """Return a cell as JSON has it: what it has no form for, such as bytes, as text."""
+def _to_json_value(cell: Any) -> Any:
+    """Convert a cell to a JSON value, turning unsupported types such as bytes into strings."""
     try:
         return json.loads(json.dumps(clean(cell), default=str))
     except ValueError:
         return str(cell)
 
 
-def free_names(keys: Sequence[str], columns: Sequence[str]) -> list[str]:
-    """Return the keys of answers, with _2 where a column has that name already."""
+def deduplicate_field_names(keys: Sequence[str], columns: Sequence[str]) -> list[str]:
+    """Return the prediction field names, adding `_2` to those that clash with an input column."""
     return [f"{key}_2" if key in columns else key for key in keys]

@@ -1,1 +1,1 @@
-"""The grid of tokenizers, ways of giving word boundaries, sizes and seeds."""
+"""`mlscale pretrain study`: a grid over tokenizers, word-boundary methods, sizes and seeds."""

@@ -1,6 +1,6 @@
-"""The cells of a grid, and the tokenizers and tokens that their training runs share.
+"""The cells of the study grid, and the tokenizers and tokenized corpora that they share.
 
-Every way of giving boundaries comes with the tokenizers that it takes.
+Each word-boundary method is paired with the tokenizer variant that it requires.
 """
 
 from __future__ import annotations
@@ -10,10 +10,15 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.pretrain.boundaries import check_tokenizer, make_boundary
-from mlscale.pretrain.data.text import CHARS, IDS, REST, load_text
+from mlscale.pretrain.boundaries import check_tokenizer_compatibility, get_boundary_method
+from mlscale.pretrain.data.text import (
+    CHAR_COUNTS_FILE,
+    CORPUS_METADATA_FILE,
+    TOKEN_IDS_STEM,
+    load_tokenized_corpus,
+)
 from mlscale.pretrain.data.tokenizer import train_tokenizer
-from mlscale.pretrain.study.config import ModelName
+from mlscale.pretrain.study.config import TokenizerAlgorithm
 from mlscale.pretrain.training.config import BoundaryName, ScaleName
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.saving import OURS
@@ -26,104 +31,116 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import Record
     from mlscale.core.runs import Run
-    from mlscale.pretrain.data.text import Text
+    from mlscale.pretrain.data.text import TokenizedCorpus
     from mlscale.pretrain.study.config import StudyConfig
     from mlscale.tokenize.tokenizer.splitting import Spaces
 
-CELL = ("scale", "tokenizer", "boundary")
-"""What records say of a cell."""
-WRITTEN = ("tokenizer.json", "tokenizer_config.json", OURS, f"{IDS}.*", CHARS, REST)
-"""Files of tokenizers and of tokens."""
+CELL_KEYS = ("scale", "tokenizer", "boundary")
+"""Record keys that identify a grid cell."""
+GENERATED_FILE_PATTERNS = (
+    "tokenizer.json",
+    "tokenizer_config.json",
+    OURS,
+    f"{TOKEN_IDS_STEM}.*",
+    CHAR_COUNTS_FILE,
+    CORPUS_METADATA_FILE,
+)
+"""Glob patterns of the files written for tokenizers and tokenized corpora."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Cell:
-    """What a model is trained with.
+class GridCell:
+    """One pretraining configuration of the study grid.
 
-    Args:
-        scale: Its size.
-        tokenizer: How pieces are chosen.
-        boundary: How it learns where words begin.
+    Attributes:
+        scale: Name of the model size.
+        tokenizer: The tokenization algorithm.
+        boundary: The word-boundary method.
     """
 
     scale: ScaleName
-    tokenizer: ModelName
+    tokenizer: TokenizerAlgorithm
     boundary: BoundaryName
 
     @property
     def spaces(self) -> Spaces:
-        """What the tokenizer makes of spaces: marks in pieces for `marker` alone."""
-        return "default" if make_boundary(self.boundary).needs == "marks" else "prime"
+        """The tokenizer's `--spaces` setting. Only `marker` uses word-boundary markers."""
+        return "default" if get_boundary_method(self.boundary).needs == "marks" else "prime"
 
     @property
-    def text(self) -> str:
-        """The folder of the tokens it reads, which cells share that read the same."""
-        return f"{self.tokenizer}-{self.spaces}-{make_boundary(self.boundary).stream}"
+    def corpus_name(self) -> str:
+        """Directory name of the tokenized corpus, shared by cells with identical tokenization."""
+        return f"{self.tokenizer}-{self.spaces}-{get_boundary_method(self.boundary).stream}"
 
-    def names(self) -> Record:
-        """Return what its records begin with."""
+    def to_record(self) -> Record:
+        """Return the fields that identify this cell in log records."""
         return asdict(self)
 
 
-def make_cells(config: StudyConfig) -> list[Cell]:
-    """Return all cells of a grid, those without boundaries first."""
+def make_grid_cells(config: StudyConfig) -> list[GridCell]:
+    """Return all cells of the grid, with `none` first for each model size and tokenizer."""
     boundaries = sorted(config.boundaries, key=lambda name: name != "none")
     return [
-        Cell(scale=scale, tokenizer=tokenizer, boundary=boundary)
+        GridCell(scale=scale, tokenizer=tokenizer, boundary=boundary)
         for scale in config.scales
         for tokenizer in config.tokenizers
         for boundary in boundaries
     ]
 
 
-def cell_of(record: Mapping[str, object]) -> tuple[object, ...]:
-    """Return which cell a record or row is of, to compare by."""
-    return tuple(record[name] for name in CELL)
+def get_cell_key(record: Mapping[str, object]) -> tuple[object, ...]:
+    """Return the (scale, tokenizer, boundary) key of a record or result row."""
+    return tuple(record[name] for name in CELL_KEYS)
 
 
-def tokenizer_folder(folder: Path, cell: Cell) -> Path:
-    """Return where the tokenizer of a cell is, in the folder of texts."""
-    return folder / name_of(Variant(model=cell.tokenizer, spaces=cell.spaces))
+def get_tokenizer_dir(corpus_dir: Path, cell: GridCell) -> Path:
+    """Return the directory of a cell's tokenizer within the corpus directory."""
+    return corpus_dir / name_of(Variant(model=cell.tokenizer, spaces=cell.spaces))
 
 
-def make_texts(
-    config: StudyConfig, cells: Sequence[Cell], run: Run, folder: Path
-) -> dict[str, Text]:
-    """Return the corpus in the tokens of every cell, by `Cell.text`; what is there is kept.
+def prepare_corpora(
+    config: StudyConfig, cells: Sequence[GridCell], run: Run, corpus_dir: Path
+) -> dict[str, TokenizedCorpus]:
+    """Tokenize the corpus for every cell, reusing existing files. Keys are `GridCell.corpus_name`.
 
     Raises:
-        UserError: The corpus cannot be read, or is another than that of earlier cells.
+        UserError: The corpus cannot be read, or has changed since earlier cells were trained.
         WorkFailed: The disk is full.
     """
-    texts: dict[str, Text] = {}
-    there = set(folder.iterdir()) if folder.is_dir() else set()
+    corpora: dict[str, TokenizedCorpus] = {}
+    existing = set(corpus_dir.iterdir()) if corpus_dir.is_dir() else set()
     for cell in cells:
-        if cell.text in texts:
+        if cell.corpus_name in corpora:
             continue
-        own = tokenizer_folder(folder, cell)
-        settings = config.pretraining(cell.boundary, cell.scale, seed=config.seed, tokenizer=own)
-        if not (own / OURS).is_file():
-            variant = Variant(model=cell.tokenizer, spaces=cell.spaces)
-            train_tokenizer(settings, variant, run, own)
-        tokenizer, boundary = load_tokenizer(own), make_boundary(cell.boundary)
-        check_tokenizer(boundary, tokenizer)
-        texts[cell.text] = load_text(settings, tokenizer, boundary.stream, run, folder / cell.text)
-    if len({text.source.sha256 for text in texts.values()}) > 1:
-        for made in set(folder.iterdir()) - there:
-            _remove_made(made)
-        raise UserError(
-            "the corpus has changed, and encoders that read other texts cannot be compared",
-            "bring back the one that this run began with, or choose another directory with --out",
+        tokenizer_dir = get_tokenizer_dir(corpus_dir, cell)
+        run_config = config.pretraining(
+            cell.boundary, cell.scale, seed=config.seed, tokenizer=tokenizer_dir
         )
-    return texts
+        if not (tokenizer_dir / OURS).is_file():
+            variant = Variant(model=cell.tokenizer, spaces=cell.spaces)
+            train_tokenizer(run_config, variant, run, tokenizer_dir)
+        tokenizer, boundary = load_tokenizer(tokenizer_dir), get_boundary_method(cell.boundary)
+        check_tokenizer_compatibility(boundary, tokenizer)
+        corpora[cell.corpus_name] = load_tokenized_corpus(
+            run_config, tokenizer, boundary.stream, run, corpus_dir / cell.corpus_name
+        )
+    if len({corpus.source.sha256 for corpus in corpora.values()}) > 1:
+        for created in set(corpus_dir.iterdir()) - existing:
+            _remove_generated_files(created)
+        raise UserError(
+            "the corpus has changed since this run started, so new encoders would not be "
+            "comparable",
+            "restore the original corpus, or choose another directory with --out",
+        )
+    return corpora
 
 
-def _remove_made(folder: Path) -> None:
-    """Remove the tokenizer or the tokens in a folder; other files stay, and so do links."""
-    if folder.is_symlink() or not folder.is_dir():
+def _remove_generated_files(directory: Path) -> None:
+    """Remove the tokenizer or corpus files in a directory, leaving other files and symlinks."""
+    if directory.is_symlink() or not directory.is_dir():
         return
-    for name in WRITTEN:
-        for file in folder.glob(name):
+    for name in GENERATED_FILE_PATTERNS:
+        for file in directory.glob(name):
             file.unlink()
-    with contextlib.suppress(OSError):  # somebody else's file is in it
-        folder.rmdir()
+    with contextlib.suppress(OSError):  # the directory has unrelated files
+        directory.rmdir()

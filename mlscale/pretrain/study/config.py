@@ -1,4 +1,4 @@
-"""Settings of `mlscale pretrain study`. Standard library only: `--help` imports this."""
+"""Config of `mlscale pretrain study`. `--help` imports this module, so keep it light."""
 
 from __future__ import annotations
 
@@ -9,84 +9,114 @@ from typing import Literal
 from mlscale.core.config import BadValue, check_fields, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
-from mlscale.pretrain.finetune.config import FinetuneConfig, KindName
+from mlscale.pretrain.finetune.config import FinetuneConfig, TaskTypeName
 from mlscale.pretrain.training.config import BoundaryName, RunConfig, ScaleName
 from mlscale.tokenize.corpus.config import CorpusConfig
 
-ModelName = Literal["bpe", "wordpiece", "unigram"]
+TokenizerAlgorithm = Literal["bpe", "wordpiece", "unigram"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StudyConfig(CorpusConfig, JobSettings):
-    """Settings of `mlscale pretrain study`."""
+    """Config of `mlscale pretrain study`."""
 
     corpus: tuple[str, ...] = opt(
         (),
-        help="Files, folders, hf:OWNER/NAME, with commas; else docstrings of packages.",
+        help=(
+            "Pretraining corpus: comma-separated files, directories or hf:OWNER/NAME. Default: "
+            "the docstrings of installed packages."
+        ),
         metavar="CORPUS",
     )
     tasks: tuple[str, ...] = opt(
-        help="FILE.csv, hf:OWNER/NAME, or a name as in movies=PATH, with commas.",
+        help=(
+            "Comma-separated fine-tuning tasks: FILE.csv, hf:OWNER/NAME, or a built-in task with "
+            "its data path, e.g. movies=PATH."
+        ),
         metavar="TASKS",
         may_change=True,
     )
-    tokenizers: tuple[ModelName, ...] = opt(
+    tokenizers: tuple[TokenizerAlgorithm, ...] = opt(
         ("bpe", "wordpiece", "unigram"),
-        help="Of these: bpe, wordpiece, unigram.",
+        help="Comma-separated tokenization algorithms to compare: bpe, wordpiece, unigram.",
         metavar="NAMES",
         may_change=True,
     )
     boundaries: tuple[BoundaryName, ...] = opt(
         ("none", "marker", "space-token", "binary", "wb-head"),
-        help="As of pretrain run; none is what the others are compared with.",
+        help=(
+            "Comma-separated word-boundary methods (see `pretrain run --boundary`). Must include "
+            "none, the reference."
+        ),
         metavar="NAMES",
         may_change=True,
     )
     scales: tuple[ScaleName, ...] = opt(
         ("very-low",),
-        help="Of these: very-low, low, medium, high.",
+        help="Comma-separated model sizes: very-low, low, medium, high.",
         metavar="NAMES",
         may_change=True,
     )
-    seeds: int = opt(3, help="Training runs of each cell.", ge=1, may_change=True)
-    epochs: float = opt(1.0, help="Passes over the text.", gt=0)
+    seeds: int = opt(
+        3,
+        help="Number of seeds per combination of model size, tokenizer and word-boundary method.",
+        ge=1,
+        may_change=True,
+    )
+    epochs: float = opt(1.0, help="Number of pretraining epochs; can be fractional.", gt=0)
     batch_chars: int | None = opt(
-        None, help="Characters of text in a step; else the scale's.", ge=2, flag=False
+        None,
+        help="Pretraining batch size in characters. Default: set by the model size.",
+        ge=2,
+        flag=False,
     )
     passage_chars: int = opt(
-        1_000, help="Lines are joined to documents of so many characters.", ge=1, flag=False
+        1_000,
+        help="Maximum length in characters of the documents that corpus lines are joined into.",
+        ge=1,
+        flag=False,
     )
-    tune_epochs: int = opt(5, help="Passes over a task's texts.", ge=1)
-    plan: bool = opt(False, help="Say what would be trained, and train nothing.")
-    vocab_size: int = opt(16_000, help="Pieces of each tokeniser.", ge=6, flag=False)
-    kind: KindName | None = opt(
-        None, help="What labels of tasks are; else found out from each.", flag=False
+    tune_epochs: int = opt(
+        5, help="Number of fine-tuning epochs per task.", cli_name="finetune-epochs", ge=1
+    )
+    plan: bool = opt(
+        False, help="Print the planned training runs and a time estimate, without training."
+    )
+    vocab_size: int = opt(16_000, help="Vocabulary size of each tokenizer.", ge=6, flag=False)
+    kind: TaskTypeName | None = opt(
+        None,
+        help="Task type of all fine-tuning tasks. Default: inferred from each task's labels.",
+        flag=False,
     )
     train_texts: int | None = opt(
-        None, help="Most texts of a task to learn from.", ge=2, flag=False
+        None, help="Maximum number of training examples per fine-tuning task.", ge=2, flag=False
     )
     num_validations: int = opt(
         20,
-        help="Measurements on text held out in pre-training, for learning curves.",
+        help="Number of validation passes during pretraining, for the learning curves.",
         ge=1,
         flag=False,
     )
     checkpoint_every_s: float = opt(
         300.0, help="Seconds between checkpoints.", ge=0, may_change=True, flag=False
     )
-    report: bool = opt(True, help="Draw figures and report.html.", flag=False)
+    report: bool = opt(
+        True, help="Write the figures and the HTML report (report.html).", flag=False
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the grid and the pretraining config of each model size."""
         check_fields(self)
         check_device_name(self.device)
         for name in ("tasks", "tokenizers", "boundaries", "scales"):
             values = getattr(self, name)
             if not values or len(set(values)) != len(values):
-                raise BadValue((name,), "must name one or more, each once", has_flag=True)
+                raise BadValue((name,), "must list one or more distinct values", has_flag=True)
         if "none" not in self.boundaries:
             raise BadValue(
-                ("boundaries",), "must have none, which others are compared with", has_flag=True
+                ("boundaries",),
+                "must include none, the reference for the other methods",
+                has_flag=True,
             )
         for scale in self.scales:
             self.pretraining("none", scale, seed=self.seed, tokenizer=None)
@@ -94,7 +124,7 @@ class StudyConfig(CorpusConfig, JobSettings):
     def pretraining(
         self, boundary: BoundaryName, scale: ScaleName, *, seed: int, tokenizer: Path | None
     ) -> RunConfig:
-        """Return the settings of a pre-training; `mlscale pretrain run` takes the same ones."""
+        """Build the `mlscale pretrain run` config for one grid cell and seed."""
         return RunConfig(
             corpus=self.corpus,
             column=self.column,
@@ -116,8 +146,8 @@ class StudyConfig(CorpusConfig, JobSettings):
         )
 
     def tuning(self, task: str, *, seed: int, ckpt: Path) -> FinetuneConfig:
-        """Return the settings of a fine-tuning; `mlscale pretrain finetune` takes the same ones."""
-        name, data = place_of(task)
+        """Build the `mlscale pretrain finetune` config for one task and seed."""
+        name, data = parse_task_spec(task)
         return FinetuneConfig(
             ckpt=ckpt,
             task=name,
@@ -132,14 +162,14 @@ class StudyConfig(CorpusConfig, JobSettings):
         )
 
 
-def place_of(task: str) -> tuple[str, Path | None]:
-    """Return a task's name and where it is read from, of `NAME=PATH` or a name alone."""
+def parse_task_spec(task: str) -> tuple[str, Path | None]:
+    """Split a task given as `NAME=PATH` or `NAME` into its name and optional data path."""
     name, _, path = task.partition("=")
     return (name, Path(path)) if path else (task, None)
 
 
-def tiny() -> StudyConfig:
-    """Return a grid that ends in a minute; name a task."""
+def make_tiny_config() -> StudyConfig:
+    """Return the preset that finishes in about a minute. Its task is a placeholder."""
     return StudyConfig(
         corpus=("docstrings:numpy",),
         tasks=("movies",),
@@ -154,8 +184,8 @@ def tiny() -> StudyConfig:
     )
 
 
-def laptop() -> StudyConfig:
-    """Return a grid for three hours on two cores with 20 MB of text; name text and tasks."""
+def make_laptop_config() -> StudyConfig:
+    """Return the preset that takes about three hours on two cores with a 20 MB corpus."""
     return StudyConfig(
         tasks=("movies",),
         boundaries=("none", "marker", "space-token", "binary"),
@@ -167,4 +197,4 @@ def laptop() -> StudyConfig:
     )
 
 
-PRESETS = {"tiny": tiny, "laptop": laptop}
+PRESETS = {"tiny": make_tiny_config, "laptop": make_laptop_config}

@@ -1,8 +1,8 @@
-"""The jobs of a grid: one for each cell and seed, and one for all bags of words.
+"""Jobs of the study grid: one per cell and seed, plus one for all bag-of-words baselines.
 
-In a job an encoder is trained, then fine-tuned for every task. Its records are of three kinds: with
-`step`, of pre-training on the way; with `outcome` and no `task`, what that came to; with `task`, of
-a fine-tuning or a baseline, as `tune_job` yields them.
+A job pretrains an encoder and then fine-tunes it on every task. It yields three kinds of records:
+pretraining progress (with `step`), the pretraining outcome (with `outcome` and no `task`), and the
+fine-tuning and baseline records of `run_finetune_job` (with `task`).
 """
 
 from __future__ import annotations
@@ -20,18 +20,17 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.reporter import Silent
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
-from mlscale.pretrain.data.text import FOLDER as TEXT
-from mlscale.pretrain.data.text import Text
+from mlscale.pretrain.data.text import CORPUS_DIR_NAME, TokenizedCorpus
 from mlscale.pretrain.finetune.job import (
-    BAG_OF_WORDS,
-    RANDOM_START,
-    TRAINED,
-    chosen,
-    tune_job,
-    with_whole_paths,
+    BAG_OF_WORDS_BASELINE,
+    PRETRAINED_MODEL,
+    RANDOM_INIT_BASELINE,
+    make_paths_absolute,
+    run_finetune_job,
+    select_train_examples,
 )
 from mlscale.pretrain.finetune.tasks.base import Task
-from mlscale.pretrain.study.cells import CELL, Cell, tokenizer_folder
+from mlscale.pretrain.study.cells import CELL_KEYS, GridCell, get_tokenizer_dir
 from mlscale.pretrain.study.config import StudyConfig
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.pretrain.training.run import run
@@ -42,223 +41,248 @@ if TYPE_CHECKING:
 
     from mlscale.pretrain.finetune.config import FinetuneConfig
 
-PULSE_S = 1.0
-"""Between two looks at how far a training run is."""
-CURVE = ("step", "chars", "tokens", "loss", "validation_nll_per_char", "validation_words_right")
-"""What is kept of the records of a pre-training."""
-PRETRAINED, DIVERGED = "pretrained", "diverged"
-NAMES = (*CELL, "seed")
-MODELS, TUNING = "models", "tuning"
-"""Folders of a run; that of a model has one of the checkpoints of fine-tunings."""
+PROGRESS_POLL_INTERVAL_S = 1.0
+"""Seconds between checks of a pretraining run's progress."""
+LEARNING_CURVE_KEYS = (
+    "step",
+    "chars",
+    "tokens",
+    "loss",
+    "validation_nll_per_char",
+    "validation_words_right",
+)
+"""Keys of the pretraining records that are copied into the study's log."""
+OUTCOME_PRETRAINED, OUTCOME_DIVERGED = "pretrained", "diverged"
+JOB_ID_KEYS = (*CELL_KEYS, "seed")
+MODELS_DIR_NAME, FINETUNE_CHECKPOINTS_DIR_NAME = "models", "tuning"
+"""Directory names: the study's encoders, and each encoder's fine-tuning checkpoints."""
 
 
-class ShareDone(Silent):
-    """Keeps how much of a training run is done.
+class ProgressTracker(Silent):
+    """A silent reporter that tracks a training run's progress.
 
     Attributes:
-        share: Of its steps.
+        fraction: Fraction of the steps completed.
     """
 
     def __init__(self) -> None:
-        self.share = 0.0
+        self.fraction = 0.0
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Take the state of the work."""
-        self.share = done / total if total else self.share
+        """Update the completed fraction."""
+        self.fraction = done / total if total else self.fraction
 
 
-def cell_job(
+def run_cell_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Train an encoder and judge it by every task; see `Work`.
+    """Pretrain an encoder, then fine-tune and evaluate it on every task.
 
     Args:
-        payload: names (what every record begins with), pretraining (settings of a training run, its
-            folder, that of its tokens, and the characters it reads; None for bags of words),
-            tunings (payloads of `tune_job`, each with the characters that it reads).
-        finished: Records of earlier attempts.
+        payload: Contains `to_record` (added to every record), `pretraining` (the config, run
+            directory,
+            corpus directory and character count; None for the bag-of-words job) and `tunings`
+            (payloads of `run_finetune_job`, each with its character count).
+        finished: Records from earlier attempts of this job.
 
     Raises:
-        UserError: A task or the model cannot be read.
+        UserError: A task or the model cannot be loaded.
         WorkFailed: The disk is full.
     """
-    # The encoder, unless an earlier attempt has trained it.
+    # Pretrain the encoder, unless an earlier attempt finished it.
     done_chars = 0
     if payload["pretraining"] is not None:
         done_chars = int(payload["pretraining"]["chars"])
-        outcome = outcome_of(finished)
+        outcome = get_pretraining_outcome(finished)
         if outcome is None:
             for item in _pretrain(payload["names"], payload["pretraining"], finished):
                 yield item
                 if isinstance(item, dict):
                     outcome = item.get("outcome", outcome)
-        if outcome == DIVERGED:
+        if outcome == OUTCOME_DIVERGED:
             return
-    # Every task, from trained weights and from random ones.
+    # Fine-tune on every task, from pretrained and from random weights.
     for tuning in payload["tunings"]:
-        own = records_of(tuning["names"], finished)
-        if not any("outcome" in one for one in own):
-            for item in tune_job(tuning, own):
+        previous = filter_records(tuning["names"], finished)
+        if not any("outcome" in record for record in previous):
+            for item in run_finetune_job(tuning, previous):
                 yield None if isinstance(item, Progress) else item
         done_chars += tuning["chars"]
         yield Progress({"chars": done_chars})
 
 
-def outcome_of(records: Sequence[Record]) -> Any:
-    """Return what a job's pre-training came to, None where it has not ended."""
-    return next((one["outcome"] for one in records if "outcome" in one and "task" not in one), None)
+def get_pretraining_outcome(records: Sequence[Record]) -> Any:
+    """Return the outcome of a job's pretraining, or None if it has not finished."""
+    return next(
+        (record["outcome"] for record in records if "outcome" in record and "task" not in record),
+        None,
+    )
 
 
-def records_of(names: Mapping[str, Any], records: Sequence[Record]) -> list[Record]:
-    """Return the records that begin with some names."""
-    return [one for one in records if names.items() <= one.items()]
+def filter_records(names: Mapping[str, Any], records: Sequence[Record]) -> list[Record]:
+    """Return the records that contain all of the given key-value pairs."""
+    return [record for record in records if names.items() <= record.items()]
 
 
 def _pretrain(
     names: Mapping[str, Any], pretraining: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Train an encoder in a run of its own, which `mlscale pretrain run` could have made."""
-    config = from_dict(RunConfig, dict(pretraining["config"]), where="settings of the job")
-    progress = ShareDone()
-    opened = Run("pretrain.run", config, _folder(pretraining), progress)
-    opened.begin()
-    reported = progress.share
-    with ThreadPoolExecutor(1) as pool:  # the training run yields nothing by itself
-        training = pool.submit(run, config, opened)
-        while wait([training], PULSE_S).not_done:
-            if progress.share != reported:  # else it may hang, and must not seem alive
-                reported = progress.share
+    """Pretrain an encoder in a separate run directory, as `mlscale pretrain run` would."""
+    config = from_dict(RunConfig, dict(pretraining["config"]), where="job config")
+    progress = ProgressTracker()
+    pretrain_run = Run("pretrain.run", config, _prepare_run_dir(pretraining), progress)
+    pretrain_run.begin()
+    reported = progress.fraction
+    with ThreadPoolExecutor(1) as pool:  # the training loop is not a generator
+        training = pool.submit(run, config, pretrain_run)
+        while wait([training], PROGRESS_POLL_INTERVAL_S).not_done:
+            if progress.fraction != reported:  # a hung run must not send heartbeats
+                reported = progress.fraction
                 yield Progress({"chars": reported * pretraining["chars"]})
     try:
         result = training.result()
     except WorkFailed as error:
-        opened.finish(error.partial or Result(study=opened.study, status="failed"))
+        pretrain_run.finish(error.partial or Result(study=pretrain_run.study, status="failed"))
         if not isinstance(error.__cause__, DivergedError):
             raise
-        yield {**names, "outcome": DIVERGED, "why": error.message}
+        yield {**names, "outcome": OUTCOME_DIVERGED, "why": error.message}
         return
-    opened.finish(result)
-    recorded = {one.get("step") for one in finished}
-    for record in opened.records:
+    pretrain_run.finish(result)
+    recorded = {previous.get("step") for previous in finished}
+    for record in pretrain_run.records:
         if "validation_nll_per_char" in record and record["step"] not in recorded:
-            yield {**names, **{name: record[name] for name in CURVE}}
-    yield {**names, "outcome": PRETRAINED, "parameters": result.protocol["parameters"]}
+            yield {**names, **{name: record[name] for name in LEARNING_CURVE_KEYS}}
+    yield {**names, "outcome": OUTCOME_PRETRAINED, "parameters": result.protocol["parameters"]}
 
 
-def _folder(pretraining: Mapping[str, Any]) -> Path:
-    """Return the folder of a training run, with the tokens that it shares."""
-    folder, text = Path(pretraining["folder"]), Path(pretraining["text"])
-    if not text.is_dir():
+def _prepare_run_dir(pretraining: Mapping[str, Any]) -> Path:
+    """Create a pretraining run's directory, with a symlink to the shared tokenized corpus."""
+    run_dir, corpus_dir = Path(pretraining["folder"]), Path(pretraining["text"])
+    if not corpus_dir.is_dir():
         raise UserError(
-            f"{text} is not there",
-            "machines that share a study need a disk that all of them see, with --out on it",
+            f"the tokenized corpus {corpus_dir} was not found",
+            "put --out on a file system that all machines of the study share",
         )
-    folder.mkdir(parents=True, exist_ok=True)
-    if not (folder / TEXT).is_symlink():
-        (folder / TEXT).symlink_to(Path("..", "..", text.parent.name, text.name))
-    return folder
+    run_dir.mkdir(parents=True, exist_ok=True)
+    if not (run_dir / CORPUS_DIR_NAME).is_symlink():
+        (run_dir / CORPUS_DIR_NAME).symlink_to(
+            Path("..", "..", corpus_dir.parent.name, corpus_dir.name)
+        )
+    return run_dir
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Setup:
-    """What a grid trains, and with what.
+class StudySetup:
+    """The inputs from which the study grid's jobs are built.
 
-    Args:
-        config: The settings.
-        cells: Each trained with every seed.
-        texts: The corpus in tokens, by `Cell.text`.
-        tasks: By how the configuration writes them.
-        devices: Where training runs take turns.
-        number_format: Of activations.
-        folder: Of the run, from the root.
+    Attributes:
+        config: The study config.
+        cells: The grid cells, each trained with every seed.
+        texts: Tokenized corpora, keyed by `GridCell.corpus_name`.
+        tasks: Fine-tuning tasks, keyed by their `--tasks` entry.
+        devices: Devices, assigned to the jobs round-robin.
+        number_format: Activation dtype.
+        folder: Absolute path of the run directory.
     """
 
     config: StudyConfig
-    cells: Sequence[Cell]
-    texts: Mapping[str, Text]
+    cells: Sequence[GridCell]
+    texts: Mapping[str, TokenizedCorpus]
     tasks: Mapping[str, Task]
     devices: Sequence[str]
     number_format: str
     folder: Path
 
     def jobs(self) -> list[Job]:
-        """Return one job for each cell and seed, cells taking turns, after that of the baseline."""
+        """Return the bag-of-words job, then one job per seed and cell, in seed-major order."""
         seeds = range(self.config.seed, self.config.seed + self.config.seeds)
         trainings = enumerate(itertools.product(seeds, self.cells))
         devices = self.devices
         return [
-            self._words(),
-            *(self._job(cell, seed, devices[n % len(devices)]) for n, (seed, cell) in trainings),
+            self._make_bag_of_words_job(),
+            *(
+                self._make_cell_job(cell, seed, devices[n % len(devices)])
+                for n, (seed, cell) in trainings
+            ),
         ]
 
-    def _words(self) -> Job:
-        names: Record = dict.fromkeys(NAMES) | {"seed": self.config.seed}
+    def _make_bag_of_words_job(self) -> Job:
+        names: Record = dict.fromkeys(JOB_ID_KEYS) | {"seed": self.config.seed}
         tunings = [
-            self._tuning(names, self.folder, task, BAG_OF_WORDS, "cpu") for task in self.tasks
+            self._make_finetune_payload(names, self.folder, task, BAG_OF_WORDS_BASELINE, "cpu")
+            for task in self.tasks
         ]
-        return Job(key_of(names), {"names": names, "pretraining": None, "tunings": tunings})
+        return Job(get_job_key(names), {"names": names, "pretraining": None, "tunings": tunings})
 
-    def _job(self, cell: Cell, seed: int, device: str) -> Job:
-        names: Record = {**cell.names(), "seed": seed}
-        folder = self.folder / MODELS / f"{cell.scale}-{cell.tokenizer}-{cell.boundary}-s{seed}"
-        texts = self.folder / TEXT
+    def _make_cell_job(self, cell: GridCell, seed: int, device: str) -> Job:
+        names: Record = {**cell.to_record(), "seed": seed}
+        folder = (
+            self.folder / MODELS_DIR_NAME / f"{cell.scale}-{cell.tokenizer}-{cell.boundary}-s{seed}"
+        )
+        texts = self.folder / CORPUS_DIR_NAME
         settings = self.config.pretraining(
-            cell.boundary, cell.scale, seed=seed, tokenizer=tokenizer_folder(texts, cell)
+            cell.boundary, cell.scale, seed=seed, tokenizer=get_tokenizer_dir(texts, cell)
         )
         pretraining = {
             "config": to_dict(settings) | {"number_format": self.number_format, "device": device},
             "folder": str(folder),
-            "text": str(texts / cell.text),
-            "chars": int(settings.epochs * self.texts[cell.text].chars_D.sum()),
+            "text": str(texts / cell.corpus_name),
+            "chars": int(settings.epochs * self.texts[cell.corpus_name].chars_D.sum()),
         }
         tunings = [
-            self._tuning(names, folder, task, model, device)
+            self._make_finetune_payload(names, folder, task, model, device)
             for task in self.tasks
-            for model in (TRAINED, RANDOM_START)
+            for model in (PRETRAINED_MODEL, RANDOM_INIT_BASELINE)
         ]
-        return Job(key_of(names), {"names": names, "pretraining": pretraining, "tunings": tunings})
+        return Job(
+            get_job_key(names), {"names": names, "pretraining": pretraining, "tunings": tunings}
+        )
 
-    def _tuning(
+    def _make_finetune_payload(
         self, names: Record, folder: Path, name: str, model: str, device: str
     ) -> dict[str, Any]:
-        """Return what `tune_job` takes, and the characters it reads."""
+        """Build the payload of `run_finetune_job`, with the number of characters it trains on."""
         task, seed = self.tasks[name], int(str(names["seed"]))
-        settings = with_whole_paths(self.config.tuning(name, seed=seed, ckpt=folder))
-        checkpoints = folder / TUNING / f"{task.name}-{model}-{task.source.sha256[:8]}"
+        settings = make_paths_absolute(self.config.tuning(name, seed=seed, ckpt=folder))
+        checkpoints = (
+            folder / FINETUNE_CHECKPOINTS_DIR_NAME / f"{task.name}-{model}-{task.source.sha256[:8]}"
+        )
         return {
             "names": {**names, "task": task.name, "model": model},
             "config": to_dict(settings) | {"number_format": self.number_format},
             "data": task.source.sha256,
             "device": device,
-            "folder": None if model == BAG_OF_WORDS else str(checkpoints),
-            "chars": 0 if model == BAG_OF_WORDS else chars_of(task, settings),
+            "folder": None if model == BAG_OF_WORDS_BASELINE else str(checkpoints),
+            "chars": 0 if model == BAG_OF_WORDS_BASELINE else count_finetune_chars(task, settings),
         }
 
 
-def chars_of(task: Task, config: FinetuneConfig) -> int:
-    """Return how many characters a fine-tuning reads."""
-    return config.epochs * sum(len(one.text) for one in chosen(task, config))
+def count_finetune_chars(task: Task, config: FinetuneConfig) -> int:
+    """Return the number of characters that a fine-tuning run processes over all epochs."""
+    return config.epochs * sum(len(example.text) for example in select_train_examples(task, config))
 
 
-def size_of(job: Job) -> int:
-    """Return how many characters a job reads, at least one."""
+def count_job_chars(job: Job) -> int:
+    """Return the number of characters that a job trains on (at least 1), for progress reports."""
     pretraining = job.payload["pretraining"]
-    own = int(pretraining["chars"]) if pretraining else 0
-    return max(1, own + sum(int(tuning["chars"]) for tuning in job.payload["tunings"]))
+    pretraining_chars = int(pretraining["chars"]) if pretraining else 0
+    return max(
+        1, pretraining_chars + sum(int(tuning["chars"]) for tuning in job.payload["tunings"])
+    )
 
 
-def is_done(job: Job, records: Sequence[Record]) -> bool:
-    """Return whether nothing is left to do of a job."""
-    if outcome_of(records) == DIVERGED:
+def is_job_done(job: Job, records: Sequence[Record]) -> bool:
+    """Return whether a job has finished all fine-tuning runs, or its pretraining has diverged."""
+    if get_pretraining_outcome(records) == OUTCOME_DIVERGED:
         return True
     return all(
-        any("outcome" in one for one in records_of(tuning["names"], records))
+        any("outcome" in record for record in filter_records(tuning["names"], records))
         for tuning in job.payload["tunings"]
     )
 
 
-def key_of(names: Mapping[str, Any]) -> str:
-    """Return what a job is called, of a record's names."""
+def get_job_key(names: Mapping[str, Any]) -> str:
+    """Return the job key for a record's cell and seed."""
     if names["scale"] is None:
         return "bags of words"
     return f"{names['scale']}, {names['tokenizer']}, {names['boundary']}, seed {names['seed']}"

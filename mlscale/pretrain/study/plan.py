@@ -1,13 +1,13 @@
-"""`mlscale pretrain study --plan`: what a grid would train and about how long that takes."""
+"""`mlscale pretrain study --plan`: list the grid's training runs and estimate their duration."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.results import Metric, Result
-from mlscale.pretrain.study.cells import make_cells
-from mlscale.pretrain.study.run import load_tasks
-from mlscale.pretrain.training.config import SCALES
+from mlscale.pretrain.study.cells import make_grid_cells
+from mlscale.pretrain.study.run import load_study_tasks
+from mlscale.pretrain.training.config import MODEL_SCALES
 from mlscale.tokenize.corpus.read import corpus_of
 
 if TYPE_CHECKING:
@@ -15,47 +15,49 @@ if TYPE_CHECKING:
     from mlscale.pretrain.study.config import StudyConfig
     from mlscale.pretrain.training.config import ScaleName
 
-CHARS_A_TOKEN = 4
-"""About, of English in 16,000 pieces without spaces."""
-TRAINING = 3
-"""Forward passes that a step is worth."""
+CHARS_PER_TOKEN = 4
+"""Approximate characters per token for English with a 16,000-token vocabulary and no spaces."""
+FORWARD_PASSES_PER_STEP = 3
+"""Cost of a training step, in forward passes."""
 ASSUMED_FLOPS_PER_S = 5e10
-"""Of a worker: what one core with instructions for bfloat16 was measured to reach with `very-low`,
-beside another worker. Larger encoders reach more, `medium` 2.5e11 by itself."""
-HOUR_S = 3_600
+"""Measured throughput of `very-low` on one CPU core with bfloat16, with a second worker running.
+
+Larger encoders are more efficient: `medium` reaches 2.5e11 when it runs alone.
+"""
+SECONDS_PER_HOUR = 3_600
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Return the plan.
+    """Estimate the number of training runs, FLOPs and hours of the study grid.
 
     Raises:
         UserError: The corpus or a task cannot be read.
     """
-    # How much text there is to read.
-    tasks = load_tasks(config, run).values()
+    # Count the characters in the tasks and the corpus.
+    tasks = load_study_tasks(config, run).values()
     task_chars = sum(
-        sum(len(one.text) for one in task.train)
+        sum(len(example.text) for example in task.train)
         * min(1.0, (config.train_texts or len(task.train)) / len(task.train))
         for task in tasks
     )
     num_chars = sum(map(len, corpus_of(config, run).blocks(run.reporter.progress)))
-    # What each size takes.
-    cells = make_cells(config)
+    # Estimate the cost of each model size.
+    cells = make_grid_cells(config)
     rows: list[dict[str, Any]] = []
     for scale in config.scales:
-        trainings = config.seeds * sum(cell.scale == scale for cell in cells)
-        block, head = products(scale, config.vocab_size)
+        num_runs = config.seeds * sum(cell.scale == scale for cell in cells)
+        block, head = count_matmul_weights(scale, config.vocab_size)
         settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
         pretraining = config.epochs * num_chars * (block + settings.mask_frac * head)
-        tuning = 2 * config.tune_epochs * task_chars * block  # from trained and random weights
-        flops = trainings * 2 * TRAINING * (pretraining + tuning) / CHARS_A_TOKEN
+        tuning = 2 * config.tune_epochs * task_chars * block  # from pretrained and random weights
+        flops = num_runs * 2 * FORWARD_PASSES_PER_STEP * (pretraining + tuning) / CHARS_PER_TOKEN
         rows.append(
             {
                 "scale": scale,
                 "parameters": block + head,
-                "trainings": trainings,
+                "trainings": num_runs,
                 "flops": flops,
-                "hours": flops / ASSUMED_FLOPS_PER_S / HOUR_S,
+                "hours": flops / ASSUMED_FLOPS_PER_S / SECONDS_PER_HOUR,
             }
         )
     return Result(
@@ -66,10 +68,14 @@ def run(config: StudyConfig, run: Run) -> Result:
             "hours": Metric(sum(row["hours"] for row in rows), "hours of one worker, about", 1),
         },
         protocol={
-            "hours": f"hours of one worker at {ASSUMED_FLOPS_PER_S:.0e} operations a second: a "
-            "rough guess, so time a small grid first",
-            "flops": f"products of matrices at {CHARS_A_TOKEN} characters a token, without "
-            "attention's own",
+            "hours": (
+                f"rough estimate for one worker at {ASSUMED_FLOPS_PER_S:.0e} FLOP/s; time a small "
+                "grid first"
+            ),
+            "flops": (
+                f"matmul FLOPs at {CHARS_PER_TOKEN} characters per token, excluding attention "
+                "scores"
+            ),
         },
         tables={
             "scales": rows,
@@ -78,8 +84,8 @@ def run(config: StudyConfig, run: Run) -> Result:
     )
 
 
-def products(scale: ScaleName, vocabulary_size: int) -> tuple[int, int]:
-    """Return the weights that every token is multiplied with, and those for masked ones alone."""
-    size = SCALES[scale]
+def count_matmul_weights(scale: ScaleName, vocabulary_size: int) -> tuple[int, int]:
+    """Return the number of matmul weights applied to every token, and to masked tokens only."""
+    size = MODEL_SCALES[scale]
     block = 4 * size.width**2 + 2 * size.width * size.inner
     return size.layers * block, size.width * (size.width + vocabulary_size)

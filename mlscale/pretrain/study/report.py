@@ -1,4 +1,4 @@
-"""The report of a grid: the answers, what they rest on, and how encoders learnt."""
+"""HTML report of `mlscale pretrain study`: findings, task scores and learning curves."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.figures import INK, MUTED, add_legend, bare, draw, look, paint_over_seeds
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.core.report.numbers import interval_of, mean_of
-from mlscale.pretrain.finetune.report import DIGITS
-from mlscale.pretrain.training.config import NLL
+from mlscale.pretrain.finetune.report import SCORE_DECIMALS
+from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,53 +22,48 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
 
 Row = dict[str, Any]
-ROW_IN, AROUND_IN = 0.27, 0.9
-MOST_TICKS = 6
-MODELS = {"trained": "trained", "random-start": "random", "bag-of-words": "words"}
-"""With short names."""
-UNEQUAL = (
-    "Compare tokenisers by it, not ways of giving boundaries, which are not asked the same: with "
-    "marker the marks of words have to be predicted too; space-token, binary, word-index and "
-    "subword-index show which masks begin words, and so does a ▁ that is a piece of its own; "
-    "wwm has learnt from words masked whole."
+FOREST_ROW_HEIGHT_IN, FOREST_MARGIN_IN = 0.27, 0.9
+MAX_X_TICKS = 6
+MODEL_SHORT_LABELS = {"trained": "trained", "random-start": "random", "bag-of-words": "BoW"}
+"""Short column header of each model in the task table."""
+NLL_COMPARABILITY_NOTE = (
+    "Use this metric to compare tokenizers, not word-boundary methods, because the prediction "
+    "task differs: marker must also predict boundary markers; space-token, binary, word-index, "
+    "subword-index and a standalone ▁ token reveal which masks start a word; and wwm was trained "
+    "with whole word masking."
 )
-OVER_BOTH = (
-    "Differences are judged over seeds and texts: their intervals hold for other training runs and "
-    "other texts."
+SEED_AND_EXAMPLE_CI_NOTE = (
+    "Confidence intervals of differences include the variance over seeds and over evaluation "
+    "examples."
 )
-OVER_SEEDS = (
-    "Differences are judged over seeds alone where a training run is of an earlier version, which "
-    "did not keep its prediction for each text: they may not hold for other texts."
+SEED_ONLY_CI_NOTE = (
+    "Differences that involve a run of an earlier version, which stored no per-example "
+    "predictions, are tested over seeds only and may not generalize to other examples."
 )
 
 
-def paint_forest(figure: Figure, rows: Sequence[Row], xlabel: str) -> None:
-    """Paint differences to `none`: large their means with intervals, small the seeds.
+def plot_difference_forest(figure: Figure, rows: Sequence[Row], xlabel: str) -> None:
+    """Plot each cell's difference from `none`: the mean with its CI, and the individual seeds.
 
-    Args:
-        figure: Empty.
-        rows: With `to_none`; those of a tokenizer have its color.
-        xlabel: What differs.
+    Every row must have a `to_none` value. Rows are colored by tokenizer.
     """
     axes = figure.subplots()
     tokenizers = list(dict.fromkeys(row["tokenizer"] for row in rows))
-    places = range(len(rows), 0, -1)
-    for place, row in zip(places, rows, strict=True):
-        paint_over_seeds(axes, place, row["to_none"], look(tokenizers.index(row["tokenizer"])))
+    positions = range(len(rows), 0, -1)
+    for position, row in zip(positions, rows, strict=True):
+        paint_over_seeds(axes, position, row["to_none"], look(tokenizers.index(row["tokenizer"])))
     axes.axvline(0.0, color=MUTED, linewidth=0.9, linestyle=":")
     axes.set_xlabel(xlabel)
-    axes.locator_params(axis="x", nbins=MOST_TICKS)
-    axes.set_ylim(0.5, len(rows) + 0.5)  # the last row is no part of the axis
+    axes.locator_params(axis="x", nbins=MAX_X_TICKS)
+    axes.set_ylim(0.5, len(rows) + 0.5)  # keep the last row off the axis line
     bare(axes, grid="x")
-    axes.set_yticks(list(places), [f"{row['tokenizer']}, {row['boundary']}" for row in rows])
+    axes.set_yticks(list(positions), [f"{row['tokenizer']}, {row['boundary']}" for row in rows])
 
 
-def paint_curves(figure: Figure, rows: Sequence[Row]) -> None:
-    """Paint how well masked words are predicted while encoders read, a panel for each tokenizer.
+def plot_learning_curves(figure: Figure, rows: Sequence[Row]) -> None:
+    """Plot the validation loss during pretraining, with one panel per tokenizer.
 
-    Args:
-        figure: Empty.
-        rows: As `pretraining_rows` returns them, of one size and with curves.
+    `rows` come from `build_pretraining_rows`. They must share a model size and have curves.
     """
     tokenizers = list(dict.fromkeys(row["tokenizer"] for row in rows))
     boundaries = list(dict.fromkeys(row["boundary"] for row in rows))
@@ -78,21 +73,21 @@ def paint_curves(figure: Figure, rows: Sequence[Row]) -> None:
         for row in rows:
             if row["tokenizer"] == tokenizer:
                 name = row["boundary"]
-                handles[name] = _curve(axes, row, boundaries.index(name))
+                handles[name] = _plot_curve(axes, row, boundaries.index(name))
         axes.set_title(tokenizer)
-        axes.set_xlabel("millions of characters read")
+        axes.set_xlabel("training characters (millions)")
         axes.locator_params(axis="x", nbins=4)
-    panels[0].set_ylabel("nats a character of masked words")
+    panels[0].set_ylabel("validation NLL (nats per character)")
     add_legend(figure, list(handles.values()))
 
 
-def _curve(axes: Axes, row: Row, k: int) -> Any:
-    color = INK if row["boundary"] == "none" else look(k).color
+def _plot_curve(axes: Axes, row: Row, style_index: int) -> Any:
+    color = INK if row["boundary"] == "none" else look(style_index).color
     (handle,) = axes.plot(
         [chars / 1e6 for chars in row["curve"]["chars"]],
-        row["curve"][NLL],
+        row["curve"][VALIDATION_NLL_KEY],
         color=color,
-        linestyle=look(k).dashes,
+        linestyle=look(style_index).dashes,
         linewidth=1.2,
         label=row["boundary"],
     )
@@ -100,72 +95,84 @@ def _curve(axes: Axes, row: Row, k: int) -> Any:
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Draw the figures and write `report.html` into the run's directory."""
-    from mlscale.core.report.build import report_on, write_page  # a terminal needs tables alone
+    """Plot the figures and write `report.html` to the run directory."""
+    from mlscale.core.report.build import report_on, write_page  # not needed for terminal output
 
     tables = result.tables
-    found = {f"{one['task']}, {one['scale']}": one for one in tables["answers"]}
-    facts = {name: one["answer"] for name, one in found.items()}
-    sections = [Section("Found", (Facts(facts),))]
+    findings = {f"{finding['task']}, {finding['scale']}": finding for finding in tables["answers"]}
+    facts = {name: finding["answer"] for name, finding in findings.items()}
+    sections = [Section("Findings", (Facts(facts),))]
     for name, rows in itertools.groupby(
         tables["cells"], lambda row: f"{row['task']}, {row['scale']}"
     ):
-        sections.append(_task(run, name, list(rows), found[name]))
+        sections.append(_build_task_section(run, name, list(rows), findings[name]))
     for scale, rows in itertools.groupby(tables["pretraining"], lambda row: row["scale"]):
-        sections.append(_pretraining(run, scale, list(rows)))
-    sections.append(Section("Conventions", (Facts.of(result.protocol),)))
+        sections.append(_build_pretraining_section(run, scale, list(rows)))
+    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
     report = report_on(
         run, result, title="Do encoders need word boundaries?", sections=tuple(sections)
     )
     write_page(run, report)
 
 
-def _task(run: Run, name: str, rows: Sequence[Row], answer: Row) -> Section:
-    caption = OVER_BOTH if answer["over_texts"] else OVER_SEEDS
-    return Section(name, (*_forest(run, name, rows, answer["answer"]), cells_table(rows, caption)))
+def _build_task_section(run: Run, name: str, rows: Sequence[Row], finding: Row) -> Section:
+    caption = SEED_AND_EXAMPLE_CI_NOTE if finding["over_texts"] else SEED_ONLY_CI_NOTE
+    return Section(
+        name,
+        (
+            *_build_forest_figure(run, name, rows, finding["answer"]),
+            build_cells_table(rows, caption),
+        ),
+    )
 
 
-def cells_table(rows: Sequence[Row], caption: str = "") -> SortableTable:
-    """Return what encoders of each cell score, and how that differs from `none`."""
+def build_cells_table(rows: Sequence[Row], caption: str = "") -> SortableTable:
+    """Build the table of each grid cell's task score and its difference from `none`."""
     return SortableTable(
         caption=f"{rows[0]['score'].replace('_', ' ')}, means over seeds. {caption}",
         columns=(
-            Column("tokeniser", short="tokeniser"),
+            Column("tokenizer", short="tokenizer"),
             Column("boundary", short="boundary"),
             Column("seeds", "number", 0),
-            *(Column(model, "number", DIGITS, short=short) for model, short in MODELS.items()),
-            Column("95 % of trained"),
-            Column("to none", "number", DIGITS, short="to none"),
-            Column("its 95 %", short="95 %"),
+            *(
+                Column(model, "number", SCORE_DECIMALS, short=short)
+                for model, short in MODEL_SHORT_LABELS.items()
+            ),
+            Column("95% CI (trained)"),
+            Column("difference from none", "number", SCORE_DECIMALS, short="vs. none"),
+            Column("95% CI (difference)", short="95% CI"),
         ),
         rows=tuple(
             (
                 row["tokenizer"],
                 row["boundary"],
                 len(row["seeds"]),
-                *(mean_of(row[model]) for model in MODELS),
-                interval_of(row["trained"], DIGITS),
+                *(mean_of(row[model]) for model in MODEL_SHORT_LABELS),
+                interval_of(row["trained"], SCORE_DECIMALS),
                 mean_of(row["to_none"]),
-                interval_of(row["to_none"], DIGITS),
+                interval_of(row["to_none"], SCORE_DECIMALS),
             )
             for row in rows
         ),
     )
 
 
-def _pretraining(run: Run, scale: str, rows: Sequence[Row]) -> Section:
+def _build_pretraining_section(run: Run, scale: str, rows: Sequence[Row]) -> Section:
     table = SortableTable(
-        caption=f"Nats a character of whole masked words: lower is better. {UNEQUAL}",
+        caption=(
+            "Validation negative log-likelihood (NLL) of masked whole words, in nats per "
+            f"character. Lower is better. {NLL_COMPARABILITY_NOTE}"
+        ),
         columns=(
-            Column("tokeniser"),
+            Column("tokenizer"),
             Column("boundary"),
             Column("seeds", "number", 0),
             Column("diverged", "number", 0),
             Column("tokens", "magnitude", 3),
-            Column("nats", "number", DIGITS),
-            Column("95 %"),
-            Column("to none", "number", DIGITS),
-            Column("its 95 %"),
+            Column("NLL per character", "number", SCORE_DECIMALS),
+            Column("95% CI (NLL)"),
+            Column("difference from none", "number", SCORE_DECIMALS),
+            Column("95% CI (difference)"),
         ),
         rows=tuple(
             (
@@ -174,10 +181,10 @@ def _pretraining(run: Run, scale: str, rows: Sequence[Row]) -> Section:
                 len(row["seeds"]),
                 len(row["diverged"]),
                 row["tokens"],
-                mean_of(row[NLL]),
-                interval_of(row[NLL], DIGITS),
+                mean_of(row[VALIDATION_NLL_KEY]),
+                interval_of(row[VALIDATION_NLL_KEY], SCORE_DECIMALS),
                 mean_of(row["to_none"]),
-                interval_of(row["to_none"], DIGITS),
+                interval_of(row["to_none"], SCORE_DECIMALS),
             )
             for row in rows
         ),
@@ -186,36 +193,46 @@ def _pretraining(run: Run, scale: str, rows: Sequence[Row]) -> Section:
     curves = []
     if trained:
         svg = draw(
-            run, f"curves-{scale}", functools.partial(paint_curves, rows=trained), height_in=3.8
+            run,
+            f"curves-{scale}",
+            functools.partial(plot_learning_curves, rows=trained),
+            height_in=3.8,
         )
         curves.append(
             FigureBlock(
                 svg=svg,
-                caption="What whole masked words of text held out cost, mean over seeds. Ways of "
-                "giving boundaries are not asked the same, see the table.",
-                alt="Learning curves of all ways of giving boundaries",
+                caption=(
+                    "Validation loss on masked whole words, averaged over seeds. The prediction "
+                    "task differs between word-boundary methods; see the table below."
+                ),
+                alt="Pretraining learning curves of all word-boundary methods",
             )
         )
-    return Section(f"Pre-training, {scale}", (*curves, table))
+    return Section(f"Pretraining, {scale}", (*curves, table))
 
 
-def _forest(run: Run, name: str, rows: Sequence[Row], answer: str) -> tuple[FigureBlock, ...]:
-    """Return the plot of differences to `none`, where there are any."""
-    known = [row for row in rows if row["to_none"]]
-    if not known:
+def _build_forest_figure(
+    run: Run, name: str, rows: Sequence[Row], finding: str
+) -> tuple[FigureBlock, ...]:
+    """Return the forest plot of the differences from `none`, if there are any."""
+    compared = [row for row in rows if row["to_none"]]
+    if not compared:
         return ()
-    xlabel = f"{rows[0]['score'].replace('_', ' ')} more than with none"
+    xlabel = f"{rows[0]['score'].replace('_', ' ')} difference from none"
     svg = draw(
         run,
         "to-none-" + "".join(c if c.isalnum() else "-" for c in name.lower()),
-        functools.partial(paint_forest, rows=known, xlabel=xlabel),
-        height_in=AROUND_IN + ROW_IN * len(known),
+        functools.partial(plot_difference_forest, rows=compared, xlabel=xlabel),
+        height_in=FOREST_MARGIN_IN + FOREST_ROW_HEIGHT_IN * len(compared),
     )
     return (
         FigureBlock(
             svg=svg,
-            caption="Differences to encoders without boundaries. Large: means with "
-            f"95 % intervals; small: seeds. Found: {answer}.",
-            alt=f"{name}: differences to none",
+            caption=(
+                "Score differences from encoders without word boundaries. Large markers show "
+                "means with 95% confidence intervals, and small markers show seeds. Finding: "
+                f"{finding}."
+            ),
+            alt=f"{name}: differences from none",
         ),
     )

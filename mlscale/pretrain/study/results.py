@@ -1,8 +1,8 @@
-"""The result of a grid, and the study's question answered for each task and size.
+"""Results of the study grid: whether word boundaries help, for each task and model size.
 
-Do word boundaries help? Only tokenizers whose trained encoders beat both baselines are asked.
-Differences are averaged over cells within a seed, and then over seeds; as in `finetune`, they have
-to hold for other training runs and for other texts.
+Only tokenizers whose pretrained encoders beat both baselines are included. Differences are averaged
+over cells within a seed, then over seeds. As in `finetune`, significance accounts for the variance
+over both seeds and evaluation examples.
 """
 
 from __future__ import annotations
@@ -10,178 +10,225 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.results import Metric, Result
-from mlscale.pretrain.finetune.comparison import Scored, direction
-from mlscale.pretrain.finetune.job import BAG_OF_WORDS, RANDOM_START, TRAINED
-from mlscale.pretrain.finetune.results import note_diverged, verdict
-from mlscale.pretrain.finetune.scores import UNITS
-from mlscale.pretrain.study.cells import CELL
-from mlscale.pretrain.study.summary import beside_none, pretraining_rows, task_rows
-from mlscale.pretrain.training.config import NLL
+from mlscale.pretrain.finetune.comparison import TaskScores, get_significant_sign
+from mlscale.pretrain.finetune.job import (
+    BAG_OF_WORDS_BASELINE,
+    PRETRAINED_MODEL,
+    RANDOM_INIT_BASELINE,
+)
+from mlscale.pretrain.finetune.results import describe_baseline_comparison, note_diverged_runs
+from mlscale.pretrain.finetune.scores import METRIC_UNITS
+from mlscale.pretrain.study.cells import CELL_KEYS
+from mlscale.pretrain.study.summary import (
+    build_pretraining_rows,
+    build_task_rows,
+    pair_with_no_boundary,
+)
+from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
-    from mlscale.pretrain.study.jobs import Setup
+    from mlscale.pretrain.study.jobs import StudySetup
 
 Row = dict[str, Any]
-CONVENTIONS = {
-    "difference to none": "of encoders with the same kind of tokeniser, size and seed",
-    "answers": "differences averaged over the tokenisers that discriminate, within a seed, then "
-    "over seeds",
-    "floors": "random-start: the same encoder fine-tuned from random weights; bag-of-words: a "
-    "linear model without order of words",
-    "discriminates": "a tokeniser's trained encoders, averaged over its cells within a seed, "
-    "clearly beat both baselines",
-    "clearly": "for other training runs and other texts: the 95 % interval, of the variance over "
-    "seeds and that of a bootstrap over texts, leaves out zero, and p_texts, of a permutation test "
-    "over texts, is at most 0.05",
-    "over seeds alone": "intervals of scores, of pre-training and of `above` in the table of "
-    "cells; differences with runs of earlier versions, which kept no answers to single texts",
-    "masked words": "nats a character of whole masked words of text held out; to compare "
-    "tokenisers by, not ways of giving boundaries, which are not asked the same",
-    "interval": "95 %, each comparison by itself: of twenty, one is expected to leave out zero by "
-    "chance",
+PROTOCOL_DEFINITIONS = {
+    "difference to none": "between encoders with the same tokenization algorithm, size and seed",
+    "answers": (
+        "differences averaged over the discriminating tokenizers within each seed, then over seeds"
+    ),
+    "floors": (
+        "the baselines: random-start is the same encoder fine-tuned from random weights, and "
+        "bag-of-words is a linear model that ignores word order"
+    ),
+    "discriminates": (
+        "a tokenizer's pretrained encoders, averaged over its cells within each seed, "
+        "significantly beat both baselines"
+    ),
+    "clearly": (
+        "a difference is significant if its 95% CI (variance over seeds plus a bootstrap over "
+        "examples) excludes zero and p_texts (permutation test over examples) is at most 0.05"
+    ),
+    "over seeds alone": (
+        "the CIs of scores, of pretraining metrics and of `above` in the cells table; also "
+        "differences that involve runs of earlier versions, which stored no predictions"
+    ),
+    "masked words": (
+        "nats per character of masked whole words in held-out text; comparable between "
+        "tokenizers, but not between word-boundary methods, whose prediction tasks differ"
+    ),
+    "interval": (
+        "95% CIs, not corrected for multiple comparisons: one in twenty is expected to exclude "
+        "zero by chance"
+    ),
 }
-"""What the numbers mean."""
+"""Definitions of the study's statistics, stored in the result's protocol."""
 
 
-def answers(rows: Sequence[Row], scored: Mapping[str, Scored]) -> list[Row]:
-    """Return an answer for every task and size.
+def build_findings(rows: Sequence[Row], scores_by_task: Mapping[str, TaskScores]) -> list[Row]:
+    """Return the study's finding for every task and model size.
 
     Returns:
-        Rows with task, scale, score, discriminates (whether any tokenizer beats its baselines; None
-        where one seed cannot tell), left_out (tokenizers that do not, where others do), floors and
-        effects (by baseline and by boundary, over the others, as `Scored.less` gives them),
-        over_texts (whether all differences are judged over texts too), and answer, in words.
+        Rows with `task`, `scale`, `score` and these fields. `discriminates`: whether any tokenizer
+        beats its baselines, or None if there are too few seeds. `left_out`: the tokenizers that do
+        not, if others do. `floors` and `effects`: differences by baseline and by word-boundary
+        method, over the remaining tokenizers. `over_texts`: whether all differences were also
+        tested over examples. `answer`: the finding as a sentence.
     """
     groups: dict[tuple[str, str], list[Row]] = {}
     for row in rows:
         groups.setdefault((row["task"], row["scale"]), []).append(row)
     return [
-        {"task": task, "scale": scale, "score": own[0]["score"], **_answer(own, scored[task])}
-        for (task, scale), own in groups.items()
+        {
+            "task": task,
+            "scale": scale,
+            "score": group[0]["score"],
+            **_build_finding(group, scores_by_task[task]),
+        }
+        for (task, scale), group in groups.items()
     ]
 
 
-def _answer(rows: Sequence[Row], scored: Scored) -> Row:
-    """Return the answer of the cells of one task and size."""
+def _build_finding(rows: Sequence[Row], scored: TaskScores) -> Row:
+    """Return the finding for the cells of one task and model size."""
     trained = dict.fromkeys(row["tokenizer"] for row in rows if row["seeds"])
     above = {
-        name: _above_floors([row for row in rows if row["tokenizer"] == name], scored)
+        name: _compare_with_baselines([row for row in rows if row["tokenizer"] == name], scored)
         for name in trained
     }
-    known = [one for one in above.values() if all(one.values())]
-    can_tell = bool(known) and None not in map(_is_clear, known)
-    clear = [name for name, one in above.items() if _is_clear(one)]
-    left_out = [name for name in trained if clear and name not in clear]
-    asked = [row for row in rows if row["tokenizer"] not in left_out]
-    effects = _effects(asked, scored)
-    # of one tokenizer they are known already, and texts are slow to draw
-    floors = next(iter(above.values())) if len(above) == 1 else _above_floors(asked, scored)
-    judged = [*effects.values(), *(found for one in above.values() for found in one.values())]
+    complete = [by_baseline for by_baseline in above.values() if all(by_baseline.values())]
+    is_decidable = bool(complete) and None not in map(_beats_baselines, complete)
+    discriminating = [name for name, by_baseline in above.items() if _beats_baselines(by_baseline)]
+    excluded = [name for name in trained if discriminating and name not in discriminating]
+    included = [row for row in rows if row["tokenizer"] not in excluded]
+    effects = _compute_boundary_effects(included, scored)
+    # With a single tokenizer, reuse its result, because resampling is slow.
+    baseline_differences = (
+        next(iter(above.values())) if len(above) == 1 else _compare_with_baselines(included, scored)
+    )
+    differences = [
+        *effects.values(),
+        *(diff for by_baseline in above.values() for diff in by_baseline.values()),
+    ]
     return {
-        "discriminates": bool(clear) or (False if can_tell else None),
-        "left_out": left_out,
-        "floors": floors,
+        "discriminates": bool(discriminating) or (False if is_decidable else None),
+        "left_out": excluded,
+        "floors": baseline_differences,
         "effects": effects,
-        "over_texts": all("p_texts" in one for one in judged if one),
-        "answer": _in_words(effects, left_out) if clear else _why_none(rows, known),
+        "over_texts": all("p_texts" in diff for diff in differences if diff),
+        "answer": _describe_effects(effects, excluded)
+        if discriminating
+        else _explain_missing_finding(rows, complete),
     }
 
 
-def _above_floors(rows: Sequence[Row], scored: Scored) -> dict[str, Row | None]:
-    """Return by how much trained encoders of some cells beat each baseline."""
+def _compare_with_baselines(rows: Sequence[Row], scored: TaskScores) -> dict[str, Row | None]:
+    """Return the improvement of the given cells' pretrained encoders over each baseline."""
     return {
-        floor: scored.less([(scored.of(row, TRAINED), scored.of(row, floor)) for row in rows])
-        for floor in (RANDOM_START, BAG_OF_WORDS)
+        baseline: scored.compute_difference(
+            [
+                (scored.get_scores(row, PRETRAINED_MODEL), scored.get_scores(row, baseline))
+                for row in rows
+            ]
+        )
+        for baseline in (RANDOM_INIT_BASELINE, BAG_OF_WORDS_BASELINE)
     }
 
 
-def _effects(rows: Sequence[Row], scored: Scored) -> dict[str, Row | None]:
-    """Return what each way of giving boundaries changes, over tokenizers."""
+def _compute_boundary_effects(rows: Sequence[Row], scored: TaskScores) -> dict[str, Row | None]:
+    """Return each word-boundary method's difference from `none`, averaged over tokenizers."""
     names = dict.fromkeys(row["boundary"] for row in rows if row["boundary"] != "none")
     return {
-        name: scored.less([beside_none(scored, row) for row in rows if row["boundary"] == name])
+        name: scored.compute_difference(
+            [pair_with_no_boundary(scored, row) for row in rows if row["boundary"] == name]
+        )
         for name in names
     }
 
 
-def _is_clear(floors: Mapping[str, Row | None]) -> bool | None:
-    """Return whether pre-training beats both baselines; None where that is not known."""
-    found = [direction(one) if one else None for one in floors.values()]
-    if 0 in found or -1 in found:
+def _beats_baselines(differences: Mapping[str, Row | None]) -> bool | None:
+    """Return whether pretraining significantly beats both baselines, or None if undetermined."""
+    signs = [
+        get_significant_sign(difference) if difference else None
+        for difference in differences.values()
+    ]
+    if 0 in signs or -1 in signs:
         return False
-    return None if None in found else True
+    return None if None in signs else True
 
 
-def _why_none(rows: Sequence[Row], above: Sequence[Mapping[str, Row | None]]) -> str:
-    """Return in words why there is no answer."""
+def _explain_missing_finding(rows: Sequence[Row], above: Sequence[Mapping[str, Row | None]]) -> str:
+    """Explain why a task and model size have no finding."""
     if above:
-        return verdict(
-            [{"floor": name, **(one or {})} for floors in above for name, one in floors.items()]
+        return describe_baseline_comparison(
+            [
+                {"floor": name, **(difference or {})}
+                for by_baseline in above
+                for name, difference in by_baseline.items()
+            ]
         )
     if any(row["seeds"] for row in rows):
-        return "no seed has both trained encoders and their baselines in all cells"
+        return "no seed has both pretrained encoders and their baselines in all cells"
     has_diverged = any(row["diverged"] for row in rows)
     return "all training runs diverged" if has_diverged else "not trained yet"
 
 
-def _in_words(effects: Mapping[str, Row | None], left_out: Sequence[str]) -> str:
-    """Return in words what each way of giving boundaries changes."""
+def _describe_effects(effects: Mapping[str, Row | None], excluded: Sequence[str]) -> str:
+    """Describe the effect of each word-boundary method relative to `none`."""
     parts = []
-    labels = {1: "better", -1: "worse", 0: "no clear difference", None: "too few seeds to tell"}
-    for sign, kind in labels.items():
+    labels = {1: "better", -1: "worse", 0: "no significant difference", None: "too few seeds"}
+    for sign, description in labels.items():
         names = [
-            f"{name} ({one['mean']:+.3f})"
-            for name, one in effects.items()
-            if one and direction(one) == sign
+            f"{name} ({effect['mean']:+.3f})"
+            for name, effect in effects.items()
+            if effect and get_significant_sign(effect) == sign
         ]
-        parts += [f"{kind}: {', '.join(names)}"] if names else []
+        parts += [f"{description}: {', '.join(names)}"] if names else []
     parts = parts or ["nothing to compare with none"]
-    if left_out:
-        parts.append(f"without {', '.join(left_out)}, not clearly above the baselines")
+    if excluded:
+        parts.append(f"excludes {', '.join(excluded)} (not significantly above the baselines)")
     return "; ".join(parts)
 
 
-def outcome(run: Run, setup: Setup, *, status: Status) -> Result:
-    """Return the result of a run's records, and write its report."""
-    # What the records come to.
+def build_study_result(run: Run, setup: StudySetup, *, status: Status) -> Result:
+    """Summarize the study's records and write the HTML report."""
     tasks = {task.name: task for task in setup.tasks.values()}
     scored = {
-        name: Scored(task, [one for one in run.records if one.get("task") == name], CELL)
+        name: TaskScores(
+            task, [entry for entry in run.records if entry.get("task") == name], CELL_KEYS
+        )
         for name, task in tasks.items()
     }
-    headlines = {name: task.headline for name, task in tasks.items()}
-    rows = task_rows(run.records, setup.cells, headlines, scored)
-    pretrained = pretraining_rows(run.records, setup.cells)
-    note_diverged(run, sum(record.get("outcome") == "diverged" for record in run.records))
-    # What the numbers hold under.
-    one_text = next(iter(setup.texts.values()))
+    headlines = {name: task.primary_metric for name, task in tasks.items()}
+    rows = build_task_rows(run.records, setup.cells, headlines, scored)
+    pretrained = build_pretraining_rows(run.records, setup.cells)
+    note_diverged_runs(run, sum(record.get("outcome") == "diverged" for record in run.records))
+    corpus = next(iter(setup.texts.values()))
     protocol: dict[str, Any] = {
         "cells": len(setup.cells),
         "seeds": setup.config.seeds,
-        "chars": int(one_text.chars_D.sum()),
+        "chars": int(corpus.chars_D.sum()),
         "epochs": setup.config.epochs,
         "vocabulary_size": setup.config.vocab_size,
         "tasks": {
             name: {
-                "score": task.headline,
+                "score": task.primary_metric,
                 "learnt_from": min(len(task.train), setup.config.train_texts or len(task.train)),
-                "measured_on": len(task.measured),
+                "measured_on": len(task.eval_split),
                 "data": task.source.to_json(),
             }
             for name, task in tasks.items()
         },
-        "data": one_text.source.to_json(),
-        **CONVENTIONS,
+        "data": corpus.source.to_json(),
+        **PROTOCOL_DEFINITIONS,
     }
     result = Result(
         study=run.study,
-        metrics=_metrics(rows, pretrained),
+        metrics=_collect_metrics(rows, pretrained),
         protocol=protocol,
-        tables={"answers": answers(rows, scored), "cells": rows, "pretraining": pretrained},
+        tables={"answers": build_findings(rows, scored), "cells": rows, "pretraining": pretrained},
         status=status,
     )
     if setup.config.report and run.path is not None and any(row["seeds"] for row in pretrained):
@@ -191,29 +238,29 @@ def outcome(run: Run, setup: Setup, *, status: Status) -> Result:
     return result
 
 
-def label(row: Row) -> str:
-    """Return what a row's cell is called."""
+def format_cell_name(row: Row) -> str:
+    """Return a row's grid cell as "scale/tokenizer/boundary"."""
     return f"{row['scale']}/{row['tokenizer']}/{row['boundary']}"
 
 
-def _metrics(rows: list[Row], pretrained: list[Row]) -> dict[str, Metric]:
-    found = {
-        f"{label(row)}/{NLL}": Metric(
-            row[NLL]["mean"],
+def _collect_metrics(rows: list[Row], pretrained: list[Row]) -> dict[str, Metric]:
+    metrics = {
+        f"{format_cell_name(row)}/{VALIDATION_NLL_KEY}": Metric(
+            row[VALIDATION_NLL_KEY]["mean"],
             "nats a character of whole masked words",
             len(row["seeds"]),
-            row[NLL]["ci95"],
+            row[VALIDATION_NLL_KEY]["ci95"],
         )
         for row in pretrained
-        if row[NLL]
+        if row[VALIDATION_NLL_KEY]
     }
     for row in rows:
-        for model in (TRAINED, RANDOM_START):
+        for model in (PRETRAINED_MODEL, RANDOM_INIT_BASELINE):
             if row[model]:
-                found[f"{label(row)}/{row['task']}/{model}"] = Metric(
+                metrics[f"{format_cell_name(row)}/{row['task']}/{model}"] = Metric(
                     row[model]["mean"],
-                    UNITS[row["score"]],
+                    METRIC_UNITS[row["score"]],
                     len(row[model]["values"]),
                     row[model]["ci95"],
                 )
-    return found
+    return metrics

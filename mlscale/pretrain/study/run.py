@@ -1,11 +1,11 @@
-"""`mlscale pretrain study`: do encoders need word boundaries?
+"""`mlscale pretrain study`: test whether word-boundary information helps encoders.
 
-Every cell is a tokenizer with a way of giving boundaries that it can take. Encoders of all cells
-read the same documents in the same steps and are fine-tuned for the same tasks; those of one seed
-start from the same weights and are compared with one another.
+Each cell combines a tokenizer with a compatible word-boundary method. All encoders see the same
+documents in the same steps and are fine-tuned on the same tasks. Encoders with the same seed start
+from the same weights and are compared pairwise.
 
-Source: the question is that of Gow-Smith et al. 2022 (arXiv 2204.04058) and 2024 (arXiv
-2401.07923); the grid and its baselines are ours.
+The question is from Gow-Smith et al. 2022 (arXiv 2204.04058) and 2024 (arXiv 2401.07923). The grid
+and its baselines are specific to mlscale.
 """
 
 from __future__ import annotations
@@ -20,15 +20,21 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import remove_written
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.training.loop import CHECKPOINTS
-from mlscale.pretrain.data.steps import Order
-from mlscale.pretrain.data.text import text_folder
-from mlscale.pretrain.export import FOLDER as MODEL
-from mlscale.pretrain.finetune.job import check_texts, task_of
-from mlscale.pretrain.finetune.run import without_older_heads
-from mlscale.pretrain.runs import keep_number_format, number_format_of
-from mlscale.pretrain.study.cells import make_cells, make_texts
-from mlscale.pretrain.study.jobs import TUNING, Setup, is_done, key_of, size_of
-from mlscale.pretrain.study.results import outcome
+from mlscale.pretrain.data.steps import DocumentSampler
+from mlscale.pretrain.data.text import corpus_directory
+from mlscale.pretrain.export import MODEL_DIR_NAME
+from mlscale.pretrain.finetune.job import check_dataset_unchanged, load_configured_task
+from mlscale.pretrain.finetune.run import retrain_legacy_heads
+from mlscale.pretrain.runs import record_dtype, resolve_run_dtype
+from mlscale.pretrain.study.cells import make_grid_cells, prepare_corpora
+from mlscale.pretrain.study.jobs import (
+    FINETUNE_CHECKPOINTS_DIR_NAME,
+    StudySetup,
+    count_job_chars,
+    get_job_key,
+    is_job_done,
+)
+from mlscale.pretrain.study.results import build_study_result
 
 if TYPE_CHECKING:
     from mlscale.core.engine.jobs import Job
@@ -37,35 +43,33 @@ if TYPE_CHECKING:
     from mlscale.pretrain.finetune.tasks.base import Task
     from mlscale.pretrain.study.config import StudyConfig
 
-WORK = "mlscale.pretrain.study.jobs:cell_job"
-PRELOAD = ("torch._dynamo", "sklearn.metrics")
+JOB_FUNCTION = "mlscale.pretrain.study.jobs:run_cell_job"
+PRELOADED_MODULES = ("torch._dynamo", "sklearn.metrics")
 
 
 def run(config: StudyConfig, run: Run) -> Result:
-    """Train the encoders that are missing and compare all of them.
+    """Pretrain and fine-tune the missing encoders of the grid, then compare all of them.
 
-    Args:
-        config: The grid.
-        run: With a directory, which keeps tokens and models.
+    The run must have a directory, which stores the tokenized corpora and the models.
 
     Raises:
-        UserError: The corpus or a task cannot be read, or there is too little text for a step.
-        WorkFailed: A training run failed; `partial` holds the result of those that did not.
+        UserError: The corpus or a task cannot be read, or the corpus is smaller than one batch.
+        WorkFailed: A job failed. `partial` holds the result of the other jobs.
     """
     if run.path is None:
-        raise ValueError("a grid needs a run with a directory")
-    # Tasks, tokenizers and text: what cannot be read is refused before any training.
+        raise ValueError("pretrain study requires a run with an output directory")
+    # Load all inputs first, so that invalid ones fail before any training.
     run.device = resolve_device(config.device)
-    tasks = load_tasks(config, run)
-    cells = make_cells(config)
-    with text_folder(run) as folder:
-        texts = make_texts(config, cells, run, folder)
-        for scale in config.scales:  # too little text for a step
+    tasks = load_study_tasks(config, run)
+    cells = make_grid_cells(config)
+    with corpus_directory(run) as folder:
+        texts = prepare_corpora(config, cells, run, folder)
+        for scale in config.scales:  # fail if the corpus is smaller than one batch
             settings = config.pretraining("none", scale, seed=config.seed, tokenizer=None)
-            Order(next(iter(texts.values())).chars_D, settings.step_chars, config.seed)
-    # One job for each cell and seed: an encoder is trained, then fine-tuned for every task.
-    number_format = number_format_of("auto", run)
-    setup = Setup(
+            DocumentSampler(next(iter(texts.values())).chars_D, settings.step_chars, config.seed)
+    # Create one job per cell and seed.
+    number_format = resolve_run_dtype("auto", run)
+    setup = StudySetup(
         config=config,
         cells=cells,
         texts=texts,
@@ -75,55 +79,64 @@ def run(config: StudyConfig, run: Run) -> Result:
         folder=run.path.absolute(),
     )
     jobs = setup.jobs()
-    grid = without_older_heads(
+    grid = retrain_legacy_heads(
         run,
-        Grid(work=WORK, jobs=jobs, key_of=key_of, is_done=is_done, tidy=_keep_model, what="jobs"),
+        Grid(
+            work=JOB_FUNCTION,
+            jobs=jobs,
+            key_of=get_job_key,
+            is_done=is_job_done,
+            tidy=_remove_job_checkpoints,
+            what="jobs",
+        ),
     )
-    # Run those that are not finished, and compare all.
-    engine = engine_for(config, setup.devices, PRELOAD)
+    # Run the unfinished jobs and compare the results.
+    engine = engine_for(config, setup.devices, PRELOADED_MODULES)
     ended = run_grid(
         run,
         grid,
         engine,
-        take=GridProgress(run, "chars", {job.key: size_of(job) for job in jobs}).take,
-        begin=lambda: keep_number_format(number_format, run),
+        take=GridProgress(run, "chars", {job.key: count_job_chars(job) for job in jobs}).take,
+        begin=lambda: record_dtype(number_format, run),
     )
-    return ended.checked(outcome(run, setup, status=ended.status))
+    return ended.checked(build_study_result(run, setup, status=ended.status))
 
 
-def load_tasks(config: StudyConfig, run: Run) -> dict[str, Task]:
-    """Return the tasks by how the configuration writes them, telling what to bear in mind.
+def load_study_tasks(config: StudyConfig, run: Run) -> dict[str, Task]:
+    """Load the study's tasks, keyed by their `--tasks` entry, and report their notes.
 
     Raises:
-        UserError: One cannot be read, two have one name, or it had other texts before.
+        UserError: A task cannot be read, two tasks share a name, or a task's data has changed.
     """
     tasks: dict[str, Task] = {}
-    for written in config.tasks:
+    for spec in config.tasks:
         try:
-            task = task_of(config.tuning(written, seed=config.seed, ckpt=Path()))
+            task = load_configured_task(config.tuning(spec, seed=config.seed, ckpt=Path()))
         except UserError as error:
-            raise UserError(error.message, error.hint and _without_flag(error.hint)) from error
+            raise UserError(error.message, error.hint and _adapt_kind_advice(error.hint)) from error
         if task.name in {other.name for other in tasks.values()}:
-            raise UserError(f"--tasks has two called {task.name}", "rename one of the files")
-        check_texts(task, [one for one in run.records if one.get("task") == task.name])
+            raise UserError(f"--tasks has two tasks named {task.name}", "rename one of the files")
+        check_dataset_unchanged(
+            task, [record for record in run.records if record.get("task") == task.name]
+        )
         for note in (task.source.sentence(), *task.notes):
-            run.note(_without_flag(note))
-        tasks[written] = task
+            run.note(_adapt_kind_advice(note))
+        tasks[spec] = task
     return tasks
 
 
-def _without_flag(advice: str) -> str:
-    """Return advice on `finetune --kind` for this command, where it is a setting without a flag."""
+def _adapt_kind_advice(advice: str) -> str:
+    """Rewrite advice about `--kind`, which this command accepts only in a `--config` file."""
     value = re.fullmatch(r"--kind (\w+)", advice)
     if value:
         return f'"kind": "{value[1]}" in a --config file'
     return advice.replace("--kind", '"kind" in a --config file')
 
 
-def _keep_model(job: Job) -> None:
-    """Remove the checkpoints of a finished job."""
+def _remove_job_checkpoints(job: Job) -> None:
+    """Remove the checkpoints of a finished job, keeping its exported model."""
     if job.payload["pretraining"]:
-        folder = Path(job.payload["pretraining"]["folder"])
-        remove_written(folder / TUNING)
-        if (folder / MODEL).is_dir():  # it stays, for tasks to come; else all that there is
-            remove_written(folder / CHECKPOINTS)
+        run_dir = Path(job.payload["pretraining"]["folder"])
+        remove_written(run_dir / FINETUNE_CHECKPOINTS_DIR_NAME)
+        if (run_dir / MODEL_DIR_NAME).is_dir():  # otherwise the checkpoints are the only copy
+            remove_written(run_dir / CHECKPOINTS)

@@ -1,6 +1,6 @@
-"""What the records of a grid come to: scores over seeds, beside baselines and beside `none`.
+"""Aggregation of study records into per-cell scores and differences from baselines and `none`.
 
-A row is of one task and one cell. All differences are of training runs with one seed.
+Each row covers one task and one cell. All differences are paired by seed.
 """
 
 from __future__ import annotations
@@ -8,111 +8,139 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.comparison import by_seed, difference, over_seeds
-from mlscale.pretrain.finetune.job import BAG_OF_WORDS, RANDOM_START, TRAINED
-from mlscale.pretrain.finetune.results import model_rows
-from mlscale.pretrain.study.cells import cell_of
-from mlscale.pretrain.training.config import NLL
+from mlscale.pretrain.finetune.job import (
+    BAG_OF_WORDS_BASELINE,
+    PRETRAINED_MODEL,
+    RANDOM_INIT_BASELINE,
+)
+from mlscale.pretrain.finetune.results import build_model_rows
+from mlscale.pretrain.study.cells import get_cell_key
+from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.pretrain.finetune.comparison import BySeed, Scored
-    from mlscale.pretrain.study.cells import Cell
+    from mlscale.pretrain.finetune.comparison import ScoresBySeed, TaskScores
+    from mlscale.pretrain.study.cells import GridCell
 
 Row = dict[str, Any]
-MODELS = (TRAINED, RANDOM_START, BAG_OF_WORDS)
+COMPARED_MODELS = (PRETRAINED_MODEL, RANDOM_INIT_BASELINE, BAG_OF_WORDS_BASELINE)
 
 
-def beside_none(scored: Scored, cell: Mapping[str, Any]) -> tuple[BySeed, BySeed]:
-    """Return the encoders of a cell, and those that are the same without boundaries."""
-    return scored.of(cell, TRAINED), scored.of({**cell, "boundary": "none"}, TRAINED)
+def pair_with_no_boundary(
+    scored: TaskScores, cell: Mapping[str, Any]
+) -> tuple[ScoresBySeed, ScoresBySeed]:
+    """Return the scores of a cell's encoders and of the matching encoders without boundaries."""
+    return scored.get_scores(cell, PRETRAINED_MODEL), scored.get_scores(
+        {**cell, "boundary": "none"}, PRETRAINED_MODEL
+    )
 
 
-def task_rows(
+def build_task_rows(
     records: Sequence[Mapping[str, Any]],
-    cells: Sequence[Cell],
-    headlines: Mapping[str, str],
-    scored: Mapping[str, Scored],
+    cells: Sequence[GridCell],
+    primary_metrics: Mapping[str, str],
+    scored: Mapping[str, TaskScores],
 ) -> list[Row]:
-    """Return of every task and cell what its encoders score, beside baselines and `none`.
+    """Return a row per task and cell, with its scores and differences from baselines and `none`.
 
     Returns:
-        Rows with task, score, the cell's names, seeds, diverged, an entry for each of `MODELS` as
-        `over_seeds` gives it, and differences: `above` (by baseline, over seeds alone, as
-        `difference` gives it) and `to_none` (as `Scored.less` does). None is what is missing.
+        Rows with the task, metric name, cell, completed and diverged seeds, an `over_seeds` summary
+        per model, `above` (the difference from each baseline, over seeds only) and `to_none` (from
+        `TaskScores.compute_difference`). Missing values are None.
     """
     rows = []
-    for task, score in headlines.items():
-        of_task = [one for one in records if one.get("task") == task]
-        words = [one for one in of_task if one["model"] == BAG_OF_WORDS]
+    for task, score in primary_metrics.items():
+        task_records = [record for record in records if record.get("task") == task]
+        bag_records = [
+            record for record in task_records if record["model"] == BAG_OF_WORDS_BASELINE
+        ]
         for cell in cells:
-            own = [one for one in of_task if cell_of(one) == cell_of(cell.names())]
-            models = model_rows([*own, *words], MODELS)
-            mine, random, bag = (by_seed(one["seeds"], one["scores"].get(score)) for one in models)
-            if bag:  # it has one value, which stands for every seed
-                bag = dict.fromkeys(mine, next(iter(bag.values())))
+            cell_records = [
+                record
+                for record in task_records
+                if get_cell_key(record) == get_cell_key(cell.to_record())
+            ]
+            models = build_model_rows([*cell_records, *bag_records], COMPARED_MODELS)
+            pretrained, random, bag = (
+                by_seed(model_row["seeds"], model_row["scores"].get(score)) for model_row in models
+            )
+            if bag:  # its single score is paired with every seed
+                bag = dict.fromkeys(pretrained, next(iter(bag.values())))
             rows.append(
                 {
                     "task": task,
                     "score": score,
-                    **cell.names(),
+                    **cell.to_record(),
                     "seeds": models[0]["seeds"],
-                    "diverged": sorted({*models[0]["diverged"], *_lost(records, cell)}),
-                    **{one["model"]: one["scores"].get(score) for one in models},
+                    "diverged": sorted(
+                        {*models[0]["diverged"], *_get_diverged_seeds(records, cell)}
+                    ),
+                    **{model_row["model"]: model_row["scores"].get(score) for model_row in models},
                     "above": {
-                        RANDOM_START: difference(mine, random),
-                        BAG_OF_WORDS: difference(mine, bag),
+                        RANDOM_INIT_BASELINE: difference(pretrained, random),
+                        BAG_OF_WORDS_BASELINE: difference(pretrained, bag),
                     },
                     "to_none": None
                     if cell.boundary == "none"
-                    else scored[task].less([beside_none(scored[task], cell.names())]),
+                    else scored[task].compute_difference(
+                        [pair_with_no_boundary(scored[task], cell.to_record())]
+                    ),
                 }
             )
     return rows
 
 
-def _lost(records: Sequence[Mapping[str, Any]], cell: Cell) -> list[int]:
-    """Return the seeds whose pre-training diverged, so that there is nothing to fine-tune."""
+def _get_diverged_seeds(records: Sequence[Mapping[str, Any]], cell: GridCell) -> list[int]:
+    """Return a cell's seeds whose pretraining diverged, leaving no encoder to fine-tune."""
     return [
-        one["seed"]
-        for one in records
-        if "task" not in one
-        and one.get("outcome") == "diverged"
-        and cell_of(one) == cell_of(cell.names())
+        record["seed"]
+        for record in records
+        if "task" not in record
+        and record.get("outcome") == "diverged"
+        and get_cell_key(record) == get_cell_key(cell.to_record())
     ]
 
 
-def pretraining_rows(records: Sequence[Mapping[str, Any]], cells: Sequence[Cell]) -> list[Row]:
-    """Return of every cell what pre-training came to.
+def build_pretraining_rows(
+    records: Sequence[Mapping[str, Any]], cells: Sequence[GridCell]
+) -> list[Row]:
+    """Return a row of pretraining results for each cell.
 
     Returns:
-        Rows with the cell's names, seeds, diverged, parameters, tokens, `NLL` as `over_seeds`
-        gives it, `to_none` as `difference` does, and `curve`: means over seeds by characters read.
+        Rows with the cell, completed and diverged seeds, parameter and token counts, the validation
+        NLL over seeds, its difference `to_none`, and the mean learning `curve`.
     """
     rows = []
     for cell in cells:
-        own = [
-            one for one in records if "task" not in one and cell_of(one) == cell_of(cell.names())
+        cell_records = [
+            record
+            for record in records
+            if "task" not in record and get_cell_key(record) == get_cell_key(cell.to_record())
         ]
-        ended = {one["seed"]: one for one in own if "outcome" in one}
-        done = sorted(seed for seed, one in ended.items() if one["outcome"] == "pretrained")
+        outcomes = {record["seed"]: record for record in cell_records if "outcome" in record}
+        done = sorted(
+            seed for seed, record in outcomes.items() if record["outcome"] == "pretrained"
+        )
         steps = {
             seed: sorted(
-                (one for one in own if one["seed"] == seed and "step" in one),
-                key=lambda one: one["step"],
+                (record for record in cell_records if record["seed"] == seed and "step" in record),
+                key=lambda record: record["step"],
             )
             for seed in done
         }
-        measured = {seed: steps[seed][-1] for seed in done if steps[seed]}
+        final_validations = {seed: steps[seed][-1] for seed in done if steps[seed]}
         rows.append(
             {
-                **cell.names(),
+                **cell.to_record(),
                 "task": None,
                 "seeds": done,
-                "diverged": sorted(ended.keys() - set(done)),
-                "parameters": ended[done[0]]["parameters"] if done else None,
-                "tokens": measured[done[0]]["tokens"] if measured else None,
-                NLL: over_seeds([one[NLL] for one in measured.values()]),
+                "diverged": sorted(outcomes.keys() - set(done)),
+                "parameters": outcomes[done[0]]["parameters"] if done else None,
+                "tokens": final_validations[done[0]]["tokens"] if final_validations else None,
+                VALIDATION_NLL_KEY: over_seeds(
+                    [record[VALIDATION_NLL_KEY] for record in final_validations.values()]
+                ),
                 "curve": _mean_curve([steps[seed] for seed in done]),
             }
         )
@@ -120,22 +148,27 @@ def pretraining_rows(records: Sequence[Mapping[str, Any]], cells: Sequence[Cell]
     return rows
 
 
-def _mean_curve(trainings: Sequence[Sequence[Mapping[str, Any]]]) -> Row:
-    """Return what was measured on the way, of training runs that took the same steps."""
-    together = list(zip(*trainings, strict=True))
+def _mean_curve(runs: Sequence[Sequence[Mapping[str, Any]]]) -> Row:
+    """Average the validation loss curves of training runs that took the same steps."""
+    aligned = list(zip(*runs, strict=True))
     return {
-        "chars": [points[0]["chars"] for points in together],
-        NLL: [sum(one[NLL] for one in points) / len(points) for points in together],
+        "chars": [points[0]["chars"] for points in aligned],
+        VALIDATION_NLL_KEY: [
+            sum(point[VALIDATION_NLL_KEY] for point in points) / len(points) for points in aligned
+        ],
     }
 
 
 def _compare_to_none(rows: Sequence[Row]) -> None:
-    """Put `to_none` into rows: what `NLL` is more than without boundaries, else the same."""
+    """Set each row's `to_none` to its validation NLL minus that of the matching `none` cell."""
     base = {(row["scale"], row["tokenizer"]): row for row in rows if row["boundary"] == "none"}
     for row in rows:
         other = base.get((row["scale"], row["tokenizer"]), row)
         row["to_none"] = (
             None
             if other is row
-            else difference(by_seed(row["seeds"], row[NLL]), by_seed(other["seeds"], other[NLL]))
+            else difference(
+                by_seed(row["seeds"], row[VALIDATION_NLL_KEY]),
+                by_seed(other["seeds"], other[VALIDATION_NLL_KEY]),
+            )
         )

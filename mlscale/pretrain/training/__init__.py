@@ -1,1 +1,1 @@
-"""`mlscale pretrain run`: from settings to a trained encoder, on one process or many."""
+"""`mlscale pretrain run`: masked language model pretraining on one or several processes."""

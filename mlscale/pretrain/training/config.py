@@ -1,4 +1,4 @@
-"""Settings of `mlscale pretrain run`. Standard library only: `--help` imports this."""
+"""Config of `mlscale pretrain run`. `--help` imports this module, so keep it light."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ BoundaryName = Literal[
     "finetune-only",
 ]
 ArchitectureName = Literal["roberta", "modernbert"]
-NLL = "validation_nll_per_char"
-"""The measure that encoders are compared by before any task."""
+VALIDATION_NLL_KEY = "validation_nll_per_char"
+"""Key of the metric that compares encoders before fine-tuning."""
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
-    """The shape of an encoder, and the steps that suit it.
+class ModelScale:
+    """An encoder size, with its default learning rate and batch size.
 
-    Args:
-        layers: Blocks.
-        width: Features of the residual stream.
-        heads: Attention heads.
-        inner: Features inside a block's feed-forward half.
-        lr: Largest learning rate where none is set.
-        batch_chars: Characters of text in a step where nothing is set. A small encoder learns from
-            many small steps: with 65,536 it got no further than how frequent words are.
+    Attributes:
+        layers: Number of transformer layers.
+        width: Hidden size.
+        heads: Number of attention heads.
+        inner: Intermediate size of the feed-forward layers.
+        lr: Default peak learning rate.
+        batch_chars: Default batch size in characters. Small encoders need many small steps: with
+            65,536 characters, one learns no more than token frequencies.
     """
 
     layers: int
@@ -50,143 +50,214 @@ class Scale:
     batch_chars: int
 
 
-SCALES: dict[ScaleName, Scale] = {
-    "very-low": Scale(layers=2, width=128, heads=2, inner=512, lr=2e-3, batch_chars=4_096),
-    "low": Scale(layers=4, width=256, heads=4, inner=1_024, lr=1e-3, batch_chars=8_192),
-    "medium": Scale(layers=8, width=512, heads=8, inner=2_048, lr=7e-4, batch_chars=32_768),
-    "high": Scale(layers=12, width=768, heads=12, inner=3_072, lr=5e-4, batch_chars=262_144),
+MODEL_SCALES: dict[ScaleName, ModelScale] = {
+    "very-low": ModelScale(layers=2, width=128, heads=2, inner=512, lr=2e-3, batch_chars=4_096),
+    "low": ModelScale(layers=4, width=256, heads=4, inner=1_024, lr=1e-3, batch_chars=8_192),
+    "medium": ModelScale(layers=8, width=512, heads=8, inner=2_048, lr=7e-4, batch_chars=32_768),
+    "high": ModelScale(layers=12, width=768, heads=12, inner=3_072, lr=5e-4, batch_chars=262_144),
 }
-"""`high` has the shape of RoBERTa-base, which the 2022 models have too."""
+"""`high` has the size of RoBERTa-base, like the models of Gow-Smith et al. 2022."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunConfig(CorpusConfig):
-    """Settings of `mlscale pretrain run`."""
+    """Config of `mlscale pretrain run`."""
 
     tokenizer: Path | None = opt(
-        None, help="Tokeniser, a folder or file; else one is trained.", metavar="DIR"
+        None,
+        help=(
+            "Tokenizer directory, file or Hugging Face Hub ID. Default: train a BPE tokenizer on "
+            "the corpus."
+        ),
+        metavar="DIR",
     )
     corpus: tuple[str, ...] = opt(
         (),
-        help="Files, folders, hf:OWNER/NAME, with commas; else docstrings of packages.",
+        help=(
+            "Training corpus: comma-separated files, directories or hf:OWNER/NAME. Default: the "
+            "docstrings of installed packages."
+        ),
         metavar="CORPUS",
     )
-    scale: ScaleName = opt("very-low", help="Size of the encoder.")
+    scale: ScaleName = opt(
+        "very-low",
+        help=(
+            "Encoder size, from very-low (2 layers, hidden size 128) to high (12 layers, hidden "
+            "size 768)."
+        ),
+    )
     boundary: BoundaryName = opt(
         "none",
-        help="How word boundaries are given: none, marker, space-token, binary, word-index, "
-        "subword-index, wb-head, wwm or finetune-only.",
+        help=(
+            "Method of giving the model word boundaries: none, marker, space-token, binary, "
+            "word-index, subword-index, wb-head, wwm or finetune-only."
+        ),
         metavar="NAME",
     )
-    architecture: ArchitectureName = opt("modernbert", help="Kind of encoder.")
-    epochs: float = opt(1.0, help="Passes over the text.", gt=0)
+    architecture: ArchitectureName = opt("modernbert", help="Encoder architecture.")
+    epochs: float = opt(1.0, help="Number of training epochs; can be fractional.", gt=0)
     batch_chars: int | None = opt(
-        None, help="Characters of text in a step; else the scale's.", ge=1
+        None, help="Batch size in characters of text. Default: set by --scale.", ge=1
     )
     passage_chars: int = opt(
-        1_000, help="Lines are joined to documents of so many characters.", ge=1, flag=False
+        1_000,
+        help="Maximum length in characters of the documents that corpus lines are joined into.",
+        ge=1,
+        flag=False,
     )
     length: int = opt(
-        512, help="Most tokens of a sequence, special ones included.", ge=8, flag=False
+        512, help="Maximum sequence length in tokens, including special tokens.", ge=8, flag=False
     )
-    lr: float | None = opt(None, help="Largest learning rate; else the scale's.", gt=0)
+    lr: float | None = opt(None, help="Peak learning rate. Default: set by --scale.", gt=0)
     dropout: float = opt(
-        0.0, help="Share of activations and attention weights dropped.", ge=0, le=0.9, flag=False
+        0.0,
+        help="Dropout probability for activations and attention weights.",
+        ge=0,
+        le=0.9,
+        flag=False,
     )
     number_format: Literal["auto", "float32", "bfloat16"] = opt(
-        "auto", help="Of activations; auto: bfloat16 where the device is built for it."
+        "auto",
+        help="Activation dtype. auto selects bfloat16 if the device supports it natively.",
+        cli_name="dtype",
     )
-    device: str = opt("auto", help="auto, cpu, cuda, cuda:N or mps.", may_change=True)
-    threads: int | None = opt(None, help="CPU threads; all cores if unset.", ge=1, may_change=True)
+    device: str = opt(
+        "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
+    )
+    threads: int | None = opt(
+        None, help="Number of CPU threads. Default: all cores.", ge=1, may_change=True
+    )
     checkpoint_every_s: float = opt(
         300.0, help="Seconds between checkpoints.", ge=0, may_change=True
     )
     silence_limit_s: float = opt(
         1_800.0,
-        help="Under torchrun, seconds to wait for another rank.",
+        help="Timeout in seconds when waiting for another rank under torchrun.",
         gt=0,
         flag=False,
         may_change=True,
     )
-    compile: bool = opt(False, help="Let torch compile blocks.", flag=False, may_change=True)
-    recompute: bool = opt(
+    compile: bool = opt(
         False,
-        help="Compute activations again in the backward pass, to save memory.",
+        help="Compile the feed-forward modules with torch.compile.",
         flag=False,
         may_change=True,
     )
-    sharded: bool = opt(False, help="Divide the model among torchrun's processes.", may_change=True)
-    tensorboard: bool = opt(
-        False, help="Write records for TensorBoard too (extra tensorboard).", may_change=True
+    recompute: bool = opt(
+        False,
+        help="Use activation checkpointing to save memory.",
+        flag=False,
+        may_change=True,
     )
-    vocab_size: int = opt(16_000, help="Of a tokeniser that is trained.", ge=6, flag=False)
+    sharded: bool = opt(
+        False, help="Shard the model across the torchrun processes with FSDP2.", may_change=True
+    )
+    tensorboard: bool = opt(
+        False,
+        help="Also write TensorBoard event files (requires the tensorboard extra).",
+        may_change=True,
+    )
+    vocab_size: int = opt(
+        16_000,
+        help="Vocabulary size of the tokenizer that is trained if --tokenizer is not given.",
+        ge=6,
+        flag=False,
+    )
     micro_tokens: int = opt(
         8_192,
-        help="Most tokens that go through the model together.",
+        help="Maximum number of tokens per micro-batch.",
         ge=1,
         flag=False,
         may_change=True,
     )
     mask_frac: float = opt(
-        0.3, help="Share of words' tokens that are to be predicted.", gt=0, le=0.9, flag=False
+        0.3,
+        help="Masking rate: the fraction of non-space tokens to predict.",
+        gt=0,
+        le=0.9,
+        flag=False,
     )
     schedule: Literal["linear", "cosine", "constant"] = opt(
-        "linear", help="How lr falls after its rise.", flag=False
+        "linear", help="Learning rate decay schedule after warmup.", flag=False
     )
     warmup_frac: float = opt(
-        0.06, help="Share of training in which lr rises.", ge=0, le=1, flag=False
+        0.06, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
     )
     final_lr_frac: float = opt(
-        0.0, help="Share of lr that is left at the end.", ge=0, le=1, flag=False
+        0.0, help="Final learning rate as a fraction of the peak.", ge=0, le=1, flag=False
     )
-    weight_decay: float = opt(0.01, help="Of matrices.", ge=0, flag=False)
-    beta1: float = opt(0.9, help="Of AdamW.", ge=0, le=0.9999, flag=False)
-    beta2: float = opt(0.98, help="Of AdamW.", ge=0, le=0.9999, flag=False)
-    eps: float = opt(1e-6, help="Of AdamW.", gt=0, flag=False)
+    weight_decay: float = opt(
+        0.01, help="AdamW weight decay, applied to weight matrices only.", ge=0, flag=False
+    )
+    beta1: float = opt(
+        0.9, help="AdamW beta1, the decay rate of the first moment.", ge=0, le=0.9999, flag=False
+    )
+    beta2: float = opt(
+        0.98, help="AdamW beta2, the decay rate of the second moment.", ge=0, le=0.9999, flag=False
+    )
+    eps: float = opt(
+        1e-6,
+        help="AdamW epsilon, added to the denominator for numerical stability.",
+        gt=0,
+        flag=False,
+    )
     max_grad_norm: float = opt(
-        1.0, help="Norm that gradients are scaled down to.", gt=0, flag=False
+        1.0, help="Maximum global L2 norm for gradient clipping.", gt=0, flag=False
     )
-    head_weight: float = opt(0.1, help="Weight of wb-head's loss.", gt=0, flag=False)
-    validation_chars: int = opt(200_000, help="Most characters of text held out.", ge=1, flag=False)
+    head_weight: float = opt(
+        0.1,
+        help="Weight of the auxiliary word-boundary loss of --boundary wb-head.",
+        gt=0,
+        flag=False,
+    )
+    validation_chars: int = opt(
+        200_000,
+        help="Maximum size of the held-out validation set, in characters.",
+        ge=1,
+        flag=False,
+    )
     num_validations: int = opt(
-        5, help="Measurements on text held out, the last one at the end.", ge=1, flag=False
+        5,
+        help="Number of validation passes, including one at the end of training.",
+        ge=1,
+        flag=False,
     )
-    num_records: int = opt(200, help="Records of a training run.", ge=1, flag=False)
+    num_records: int = opt(200, help="Maximum number of training log records.", ge=1, flag=False)
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and check that a batch holds at least two documents."""
         check_fields(self)
         check_device_name(self.device)
         if self.step_chars < 2 * self.passage_chars:
             raise UserError(
-                f"--batch-chars {self.step_chars:,} has no room for two documents of "
+                f"--batch-chars {self.step_chars:,} is smaller than two documents of "
                 f"{self.passage_chars:,} characters",
                 f"use --batch-chars {2 * self.passage_chars} or more, or a smaller passage_chars",
             )
 
     @property
     def step_chars(self) -> int:
-        """Characters of text in a step."""
-        return self.batch_chars or SCALES[self.scale].batch_chars
+        """Effective batch size in characters."""
+        return self.batch_chars or MODEL_SCALES[self.scale].batch_chars
 
     @property
     def largest_lr(self) -> float:
-        """Learning rate at the end of its rise."""
-        return self.lr if self.lr is not None else SCALES[self.scale].lr
+        """Effective peak learning rate."""
+        return self.lr if self.lr is not None else MODEL_SCALES[self.scale].lr
 
 
-def tiny() -> RunConfig:
-    """Return a training run that ends in seconds."""
+def make_tiny_config() -> RunConfig:
+    """Return the preset that finishes in seconds."""
     return RunConfig(corpus=("docstrings:numpy",), vocab_size=1_000, epochs=0.1)
 
 
-def paper() -> RunConfig:
-    """Return the recipe of the 2022 models as far as it is known; name your own text.
+def make_paper_config() -> RunConfig:
+    """Return the recipe of Gow-Smith et al. 2022 as far as it is known, without their corpus.
 
-    Theirs: RoBERTa's shape, 30 epochs, sequences of whole sentences of up to 512 tokens, dropout,
-    weight decay, Adam's settings and the largest learning rate, which they lowered by hand to a
-    fifth. Ours: a linear fall to that fifth, the share of training that it rises in, and batches
-    counted in characters, about as large as those of one of their devices.
+    From the paper: the RoBERTa-base size, 30 epochs, sequences of whole sentences up to 512 tokens,
+    dropout, weight decay, the Adam settings, and the peak learning rate, which the authors lowered
+    manually to a fifth. Chosen here: a linear decay to that fifth, the warmup fraction, and a batch
+    size in characters that approximates their per-device batch.
     """
     return RunConfig(
         scale="high",
@@ -203,4 +274,4 @@ def paper() -> RunConfig:
     )
 
 
-PRESETS = {"tiny": tiny, "paper": paper}
+PRESETS = {"tiny": make_tiny_config, "paper": make_paper_config}

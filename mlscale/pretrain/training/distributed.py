@@ -1,10 +1,9 @@
-"""The processes that share each step: this one alone, or all that torchrun has started.
+"""Data-parallel process groups for pretraining: a single process, DDP or FSDP2 under torchrun.
 
-Every process takes its part of the same batches, and gradients are averaged by torch's
-DistributedDataParallel, so that a training run is the same for any number of processes, to
-rounding. Models too large for one device are divided among them by torch's FSDP2: each process
-keeps its share of parameters, gradients and moments, and has a block whole only while it computes
-with it.
+Each rank processes its part of the same global batch, and DistributedDataParallel averages the
+gradients, so results do not depend on the world size except for rounding. FSDP2 handles models that
+are too large for one device: each rank stores a shard of the parameters, gradients and optimizer
+state, and gathers a layer only while computing with it.
 """
 
 from __future__ import annotations
@@ -32,22 +31,19 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.distributed import Session
-    from mlscale.pretrain.model.objective import Objective
+    from mlscale.pretrain.model.objective import PretrainingObjective
     from mlscale.pretrain.training.config import RunConfig
 
 
-class Team:
-    """One process that does all by itself.
-
-    Args:
-        device: Where it computes.
+class TrainingGroup:
+    """The interface of a training process group, implemented here for a single process.
 
     Attributes:
-        device: As given.
-        rank: Its number.
-        local_rank: Its number on its machine.
-        size: How many there are.
-        is_sharded: Whether each has but a part of the model.
+        device: The device that this process trains on.
+        rank: Global rank.
+        local_rank: Rank on this machine.
+        size: World size.
+        is_sharded: Whether each rank holds only a shard of the model.
     """
 
     rank = 0
@@ -58,56 +54,52 @@ class Team:
     def __init__(self, device: str = "cpu") -> None:
         self.device = device
 
-    def wrap(self, objective: Objective) -> Any:
-        """Return what is called in the objective's place."""
+    def wrap(self, objective: PretrainingObjective) -> Any:
+        """Wrap the objective for data-parallel training. A single process needs no wrapper."""
         return objective
 
     def no_sync(self, wrapped: Any) -> contextlib.AbstractContextManager[Any]:
-        """Return the context in which gradients are not yet exchanged."""
+        """Return a context in which backward passes do not synchronize gradients."""
         return contextlib.nullcontext()
 
     def all_reduce(self, values: Sequence[float]) -> list[float]:
-        """Return the sums of values over all processes."""
+        """Sum values across all ranks."""
         return list(values)
 
     def broadcast(self, text: str) -> str:
-        """Return the text of rank 0."""
+        """Return rank 0's string."""
         return text
 
     def heartbeat(self) -> contextlib.AbstractContextManager[Any]:
-        """Return the context in which the other ranks wait for this one as long as it is alive."""
+        """Return a context that sends heartbeats, so that other ranks wait without timing out."""
         return contextlib.nullcontext()
 
     def share_directory(self, directory: Path) -> tuple[Path | None, list[int]]:
-        """Return a directory of rank 0, and the ranks that do not see it."""
+        """Return rank 0's directory and the ranks that cannot access it."""
         return directory, []
 
     def check_inputs(self, digests: Iterable[tuple[str, str]]) -> None:
         """Raise `UserError` unless all ranks have the same digests, given as (name, digest)."""
 
     def explain(self, error: WorkFailed) -> WorkFailed:
-        """Return the cause of an error, which another rank may have reported."""
+        """Replace an error with its root cause, if another rank has reported one."""
         return error
 
     def full_tensor(self, tensor: Tensor) -> Tensor:
-        """Return a tensor of the model, whole; all processes call it together."""
+        """Gather a possibly sharded model tensor. All ranks must call this together."""
         return tensor
 
     def load_tensor(self, target: Tensor, value: Tensor) -> None:
-        """Set a tensor of the model, on all processes, to the value that the first one has."""
+        """Copy rank 0's `value` into the model tensor `target` on all ranks."""
         target.copy_(value)
 
     def watching(self) -> contextlib.AbstractContextManager[Any]:
-        """Return the context in which it is noticed when another process is gone."""
+        """Return a context that reports a communication failure as a missing rank."""
         return contextlib.nullcontext()
 
 
-class Torchrun(Team):
-    """One of the processes that torchrun has started.
-
-    Args:
-        session: The connection to the other ranks.
-    """
+class DdpGroup(TrainingGroup):
+    """A torchrun process group that trains with DistributedDataParallel."""
 
     def __init__(self, session: Session) -> None:
         super().__init__(session.device)
@@ -115,17 +107,17 @@ class Torchrun(Team):
         self.rank, self.local_rank, self.size = world.rank, world.local_rank, world.size
         self._monitor = RankMonitor(world.rank, world.size)
 
-    def wrap(self, objective: Objective) -> Any:
-        """Return what is called in the objective's place."""
+    def wrap(self, objective: PretrainingObjective) -> Any:
+        """Wrap the objective in DistributedDataParallel."""
         return DistributedDataParallel(objective)
 
     def no_sync(self, wrapped: Any) -> contextlib.AbstractContextManager[Any]:
-        """Return the context in which gradients are not yet exchanged."""
+        """Return a context in which backward passes do not synchronize gradients."""
         context: contextlib.AbstractContextManager[Any] = wrapped.no_sync()
         return context
 
     def all_reduce(self, values: Sequence[float]) -> list[float]:
-        """Return the sums of values over all processes."""
+        """Sum values across all ranks."""
         device = self.device if self.device.startswith("cuda") else "cpu"
         sums = torch.tensor(values, dtype=torch.float64, device=device)
         dist.all_reduce(sums)
@@ -133,15 +125,15 @@ class Torchrun(Team):
         return summed
 
     def broadcast(self, text: str) -> str:
-        """Return the text of rank 0."""
+        """Return rank 0's string."""
         return str(self._session.broadcast(text))
 
     def heartbeat(self) -> contextlib.AbstractContextManager[Any]:
-        """Return the context in which the other ranks wait for this one as long as it is alive."""
+        """Return a context that sends heartbeats, so that other ranks wait without timing out."""
         return self._session.heartbeat()
 
     def share_directory(self, directory: Path) -> tuple[Path | None, list[int]]:
-        """Return a directory of rank 0, and the ranks that do not see it."""
+        """Return rank 0's directory and the ranks that cannot access it."""
         return self._session.share_directory(directory)
 
     def check_inputs(self, digests: Iterable[tuple[str, str]]) -> None:
@@ -149,23 +141,23 @@ class Torchrun(Team):
         self._session.check_inputs(digests)
 
     def explain(self, error: WorkFailed) -> WorkFailed:
-        """Return the cause of an error, which another rank may have reported."""
+        """Replace an error with its root cause, if another rank has reported one."""
         if not isinstance(error, MissingRankError):
             return error
         cause = explain_missing_rank(self._session, error)
         return WorkFailed(cause.message, cause.hint)
 
     def load_tensor(self, target: Tensor, value: Tensor) -> None:
-        """Set a tensor of the model, on all processes, to the value that the first one has."""
+        """Broadcast rank 0's `value` into the model tensor `target` on all ranks."""
         dist.broadcast(value, src=0)
         target.copy_(value)
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Turn torch's errors into one that says which process is gone or late.
+        """Convert PyTorch communication errors into an error that names the missing rank.
 
         Raises:
-            MissingRankError: Another process is.
+            MissingRankError: Another rank has exited or timed out.
         """
         self._monitor.begun += 1
         try:
@@ -176,21 +168,21 @@ class Torchrun(Team):
             raise
 
 
-class Sharded(Torchrun):
-    """One of the processes that torchrun has started, with its share of the model."""
+class FsdpGroup(DdpGroup):
+    """A torchrun process group that shards the model with FSDP2."""
 
     is_sharded = True
 
-    def wrap(self, objective: Objective) -> Any:
-        """Divide the objective, in place."""
+    def wrap(self, objective: PretrainingObjective) -> Any:
+        """Shard the objective in place, one transformer layer at a time."""
         from torch.distributed.device_mesh import init_device_mesh
         from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
         from transformers.modeling_layers import GradientCheckpointingLayer
 
-        kind = next(objective.parameters()).device.type
-        mesh = init_device_mesh(kind, (self.size,))
+        device_type = next(objective.parameters()).device.type
+        mesh = init_device_mesh(device_type, (self.size,))
         for module in objective.modules():
-            if isinstance(module, GradientCheckpointingLayer):  # transformers' word for a block
+            if isinstance(module, GradientCheckpointingLayer):  # a transformer layer
                 fully_shard(module, mesh=mesh)
         fully_shard(objective, mesh=mesh)
         register_fsdp_forward_method(objective, "scores")
@@ -198,7 +190,7 @@ class Sharded(Torchrun):
 
     @contextlib.contextmanager
     def no_sync(self, wrapped: Any) -> Iterator[None]:
-        """Do not exchange gradients yet."""
+        """Disable gradient synchronization within the block."""
         wrapped.set_requires_gradient_sync(False)
         try:
             yield
@@ -206,13 +198,13 @@ class Sharded(Torchrun):
             wrapped.set_requires_gradient_sync(True)
 
     def full_tensor(self, tensor: Tensor) -> Tensor:
-        """Return a tensor of which each process has a part; all call it together."""
+        """Gather a sharded tensor. All ranks must call this together."""
         from torch.distributed.tensor import DTensor
 
         return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
     def load_tensor(self, target: Tensor, value: Tensor) -> None:
-        """Give every process its part of what the first one has."""
+        """Scatter rank 0's `value` into each rank's shard of `target`."""
         from torch.distributed.tensor import DTensor, distribute_tensor
 
         if isinstance(target, DTensor):
@@ -222,7 +214,7 @@ class Sharded(Torchrun):
 
 
 @contextlib.contextmanager
-def joined(config: RunConfig) -> Iterator[Team]:
+def join_training_group(config: RunConfig) -> Iterator[TrainingGroup]:
     """Join the other ranks of the torchrun launch, if there is one, for the duration of the block.
 
     Raises:
@@ -233,10 +225,10 @@ def joined(config: RunConfig) -> Iterator[Team]:
     if world is None:
         if config.sharded:
             raise UserError(
-                "--sharded divides a model among the processes of torchrun, and this is none",
+                "--sharded requires a launch with torchrun",
                 "torchrun --nproc-per-node N -m mlscale pretrain run --sharded ...",
             )
-        yield Team(resolve_device(config.device))
+        yield TrainingGroup(resolve_device(config.device))
         return
     corpus = [name for name in config.corpus if name.startswith(("hf:", "docstrings:"))]
     settings = get_shared_settings(
@@ -251,4 +243,4 @@ def joined(config: RunConfig) -> Iterator[Team]:
         choose_device=functools.partial(own_device, config.device, world),
         timeout_s=config.silence_limit_s,
     ) as session:
-        yield (Sharded if config.sharded else Torchrun)(session)
+        yield (FsdpGroup if config.sharded else DdpGroup)(session)

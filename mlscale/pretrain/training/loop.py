@@ -1,7 +1,7 @@
-"""A training run from its last checkpoint to its end: records, validation, checkpoints, Ctrl-C.
+"""The pretraining loop: logging, validation, checkpointing and interrupt handling.
 
-The parts of the core's loop are used here; what is added is for several processes, which save and
-stop after the same step, though only the first one has the run's directory.
+It extends the components of the core training loop to several ranks, which save and stop after the
+same step although only rank 0 has the run directory.
 """
 
 from __future__ import annotations
@@ -22,25 +22,27 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.data.steps import Steps
+    from mlscale.pretrain.data.steps import StepLoader
     from mlscale.pretrain.training.config import RunConfig
-    from mlscale.pretrain.training.trainer import Taken, Trainer
-    from mlscale.pretrain.training.validate import Validation
+    from mlscale.pretrain.training.trainer import MaskedLMTrainer, StepStats
+    from mlscale.pretrain.training.validate import WholeWordValidator
 
 
 @dataclass(slots=True)
-class Totals:
-    """Sums over the steps since the last record, and the text read since the beginning.
+class RunningTotals:
+    """Training statistics since the last log record, and cumulative token and character counts.
 
-    Args:
-        loss_sum: Nats over the tokens to predict.
-        num_right: Of them, those that the model had first.
-        num_asked: How many they are.
-        num_tokens: Tokens of text.
-        flops: Operations.
-        seconds: Time that steps took.
-        all_tokens: Tokens of text since the beginning.
-        all_chars: Characters of text since the beginning.
+    The field names are checkpoint keys.
+
+    Attributes:
+        loss_sum: Summed loss of the masked tokens, in nats.
+        num_right: Number of masked tokens predicted correctly.
+        num_asked: Number of masked tokens.
+        num_tokens: Number of tokens, excluding special tokens.
+        flops: Matmul FLOPs.
+        seconds: Time spent in training steps.
+        all_tokens: Tokens processed since the start of training.
+        all_chars: Characters processed since the start of training.
     """
 
     loss_sum: float = 0.0
@@ -52,141 +54,144 @@ class Totals:
     all_tokens: int = 0
     all_chars: int = 0
 
-    def add(self, taken: Taken, seconds: float) -> None:
-        """Take in a step."""
-        self.loss_sum += taken.loss_sum
-        self.num_right += taken.num_right
-        self.num_asked += taken.num_asked
-        self.num_tokens += taken.num_tokens
-        self.flops += taken.flops
+    def add(self, stats: StepStats, seconds: float) -> None:
+        """Add one step's statistics."""
+        self.loss_sum += stats.loss_sum
+        self.num_right += stats.num_correct
+        self.num_asked += stats.num_masked
+        self.num_tokens += stats.num_tokens
+        self.flops += stats.flops
         self.seconds += seconds
-        self.all_tokens += taken.num_tokens
-        self.all_chars += taken.num_chars
+        self.all_tokens += stats.num_tokens
+        self.all_chars += stats.num_chars
 
-    def record(self, taken: Taken, step: int, per_epoch: int, peak: float) -> dict[str, Any]:
-        """Return the record that ends with a step, and begin the next.
+    def record(
+        self, stats: StepStats, step: int, steps_per_epoch: int, peak_flops: float
+    ) -> dict[str, Any]:
+        """Return the log record for the interval ending at `step`, and reset the interval's sums.
 
         Args:
-            taken: The last step.
-            step: Steps that are done.
-            per_epoch: Steps of a pass over the text.
-            peak: Operations a second that all devices together reach at best.
+            stats: Statistics of the last step.
+            step: Number of completed steps.
+            steps_per_epoch: Number of steps per epoch.
+            peak_flops: Peak FLOP/s of all devices combined.
         """
         seconds = max(self.seconds, 1e-9)
-        found = {
+        record = {
             "step": step,
-            "epoch": step / per_epoch,
+            "epoch": step / steps_per_epoch,
             "chars": self.all_chars,
             "tokens": self.all_tokens,
             "loss": self.loss_sum / max(1, self.num_asked),
             "accuracy": self.num_right / max(1, self.num_asked),
-            "lr": taken.lr,
-            "grad_norm": taken.grad_norm,
+            "lr": stats.lr,
+            "grad_norm": stats.grad_norm,
             "tokens_per_s": self.num_tokens / seconds,
-            "flops_utilisation": self.flops / seconds / peak,
+            "flops_utilisation": self.flops / seconds / peak_flops,
         }
         self.loss_sum = self.num_right = self.flops = self.seconds = 0.0
         self.num_asked = self.num_tokens = 0
-        return found
+        return record
 
 
-class Loop:
-    """Runs a trainer to its end.
+class PretrainingLoop:
+    """Runs pretraining to completion, with periodic logging, validation and checkpoints.
 
     Args:
-        config: How often what is done.
-        trainer: At its start.
-        steps: What it is trained on.
-        validation: What is measured now and then, or None.
-        run: Where records and checkpoints go.
-        peak: Operations a second that all devices together reach at best.
+        config: Provides the logging, validation and checkpoint intervals.
+        trainer: A freshly initialized trainer.
+        steps: The training data.
+        validation: The validation set, or None if this rank does not validate.
+        run: Receives log records and checkpoints.
+        peak: Peak FLOP/s of all devices combined.
     """
 
     def __init__(
         self,
         config: RunConfig,
-        trainer: Trainer,
-        steps: Steps,
-        validation: Validation | None,
+        trainer: MaskedLMTrainer,
+        steps: StepLoader,
+        validation: WholeWordValidator | None,
         run: Run,
         *,
-        peak: float,
+        peak_flops: float,
     ) -> None:
         self._config, self._trainer, self._steps = config, trainer, steps
-        self._validation, self._run, self._peak = validation, run, peak
-        self._totals = Totals()
+        self._validation, self._run, self._peak_flops = validation, run, peak_flops
+        self._totals = RunningTotals()
         self._record_every = max(1, -(-steps.total // config.num_records))
         self._checkpoints = Checkpoints(run)
-        self._saved_at = 0  # the same on all processes, of which one has the checkpoints
+        self._saved_at = 0  # equal on all ranks; only rank 0 has the checkpoints
         self._saved_s = time.monotonic()
         self._interrupts = Interrupts()
-        self._stops = False  # agreed on by all processes
-        self._text = "steps"  # beside the progress
+        self._should_stop = False  # equal on all ranks
+        self._progress_text = "steps"  # shown next to the progress bar
 
     @property
     def step(self) -> int:
-        """Steps taken so far."""
+        """Number of completed steps."""
         return self._trainer.step
 
     def train(self) -> None:
-        """Train, from the last checkpoint where there is one.
+        """Train to the last step, resuming from the last checkpoint if there is one.
 
         Raises:
-            WorkFailed: The loss became NaN or infinite; the checkpoints before it are kept.
-            KeyboardInterrupt: Ctrl-C or SIGTERM; the state of that moment is saved.
+            WorkFailed: The loss became NaN or infinite. Earlier checkpoints are kept.
+            KeyboardInterrupt: Ctrl-C or SIGTERM was received. A checkpoint has been saved.
         """
         self._resume()
         try:
             with deferred_interrupts() as self._interrupts:
                 self._take_steps()
         except WorkFailed as error:
-            team = self._trainer.team
+            group = self._trainer.group
             if isinstance(error, DivergedError):
-                self._drop(self.step)
-                if 0 < team.rank == team.local_rank:  # all ranks diverge in the same step
+                self._delete_checkpoint(self.step)
+                if 0 < group.rank == group.local_rank:  # all ranks diverge in the same step
                     raise ToldElsewhereError(error.message) from None
-            if team.rank:  # only rank 0 knows which checkpoints exist
+            if group.rank:  # only rank 0 knows which checkpoints exist
                 raise
-            raise at_step(team.explain(error), self.step + 1, self._checkpoints) from error
+            raise at_step(group.explain(error), self.step + 1, self._checkpoints) from error
 
     def _take_steps(self) -> None:
-        """Take the steps that are left, and save what was done however that ends."""
+        """Run the remaining steps, saving a checkpoint on completion, interrupt or a lost rank."""
         self._saved_s = time.monotonic()
         try:
-            while self.step < self._steps.total and not self._stops:
+            while self.step < self._steps.total and not self._should_stop:
                 self.advance()
         except MissingRankError:
-            if not self._config.sharded:  # else nobody has the whole model any more
-                self._save()  # of the step itself nothing was done
+            if not self._config.sharded:  # a sharded model is incomplete without that rank
+                self._save()  # the failed step changed no weights
             raise
-        self._interrupts.pending |= self._stops
+        self._interrupts.pending |= self._should_stop
         if self._interrupts.pending:
             self._run.reporter.note(
-                f"interrupted at step {self.step:,}: saving; Ctrl-C again stops without it"
+                f"interrupted at step {self.step:,}: saving a checkpoint; press Ctrl-C again to "
+                "exit without saving"
             )
         self._save()
 
     def advance(self) -> None:
-        """Take a step; record, validate and save what is due."""
-        is_time = time.monotonic() - self._saved_s >= self._config.checkpoint_every_s
-        began_s = time.perf_counter()
-        taken = self._trainer.advance(
-            wants_save=is_time and self._run.path is not None,
+        """Take one training step, then log, validate and save a checkpoint if due."""
+        is_checkpoint_due = time.monotonic() - self._saved_s >= self._config.checkpoint_every_s
+        start_s = time.perf_counter()
+        stats = self._trainer.advance(
+            wants_save=is_checkpoint_due and self._run.path is not None,
             is_stopped=lambda: self._interrupts.pending,
         )
-        self._totals.add(taken, time.perf_counter() - began_s)
-        self._stops = taken.wants_stop
+        self._totals.add(stats, time.perf_counter() - start_s)
+        self._should_stop = stats.wants_stop
         if self.step % self._record_every == 0 or self.step == self._steps.total:
-            self._record(taken)
-        self._run.reporter.progress(self.step, self._steps.total, self._text)
-        if taken.wants_save:
+            self._record(stats)
+        self._run.reporter.progress(self.step, self._steps.total, self._progress_text)
+        if stats.wants_save:
             self._save()
             self._saved_s = time.monotonic()
 
-    def _record(self, taken: Taken) -> None:
-        """Log what was done since the last record, with a validation where one is due."""
+    def _record(self, stats: StepStats) -> None:
+        """Log the statistics since the last record, with validation metrics if they are due."""
         step, total = self.step, self._steps.total
-        record = self._totals.record(taken, step, self._steps.per_epoch, self._peak)
+        record = self._totals.record(stats, step, self._steps.per_epoch, self._peak_flops)
         done = step * self._config.num_validations // total
         before = max(0, step - self._record_every) * self._config.num_validations // total
         score = None
@@ -195,40 +200,44 @@ class Loop:
         if score is not None:
             record |= {
                 "validation_nll_per_char": score.nll_per_char,
-                "validation_words_right": score.right,
+                "validation_words_right": score.word_accuracy,
             }
         self._run.log(record)
-        self._text = f"steps, loss {record['loss']:.3f}, {record['tokens_per_s']:,.0f} tokens/s"
+        self._progress_text = (
+            f"steps, loss {record['loss']:.3f}, {record['tokens_per_s']:,.0f} tokens/s"
+        )
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return all that a checkpoint holds; all processes call it together where sharded."""
+        """Return the checkpoint's tensors and state. With sharding, all ranks must call this."""
         return self._trainer.saved(), {"tally": asdict(self._totals)}
 
     def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+        """Restore the trainer and the running totals from a checkpoint."""
         self._trainer.load(tensors, self._saved_at)
-        self._totals = Totals(**state["tally"])
+        self._totals = RunningTotals(**state["tally"])
 
     def _save(self) -> None:
-        """Write a checkpoint, unless there is one of this step."""
+        """Save a checkpoint, unless this step already has one."""
         if self._run.path is not None:
             self._checkpoints.save(self)
         elif self._config.sharded and self.step != self._saved_at:
-            self._trainer.saved()  # the first process needs this one's part
+            self._trainer.saved()  # rank 0 needs this rank's shard
         self._saved_at = self.step
 
     def _resume(self) -> None:
-        """Put the trainer where the last checkpoint was, and the log back to it."""
-        self._saved_at = self._trainer.agree(max(self._checkpoints.steps(), default=0))
+        """Restore the last checkpoint on all ranks and truncate the log to it."""
+        self._saved_at = self._trainer.sum_across_ranks(max(self._checkpoints.steps(), default=0))
         if self._saved_at and self._run.path is None:
             self._trainer.load(None, self._saved_at)
         else:
             self._checkpoints.resume(self)
 
-    def _drop(self, step: int) -> None:
-        """Remove the checkpoint of a step if there is one: it leads to numbers that are none."""
+    def _delete_checkpoint(self, step: int) -> None:
+        """Delete a step's checkpoint, if it exists, because training diverges from it."""
         if step in self._checkpoints.steps() and self._run.path is not None:
-            folder = self._run.path / CHECKPOINTS / str(step)
-            hidden = folder.with_name(f".{step}.old")  # a kill must leave none half there
-            folder.replace(hidden)
+            checkpoint_dir = self._run.path / CHECKPOINTS / str(step)
+            hidden = checkpoint_dir.with_name(
+                f".{step}.old"
+            )  # a kill must not leave a partial checkpoint
+            checkpoint_dir.replace(hidden)
             shutil.rmtree(hidden, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""`mlscale pretrain run`: an encoder learns to fill in masked words."""
+"""`mlscale pretrain run`: pretrain an encoder with masked language modeling."""
 
 from __future__ import annotations
 
@@ -14,19 +14,23 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Metric, Result
 from mlscale.core.torchrun import torchrun_world
 from mlscale.core.training.loop import CHECKPOINTS
-from mlscale.pretrain.boundaries import make_boundary
-from mlscale.pretrain.data.steps import Steps
-from mlscale.pretrain.data.text import read_together, text_folder
-from mlscale.pretrain.data.tokenizer import find_specials, text_ids
-from mlscale.pretrain.export import FOLDER as MODEL
-from mlscale.pretrain.export import export
-from mlscale.pretrain.model.build import MOST_TOKENS, compile_blocks, compute_twice, make_model
-from mlscale.pretrain.model.objective import Objective
-from mlscale.pretrain.runs import keep_number_format, number_format_of
-from mlscale.pretrain.training.distributed import joined
-from mlscale.pretrain.training.loop import Loop
-from mlscale.pretrain.training.trainer import Trainer, measure_peak
-from mlscale.pretrain.training.validate import Validation
+from mlscale.pretrain.boundaries import get_boundary_method
+from mlscale.pretrain.data.steps import StepLoader
+from mlscale.pretrain.data.text import corpus_directory, load_tokenizer_and_corpus
+from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
+from mlscale.pretrain.export import MODEL_DIR_NAME, export_model
+from mlscale.pretrain.model.build import (
+    MAX_SEQUENCE_LENGTHS,
+    compile_positionwise_modules,
+    enable_activation_checkpointing,
+    make_masked_lm,
+)
+from mlscale.pretrain.model.objective import PretrainingObjective
+from mlscale.pretrain.runs import record_dtype, resolve_run_dtype
+from mlscale.pretrain.training.distributed import join_training_group
+from mlscale.pretrain.training.loop import PretrainingLoop
+from mlscale.pretrain.training.trainer import MaskedLMTrainer, measure_peak_flops
+from mlscale.pretrain.training.validate import WholeWordValidator
 
 if TYPE_CHECKING:
     from mlscale.core.results import Status
@@ -34,7 +38,7 @@ if TYPE_CHECKING:
     from mlscale.pretrain.training.config import RunConfig
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
-REPORTED = {
+REPORTED_METRIC_UNITS = {
     "validation_nll_per_char": "nats a character of whole masked words",
     "validation_words_right": "share of whole masked words",
     "loss": "nats a masked token",
@@ -47,33 +51,35 @@ REPORTED = {
 
 
 def run(config: RunConfig, run: Run) -> Result:
-    """Train an encoder and write it as transformers reads it.
+    """Pretrain an encoder and export it in Transformers format.
 
     Raises:
-        UserError: Tokenizer, corpus and settings do not go together, or the run is finished and
-            its checkpoints are gone.
-        WorkFailed: The loss became NaN or infinite, or another process is gone; checkpoints are
+        UserError: The tokenizer, corpus and config are incompatible, or the run is finished and its
+            checkpoints were deleted.
+        WorkFailed: The loss became NaN or infinite, or another rank has exited. Checkpoints are
             kept.
-        KeyboardInterrupt: Ctrl-C or SIGTERM; the state of that moment was saved.
+        KeyboardInterrupt: Ctrl-C or SIGTERM was received. A checkpoint has been saved.
     """
-    # The processes that share the work: one, or all that torchrun has started.
+    # Validate the config and join the process group.
     _check_unfinished(run)
     world = torchrun_world()
     _check_sizes(config, world.size if world else 1)
     use_threads(config.threads or share_of_cores(world))
     keep_freed_memory()
-    with joined(config) as team, text_folder(run) as folder:
-        run.device = team.device
-        number_format = team.broadcast(number_format_of(config.number_format, run))
-        # The corpus in tokens, and the batches of every step.
-        boundary = make_boundary(config.boundary)
-        tokenizer, text = read_together(config, boundary, run, team, folder)
-        run.note(text.source.sentence())
-        specials = find_specials(tokenizer)
-        steps = Steps(text, config, boundary, specials=specials, text_ids=text_ids(tokenizer))
-        # The model, and what it is trained for.
+    with join_training_group(config) as group, corpus_directory(run) as corpus_dir:
+        run.device = group.device
+        number_format = group.broadcast(resolve_run_dtype(config.number_format, run))
+        # Tokenize the corpus and set up the batches.
+        boundary = get_boundary_method(config.boundary)
+        tokenizer, corpus = load_tokenizer_and_corpus(config, boundary, run, group, corpus_dir)
+        run.note(corpus.source.sentence())
+        specials = find_special_token_ids(tokenizer)
+        steps = StepLoader(
+            corpus, config, boundary, specials=specials, text_ids=get_regular_token_ids(tokenizer)
+        )
+        # Build the model and the objective.
         new_model = functools.partial(
-            make_model,
+            make_masked_lm,
             config.architecture,
             config.scale,
             vocabulary_size=max(tokenizer.vocabulary.values()) + 1,
@@ -84,75 +90,81 @@ def run(config: RunConfig, run: Run) -> Result:
         )
         model = new_model()
         protocol: dict[str, Any] = {
-            "corpus": text.source.to_json(),
+            "corpus": corpus.source.to_json(),
             "tokenizer": tokenizer.name,
             "boundary": boundary.name,
-            "parameters": sum(one.numel() for one in model.parameters()),
+            "parameters": sum(param.numel() for param in model.parameters()),
             "number_format": number_format,
-            "processes": team.size,
+            "processes": group.size,
             "steps": steps.total,
             "steps_per_epoch": steps.per_epoch,
         }
         if config.recompute:
-            compute_twice(model)
+            enable_activation_checkpointing(model)
         if config.compile:
-            compile_blocks(model)
-        objective = Objective(model, has_head=boundary.has_head, head_weight=config.head_weight)
-        trainer = Trainer(config, objective.to(team.device), steps, team, number_format)
+            compile_positionwise_modules(model)
+        objective = PretrainingObjective(
+            model, has_head=boundary.has_head, head_weight=config.head_weight
+        )
+        trainer = MaskedLMTrainer(config, objective.to(group.device), steps, group, number_format)
         validation = None
-        if team.rank == 0 or team.is_sharded:
-            validation = Validation(text.held_out, tokenizer, boundary, specials, config)
-        # Train it, and write it as transformers reads it.
-        peak = team.size * measure_peak(team.device, DTYPES[number_format])
-        keep_number_format(number_format, run)
+        if group.rank == 0 or group.is_sharded:
+            validation = WholeWordValidator(corpus.held_out, tokenizer, boundary, specials, config)
+        # Train and export the model.
+        peak_flops = group.size * measure_peak_flops(group.device, DTYPES[number_format])
+        record_dtype(number_format, run)
         run.reporter.note(choice_in_words(number_format, run.device))
         try:
-            Loop(config, trainer, steps, validation, run, peak=peak).train()
+            PretrainingLoop(config, trainer, steps, validation, run, peak_flops=peak_flops).train()
         except WorkFailed as error:
-            error.partial = result_of(run, protocol, "failed")
+            error.partial = build_pretraining_result(run, protocol, "failed")
             raise
         trained = new_model()
-        trainer.fill(trained)
-        export(trained, tokenizer, boundary.stream, boundary.name, run)
-        return result_of(run, protocol, "complete")
+        trainer.copy_weights_to(trained)
+        export_model(trained, tokenizer, boundary.stream, boundary.name, run)
+        return build_pretraining_result(run, protocol, "complete")
 
 
 def _check_unfinished(run: Run) -> None:
-    """Refuse to train a finished model from the start again, as a grid leaves them."""
+    """Reject retraining a finished run whose checkpoints were deleted, as `pretrain study` does."""
     if run.path is None or checkpoint_steps(run.path / CHECKPOINTS):
         return
-    if (run.path / MODEL / "config.json").is_file():
+    if (run.path / MODEL_DIR_NAME / "config.json").is_file():
         raise UserError(
-            f"{run.path} is finished, and its checkpoints are deleted",
-            f"its model is in {run.path / MODEL}; to train another, choose another --out DIR",
+            f"{run.path} is already finished, and its checkpoints have been deleted",
+            f"its model is in {run.path / MODEL_DIR_NAME}; to train another, choose another --out "
+            "DIR",
         )
 
 
-def _check_sizes(config: RunConfig, num_processes: int) -> None:
-    """Refuse sequences that the model cannot read, and steps too small to be shared."""
-    most = MOST_TOKENS[config.architecture]
-    if config.length > most:
+def _check_sizes(config: RunConfig, world_size: int) -> None:
+    """Reject a sequence length above the model's limit, or a batch too small for the world size."""
+    max_length = MAX_SEQUENCE_LENGTHS[config.architecture]
+    if config.length > max_length:
         raise UserError(
-            f"a length of {config.length:,}: {config.architecture} reads {most:,} tokens at most",
-            f"set length to {most} or less"
-            + (", or --architecture modernbert" if config.architecture == "roberta" else ""),
+            f"length {config.length:,} exceeds the {config.architecture} limit of {max_length:,} "
+            "tokens",
+            f"set length to {max_length} or less"
+            + (", or use --architecture modernbert" if config.architecture == "roberta" else ""),
         )
-    if config.step_chars < 2 * num_processes * config.passage_chars:
+    if config.step_chars < 2 * world_size * config.passage_chars:
         raise UserError(
-            f"--batch-chars {config.step_chars:,} is too little for {num_processes} processes",
-            f"use --batch-chars {2 * num_processes * config.passage_chars} or more",
+            f"--batch-chars {config.step_chars:,} is too small for {world_size} processes",
+            f"use --batch-chars {2 * world_size * config.passage_chars} or more",
         )
 
 
-def result_of(run: Run, protocol: dict[str, Any], status: Status) -> Result:
-    """Return the result of the records of a run: of each number the last one there is."""
+def build_pretraining_result(run: Run, protocol: dict[str, Any], status: Status) -> Result:
+    """Build the pretraining result from the last logged value of each metric."""
     last: dict[str, Any] = {}
     for record in run.records:
         last |= record
     return Result(
         study=run.study,
         metrics={
-            name: Metric(last[name], unit, 1) for name, unit in REPORTED.items() if name in last
+            name: Metric(last[name], unit, 1)
+            for name, unit in REPORTED_METRIC_UNITS.items()
+            if name in last
         },
         protocol=protocol,
         status=status,

@@ -1,7 +1,7 @@
-"""One training run: steps of AdamW on masked words, and checkpoints that resume exactly.
+"""Masked language model training steps with AdamW, and checkpoints that resume exactly.
 
-Batches, masks and dropout follow from the seed and the step alone, so that a checkpoint holds no
-generator, and processes that share a step need not exchange what they do.
+Batches, masks and dropout depend only on the seed and the step, so checkpoints hold no RNG state
+and ranks need not exchange their data.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from mlscale.core.seeding import derive_seed
 from mlscale.core.training import eager
 from mlscale.core.training.optimizers import decay_groups, stored
 from mlscale.core.training.schedules import rise_and_fall
-from mlscale.pretrain.model.objective import to_inputs
+from mlscale.pretrain.model.objective import move_batch_to_device
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -28,97 +28,90 @@ if TYPE_CHECKING:
     from torch import Tensor
     from transformers import PreTrainedModel
 
-    from mlscale.pretrain.data.steps import Step, Steps
-    from mlscale.pretrain.model.batches import Batch
-    from mlscale.pretrain.model.objective import Objective
+    from mlscale.pretrain.data.steps import StepBatches, StepLoader
+    from mlscale.pretrain.model.batches import PackedBatch
+    from mlscale.pretrain.model.objective import PretrainingObjective
     from mlscale.pretrain.training.config import RunConfig
-    from mlscale.pretrain.training.distributed import Team
+    from mlscale.pretrain.training.distributed import TrainingGroup
 
-FORWARD_PASSES = 3
-"""Forward passes that a training step is worth: the backward pass is twice the forward one."""
-MEASURED_S = 0.1
-MOMENTS = ("exp_avg", "exp_avg_sq", "step")
-"""Of AdamW, for each parameter."""
+FORWARD_PASSES_PER_STEP = 3
+"""Cost of a training step in forward passes: the backward pass costs twice the forward pass."""
+PEAK_BENCHMARK_DURATION_S = 0.1
+ADAMW_STATE_KEYS = ("exp_avg", "exp_avg_sq", "step")
+"""Keys of AdamW's per-parameter state."""
 
 
-def learning_rate(config: RunConfig, done: float) -> float:
-    """Return the learning rate: a linear rise, then a fall to a share of the largest.
-
-    Args:
-        config: Its largest value, how long it rises and how it falls.
-        done: Share of the training's text that the step ends at, in (0, 1].
-    """
+def compute_learning_rate(config: RunConfig, progress: float) -> float:
+    """Return the learning rate at `progress` in (0, 1]: linear warmup, then decay."""
     return config.largest_lr * rise_and_fall(
-        done, warmup=config.warmup_frac, fall=config.schedule, last=config.final_lr_frac
+        progress, warmup=config.warmup_frac, fall=config.schedule, last=config.final_lr_frac
     )
 
 
-class Costs:
-    """Operations of a model, those of matrix products alone.
-
-    Args:
-        model: An encoder with a head for masked words.
-    """
+class FlopCounter:
+    """Counts the matmul FLOPs of a masked language model's training step."""
 
     def __init__(self, model: PreTrainedModel) -> None:
-        encoder = _products(model.base_model)
+        encoder = _count_linear_weights(model.base_model)
         any_model: Any = model
-        self._token = 2 * encoder
-        self._asked = 2 * (_products(any_model) - encoder)
-        self._pair = 4 * model.config.hidden_size * model.config.num_hidden_layers
+        self._flops_per_token = 2 * encoder
+        self._flops_per_masked_token = 2 * (_count_linear_weights(any_model) - encoder)
+        self._flops_per_token_pair = 4 * model.config.hidden_size * model.config.num_hidden_layers
 
-    def of(self, batch: Batch) -> int:
-        """Return the operations of a training step on a batch."""
-        pairs = sum(number * length**2 for number, length in batch.groups)
-        forward = len(batch.ids_P) * self._token + pairs * self._pair
-        return int(FORWARD_PASSES * (forward + len(batch.asked_M) * self._asked))
-
-
-def _products(module: nn.Module) -> int:
-    linears = (one for one in module.modules() if isinstance(one, nn.Linear))
-    return sum(one.weight.numel() for one in linears)
+    def count_flops(self, batch: PackedBatch) -> int:
+        """Return the FLOPs of a forward and backward pass on a micro-batch."""
+        pairs = sum(count * length**2 for count, length in batch.groups)
+        forward = len(batch.ids_P) * self._flops_per_token + pairs * self._flops_per_token_pair
+        return int(
+            FORWARD_PASSES_PER_STEP * (forward + len(batch.masked_M) * self._flops_per_masked_token)
+        )
 
 
-def measure_peak(device: str, dtype: torch.dtype) -> float:
-    """Return how many operations a second plain products of large matrices reach here."""
-    # An accelerator takes longer to begin a small product than to compute it.
-    side, together = (1_024, 1) if device == "cpu" else (8_192, 4)
+def _count_linear_weights(module: nn.Module) -> int:
+    linears = (layer for layer in module.modules() if isinstance(layer, nn.Linear))
+    return sum(layer.weight.numel() for layer in linears)
+
+
+def measure_peak_flops(device: str, dtype: torch.dtype) -> float:
+    """Measure the device's peak FLOP/s with large matrix multiplications."""
+    # On accelerators, launch overhead dominates small matmuls.
+    side, repeats = (1_024, 1) if device == "cpu" else (8_192, 4)
     a_SS = torch.randn(side, side, device=device, dtype=dtype)
-    best, began_s = 0.0, time.perf_counter()
-    while time.perf_counter() - began_s < MEASURED_S or not best:
-        started_s = time.perf_counter()
-        for _ in range(together):
+    best, start_s = 0.0, time.perf_counter()
+    while time.perf_counter() - start_s < PEAK_BENCHMARK_DURATION_S or not best:
+        trial_start_s = time.perf_counter()
+        for _ in range(repeats):
             a_SS @ a_SS
         if device != "cpu":
             torch.accelerator.synchronize(device)
-        best = max(best, 2 * together * side**3 / (time.perf_counter() - started_s))
+        best = max(best, 2 * repeats * side**3 / (time.perf_counter() - trial_start_s))
     return best
 
 
 class DivergedError(WorkFailed):
-    """The weights lead to numbers that are none."""
+    """The loss or the gradient became NaN or infinite."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Taken:
-    """What a step came to; all numbers are of all processes.
+class StepStats:
+    """Statistics of one optimizer step, across all ranks.
 
-    Args:
-        loss_sum: Nats over the tokens to predict.
-        num_right: Of them, those that the model had first.
-        num_asked: How many they are.
-        num_tokens: Tokens of text.
-        num_chars: Characters of text.
-        grad_norm: Of all gradients together, before clipping.
+    Attributes:
+        loss_sum: Summed loss of the masked tokens, in nats.
+        num_correct: Number of masked tokens predicted correctly.
+        num_masked: Number of masked tokens.
+        num_tokens: Number of tokens, excluding special tokens.
+        num_chars: Number of characters.
+        grad_norm: Global gradient norm before clipping.
         lr: Learning rate.
-        flops: Operations.
-        wants_save: Whether a process wants a checkpoint.
-        wants_stop: Whether a process is asked to stop.
+        flops: Matmul FLOPs.
+        wants_save: Whether any rank requested a checkpoint.
+        wants_stop: Whether any rank was interrupted.
     """
 
     loss_sum: float
-    num_right: float
-    num_asked: int
+    num_correct: float
+    num_masked: int
     num_tokens: int
     num_chars: int
     grad_norm: float
@@ -128,36 +121,36 @@ class Taken:
     wants_stop: bool
 
 
-class Trainer:
-    """A model under training.
+class MaskedLMTrainer:
+    """Trains a masked language model, one optimizer step at a time.
 
     Args:
-        config: Optimizer and schedule.
-        objective: The model, on its device.
-        steps: What it is trained on.
-        team: The processes that share each step.
-        number_format: Of activations and products.
+        config: Optimizer and schedule settings.
+        objective: The model and its loss, already on the device.
+        steps: The training data.
+        team: The data-parallel process group.
+        number_format: The dtype of activations and matmuls.
 
     Attributes:
-        device: Where the model is.
-        step: Steps that are done.
-        objective: As given.
-        team: The data-parallel processes.
+        device: The model's device.
+        step: Number of completed steps.
+        objective: The model and its loss.
+        group: The data-parallel process group.
     """
 
     def __init__(
         self,
         config: RunConfig,
-        objective: Objective,
-        steps: Steps,
-        team: Team,
-        number_format: str,
+        objective: PretrainingObjective,
+        steps: StepLoader,
+        group: TrainingGroup,
+        dtype: str,
     ) -> None:
-        self._config, self._steps, self.team, self.device = config, steps, team, team.device
+        self._config, self._steps, self.group, self.device = config, steps, group, group.device
         self.objective = objective
         self.step = 0
-        self._costs = Costs(objective.model)
-        self._wrapped: Any = team.wrap(objective)
+        self._flop_counter = FlopCounter(objective.model)
+        self._wrapped: Any = group.wrap(objective)
         self._parameters = dict(objective.named_parameters())
         self._optimizer = eager.AdamW(
             decay_groups(self._parameters.values(), config.weight_decay),
@@ -166,56 +159,54 @@ class Trainer:
             eps=config.eps,
             fused=True,
         )
-        self._in_format = number_format
+        self._dtype = dtype
 
-    def computing(self) -> contextlib.AbstractContextManager[Any]:
-        """Return the context in which the model computes in its number format."""
-        kind = self.device.partition(":")[0]
-        return torch.autocast(kind, torch.bfloat16, enabled=self._in_format == "bfloat16")
+    def autocast(self) -> contextlib.AbstractContextManager[Any]:
+        """Return the autocast context for the training dtype."""
+        device_type = self.device.partition(":")[0]
+        return torch.autocast(device_type, torch.bfloat16, enabled=self._dtype == "bfloat16")
 
     def advance(
         self, *, wants_save: bool = False, is_stopped: Callable[[], bool] = lambda: False
-    ) -> Taken:
-        """Take a step.
+    ) -> StepStats:
+        """Take one optimizer step.
 
         Args:
-            wants_save: Whether this process wants a checkpoint after it, which all hear of.
-            is_stopped: Says late in the step whether this process is asked to stop after it, which
-                all hear of too.
+            wants_save: Whether this rank requests a checkpoint after the step. Shared with all
+                ranks.
+            is_stopped: Polled after the backward pass for whether this rank was interrupted. Shared
+                with all ranks.
 
         Raises:
-            DivergedError: Loss or gradients are NaN or infinite; the weights are as before the
-                step.
-            MissingRankError: Another process is gone or late; the same.
+            DivergedError: The loss or the gradient is NaN or infinite. The weights are unchanged.
+            MissingRankError: Another rank has exited or timed out. The weights are unchanged.
         """
-        # Gradients of this process's part, and sums over all processes.
-        team = self.team
-        step = self._steps.make(self.step, rank=team.rank, world_size=team.size)
-        torch.manual_seed(derive_seed(self._config.seed, "dropout", self.step, team.rank))
+        # Compute this rank's gradients and reduce the statistics.
+        step = self._steps.make(self.step, rank=self.group.rank, world_size=self.group.size)
+        torch.manual_seed(derive_seed(self._config.seed, "dropout", self.step, self.group.rank))
         self.objective.train()
-        with team.watching():
-            sums = self._gradients(step)
-            loss_sum, num_right, flops, num_saving, num_stopped = team.all_reduce(
+        with self.group.watching():
+            sums = self._accumulate_gradients(step)
+            loss_sum, num_correct, flops, num_saving, num_stopped = self.group.all_reduce(
                 [*sums, wants_save, is_stopped()]
             )
-            norm = self._clipped_norm()
-        # A step whose numbers are NaN or infinite changes nothing.
+            norm = self._clip_gradients()
+        # Fail before a non-finite step can change the weights.
         for name, value in (("loss", loss_sum), ("gradient", norm)):
             if not math.isfinite(value):
                 raise DivergedError(
                     f"training diverged: the {name} became {value}", "try a lower --lr"
                 )
-        # The update.
-        lr = learning_rate(self._config, (self.step + 1) / (self._steps.total + 1))
-        for group in self._optimizer.param_groups:
-            group["lr"] = lr
+        lr = compute_learning_rate(self._config, (self.step + 1) / (self._steps.total + 1))
+        for param_group in self._optimizer.param_groups:
+            param_group["lr"] = lr
         self._optimizer.step()
         self._optimizer.zero_grad(set_to_none=True)
         self.step += 1
-        return Taken(
+        return StepStats(
             loss_sum=loss_sum,
-            num_right=num_right,
-            num_asked=step.num_asked,
+            num_correct=num_correct,
+            num_masked=step.num_masked,
             num_tokens=step.num_tokens,
             num_chars=step.num_chars,
             grad_norm=norm,
@@ -225,59 +216,61 @@ class Trainer:
             wants_stop=num_stopped > 0,
         )
 
-    def _clipped_norm(self) -> float:
-        """Scale gradients down where they are too large; return the norm that they had."""
-        parameters, most = self._parameters.values(), self._config.max_grad_norm
-        return float(self.team.full_tensor(torch.nn.utils.clip_grad_norm_(parameters, most)))
+    def _clip_gradients(self) -> float:
+        """Clip the gradients and return their global norm before clipping."""
+        parameters, max_norm = self._parameters.values(), self._config.max_grad_norm
+        return float(self.group.full_tensor(torch.nn.utils.clip_grad_norm_(parameters, max_norm)))
 
-    def _gradients(self, step: Step) -> list[float]:
-        """Sum up gradients; return this process's sum of losses, its hits and its operations."""
+    def _accumulate_gradients(self, step: StepBatches) -> list[float]:
+        """Accumulate gradients and return this rank's loss sum, correct count and FLOPs."""
         sums = torch.zeros(2, device=self.device)
         last = len(step.batches) - 1
-        for number, batch in enumerate(step.batches):
-            inputs = to_inputs(batch, self.device)
-            with self.team.no_sync(self._wrapped) if number < last else contextlib.nullcontext():
-                with self.computing():
-                    loss, found = self._wrapped(inputs, step.num_asked, step.num_word_tokens)
-                torch.autograd.backward(loss * self.team.size)  # gradients are averaged
-            sums += found
-        flops = sum(map(self._costs.of, step.batches))
+        for index, batch in enumerate(step.batches):
+            inputs = move_batch_to_device(batch, self.device)
+            with self.group.no_sync(self._wrapped) if index < last else contextlib.nullcontext():
+                with self.autocast():
+                    loss, batch_sums = self._wrapped(inputs, step.num_masked, step.num_word_tokens)
+                torch.autograd.backward(loss * self.group.size)  # gradients are averaged
+            sums += batch_sums
+        flops = sum(map(self._flop_counter.count_flops, step.batches))
         return [*sums.tolist(), flops]
 
-    def weights(self) -> dict[str, Tensor]:
-        """Return the parameters of the objective by name; all processes call it together."""
-        return {name: self.team.full_tensor(one.detach()) for name, one in self._parameters.items()}
+    def gather_weights(self) -> dict[str, Tensor]:
+        """Gather the objective's full parameters by name. All ranks must call this together."""
+        return {
+            name: self.group.full_tensor(param.detach()) for name, param in self._parameters.items()
+        }
 
     @torch.no_grad()
-    def fill(self, model: nn.Module) -> None:
-        """Give a model like the one in training its weights; all processes call it together."""
-        weights = self.weights()
+    def copy_weights_to(self, model: nn.Module) -> None:
+        """Copy the trained weights into an unwrapped model. All ranks must call this together."""
+        weights = self.gather_weights()
         for name, parameter in model.named_parameters():
             parameter.copy_(weights[f"model.{name}"])
 
     def saved(self) -> dict[str, Tensor]:
-        """Return parameters and moments for a checkpoint; all processes call it together."""
-        return stored(self._parameters, self._optimizer, self.team.full_tensor)
+        """Return the parameters and the optimizer state. All ranks must call this together."""
+        return stored(self._parameters, self._optimizer, self.group.full_tensor)
 
     @torch.no_grad()
     def load(self, tensors: Mapping[str, Tensor] | None, step: int) -> None:
-        """Put back what `saved` gave after a step; all processes call it together.
+        """Restore the parameters and the optimizer state. All ranks must call this together.
 
         Args:
-            tensors: What was saved; the first process has it, and the others None.
-            step: Steps that were done.
+            tensors: The checkpoint's tensors on rank 0, and None on the other ranks.
+            step: Number of steps completed at the checkpoint.
         """
         for name, parameter in self._parameters.items():
-            state = {key: torch.zeros_like(parameter) for key in MOMENTS[:2]}
-            state[MOMENTS[2]] = torch.zeros((), device=parameter.device)
+            state = {key: torch.zeros_like(parameter) for key in ADAMW_STATE_KEYS[:2]}
+            state[ADAMW_STATE_KEYS[2]] = torch.zeros((), device=parameter.device)
             for key, target in {"parameter": parameter, **state}.items():
                 value = torch.empty(target.shape, device=target.device)
                 if tensors is not None:
                     value.copy_(tensors[f"{key}/{name}"])
-                self.team.load_tensor(target, value)
+                self.group.load_tensor(target, value)
             self._optimizer.state[parameter] = state
         self.step = step
 
-    def agree(self, number: int) -> int:
-        """Return the sum of what all processes say, as when only one of them has something."""
-        return int(self.team.all_reduce([number])[0])
+    def sum_across_ranks(self, number: int) -> int:
+        """Sum an integer across ranks, e.g. to share a value that is nonzero only on rank 0."""
+        return int(self.group.all_reduce([number])[0])

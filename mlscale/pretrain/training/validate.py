@@ -1,12 +1,13 @@
-"""How well a model fills in whole words, in numbers that any two tokenizers can be compared by.
+"""Whole-word validation loss, which is comparable between tokenizers.
 
-Words are chosen in the text, before a tokenizer cuts it, so that all models are asked the same. A
-word costs the sum over its tokens, and the total is divided by characters.
+Words are selected before tokenization, so every model predicts the same words. A word's loss is the
+sum over its tokens, and the total is normalized by the number of characters.
 
-Not all is equal: tokens of spaces, a mark that is a piece of its own among them, stay visible,
-vectors of word boundaries are added to masked tokens too, and marks in pieces have to be predicted.
+The task still differs between word-boundary methods: space tokens and standalone markers stay
+visible, boundary embeddings are also added to masked tokens, and markers within tokens must be
+predicted.
 
-Shape letters: N tokens of all texts; M tokens to predict; W words to fill in.
+Shape letters: N tokens of all texts; M tokens to predict; W masked words.
 """
 
 from __future__ import annotations
@@ -19,153 +20,159 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mlscale.core.seeding import generator
-from mlscale.pretrain.boundaries import Words
-from mlscale.pretrain.model.batches import Batch, Tokens, divide, pack, sequences
-from mlscale.pretrain.model.objective import to_inputs
+from mlscale.pretrain.boundaries import WordAlignment
+from mlscale.pretrain.model.batches import (
+    MaskedTokens,
+    PackedBatch,
+    pack_sequences,
+    slice_micro_batches,
+    split_into_sequences,
+)
+from mlscale.pretrain.model.objective import move_batch_to_device
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from mlscale.pretrain.boundaries import Boundary
-    from mlscale.pretrain.model.batches import Specials
+    from mlscale.pretrain.boundaries import BoundaryMethod
+    from mlscale.pretrain.model.batches import SpecialTokenIds
     from mlscale.pretrain.training.config import RunConfig
-    from mlscale.pretrain.training.trainer import Trainer
+    from mlscale.pretrain.training.trainer import MaskedLMTrainer
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-CHUNK = re.compile(r"\S+")
-SHARE = 0.15
+WORD_PATTERN = re.compile(r"\S+")
+VALIDATION_MASK_PROB = 0.15
 
 
 @dataclass(frozen=True, slots=True)
-class Score:
-    """What a model made of the words it had to fill in.
+class ValidationMetrics:
+    """Validation metrics on masked whole words.
 
-    Args:
-        nll_per_char: Nats a character.
-        right: Share of words of which every token came first.
-        num_words: How many they were.
+    Attributes:
+        nll_per_char: Negative log-likelihood in nats per character.
+        word_accuracy: Fraction of words whose tokens were all predicted correctly.
+        num_words: Number of masked words.
     """
 
     nll_per_char: float
-    right: float
+    word_accuracy: float
     num_words: int
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Asked:
-    """Texts with words to fill in.
+class _MaskedTexts:
+    """Validation texts with whole words masked.
 
-    Args:
-        batches: What the model reads.
-        word_M: (M,) which of the words each token is of, in the order of the batches.
-        num_chars: Characters of the words.
+    Attributes:
+        batches: The packed model inputs.
+        word_M: (M,) index of the masked word that each target token belongs to, in batch order.
+        num_chars: Total number of characters in the masked words.
     """
 
-    batches: tuple[Batch, ...]
+    batches: tuple[PackedBatch, ...]
     word_M: NDArray[np.int64]
     num_chars: int
 
 
-class Validation:
-    """Words of held-out texts to fill in, the same for every tokenizer, seed and variant."""
+class WholeWordValidator:
+    """Evaluates masked whole-word prediction, on the same words for every tokenizer and seed."""
 
     def __init__(
         self,
         texts: Sequence[str],
         tokenizer: Tokenizer,
-        boundary: Boundary,
-        specials: Specials,
+        boundary: BoundaryMethod,
+        specials: SpecialTokenIds,
         config: RunConfig,
     ) -> None:
-        self._asked = _ask(texts, tokenizer, boundary, specials, config)
+        self._masked = _mask_texts(texts, tokenizer, boundary, specials, config)
 
-    def score(self, trainer: Trainer) -> Score | None:
-        """Return how well the trainer's model does; None where there is nothing to ask."""
-        if not len(self._asked.word_M):
+    def score(self, trainer: MaskedLMTrainer) -> ValidationMetrics | None:
+        """Evaluate the trainer's model, or return None if no words are masked."""
+        if not len(self._masked.word_M):
             return None
         objective = trainer.objective.eval()
-        losses, hits = [], []
-        for batch in self._asked.batches:
-            with trainer.computing():
-                nll_M, hit_M = objective.scores(to_inputs(batch, trainer.device))
+        losses, correct = [], []
+        for batch in self._masked.batches:
+            with trainer.autocast():
+                nll_M, correct_M = objective.scores(move_batch_to_device(batch, trainer.device))
             losses.append(nll_M.cpu().numpy())
-            hits.append(hit_M.cpu().numpy())
-        tokens_W = np.bincount(self._asked.word_M)
-        wrong_W = np.bincount(self._asked.word_M, weights=~np.concatenate(hits))[tokens_W > 0]
-        return Score(
+            correct.append(correct_M.cpu().numpy())
+        tokens_W = np.bincount(self._masked.word_M)
+        wrong_W = np.bincount(self._masked.word_M, weights=~np.concatenate(correct))[tokens_W > 0]
+        return ValidationMetrics(
             nll_per_char=float(np.concatenate(losses).sum(dtype=np.float64))
-            / self._asked.num_chars,
-            right=float((wrong_W == 0).mean()),
+            / self._masked.num_chars,
+            word_accuracy=float((wrong_W == 0).mean()),
             num_words=len(wrong_W),
         )
 
 
-def _ask(
+def _mask_texts(
     texts: Sequence[str],
     tokenizer: Tokenizer,
-    boundary: Boundary,
-    specials: Specials,
+    boundary: BoundaryMethod,
+    specials: SpecialTokenIds,
     config: RunConfig,
-) -> _Asked:
-    # The words to fill in, and the tokens that each of them is.
+) -> _MaskedTexts:
+    # Select the words to mask and find their tokens.
     encoded = tokenizer.encode_all(texts, stream=boundary.stream)
-    asked, num_words, num_chars = [], 0, 0
-    for number, (text, one) in enumerate(zip(texts, encoded, strict=True)):
-        spans = chosen_words(text, number)
-        asked_T = words_under(spans, one.offsets_T2, one.word_T >= 0)
-        asked.append(np.where(asked_T >= 0, asked_T + num_words, -1))
+    word_indices, num_words, num_chars = [], 0, 0
+    for index, (text, encoding) in enumerate(zip(texts, encoded, strict=True)):
+        spans = sample_masked_words(text, index)
+        word_index_T = map_tokens_to_spans(spans, encoding.offsets_T2, encoding.word_T >= 0)
+        word_indices.append(np.where(word_index_T >= 0, word_index_T + num_words, -1))
         num_words += len(spans)
         num_chars += sum(end - begin for begin, end in spans)
-    # All texts as one step, with masks in place of those tokens.
-    sizes = np.array([len(one.ids_T) for one in encoded], np.int64)
-    asked_N = np.concatenate([np.zeros(0, np.int64), *asked])
-    ids_N = np.concatenate([np.zeros(0, np.int64), *(one.ids_T for one in encoded)])
-    words = Words(
-        word_N=np.concatenate([np.zeros(0, np.int64), *(one.word_T for one in encoded)]),
-        in_word_N=np.concatenate([np.zeros(0, np.int64), *(one.in_word_T for one in encoded)]),
+    # Mask those tokens and pack all texts.
+    sizes = np.array([len(encoding.ids_T) for encoding in encoded], np.int64)
+    word_index_N = np.concatenate([np.zeros(0, np.int64), *word_indices])
+    ids_N = np.concatenate([np.zeros(0, np.int64), *(encoding.ids_T for encoding in encoded)])
+    words = WordAlignment(
+        word_N=np.concatenate([np.zeros(0, np.int64), *(encoding.word_T for encoding in encoded)]),
+        in_word_N=np.concatenate(
+            [np.zeros(0, np.int64), *(encoding.in_word_T for encoding in encoded)]
+        ),
     )
-    tokens = Tokens(
-        ids_N=np.where(asked_N >= 0, specials.mask, ids_N),
-        targets_N=np.where(asked_N >= 0, ids_N, -1),
-        rows_N=boundary.table.row_of(words) if boundary.table else None,
-        starts_N=asked_N,  # of no use to the loss here; it comes back sorted as the batches are
+    tokens = MaskedTokens(
+        ids_N=np.where(word_index_N >= 0, specials.mask, ids_N),
+        targets_N=np.where(word_index_N >= 0, ids_N, -1),
+        boundary_ids_N=boundary.table.row_of(words) if boundary.table else None,
+        starts_N=word_index_N,  # reuses this field to carry word indices through packing
         sizes=sizes,
     )
-    begin_S, length_S = sequences(sizes, config.length - 2)
+    begin_S, length_S = split_into_sequences(sizes, config.length - 2)
     batches = tuple(
-        pack(tokens, begin_S[run], length_S[run], specials, boundary.table)
-        for run in divide(length_S + 2, config.micro_tokens)
+        pack_sequences(tokens, begin_S[span], length_S[span], specials, boundary.table)
+        for span in slice_micro_batches(length_S + 2, config.micro_tokens)
     )
-    word_M = np.concatenate([np.zeros(0, np.int64), *(b.starts_P[b.asked_M] for b in batches)])
-    return _Asked(batches, word_M, num_chars)
+    word_M = np.concatenate([np.zeros(0, np.int64), *(b.starts_P[b.masked_M] for b in batches)])
+    return _MaskedTexts(batches, word_M, num_chars)
 
 
-def chosen_words(text: str, number: int) -> list[tuple[int, int]]:
-    """Return where the words to fill in begin and end: what whitespace parts, one in seven or so.
+def sample_masked_words(text: str, text_index: int) -> list[tuple[int, int]]:
+    """Return the character spans of the words to mask, each sampled with probability 0.15.
 
-    Args:
-        text: Any text.
-        number: Of the text, which the choice follows from.
+    Words are separated by whitespace. The sample depends only on the text and `text_index`.
     """
-    spans = [found.span() for found in CHUNK.finditer(text)]
-    drawn = generator(0, "validation", number).random(len(spans)) < SHARE
-    return [span for span, is_chosen in zip(spans, drawn, strict=True) if is_chosen]
+    spans = [match.span() for match in WORD_PATTERN.finditer(text)]
+    selected = generator(0, "validation", text_index).random(len(spans)) < VALIDATION_MASK_PROB
+    return [span for span, is_chosen in zip(spans, selected, strict=True) if is_chosen]
 
 
-def words_under(
+def map_tokens_to_spans(
     spans: Sequence[tuple[int, int]], offsets_T2: NDArray[np.int64], has_word_T: NDArray[np.bool_]
 ) -> NDArray[np.int64]:
-    """Return which span each token (T,) lies in, -1 for none.
+    """Return the (T,) index of the span that contains each token, or -1 if there is none.
 
     Args:
-        spans: Where words begin and end, in order.
-        offsets_T2: (T, 2) where tokens begin and end.
-        has_word_T: (T,) whether a token is of a word.
+        spans: Sorted character spans of words.
+        offsets_T2: (T, 2) character offsets of the tokens.
+        has_word_T: (T,) whether each token belongs to a word.
     """
     if not spans:
         return np.full(len(offsets_T2), -1, np.int64)
     begins, ends = np.array(spans, np.int64).T
-    last_T = offsets_T2[:, 1] - 1  # a token may begin with the space in front of its word
+    last_T = offsets_T2[:, 1] - 1  # use the end: a token can start with a space
     span_T = np.searchsorted(begins, last_T, side="right") - 1
     inside_T = has_word_T & (span_T >= 0) & (last_T < ends[span_T])
     return np.where(inside_T, span_T, -1)

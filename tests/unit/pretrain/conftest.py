@@ -14,11 +14,11 @@ import torch
 from mlscale.core.config import Seeded
 from mlscale.core.data.texts import docstrings
 from mlscale.core.runs import open_run
-from mlscale.pretrain.boundaries import make_boundary
-from mlscale.pretrain.data.tokenizer import find_specials
-from mlscale.pretrain.export import export
-from mlscale.pretrain.model.build import make_model
-from mlscale.pretrain.training.config import SCALES, RunConfig, Scale
+from mlscale.pretrain.boundaries import get_boundary_method
+from mlscale.pretrain.data.tokenizer import find_special_token_ids
+from mlscale.pretrain.export import export_model
+from mlscale.pretrain.model.build import make_masked_lm
+from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale, RunConfig
 from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
 from mlscale.tokenize.tokenizer.saving import files_of
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
@@ -100,21 +100,23 @@ def config(tokenizer_folder: Callable[[str], Path], tmp_path: Path, text: str) -
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the smallest scale smaller still."""
     monkeypatch.setitem(
-        SCALES, "very-low", Scale(layers=1, width=16, heads=2, inner=32, lr=0.1, batch_chars=4_096)
+        MODEL_SCALES,
+        "very-low",
+        ModelScale(layers=1, width=16, heads=2, inner=32, lr=0.1, batch_chars=4_096),
     )
 
 
 @pytest.fixture
 def model_folder(tokenizer_folder: Callable[[str], Path], tmp_path: Path) -> Callable[[str], Path]:
     def write(boundary: str) -> Path:
-        way, tokenizer = make_boundary(boundary), load_tokenizer(tokenizer_folder("prime"))
-        specials = find_specials(tokenizer)
+        way, tokenizer = get_boundary_method(boundary), load_tokenizer(tokenizer_folder("prime"))
+        specials = find_special_token_ids(tokenizer)
         rows = way.table.rows if way.table else None
-        made = make_model(
+        made = make_masked_lm(
             "roberta", "very-low", vocabulary_size=500, specials=specials, table_rows=rows
         )
         opened = open_run("pretrain.run", Seeded(), out=tmp_path / "run")
-        export(made, tokenizer, way.stream, way.name, opened)
+        export_model(made, tokenizer, way.stream, way.name, opened)
         return tmp_path / "run" / "model"
 
     return write

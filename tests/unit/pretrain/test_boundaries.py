@@ -8,17 +8,19 @@ from tokenizers import models
 
 from mlscale.core.errors import UserError
 from mlscale.pretrain.boundaries import (
-    BOUNDARIES,
-    Words,
-    check_tokenizer,
-    choose_tokens,
-    choose_words,
-    make_boundary,
+    BOUNDARY_METHODS,
+    WordAlignment,
+    check_tokenizer_compatibility,
+    get_boundary_method,
+    sample_token_mask,
+    sample_whole_word_mask,
 )
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-WORDS = Words(word_N=np.array([0, 0, -1, 1, 2, 2, 2]), in_word_N=np.array([0, 1, -1, 0, 0, 1, 2]))
+WORDS = WordAlignment(
+    word_N=np.array([0, 0, -1, 1, 2, 2, 2]), in_word_N=np.array([0, 1, -1, 0, 0, 1, 2])
+)
 
 
 @pytest.mark.parametrize(
@@ -30,33 +32,33 @@ WORDS = Words(word_N=np.array([0, 0, -1, 1, 2, 2, 2]), in_word_N=np.array([0, 1,
     ],
 )
 def test_rows_of_tables(name: str, rows: list[int]) -> None:
-    table = make_boundary(name).table
+    table = get_boundary_method(name).table
     assert table is not None
     assert table.row_of(WORDS).tolist() == rows
-    far = Words(word_N=np.array([10**6]), in_word_N=np.array([10**6]))
+    far = WordAlignment(word_N=np.array([10**6]), in_word_N=np.array([10**6]))
     assert int(table.row_of(far)[0]) < table.rows
 
 
 def test_words_are_masked_whole_as_often_as_tokens() -> None:
     place = np.arange(90_000)
-    words = Words(word_N=place // 3, in_word_N=place % 3)
-    for choose in (choose_tokens, choose_words):
+    words = WordAlignment(word_N=place // 3, in_word_N=place % 3)
+    for choose in (sample_token_mask, sample_whole_word_mask):
         chosen_N = choose(words, 0.15, np.random.default_rng(1))
         assert chosen_N.mean() == pytest.approx(0.15, abs=0.01)
         whole = chosen_N.reshape(-1, 3).sum(1) % 3 == 0
-        assert whole.all() == (choose is choose_words)
-    spaces = Words(word_N=np.full(9, -1), in_word_N=np.full(9, -1))
-    assert not choose_tokens(spaces, 0.9, np.random.default_rng(1)).any()
-    assert not choose_words(spaces, 0.9, np.random.default_rng(1)).any()
+        assert whole.all() == (choose is sample_whole_word_mask)
+    spaces = WordAlignment(word_N=np.full(9, -1), in_word_N=np.full(9, -1))
+    assert not sample_token_mask(spaces, 0.9, np.random.default_rng(1)).any()
+    assert not sample_whole_word_mask(spaces, 0.9, np.random.default_rng(1)).any()
 
 
 def test_each_way_takes_its_tokenizers(make_tokenizer: Callable[[str], Tokenizer]) -> None:
     marked, plain = make_tokenizer("default"), make_tokenizer("prime")
-    for name, boundary in BOUNDARIES.items():
+    for name, boundary in BOUNDARY_METHODS.items():
         good, bad = (marked, plain) if name == "marker" else (plain, marked)
-        check_tokenizer(boundary, good)
+        check_tokenizer_compatibility(boundary, good)
         with pytest.raises(UserError, match=f"--boundary {name} needs"):
-            check_tokenizer(boundary, bad)
+            check_tokenizer_compatibility(boundary, bad)
 
 
 def test_a_tokenizer_that_joins_words_is_refused(tmp_path: Path) -> None:
@@ -66,10 +68,10 @@ def test_a_tokenizer_that_joins_words_is_refused(tmp_path: Path) -> None:
     backend.save(str(tmp_path / "tokenizer.json"))
     tokenizer = load_tokenizer(tmp_path / "tokenizer.json")
     with pytest.raises(UserError, match="may be of several words"):
-        check_tokenizer(make_boundary("binary"), tokenizer)
+        check_tokenizer_compatibility(get_boundary_method("binary"), tokenizer)
 
 
 def test_an_unknown_way_is_answered_with_the_nearest() -> None:
     with pytest.raises(UserError, match="unknown boundary 'binry'") as caught:
-        make_boundary("binry")
+        get_boundary_method("binry")
     assert "did you mean 'binary'?" in str(caught.value.hint)

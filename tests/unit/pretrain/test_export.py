@@ -10,7 +10,7 @@ from safetensors import SafetensorError
 from transformers import AutoTokenizer
 
 from mlscale.core.errors import WorkFailed
-from mlscale.pretrain.export import whole_folder, write_tokenizer
+from mlscale.pretrain.export import staged_directory, write_tokenizer
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
@@ -62,7 +62,7 @@ def test_a_full_disk_leaves_the_model_that_was_there(tmp_path: Path) -> None:
     (tmp_path / "model" / "config.json").write_text("whole")
 
     def write() -> None:
-        with whole_folder(tmp_path / "model") as unfinished:
+        with staged_directory(tmp_path / "model") as unfinished:
             (unfinished / "config.json").write_text("new")
             raise SafetensorError("Error: I/O error: No space left on device (os error 28)")
 

@@ -12,8 +12,8 @@ from mlscale.core.runs import open_run
 from mlscale.pretrain.data import text as corpus
 from mlscale.pretrain.finetune import run as finetune
 from mlscale.pretrain.finetune.config import FinetuneConfig
-from mlscale.pretrain.finetune.job import tune_job
-from mlscale.pretrain.runs import keep_number_format
+from mlscale.pretrain.finetune.job import run_finetune_job
+from mlscale.pretrain.runs import record_dtype
 from mlscale.pretrain.trained import load_trained, load_tuned
 from mlscale.pretrain.training import run as pretrain
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
@@ -24,7 +24,7 @@ TEXT = "in 12 days"
 class InlineEngine:
     def run(self, work, jobs, finished):
         for job in jobs:
-            for item in tune_job(job.payload, finished[job.key]):
+            for item in run_finetune_job(job.payload, finished[job.key]):
                 if isinstance(item, dict):
                     yield Recorded(job, item)
             yield Finished(job)
@@ -61,12 +61,12 @@ def test_pretrain_exports_training_tokenization(legacy, config, tmp_path):
     )
     run = open_run("pretrain.run", config, out=tmp_path / "run")
     if legacy:  # interrupted after encoding the corpus
-        folder = tmp_path / "run" / corpus.FOLDER
+        folder = tmp_path / "run" / corpus.CORPUS_DIR_NAME
         tokenizer = load_tokenizer(config.tokenizer, legacy=True)
-        corpus.write_text(config, tokenizer, "kept", run, folder)
-        stored = json.loads((folder / corpus.REST).read_text())
-        del stored[corpus.AS_WRITTEN]
-        (folder / corpus.REST).write_text(json.dumps(stored))
+        corpus.write_tokenized_corpus(config, tokenizer, "kept", run, folder)
+        stored = json.loads((folder / corpus.CORPUS_METADATA_FILE).read_text())
+        del stored[corpus.TOKENIZER_AS_WRITTEN_KEY]
+        (folder / corpus.CORPUS_METADATA_FILE).write_text(json.dumps(stored))
     run.finish(pretrain.run(config, run))
     expected = auto_ids if legacy else oracle.encode(TEXT).ids
     assert get_ids(load_trained(tmp_path / "run")) == expected
@@ -86,7 +86,7 @@ def test_finetune_exports_training_tokenization(origin, tmp_path, monkeypatch):
     run = open_run("pretrain.finetune", config, out=tmp_path / "run")
     if origin == "legacy_run":  # interrupted in its first epoch
         (tmp_path / "run").mkdir(exist_ok=True)
-        keep_number_format("float32", run)
+        record_dtype("float32", run)
     run.finish(finetune.run(config, run))
     assert get_ids(load_tuned(tmp_path / "run")) == expected
     assert AutoTokenizer.from_pretrained(tmp_path / "run" / "model").encode(TEXT) == expected

@@ -11,17 +11,17 @@ from transformers import AutoTokenizer, BertConfig, BertForMaskedLM
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
-from mlscale.pretrain.boundaries import Words
-from mlscale.pretrain.data.framing import frame
-from mlscale.pretrain.data.tokenizer import find_specials
+from mlscale.pretrain.boundaries import WordAlignment
+from mlscale.pretrain.data.framing import build_model_input
+from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.export import write_tokenizer
-from mlscale.pretrain.model.batches import Tokens, pack, sequences
-from mlscale.pretrain.model.build import attend_within_documents, make_model
-from mlscale.pretrain.model.objective import Objective, to_inputs
+from mlscale.pretrain.model.batches import MaskedTokens, pack_sequences, split_into_sequences
+from mlscale.pretrain.model.build import enable_packed_attention, make_masked_lm
+from mlscale.pretrain.model.objective import PretrainingObjective, move_batch_to_device
 from mlscale.pretrain.predict import fill
 from mlscale.pretrain.predict.config import FillConfig
-from mlscale.pretrain.trained import Trained, load_trained
-from mlscale.pretrain.training.config import SCALES, RunConfig, Scale
+from mlscale.pretrain.trained import LoadedEncoder, load_trained
+from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale, RunConfig
 from mlscale.pretrain.training.run import run
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
@@ -33,14 +33,16 @@ def test_a_trained_model_reads_text_as_in_training(
     boundary: str, config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(
-        SCALES, "very-low", Scale(layers=1, width=16, heads=2, inner=32, lr=0.1, batch_chars=4_096)
+        MODEL_SCALES,
+        "very-low",
+        ModelScale(layers=1, width=16, heads=2, inner=32, lr=0.1, batch_chars=4_096),
     )
     config = dataclasses.replace(config, boundary=boundary, epochs=0.3)
     opened = open_run("pretrain.run", config, out=tmp_path / "run")
     opened.finish(run(config, opened))
     trained = load_trained(tmp_path / "run")
     assert trained.boundary.name == boundary
-    began = make_model(
+    began = make_masked_lm(
         config.architecture,
         "very-low",
         vocabulary_size=500,
@@ -55,24 +57,24 @@ def test_a_trained_model_reads_text_as_in_training(
 
     one, other = trained.tokenizer.encode_all([" ".join(text.split()) for text in TEXTS])
     sizes = np.array([len(one.ids_T), len(other.ids_T)])
-    words = Words(
+    words = WordAlignment(
         *(np.concatenate([getattr(x, n) for x in (one, other)]) for n in ("word_T", "in_word_T"))
     )
     table = trained.boundary.table
     ids_N = np.concatenate([one.ids_T, other.ids_T])
     rows_N = table.row_of(words) if table else None
-    tokens = Tokens(ids_N, np.full(len(ids_N), -1), rows_N, np.zeros(len(ids_N), int), sizes)
-    batch = pack(tokens, *sequences(sizes, 99), trained.specials, table)
-    attend_within_documents(trained.model)
-    objective = Objective(trained.model, has_head=False, head_weight=1.0)
+    tokens = MaskedTokens(ids_N, np.full(len(ids_N), -1), rows_N, np.zeros(len(ids_N), int), sizes)
+    batch = pack_sequences(tokens, *split_into_sequences(sizes, 99), trained.specials, table)
+    enable_packed_attention(trained.model)
+    objective = PretrainingObjective(trained.model, has_head=False, head_weight=1.0)
     with torch.no_grad():
-        packed = objective._hidden(to_inputs(batch, "cpu"))
+        packed = objective._hidden(move_batch_to_device(batch, "cpu"))
     long, short = sizes + 2  # the short one stands first
     torch.testing.assert_close(packed[:short], hidden[1, :short])
     torch.testing.assert_close(packed[short : short + long], hidden[0])
 
 
-def of_others(folder: Path, tokenizer: Path, *, positions: int = 512) -> Trained:
+def of_others(folder: Path, tokenizer: Path, *, positions: int = 512) -> LoadedEncoder:
     shape = BertConfig(
         vocab_size=500,
         hidden_size=16,
@@ -118,11 +120,11 @@ def test_two_texts_are_joined_and_cut_as_with_the_tokenizer_that_is_written(
     tokenizer = load_tokenizer(tokenizer_folder("prime"))
     write_tokenizer(tokenizer, "removed", tmp_path, 20)
     theirs = AutoTokenizer.from_pretrained(tmp_path)
-    specials = find_specials(tokenizer)
+    specials = find_special_token_ids(tokenizer)
     for sizes in ((30, 4), (4, 30), (30, 30), (9, 8), (8, 10), (2, 3)):
         one, other = (word * size for word, size in zip(("a ", "b "), sizes, strict=True))
         encoded = tokenizer.encode_all([one, other], stream="removed")
-        framed = frame(encoded, specials, None, 20)
+        framed = build_model_input(encoded, specials, None, 20)
         assert framed.ids_T.tolist() == theirs(one, other, truncation=True)["input_ids"]
         assert framed.is_cut is (sum(sizes) > 17)
 

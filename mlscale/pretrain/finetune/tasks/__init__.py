@@ -1,1 +1,1 @@
-"""Labeled texts, wherever they are from."""
+"""Loaders of fine-tuning datasets from files, packages and the Hugging Face Hub."""

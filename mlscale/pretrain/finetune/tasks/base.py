@@ -1,44 +1,44 @@
-"""What a task is: texts with labels, in the parts to learn from, choose by and measure on."""
+"""The `Task` type: labeled examples divided into training, validation and test splits."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.data.source import Source, hash_texts
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import generator
-from mlscale.pretrain.finetune.tasks.tags import have_spans
+from mlscale.pretrain.finetune.tasks.tags import are_span_tags, convert_to_iob2
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
-Kind = Literal["classes", "number", "tags", "labels"]
-"""What is predicted of a text: its class, a number, a tag for each word, or all its labels."""
-PartName = Literal["train", "dev", "test"]
+TaskType = Literal["classes", "number", "tags", "labels"]
+"""Task type: classification, regression, token tagging or multi-label classification."""
+SplitName = Literal["train", "dev", "test"]
 
-DEV_FRAC, TEST_FRAC = 0.1, 0.2
-"""Shares of texts, or of groups of them, where a source has no parts of its own."""
-HEADLINES: dict[Kind, str] = {
+VALIDATION_FRACTION, TEST_FRACTION = 0.1, 0.2
+"""Fractions of examples (or example groups) held out if the source defines no splits."""
+DEFAULT_PRIMARY_METRICS: dict[TaskType, str] = {
     "classes": "macro_f1",
     "number": "spearman",
     "tags": "span_f1",
     "labels": "macro_f1",
 }
-TOGETHER = "\n"
-"""Between the labels of one text in `Example.label`: names of labels have spaces and commas."""
+MULTILABEL_SEPARATOR = "\n"
+"""Separates multiple labels in `Example.label`. Label names can contain spaces and commas."""
 
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """One text.
+    """A labeled text or text pair.
 
-    Args:
-        text: Of a task with tags: words with one space between.
-        label: Its class; a number as text; a tag for each word, with spaces between; or its labels
-            with `TOGETHER` between, "" where it has none.
-        pair: The second text where two are judged together.
-        group: Texts of one group, as of one book, never go to different parts.
+    Attributes:
+        text: The text. For tagging, words separated by single spaces.
+        label: The class name, a number as a string, space-separated tags (one per word), or the
+            labels joined by `MULTILABEL_SEPARATOR` ("" for none).
+        pair: The second text of a text pair.
+        group: Examples of one group, e.g. one document, always go to the same split.
     """
 
     text: str
@@ -49,23 +49,23 @@ class Example:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Task:
-    """Labeled texts.
+    """A fine-tuning dataset with its splits and primary metric.
 
-    Args:
-        name: What results call it.
-        kind: What is predicted of a text.
-        headline: The score that it is judged by.
-        labels: Classes, tags or labels in order, () of numbers.
-        train: To learn from.
-        dev: To choose the best epoch by.
-        test: To measure on; () where labels are kept secret, as GLUE's are.
-        source: Where it is from.
-        notes: What to bear in mind, in plain words.
+    Attributes:
+        name: Name used in results.
+        kind: The task type.
+        primary_metric: Name of the primary metric.
+        labels: Ordered class, tag or label names. Empty for regression.
+        train: Training split.
+        dev: Validation split, used to select the best epoch.
+        test: Test split. Empty if its labels are not public, as in GLUE.
+        source: Provenance of the dataset.
+        notes: Messages for the user about how the dataset was read.
     """
 
     name: str
-    kind: Kind
-    headline: str
+    kind: TaskType
+    primary_metric: str
     labels: tuple[str, ...]
     train: tuple[Example, ...]
     dev: tuple[Example, ...]
@@ -74,88 +74,97 @@ class Task:
     notes: tuple[str, ...] = ()
 
     @property
-    def measured(self) -> tuple[Example, ...]:
-        """The texts that scores are of."""
+    def eval_split(self) -> tuple[Example, ...]:
+        """The evaluation split: the test split if there is one, otherwise the validation split."""
         return self.test or self.dev
 
     def targets(self, examples: Sequence[Example]) -> list[Any]:
-        """Return of each text what is predicted of it, by kind.
-
-        Args:
-            examples: N texts.
+        """Convert each example's label to its numeric target.
 
         Returns:
-            N items. Of "classes" the class number; of "number" the number; of "tags" a list with
-            the tag number of each word; of "labels" a list of 0 and 1, which say of each of
-            `labels`, in order, whether the text has it. Classes and tags that are not learnt from
-            are -1, which nothing predicts.
+            One item per example: a class index ("classes"), a float ("number"), a list of tag
+            indices ("tags"), or a list of 0/1 indicators in the order of `labels` ("labels").
+            Classes and tags unseen in training are -1, which is never predicted.
         """
         if self.kind == "number":
-            return [float(one.label) for one in examples]
+            return [float(example.label) for example in examples]
         if self.kind == "labels":
-            owned = [set(one.label.split(TOGETHER)) for one in examples]
-            return [[int(label in own) for label in self.labels] for own in owned]
-        places = {label: place for place, label in enumerate(self.labels)}
+            label_sets = [set(example.label.split(MULTILABEL_SEPARATOR)) for example in examples]
+            return [[int(label in label_set) for label in self.labels] for label_set in label_sets]
+        label_indices = {label: index for index, label in enumerate(self.labels)}
         if self.kind == "classes":
-            return [places.get(one.label, -1) for one in examples]
-        return [[places.get(tag, -1) for tag in one.label.split(" ")] for one in examples]
+            return [label_indices.get(example.label, -1) for example in examples]
+        return [
+            [label_indices.get(tag, -1) for tag in example.label.split(" ")] for example in examples
+        ]
 
 
 def make_task(
     name: str,
-    parts: dict[PartName, Sequence[Example]],
+    splits: dict[SplitName, Sequence[Example]],
     *,
     origin: str,
-    kind: Kind = "classes",
+    kind: TaskType = "classes",
     classes: Sequence[str] = (),
-    headline: str | None = None,
+    primary_metric: str | None = None,
     version: str = "",
     licence: str = "",
     notes: tuple[str, ...] = (),
 ) -> Task:
-    """Return a task; parts that are missing are split off what there is to learn from.
+    """Build a task, splitting off validation and test data if there is no validation split.
 
     Args:
-        name: Of the task.
-        parts: "train" at least; a "dev" without a "test" is taken to be all that is public.
-        origin: A folder, a file, a package, the hub.
-        kind: What is predicted of a text; `settle` finds it out where that is not known.
-        classes: In the order of their numbers, which the F1 of the second one follows; sorted by
-            name when ().
-        headline: That of the kind when None.
-        version: Of the source.
-        licence: As its owner states it.
-        notes: What to bear in mind.
+        name: Name of the task.
+        splits: Examples by split; "train" is required. With "dev" but no "test", the test labels
+            are
+            assumed not to be public.
+        origin: Where the data came from: a directory, a file, a package or the Hub.
+        kind: The task type. `resolve_labels` can infer it.
+        classes: Class names in index order, which determines the positive class of binary F1.
+            Default: sorted by name.
+        primary_metric: The primary metric. Default: that of the task type.
+        version: Version of the source.
+        licence: License stated by the dataset's owner.
+        notes: Messages for the user.
 
     Raises:
-        UserError: There are too few texts, or they are all of one class.
+        UserError: There are too few examples, or fewer than two labels.
     """
-    # Parts that the source lacks.
-    train, dev, test = (tuple(parts.get(part, ())) for part in ("train", "dev", "test"))
+    # Create the splits that the source lacks.
+    train, dev, test = (
+        tuple(splits.get(split_name, ())) for split_name in ("train", "dev", "test")
+    )
     if not dev:
         train, dev, rest = split(train, has_test=bool(test))
         test = test or rest
-        notes += _known_beforehand(train, (*dev, *rest))
+        notes += _note_leakage(train, (*dev, *rest))
     if not train or not dev:
-        raise UserError(f"{origin} has too few texts: {len(train) + len(dev) + len(test)}")
-    # Labels, and where all is from.
+        raise UserError(
+            f"{origin} has too few examples to split: {len(train) + len(dev) + len(test)}"
+        )
+    # Collect the labels and record the provenance.
     everything = (*train, *dev, *test)
-    labels = _labels_of(everything if kind == "labels" else train, kind, classes)
+    labels = _collect_labels(everything if kind == "labels" else train, kind, classes)
     if kind != "number" and len(labels) < 2:
         label = repr(labels[0]) if labels else "none"
-        raise UserError(f"{origin}: all texts have the label {label}", "two are needed")
+        raise UserError(
+            f"{origin}: all examples have the label {label}",
+            "provide examples of at least two labels",
+        )
     source = Source(
         name=name,
         origin=origin,
         version=version,
         licence=licence,
-        sha256=hash_texts(f"{one.label}\t{one.text}\t{one.pair or ''}" for one in everything),
-        hashed="label, text and second text of each, a line each, with tabs between",
+        sha256=hash_texts(
+            f"{example.label}\t{example.text}\t{example.pair or ''}" for example in everything
+        ),
+        hashed="one line per example: label, text and second text, separated by tabs",
     )
     return Task(
         name=name,
         kind=kind,
-        headline=headline or _headline(kind, labels),
+        primary_metric=primary_metric or _default_primary_metric(kind, labels),
         labels=labels,
         train=train,
         dev=dev,
@@ -168,69 +177,99 @@ def make_task(
 def split(
     examples: Sequence[Example], *, has_test: bool
 ) -> tuple[tuple[Example, ...], tuple[Example, ...], tuple[Example, ...]]:
-    """Return texts to learn from, to choose by and to measure on, the same on every run.
+    """Split examples deterministically into training, validation and test splits.
 
-    Args:
-        examples: All texts; those of one group stay together, and so do equal ones without groups.
-        has_test: Whether there are others to measure on.
+    Examples of one group stay together, as do duplicate texts without a group. If `has_test` is
+    true, a test split already exists and the returned one is empty.
     """
-    keys = _kept_together(examples)
+    keys = _get_split_keys(examples)
     names = sorted(set(keys))
     order = generator(0, "parts").permutation(len(names))
-    num_test = 0 if has_test else round(TEST_FRAC * len(names))
-    num_dev = round(DEV_FRAC * len(names))
-    rank = {names[number]: place for place, number in enumerate(order)}
-    parts: tuple[list[Example], list[Example], list[Example]] = ([], [], [])
-    for key, one in zip(keys, examples, strict=True):
-        place = rank[key]
-        parts[2 if place < num_test else 1 if place < num_test + num_dev else 0].append(one)
-    return tuple(parts[0]), tuple(parts[1]), tuple(parts[2])
+    num_test = 0 if has_test else round(TEST_FRACTION * len(names))
+    num_dev = round(VALIDATION_FRACTION * len(names))
+    rank = {names[index]: position for position, index in enumerate(order)}
+    splits: tuple[list[Example], list[Example], list[Example]] = ([], [], [])
+    for key, example in zip(keys, examples, strict=True):
+        position = rank[key]
+        splits[2 if position < num_test else 1 if position < num_test + num_dev else 0].append(
+            example
+        )
+    return tuple(splits[0]), tuple(splits[1]), tuple(splits[2])
 
 
-def _kept_together(examples: Sequence[Example]) -> list[str]:
-    """Return a key of each text; texts of one key go to one part.
+def _get_split_keys(examples: Sequence[Example]) -> list[str]:
+    """Return a key per example, such that examples with equal keys go to the same split.
 
-    It is the group or else the text, the text alone where groups are too few to divide, and a
-    key of its own where texts are too.
+    The key is the group, or the text for examples without one. If there are too few groups to
+    split, it is the text; if there are also too few distinct texts, it is the row index.
     """
-    texts = [f"\n{one.text}\n{one.pair or ''}" for one in examples]
-    groups = [one.group or text for one, text in zip(examples, texts, strict=True)]
-    rows = [str(place) for place in range(len(examples))]
-    return next((keys for keys in (groups, texts) if round(DEV_FRAC * len(set(keys)))), rows)
+    texts = [f"\n{example.text}\n{example.pair or ''}" for example in examples]
+    groups = [example.group or text for example, text in zip(examples, texts, strict=True)]
+    rows = [str(index) for index in range(len(examples))]
+    return next(
+        (keys for keys in (groups, texts) if round(VALIDATION_FRACTION * len(set(keys)))), rows
+    )
 
 
-def _known_beforehand(train: Sequence[Example], others: Sequence[Example]) -> tuple[str, ...]:
-    """Return a note where texts to choose by or measure on are among those to learn from."""
-    learnt = {(one.text, one.pair) for one in train}
-    known = sum((one.text, one.pair) in learnt for one in others)
-    return (f"{known:,} of {len(others):,} texts held out are also learnt from",) if known else ()
+def _note_leakage(train: Sequence[Example], held_out: Sequence[Example]) -> tuple[str, ...]:
+    """Return a note if held-out examples also occur in the training split."""
+    train_texts = {(example.text, example.pair) for example in train}
+    num_leaked = sum((example.text, example.pair) in train_texts for example in held_out)
+    return (
+        (f"{num_leaked:,} of {len(held_out):,} held-out examples also occur in the training split",)
+        if num_leaked
+        else ()
+    )
 
 
-def _headline(kind: Kind, labels: Sequence[str]) -> str:
-    """Return the usual score; that of tags of single words is no score of spans."""
-    return "accuracy" if kind == "tags" and not have_spans(labels) else HEADLINES[kind]
+def _default_primary_metric(kind: TaskType, labels: Sequence[str]) -> str:
+    """Return the task type's default primary metric, or accuracy for tags that form no spans."""
+    return (
+        "accuracy"
+        if kind == "tags" and not are_span_tags(labels)
+        else DEFAULT_PRIMARY_METRICS[kind]
+    )
 
 
-def is_number(text: str) -> bool:
-    """Return whether a text is a finite number."""
+def is_finite_number(text: str) -> bool:
+    """Return whether a string parses as a finite number."""
     try:
         return abs(float(text)) < float("inf")
     except ValueError:
         return False
 
 
-def _labels_of(examples: Sequence[Example], kind: Kind, classes: Sequence[str]) -> tuple[str, ...]:
-    """Return classes, tags or labels in order, numbers as numbers."""
+def _collect_labels(
+    examples: Sequence[Example], kind: TaskType, classes: Sequence[str]
+) -> tuple[str, ...]:
+    """Return the ordered label names that occur in the examples, sorting numbers numerically."""
     if kind == "number":
         return ()
-    between = {"tags": " ", "labels": TOGETHER}.get(kind)
-    found = (
-        {label for one in examples for label in one.label.split(between)}
-        if between
-        else {one.label for one in examples}
+    separator = {"tags": " ", "labels": MULTILABEL_SEPARATOR}.get(kind)
+    names = (
+        {label for example in examples for label in example.label.split(separator)}
+        if separator
+        else {example.label for example in examples}
     )
     if kind == "labels":
-        found.discard("")
+        names.discard("")
     if classes:
-        return tuple(one for one in classes if one in found)
-    return tuple(sorted(found, key=lambda one: (float(one) if is_number(one) else 0.0, one)))
+        return tuple(name for name in classes if name in names)
+    return tuple(
+        sorted(names, key=lambda name: (float(name) if is_finite_number(name) else 0.0, name))
+    )
+
+
+def normalize_split_tags(
+    splits: Mapping[SplitName, Sequence[Example]],
+) -> dict[SplitName, Sequence[Example]]:
+    """Convert the span tags of all splits to IOB2. Part-of-speech tags are left unchanged."""
+    examples = [example for split in splits.values() for example in split]
+    tags = convert_to_iob2([example.label.split(" ") for example in examples])
+    if tags is None:
+        return dict(splits)
+    converted = iter(tags)
+    return {
+        name: [replace(example, label=" ".join(next(converted))) for example in split]
+        for name, split in splits.items()
+    }

@@ -1,4 +1,4 @@
-"""Which columns of a table hold texts and labels, by what sets that people use call them."""
+"""Detection of a table's text and label columns from conventional column names."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     Cells = Sequence[Any]
 
-PAIRS = (
+TEXT_PAIR_COLUMNS = (
     ("sentence1", "sentence2"),
     ("question1", "question2"),
     ("premise", "hypothesis"),
@@ -21,38 +21,49 @@ PAIRS = (
     ("#1 String", "#2 String"),
     ("text1", "text2"),
 )
-TEXTS = (
+TEXT_COLUMNS = (
     "text", "sentence", "derivative", "review", "content", "title", "word", "comment_text",
     "comment", "tweet", "utterance", "query", "message", "document", "abstract", "headline",
     "body", "description", "phrase",
 )  # fmt: skip
-LABELS = (
+LABEL_COLUMNS = (
     "label", "gold_label", "is_duplicate", "Quality", "labels", "class", "category", "score",
     "sentiment", "target", "topic", "intent", "emotion", "genre", "polarity", "stars", "rating",
 )  # fmt: skip
-TOKENS = ("tokens", "words")
-TAGS = ("ner_tags", "tags", "labels", "pos_tags", "upos", "label")
-"""Of texts in words, which are lists."""
-WORD, WORD_TAG = ("word", "token"), ("tag", "ner_tag", "ner", "label", "pos")
-SENTENCE = ("sentence #", "sentence_id", "sentence_number", "sentence_idx", "sent_id")
-"""Of tables with a word a row."""
-KNOWN = frozenset((*TEXTS, *LABELS, *TOKENS, *TAGS, *WORD_TAG, *WORD, *SENTENCE, *sum(PAIRS, ())))
-"""Names that only a header has."""
-NO_LABELS = frozenset(("", "id", "index", "idx", "unnamed0", "guid", "uid"))
-"""Columns that number rows, as `fold` writes them."""
-FLAGS = frozenset(("0", "1", "0.0", "1.0", "-1", "True", "False"))
-"""What columns hold that say of one label whether a text has it; -1 where nobody looked."""
+TOKEN_LIST_COLUMNS = ("tokens", "words")
+TAG_LIST_COLUMNS = ("ner_tags", "tags", "labels", "pos_tags", "upos", "label")
+"""Conventional names of the tag column in tables whose texts are lists of words."""
+WORD_COLUMNS, WORD_TAG_COLUMNS = ("word", "token"), ("tag", "ner_tag", "ner", "label", "pos")
+SENTENCE_ID_COLUMNS = ("sentence #", "sentence_id", "sentence_number", "sentence_idx", "sent_id")
+"""Conventional names of the sentence ID column in tables with one word per row."""
+KNOWN_COLUMNS = frozenset(
+    (
+        *TEXT_COLUMNS,
+        *LABEL_COLUMNS,
+        *TOKEN_LIST_COLUMNS,
+        *TAG_LIST_COLUMNS,
+        *WORD_TAG_COLUMNS,
+        *WORD_COLUMNS,
+        *SENTENCE_ID_COLUMNS,
+        *sum(TEXT_PAIR_COLUMNS, ()),
+    )
+)
+"""Column names that identify a row as a header."""
+ROW_INDEX_COLUMNS = frozenset(("", "id", "index", "idx", "unnamed0", "guid", "uid"))
+"""Names of row index columns, normalized by `fold`."""
+INDICATOR_VALUES = frozenset(("0", "1", "0.0", "1.0", "-1", "True", "False"))
+"""Values of multi-label indicator columns. -1 marks an unannotated example."""
 
 
-class Found(NamedTuple):
-    """Columns by what they hold.
+class ResolvedColumns(NamedTuple):
+    """The resolved text and label columns of a table.
 
-    Args:
-        text: Name of that of texts.
-        pair: Of second texts, None without any.
-        labels: Of labels: one, or a column of 0 and 1 for each label.
-        sentence: Of what numbers sentences, where each row is a word; None elsewhere.
-        notes: What was guessed.
+    Attributes:
+        text: Name of the text column.
+        pair: Name of the second text column, if any.
+        labels: One label column, or one 0/1 indicator column per label.
+        sentence: Name of the sentence ID column if the table has one word per row.
+        notes: Messages about the columns that were guessed.
     """
 
     text: str
@@ -63,109 +74,133 @@ class Found(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Columns:
-    """Names of columns; None for those to be found out.
+class ColumnSelection:
+    """Column names given by the user. None means that the column is detected.
 
-    Args:
-        text: Of texts.
-        pair: Of second texts.
-        label: Of labels; several, with commas between, where each has a column of 0 and 1.
+    Attributes:
+        text: Name of the text column.
+        pair: Name of the second text column.
+        label: Name of the label column, or comma-separated names of 0/1 indicator columns.
     """
 
     text: str | None = None
     pair: str | None = None
     label: str | None = None
 
-    def found_in(self, names: Sequence[str], where: str, sample: Sequence[Cells]) -> Found:
-        """Return which columns hold what.
+    def resolve(self, names: Sequence[str], where: str, sample: Sequence[Cells]) -> ResolvedColumns:
+        """Resolve the text and label columns from a table's header and sample rows.
 
         Raises:
-            UserError: One that was named is missing, or none can be found.
+            UserError: A named column is missing, or a column cannot be detected.
         """
         text, pair = (
-            _named(flag, name, names, where) if name is not None else None
+            _find_named_column(flag, name, names, where) if name is not None else None
             for flag, name in (("text", self.text), ("pair", self.pair))
         )
         labels = self._labels(names, where)
-        of_words = _of_words(names, sample, text, labels)
-        if of_words is not None:
-            return of_words
+        tagging_columns = _detect_tagging_columns(names, sample, text, labels)
+        if tagging_columns is not None:
+            return tagging_columns
         if text is None and pair is None:
-            pairs = [(_first((one,), names), _first((two,), names)) for one, two in PAIRS]
-            text, pair = next((one for one in pairs if None not in one), (None, None))
-        text = text or _first(TEXTS, [one for one in names if one not in labels])
-        rest = [one for one in names if one not in (text, pair)]
-        labels = labels or tuple(filter(None, [_first(LABELS, rest)]))
-        # Names that are not known: what is left over decides.
+            pairs = [
+                (_match_column((first,), names), _match_column((second,), names))
+                for first, second in TEXT_PAIR_COLUMNS
+            ]
+            text, pair = next(
+                (candidate for candidate in pairs if None not in candidate), (None, None)
+            )
+        text = text or _match_column(
+            TEXT_COLUMNS, [column for column in names if column not in labels]
+        )
+        rest = [column for column in names if column not in (text, pair)]
+        labels = labels or tuple(filter(None, [_match_column(LABEL_COLUMNS, rest)]))
+        # Without conventional names, choose by elimination.
         notes: tuple[str, ...] = ()
         if text is not None and not labels:
-            labels = _left_over(names, rest, sample)
-            notes = _guessed("label", labels)
+            labels = _guess_label_columns(names, rest, sample)
+            notes = _note_guessed_columns("label", labels)
         elif text is None and labels:
-            others = [one for one in rest if one not in labels and fold(one) not in NO_LABELS]
+            others = [
+                column
+                for column in rest
+                if column not in labels and fold(column) not in ROW_INDEX_COLUMNS
+            ]
             text = others[0] if len(others) == 1 else None
-            notes = _guessed("text", others)
+            notes = _note_guessed_columns("text", others)
         if text is None or not labels:
             missing = "text" if text is None else "label"
             raise UserError(
-                f"{where}: which column holds the {missing}s?",
-                f"name one with --{missing}: {_few(names)}",
+                f"{where}: cannot detect the {missing} column",
+                f"choose one with --{missing}: {_format_names(names)}",
             )
-        return Found(text, pair, labels, notes=notes)
+        return ResolvedColumns(text, pair, labels, notes=notes)
 
     def _labels(self, names: Sequence[str], where: str) -> tuple[str, ...]:
-        """Return the columns of labels that were named."""
+        """Return the label columns that the user named."""
         if self.label is None:
             return ()
-        several = [one.strip() for one in self.label.split(",")]
-        if self.label not in names and len(several) > 1:
-            return tuple(_named("label", one, names, where) for one in several)
-        return (_named("label", self.label, names, where),)
+        requested = [name.strip() for name in self.label.split(",")]
+        if self.label not in names and len(requested) > 1:
+            return tuple(_find_named_column("label", name, names, where) for name in requested)
+        return (_find_named_column("label", self.label, names, where),)
 
 
-def _named(flag: str, name: str, names: Sequence[str], where: str) -> str:
-    """Return the column that was asked for, also where its case is another."""
-    found = name if name in names else _first((name,), names)
-    if found is None:
+def _find_named_column(flag: str, name: str, names: Sequence[str], where: str) -> str:
+    """Return the column that the user named, ignoring case if there is no exact match."""
+    column = name if name in names else _match_column((name,), names)
+    if column is None:
         close = nearest(name, names)
         raise UserError(
             f"{where} has no column {name!r}",
-            f"did you mean --{flag} {close!r}?" if close else f"columns: {_few(names)}",
+            f"did you mean --{flag} {close!r}?" if close else f"columns: {_format_names(names)}",
         )
-    return found
+    return column
 
 
-def _of_words(
+def _detect_tagging_columns(
     names: Sequence[str], sample: Sequence[Cells], text: str | None, labels: tuple[str, ...]
-) -> Found | None:
-    """Return the columns of words and their tags: both lists, or a word in each row."""
-    lists = [name for place, name in enumerate(names) if _has(sample, place, (list, tuple))]
-    tokens = text if text in lists else _first(TOKENS, lists) if text is None else None
+) -> ResolvedColumns | None:
+    """Detect the word and tag columns of a tagging table: list columns, or one word per row."""
+    lists = [
+        name for index, name in enumerate(names) if _column_has_type(sample, index, (list, tuple))
+    ]
+    tokens = (
+        text
+        if text in lists
+        else _match_column(TOKEN_LIST_COLUMNS, lists)
+        if text is None
+        else None
+    )
     if tokens is not None:
         tags = labels or tuple(
-            filter(None, [_first(TAGS, [one for one in lists if one != tokens])])
+            filter(
+                None,
+                [_match_column(TAG_LIST_COLUMNS, [column for column in lists if column != tokens])],
+            )
         )
-        return Found(tokens, None, tags) if tags else None
-    word = text or _first(WORD, names)
-    sentence = next((one for one in names if one.strip().lower() in SENTENCE), None)
-    tag = labels or tuple(filter(None, [_first(WORD_TAG, names)]))
+        return ResolvedColumns(tokens, None, tags) if tags else None
+    word = text or _match_column(WORD_COLUMNS, names)
+    sentence = next(
+        (column for column in names if column.strip().lower() in SENTENCE_ID_COLUMNS), None
+    )
+    tag = labels or tuple(filter(None, [_match_column(WORD_TAG_COLUMNS, names)]))
     if word is None or sentence is None or not tag or word == sentence:
         return None
-    return Found(word, None, tag, sentence)
+    return ResolvedColumns(word, None, tag, sentence)
 
 
-def _has(sample: Sequence[Cells], place: int, types: type | tuple[type, ...]) -> bool:
-    """Return whether all cells of a column that are there are of a type."""
-    found = [row[place] for row in sample if row[place] is not None]
-    return bool(found) and all(isinstance(one, types) for one in found)
+def _column_has_type(sample: Sequence[Cells], index: int, types: type | tuple[type, ...]) -> bool:
+    """Return whether a column has non-null sample cells, all of the given types."""
+    cells = [row[index] for row in sample if row[index] is not None]
+    return bool(cells) and all(isinstance(cell, types) for cell in cells)
 
 
-def _left_over(
+def _guess_label_columns(
     names: Sequence[str], rest: Sequence[str], sample: Sequence[Cells]
 ) -> tuple[str, ...]:
-    """Return columns of 0 and 1, else the only one that may have labels."""
-    rest = [one for one in rest if fold(one) not in NO_LABELS]
-    flags = [
+    """Guess the label columns: several 0/1 indicator columns, or the only remaining column."""
+    rest = [column for column in rest if fold(column) not in ROW_INDEX_COLUMNS]
+    indicator_columns = [
         name
         for name in rest
         if {
@@ -173,25 +208,25 @@ def _left_over(
             for row in sample
             if not blank(row[names.index(name)])
         }
-        <= FLAGS
+        <= INDICATOR_VALUES
     ]
-    if len(flags) > 1:
-        return tuple(flags)
+    if len(indicator_columns) > 1:
+        return tuple(indicator_columns)
     return tuple(rest) if len(rest) == 1 else ()
 
 
-def _guessed(what: str, names: Sequence[str]) -> tuple[str, ...]:
+def _note_guessed_columns(what: str, names: Sequence[str]) -> tuple[str, ...]:
     if not names:
         return ()
-    return (f"{what}s are taken from {_few(names)}; --{what} names another column",)
+    return (f"reading {what}s from {_format_names(names)}; use --{what} to choose another column",)
 
 
-def _first(wanted: Collection[str], names: Sequence[str]) -> str | None:
-    """Return the first column that is called as one wanted, in any case and spacing."""
-    folded = {fold(one): one for one in reversed(names)}
-    exact = next((one for one in wanted if one in names), None)
-    return exact or next((folded[fold(one)] for one in wanted if fold(one) in folded), None)
+def _match_column(wanted: Collection[str], names: Sequence[str]) -> str | None:
+    """Return the column matching the first possible wanted name, ignoring case and spacing."""
+    folded = {fold(name): name for name in reversed(names)}
+    exact = next((name for name in wanted if name in names), None)
+    return exact or next((folded[fold(name)] for name in wanted if fold(name) in folded), None)
 
 
-def _few(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")

@@ -1,8 +1,8 @@
-"""Words with tags, a word a line and a blank line between sentences: the forms of CoNLL and others.
+"""Readers of CoNLL-style files: one word and its tags per line, blank lines between sentences.
 
-The last column has the tags. In CoNLL-U (universaldependencies.org/format.html) they are the parts
-of speech (UPOS) unless another column is named; in GermEval 2014's files, whose last column has
-spans within spans, those of the column before.
+Tags are read from the last column by default. CoNLL-U files (universaldependencies.org/format.html)
+default to UPOS. GermEval 2014 files default to the second-to-last column, because the last one
+holds nested spans.
 """
 
 from __future__ import annotations
@@ -13,71 +13,75 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.data.text_files import read_text
 from mlscale.core.errors import UserError, nearest
-from mlscale.pretrain.finetune.tasks.base import Example, make_task
-from mlscale.pretrain.finetune.tasks.files import parts_at
-from mlscale.pretrain.finetune.tasks.tags import WITH_LETTER, joined, tagged
+from mlscale.pretrain.finetune.tasks.base import Example, make_task, normalize_split_tags
+from mlscale.pretrain.finetune.tasks.files import find_split_files
+from mlscale.pretrain.finetune.tasks.tags import SPAN_TAG_PATTERN, join_words
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from mlscale.pretrain.finetune.tasks.base import PartName, Task
+    from mlscale.pretrain.finetune.tasks.base import SplitName, Task
 
-DOCUMENT, DOCUMENT_2012, NEW_DOCUMENT = "-DOCSTART-", "#begin document", "# newdoc"
-UNIVERSAL = (
+CONLL_2003_DOCUMENT_MARKER, CONLL_2012_DOCUMENT_MARKER, CONLLU_DOCUMENT_MARKER = (
+    "-DOCSTART-",
+    "#begin document",
+    "# newdoc",
+)
+CONLLU_COLUMNS = (
     "id", "form", "lemma", "upos", "xpos", "feats", "head", "deprel", "deps", "misc",
 )  # fmt: skip
-"""Columns of CoNLL-U."""
-OUTER = -2
-"""Column of the tags of outer spans in GermEval's files."""
-NO_WORD = re.compile(r"\d+[-.]\d+")
-"""Numbers of what is no word of its own in CoNLL-U: "1-2" is written as one, "1.1" not at all."""
+"""Column names of the CoNLL-U format."""
+GERMEVAL_OUTER_SPAN_COLUMN = -2
+"""Index of the column with the outer span tags in GermEval files."""
+CONLLU_NON_WORD_ID = re.compile(r"\d+[-.]\d+")
+"""CoNLL-U IDs of lines that are not words: multiword tokens ("1-2") and empty nodes ("1.1")."""
 
 
-class Line(NamedTuple):
-    """A word with what its file says of it.
+class ConllLine(NamedTuple):
+    """One word line of a CoNLL file.
 
-    Args:
-        number: Of the line.
-        fields: Its columns.
+    Attributes:
+        number: Line number in the file.
+        fields: The line's columns.
     """
 
     number: int
     fields: list[str]
 
 
-class Sentence(NamedTuple):
-    """Words that belong together.
+class ConllSentence(NamedTuple):
+    """One sentence of a CoNLL file.
 
-    Args:
-        document: That they are from, "" where the file does not say.
-        lines: The words.
+    Attributes:
+        document: Identifier of its document, or "" if the file marks no documents.
+        lines: Its word lines.
     """
 
     document: str
-    lines: list[Line]
+    lines: list[ConllLine]
 
 
 def load_conll(path: Path, name: str | None = None, label: str | None = None) -> Task:
-    """Return the task of telling a tag of each word.
+    """Load a token tagging task from CoNLL-style files.
 
     Args:
-        path: As `parts_at` takes it.
-        name: Of the task; that of the file when None.
-        label: Column of the tags: its number from 1 on, or its name in CoNLL-U.
+        path: A file or directory, as accepted by `find_split_files`.
+        name: Name of the task. Default: the training file's name.
+        label: The tag column, as a one-based number or a CoNLL-U column name.
 
     Raises:
-        UserError: A file is of another form.
+        UserError: A file is not in a supported CoNLL format.
     """
-    files = parts_at(path)
-    notes: dict[str, None] = {}  # each once
-    parts: dict[PartName, Sequence[Example]] = {}
-    for part, file in files.items():
-        parts[part], assumed = read_conll(file, label)
-        notes |= dict.fromkeys(assumed)
+    files = find_split_files(path)
+    notes: dict[str, None] = {}  # an ordered set
+    splits: dict[SplitName, Sequence[Example]] = {}
+    for split_name, file in files.items():
+        splits[split_name], file_notes = read_conll(file, label)
+        notes |= dict.fromkeys(file_notes)
     return make_task(
         name or files["train"].stem,
-        tagged(parts),
+        normalize_split_tags(splits),
         origin=str(path),
         kind="tags",
         notes=tuple(notes),
@@ -85,77 +89,89 @@ def load_conll(path: Path, name: str | None = None, label: str | None = None) ->
 
 
 def read_conll(path: Path, label: str | None = None) -> tuple[list[Example], tuple[str, ...]]:
-    """Return the sentences of a file and what was assumed; those of one document are a group.
-
-    Args:
-        path: Of the file.
-        label: See `load_conll`.
+    """Read a CoNLL file into examples grouped by document, and notes on any assumptions made.
 
     Raises:
-        UserError: A word has no tag, or there is no such column.
+        UserError: A word has no tag, or the `label` column does not exist.
     """
     content, notes = read_text(path)
-    sentences = _sentences(path, content.split("\n"))
-    lines = [line for one in sentences for line in one.lines]
+    sentences = _split_sentences(path, content.split("\n"))
+    lines = [line for sentence in sentences for line in sentence.lines]
     if not lines:
         raise UserError(f"{path} is empty")
-    word, tag = _places(path, sentences, label)
-    found = []
-    for document, own in sentences:
-        words = [one for one in own if not (word and NO_WORD.fullmatch(one.fields[0]))]
+    word, tag = _find_word_and_tag_columns(path, sentences, label)
+    examples = []
+    for document, sentence_lines in sentences:
+        words = [
+            line
+            for line in sentence_lines
+            if not (word and CONLLU_NON_WORD_ID.fullmatch(line.fields[0]))
+        ]
         for number, fields in words:
             if len(fields) <= max(word, tag, 1):
                 raise UserError(
                     f"{path}: line {number:,} has a word without a tag",
-                    "a word, a space and its tag make a line; tables end in .csv or .tsv",
+                    "put a word, a space and its tag on each line; name table files .csv or .tsv",
                 )
-        text = joined(one.fields[word] for one in words)
-        found.append(Example(text, joined(one.fields[tag] for one in words), group=document))
-    if tag == OUTER:
-        notes += ("spans within spans are left out; --label 4 has them alone",)
-    return found, notes
+        text = join_words(line.fields[word] for line in words)
+        examples.append(
+            Example(text, join_words(line.fields[tag] for line in words), group=document)
+        )
+    if tag == GERMEVAL_OUTER_SPAN_COLUMN:
+        notes += ("nested spans are ignored; use --label 4 to read only the nested spans",)
+    return examples, notes
 
 
-def _sentences(path: Path, lines: Sequence[str]) -> list[Sentence]:
-    """Return the sentences of a file without its comments."""
-    # Words may have spaces in them where tabs are between columns.
-    plain = [one for one in lines if one.strip() and not one.startswith(("#", DOCUMENT))]
-    columns = re.compile("\t" if all("\t" in one for one in plain) else "[ \t]+")
-    usual = Counter(len(columns.split(one.strip(" \t\r"))) for one in plain).most_common(1)
-    found = [Sentence("", [])]
+def _split_sentences(path: Path, lines: Sequence[str]) -> list[ConllSentence]:
+    """Split the lines of a CoNLL file into sentences, dropping comments."""
+    # In tab-separated files, words can contain spaces.
+    word_lines = [
+        line
+        for line in lines
+        if line.strip() and not line.startswith(("#", CONLL_2003_DOCUMENT_MARKER))
+    ]
+    delimiter = re.compile("\t" if all("\t" in line for line in word_lines) else "[ \t]+")
+    common_width = Counter(
+        len(delimiter.split(line.strip(" \t\r"))) for line in word_lines
+    ).most_common(1)
+    sentences = [ConllSentence("", [])]
     for number, line in enumerate(lines, 1):
-        fields = columns.split(line.strip(" \t\r"))
-        document, begun = found[-1]
+        fields = delimiter.split(line.strip(" \t\r"))
+        document, current_lines = sentences[-1]
         if not line.strip():
-            found.append(Sentence(document, []))
-        elif fields[0] == DOCUMENT or line.startswith(NEW_DOCUMENT):
-            found.append(Sentence(f"document at line {number}", []))
-        elif line.startswith(DOCUMENT_2012):
+            sentences.append(ConllSentence(document, []))
+        elif fields[0] == CONLL_2003_DOCUMENT_MARKER or line.startswith(CONLLU_DOCUMENT_MARKER):
+            sentences.append(ConllSentence(f"document at line {number}", []))
+        elif line.startswith(CONLL_2012_DOCUMENT_MARKER):
             raise UserError(
-                f"{path} has spans in brackets, as CoNLL-2012, which are not read",
-                "a word, a space and its tag make a line",
+                f"{path} uses CoNLL-2012 bracketed spans, which are not supported",
+                "convert it to one word, a space and its tag per line",
             )
-        elif not begun and _is_comment(line, len(fields), usual[0][0] if usual else 0):
+        elif not current_lines and _is_comment(
+            line, len(fields), common_width[0][0] if common_width else 0
+        ):
             continue
         else:
-            begun.append(Line(number, fields))
-    return [one for one in found if one.lines]
+            current_lines.append(ConllLine(number, fields))
+    return [sentence for sentence in sentences if sentence.lines]
 
 
-def _is_comment(line: str, num_fields: int, usual: int) -> bool:
-    """Return whether a line before a sentence is about it; a word may begin with # as well."""
-    return line.startswith("#") and (num_fields != usual or "=" in line)
+def _is_comment(line: str, num_fields: int, common_width: int) -> bool:
+    """Return whether a line before a sentence is a comment and not a word starting with "#"."""
+    return line.startswith("#") and (num_fields != common_width or "=" in line)
 
 
-def _places(path: Path, sentences: Sequence[Sentence], label: str | None) -> tuple[int, int]:
-    """Return which columns have words and tags."""
-    lines = [line for one in sentences for line in one.lines]
-    width = min(len(one.fields) for one in lines)
-    is_numbered = width > 2 and all(_is_numbered(one.lines) for one in sentences)
+def _find_word_and_tag_columns(
+    path: Path, sentences: Sequence[ConllSentence], label: str | None
+) -> tuple[int, int]:
+    """Return the indices of the word column and the tag column of a CoNLL file."""
+    lines = [line for sentence in sentences for line in sentence.lines]
+    width = min(len(line.fields) for line in lines)
+    is_numbered = width > 2 and all(_is_numbered(sentence.lines) for sentence in sentences)
     word = int(is_numbered)
-    is_universal = is_numbered and width == len(UNIVERSAL)
+    is_universal = is_numbered and width == len(CONLLU_COLUMNS)
     if label is not None:
-        names = UNIVERSAL if is_universal else tuple(str(one + 1) for one in range(width))
+        names = CONLLU_COLUMNS if is_universal else tuple(str(index + 1) for index in range(width))
         if label.lower() in names:
             return word, names.index(label.lower())
         if label.isdecimal() and 0 < int(label) <= width:
@@ -166,14 +182,14 @@ def _places(path: Path, sentences: Sequence[Sentence], label: str | None) -> tup
             f"did you mean --label {close}?" if close else f"columns: {', '.join(names)}",
         )
     if is_universal:
-        return word, UNIVERSAL.index("upos")
+        return word, CONLLU_COLUMNS.index("upos")
     have_spans = all(
-        one == "O" or WITH_LETTER.fullmatch(one) for line in lines for one in line.fields[-2:]
+        tag == "O" or SPAN_TAG_PATTERN.fullmatch(tag) for line in lines for tag in line.fields[-2:]
     )
-    return word, OUTER if is_numbered and width == 4 and have_spans else -1
+    return word, GERMEVAL_OUTER_SPAN_COLUMN if is_numbered and width == 4 and have_spans else -1
 
 
-def _is_numbered(lines: Sequence[Line]) -> bool:
-    """Return whether the words of a sentence are counted in the first column."""
-    numbers = [one.fields[0] for one in lines if not NO_WORD.fullmatch(one.fields[0])]
-    return numbers == [str(one + 1) for one in range(len(numbers))]
+def _is_numbered(lines: Sequence[ConllLine]) -> bool:
+    """Return whether the first column numbers a sentence's words consecutively from 1."""
+    numbers = [line.fields[0] for line in lines if not CONLLU_NON_WORD_ID.fullmatch(line.fields[0])]
+    return numbers == [str(index + 1) for index in range(len(numbers))]

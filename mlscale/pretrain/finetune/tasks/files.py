@@ -1,4 +1,4 @@
-"""Where the parts of a task lie, files beside one another or folders, and what archives hold."""
+"""Discovery of a task's split files and directories, and reading of files from archives."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from mlscale.core.errors import UserError, one_line
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.pretrain.finetune.tasks.base import PartName
+    from mlscale.pretrain.finetune.tasks.base import SplitName
 
-TRAIN = re.compile("train(ing)?", re.IGNORECASE)
-BESIDE: dict[PartName, tuple[str, ...]] = {
+TRAIN_SPLIT_PATTERN = re.compile("train(ing)?", re.IGNORECASE)
+SPLIT_NAME_VARIANTS: dict[SplitName, tuple[str, ...]] = {
     "dev": ("dev", "dev_matched", "validation", "valid", "val", "testa"),
     "test": ("test", "testing", "testb"),
 }
-"""What stands in the names of other parts where that of the first has "train"."""
-DAMAGED = (
+"""Strings that replace "train" in the file names of the other splits."""
+ARCHIVE_ERRORS = (
     OSError,
     EOFError,
     LookupError,
@@ -37,124 +37,137 @@ DAMAGED = (
     tarfile.TarError,
     zipfile.BadZipFile,
 )
-"""What the standard library raises of archives that are damaged, encrypted or of another kind."""
+"""Exceptions that the standard library raises for corrupt, encrypted or unsupported archives."""
 
 
-def parts_at(path: Path) -> dict[PartName, Path]:
-    """Return the files of a task's parts.
+def find_split_files(path: Path) -> dict[SplitName, Path]:
+    """Return the file of each split of a task.
 
     Args:
-        path: A file with all texts; one with "train" in its name, others beside it; or a folder
-            with one such file, which may be in a folder of its own, as in copies from the hub.
+        path: A single file with all examples; a file with "train" in its name, next to the other
+            splits; or a directory with one such file, possibly one level down as in Hub downloads.
 
     Raises:
-        UserError: There is none.
+        UserError: The training file was not found or is ambiguous.
     """
     if path.is_dir():
-        found = _to_learn_from(path) or [
-            file for folder in _folders(path) for file in _to_learn_from(folder)
+        candidates = _find_train_files(path) or [
+            file
+            for directory in _list_subdirectories(path)
+            for file in _find_train_files(directory)
         ]
-        if len(found) != 1:
+        if len(candidates) != 1:
             raise UserError(
-                f"{path} has {len(found) or 'no'} files with 'train' in their names",
-                "name the file to learn from",
+                f"{path} has {len(candidates) or 'no'} files with 'train' in their names",
+                "pass the training file itself with --task",
             )
-        path = found[0]
+        path = candidates[0]
     if not path.is_file():
-        raise UserError(f"{path}: no such file or folder")
-    return {"train": path, **beside(path)}
+        raise UserError(f"{path}: no such file or directory")
+    return {"train": path, **find_sibling_splits(path)}
 
 
-def folders_at(path: Path) -> dict[PartName, Path]:
-    """Return the folders of a task's parts, each with a folder for every class; {} without any.
+def find_split_directories(path: Path) -> dict[SplitName, Path]:
+    """Return the directory of each split in a directory-per-class dataset, or {} if it is none.
 
-    Args:
-        path: A folder with such folders; or one with a folder for every class.
+    `path` contains either the split directories or the class directories themselves.
     """
     if not path.is_dir():
         return {}
-    found = [one for one in _inside(path) if TRAIN.search(one.name) and _folders(one)]
-    if found:
-        return {"train": found[0], **beside(found[0])}
-    return {"train": path, **beside(path)} if len(_folders(path)) > 1 else {}
+    train_dirs = [
+        entry
+        for entry in _list_visible(path)
+        if TRAIN_SPLIT_PATTERN.search(entry.name) and _list_subdirectories(entry)
+    ]
+    if train_dirs:
+        return {"train": train_dirs[0], **find_sibling_splits(train_dirs[0])}
+    return (
+        {"train": path, **find_sibling_splits(path)} if len(_list_subdirectories(path)) > 1 else {}
+    )
 
 
-def beside(path: Path) -> dict[PartName, Path]:
-    """Return the other parts of a file or folder with "train" in its name."""
-    if not TRAIN.search(path.name):
+def find_sibling_splits(path: Path) -> dict[SplitName, Path]:
+    """Find the validation and test splits next to a path with "train" in its name."""
+    if not TRAIN_SPLIT_PATTERN.search(path.name):
         return {}
-    there = {one.name.lower(): one for one in _inside(path.parent)}
-    found: dict[PartName, Path] = {}
-    for part, names in BESIDE.items():
-        wanted = [TRAIN.sub(name, path.name).lower() for name in names]
-        known = [there[one] for one in wanted if one in there]
-        if known:
-            found[part] = known[0]
-    return found
+    siblings = {entry.name.lower(): entry for entry in _list_visible(path.parent)}
+    splits: dict[SplitName, Path] = {}
+    for split_name, names in SPLIT_NAME_VARIANTS.items():
+        candidates = [TRAIN_SPLIT_PATTERN.sub(name, path.name).lower() for name in names]
+        matches = [siblings[candidate] for candidate in candidates if candidate in siblings]
+        if matches:
+            splits[split_name] = matches[0]
+    return splits
 
 
-def _inside(path: Path) -> list[Path]:
-    """Return what a folder holds, without what is hidden."""
-    return [one for one in sorted(path.iterdir()) if not one.name.startswith((".", "_"))]
+def _list_visible(path: Path) -> list[Path]:
+    """List a directory in sorted order, skipping names that start with "." or "_"."""
+    return [entry for entry in sorted(path.iterdir()) if not entry.name.startswith((".", "_"))]
 
 
-def _to_learn_from(folder: Path) -> list[Path]:
-    return [one for one in _inside(folder) if one.is_file() and TRAIN.search(one.name)]
+def _find_train_files(directory: Path) -> list[Path]:
+    return [
+        entry
+        for entry in _list_visible(directory)
+        if entry.is_file() and TRAIN_SPLIT_PATTERN.search(entry.name)
+    ]
 
 
-def _folders(path: Path) -> list[Path]:
-    return [one for one in _inside(path) if one.is_dir()] if path.is_dir() else []
+def _list_subdirectories(path: Path) -> list[Path]:
+    return [entry for entry in _list_visible(path) if entry.is_dir()] if path.is_dir() else []
 
 
-def members(path: Path, pattern: str) -> dict[str, bytes]:
-    """Return the files of a folder, wheel, zip or tar archive whose path matches.
-
-    Args:
-        path: Where they are.
-        pattern: Regular expression that the end of a path matches.
+def read_archive_members(path: Path, pattern: str) -> dict[str, bytes]:
+    """Read the files of a directory, wheel, zip or tar archive whose path ends in `pattern`.
 
     Raises:
-        UserError: It cannot be read, or has none.
+        UserError: The archive cannot be read, or no file matches the regular expression.
     """
-    wanted = re.compile(f"(^|.*/){pattern}$")
+    regex = re.compile(f"(^|.*/){pattern}$")
     try:
         if path.is_dir():
-            names = {one.relative_to(path).as_posix(): one for one in sorted(path.rglob("*"))}
-            found = {name: one.read_bytes() for name, one in names.items() if wanted.match(name)}
+            names = {file.relative_to(path).as_posix(): file for file in sorted(path.rglob("*"))}
+            contents = {
+                name: file.read_bytes() for name, file in names.items() if regex.match(name)
+            }
         elif zipfile.is_zipfile(path):
             with zipfile.ZipFile(path) as archive:
-                found = {one: archive.read(one) for one in archive.namelist() if wanted.match(one)}
+                contents = {
+                    member: archive.read(member)
+                    for member in archive.namelist()
+                    if regex.match(member)
+                }
         else:
-            found = _untar(path.read_bytes(), wanted)
-        for name, content in found.items():
+            contents = _untar(path.read_bytes(), regex)
+        for name, content in contents.items():
             if name.endswith(".bz2"):
-                bz2.decompress(content)  # damage within is found here, where its archive is known
-    except DAMAGED as error:
+                bz2.decompress(content)  # detect corruption while the archive can be named
+    except ARCHIVE_ERRORS as error:
         raise UserError(f"cannot read {path}: {one_line(error)}") from error
-    if not found:
-        raise UserError(f"{path} has no file {pattern.replace(chr(92), '')}")
-    return found
+    if not contents:
+        raise UserError(f"{path} contains no file matching {pattern.replace(chr(92), '')}")
+    return contents
 
 
-def tar_members(content: bytes, wanted: re.Pattern[str]) -> dict[str, bytes]:
-    """Return the files of a tar archive whose path matches, none of them written to disk.
+def read_tar_members(content: bytes, regex: re.Pattern[str]) -> dict[str, bytes]:
+    """Read the matching files of an in-memory tar archive, without writing to disk.
 
     Raises:
-        UserError: It is damaged, or has none.
+        UserError: The archive is corrupt or contains no matching file.
     """
     try:
-        found = _untar(content, wanted)
-    except DAMAGED as error:
-        raise UserError(f"cannot read the archive within: {one_line(error)}") from error
-    if not found:
-        raise UserError("the archive within has none of the files looked for")
-    return found
+        contents = _untar(content, regex)
+    except ARCHIVE_ERRORS as error:
+        raise UserError(f"cannot read the nested archive: {one_line(error)}") from error
+    if not contents:
+        raise UserError("the nested archive contains none of the expected files")
+    return contents
 
 
-def _untar(content: bytes, wanted: re.Pattern[str]) -> dict[str, bytes]:
+def _untar(content: bytes, regex: re.Pattern[str]) -> dict[str, bytes]:
     with tarfile.open(fileobj=io.BytesIO(content)) as archive:
         return {
-            one.name: file.read()
-            for one in archive
-            if wanted.match(one.name) and (file := archive.extractfile(one)) is not None
+            member.name: file.read()
+            for member in archive
+            if regex.match(member.name) and (file := archive.extractfile(member)) is not None
         }

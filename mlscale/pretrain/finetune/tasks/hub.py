@@ -1,7 +1,7 @@
-"""Labeled texts of the Hugging Face hub, and the tasks of GLUE, from there or from its own files.
+"""Loaders of Hugging Face Hub datasets, and of GLUE tasks from the Hub or from local files.
 
-Source: Wang et al. 2018 (arXiv 1804.07461). GLUE's test labels are secret: scores are those of the
-development sets, as is usual.
+GLUE (Wang et al. 2018, arXiv 1804.07461) does not publish test labels, so its scores are computed
+on the validation sets, as is customary.
 """
 
 from __future__ import annotations
@@ -11,24 +11,27 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data.hub import HubSet, load_split, version_of_split
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.columns import Columns
-from mlscale.pretrain.finetune.tasks.records import Options, Sheet, task_of_sheets
-from mlscale.pretrain.finetune.tasks.tables import load_tables
+from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
+from mlscale.pretrain.finetune.tasks.records import SplitTable, TaskOptions, build_task_from_tables
+from mlscale.pretrain.finetune.tasks.tables import load_table_task
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from mlscale.pretrain.finetune.tasks.base import Kind, PartName, Task
+    from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
 
-SPLITS: dict[PartName, tuple[str, ...]] = {
+HUB_SPLIT_NAMES: dict[SplitName, tuple[str, ...]] = {
     "train": ("train",),
     "dev": ("validation", "dev", "validation_matched"),
     "test": ("test",),
 }
-HINT = "download it where there is a network, or name a file of its texts: --task FILE.csv"
-REPOSITORY = "nyu-mll/glue"
-GLUE = {
+OFFLINE_HINT = (
+    "download the dataset on a machine with network access, or pass a local file with --task "
+    "FILE.csv"
+)
+GLUE_DATASET_ID = "nyu-mll/glue"
+GLUE_PRIMARY_METRICS = {
     "cola": "matthews",
     "sst2": "accuracy",
     "mrpc": "f1",
@@ -39,91 +42,103 @@ GLUE = {
     "rte": "accuracy",
     "wnli": "accuracy",
 }
-"""Each task's headline."""
+"""The primary metric of each GLUE task."""
 COLA_HEADER = ("source", "label", "author_label", "sentence")
-"""CoLA's files have none."""
+"""Column names of CoLA's files, which have no header."""
 
 
-def load_hub(
-    named: HubSet,
-    columns: Columns,
+def load_hub_task(
+    dataset: HubSet,
+    columns: ColumnSelection,
     *,
     name: str | None = None,
-    headline: str | None = None,
-    kind: Kind | None = None,
+    primary_metric: str | None = None,
+    kind: TaskType | None = None,
 ) -> Task:
-    """Return a set of the hub as a task.
+    """Load a Hugging Face Hub dataset as a task.
 
     Args:
-        named: The set. All texts are from its split where it names one; else its parts are those
-            of the task. Its column is that of texts.
-        columns: Which hold what; a column of lists of words makes it a task with tags.
-        name: Of the task; that of the set when None.
-        headline: See `make_task`.
-        kind: What is predicted of a text; found out when None.
+        dataset: The dataset. If it names a split, only that split is used; if it names a column,
+            that
+            is the text column.
+        columns: Column names given by the user. A column of word lists makes a tagging task.
+        name: Name of the task. Default: the dataset ID.
+        primary_metric: The primary metric. Default: that of the task type.
+        kind: The task type. Default: inferred from the labels.
 
     Raises:
-        UserError: It is not available, or has no labeled texts.
+        UserError: The dataset is unavailable or has no labeled examples.
     """
-    given = load_split(named.repository, named.config, named.split, HINT)
-    if named.split is not None:
-        given = {"train": given}
-    parts = {
-        part: given[found[0]]
-        for part, names in SPLITS.items()
-        if (found := [one for one in names if one in given])
+    loaded = load_split(dataset.repository, dataset.config, dataset.split, OFFLINE_HINT)
+    if dataset.split is not None:
+        loaded = {"train": loaded}
+    splits = {
+        split_name: loaded[present[0]]
+        for split_name, names in HUB_SPLIT_NAMES.items()
+        if (present := [candidate for candidate in names if candidate in loaded])
     }
-    if "train" not in parts:
-        raise UserError(f"{named.repository} has no split 'train'", f"splits: {', '.join(given)}")
-    if named.column is not None:
-        columns = dataclasses.replace(columns, text=named.column)
-    where = [named.repository, *filter(None, (named.config, named.split))]
-    options = Options(
-        name or named.repository,
+    if "train" not in splits:
+        raise UserError(
+            f"{dataset.repository} has no split 'train'", f"splits: {', '.join(loaded)}"
+        )
+    if dataset.column is not None:
+        columns = dataclasses.replace(columns, text=dataset.column)
+    where = [dataset.repository, *filter(None, (dataset.config, dataset.split))]
+    options = TaskOptions(
+        name or dataset.repository,
         " ".join(("hub", *where)),
-        headline=headline,
+        primary_metric=primary_metric,
         kind=kind,
-        version=version_of_split(next(iter(given.values()))),
+        version=version_of_split(next(iter(loaded.values()))),
     )
-    sheets = {part: _sheet(rows, named.repository) for part, rows in parts.items()}
-    return task_of_sheets(sheets, columns, options)
+    tables = {
+        split_name: _wrap_hub_split(rows, dataset.repository) for split_name, rows in splits.items()
+    }
+    return build_task_from_tables(tables, columns, options)
 
 
-def _sheet(split: Any, name: str) -> Sheet:
+def _wrap_hub_split(split: Any, name: str) -> SplitTable:
     names = list(split.column_names)
 
     def rows() -> Iterator[tuple[int, Sequence[Any]]]:
         for number, row in enumerate(split, 1):
-            yield number, [row[one] for one in names]
+            yield number, [row[column] for column in names]
 
-    inner = {one: getattr(split.features[one], "feature", split.features[one]) for one in names}
-    classes = {one: feature.names for one, feature in inner.items() if hasattr(feature, "names")}
-    return Sheet(name=name, names=names, rows=rows, classes=classes)
+    inner = {
+        column: getattr(split.features[column], "feature", split.features[column])
+        for column in names
+    }
+    classes = {
+        column: feature.names for column, feature in inner.items() if hasattr(feature, "names")
+    }
+    return SplitTable(name=name, names=names, rows=rows, classes=classes)
 
 
-def load_glue(name: str, folder: Path | None) -> Task:
-    """Return a task of GLUE.
-
-    Args:
-        name: Key of `GLUE`.
-        folder: With train.tsv and dev.tsv; from the hub when None.
+def load_glue(name: str, directory: Path | None) -> Task:
+    """Load a GLUE task from a directory with train.tsv and dev.tsv, or from the Hub if it is None.
 
     Raises:
-        UserError: It is not available.
+        UserError: The dataset is unavailable.
     """
-    kind: Kind = "number" if name == "stsb" else "classes"
-    if folder is None:
-        named = HubSet(repository=REPOSITORY, config=name)
-        return load_hub(named, Columns(), name=name, headline=GLUE[name], kind=kind)
+    kind: TaskType = "number" if name == "stsb" else "classes"
+    if directory is None:
+        dataset = HubSet(repository=GLUE_DATASET_ID, config=name)
+        return load_hub_task(
+            dataset,
+            ColumnSelection(),
+            name=name,
+            primary_metric=GLUE_PRIMARY_METRICS[name],
+            kind=kind,
+        )
     header = COLA_HEADER if name == "cola" else None
-    train = folder / "train.tsv"  # MRPC has others with "train" in their names
-    return load_tables(
-        train if train.is_file() else folder,
-        Columns(),
+    train = directory / "train.tsv"  # MRPC has several files named *train*
+    return load_table_task(
+        train if train.is_file() else directory,
+        ColumnSelection(),
         name=name,
-        headline=GLUE[name],
+        primary_metric=GLUE_PRIMARY_METRICS[name],
         kind=kind,
         header=header,
-        labelled=("train", "dev"),
-        quotes=False,  # they are text
+        labeled_splits=("train", "dev"),
+        quotes=False,  # quotes are literal text in GLUE files
     )

@@ -1,6 +1,6 @@
-"""What is predicted of texts, found out from their labels as files hold them.
+"""Inference of the task type from raw labels, and normalization of the labels.
 
-A file says "0.0", "a|c" or nothing; a task has classes, numbers, tags or several labels a text.
+Raw values such as "0.0", "a|c" or "" become classes, regression targets, tags or label sets.
 """
 
 from __future__ import annotations
@@ -14,44 +14,49 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import TOGETHER, Example, Kind, is_number
+from mlscale.pretrain.finetune.tasks.base import (
+    MULTILABEL_SEPARATOR,
+    Example,
+    TaskType,
+    is_finite_number,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from mlscale.pretrain.finetune.tasks.base import PartName
+    from mlscale.pretrain.finetune.tasks.base import SplitName
 
-ASKED: dict[str, Kind] = {
+TASK_TYPES_BY_OPTION: dict[str, TaskType] = {
     "classes": "classes",
     "regression": "number",
     "tags": "tags",
     "multilabel": "labels",
 }
-"""Kinds by what `--kind` calls them."""
-NOTHING = ("", "nan", "#n/a")
-NO_NUMBER = (*NOTHING, "na", "n/a", "null", "none", "-", "?")
-"""What stands for a missing label, and for a missing number: a class may well be called "none"."""
-SEPARATORS = ("|", ";", ",")
-"""Between several labels of a text."""
-LISTED = re.compile(r"\[[\d.\s]*\]")
-"""A list of numbers as NumPy writes it."""
-MOST_CLASSES = 20
-"""Whole numbers with gaps are classes up to so many, else scores."""
-MOSTLY = 0.9
-"""Share of labels that are numbers in a column of scores with mistakes."""
-SCORES = ("score", "rating", "grade", "points", "similarity", "value")
-"""Columns of whole numbers that count something, where they are many."""
+"""The task type for each value of `--kind`."""
+MISSING_LABEL_STRINGS = ("", "nan", "#n/a")
+MISSING_NUMBER_STRINGS = (*MISSING_LABEL_STRINGS, "na", "n/a", "null", "none", "-", "?")
+"""Strings that mean a missing number. The list for classes is shorter: "none" can be a class."""
+RAW_LABEL_SEPARATORS = ("|", ";", ",")
+"""Characters that can separate the labels of a multi-label example."""
+NUMPY_LIST_PATTERN = re.compile(r"\[[\d.\s]*\]")
+"""A list of numbers as printed by NumPy."""
+MAX_SPARSE_CLASS_IDS = 20
+"""Above this many distinct values, non-consecutive integer labels are regression targets."""
+MIN_NUMERIC_LABEL_FRACTION = 0.9
+"""Fraction of numeric labels above which a column counts as regression targets with typos."""
+REGRESSION_COLUMNS = ("score", "rating", "grade", "points", "similarity", "value")
+"""Column names that mark many distinct consecutive integers as regression targets."""
 
 
-class Row(NamedTuple):
-    """A text as a file has it.
+class RawExample(NamedTuple):
+    """An example as read from a file, before its label is normalized.
 
-    Args:
+    Attributes:
         text: The text.
-        value: Its label, its labels as a list, or None without any.
-        pair: The second text where two are judged together.
+        value: The raw label, a list of labels, or None if it is missing.
+        pair: The second text of a text pair.
         group: See `Example`.
-        line: Of its file, 0 where there is none.
+        line: Line number in the file, or 0 if unknown.
     """
 
     text: str
@@ -61,249 +66,296 @@ class Row(NamedTuple):
     line: int = 0
 
 
-class Settled(NamedTuple):
-    """Texts with labels of one kind.
+class ResolvedLabels(NamedTuple):
+    """Examples whose labels are normalized for one task type.
 
-    Args:
-        parts: The texts that have labels.
-        kind: Of the labels.
-        notes: What was guessed, and what was left out.
+    Attributes:
+        parts: The labeled examples of each split.
+        kind: The task type.
+        notes: Messages about what was inferred and what was skipped.
     """
 
-    parts: dict[PartName, list[Example]]
-    kind: Kind
+    parts: dict[SplitName, list[Example]]
+    kind: TaskType
     notes: tuple[str, ...]
 
 
-def settle(
-    parts: Mapping[PartName, Sequence[Row]],
-    kind: Kind | None,
+def resolve_labels(
+    parts: Mapping[SplitName, Sequence[RawExample]],
+    kind: TaskType | None,
     *,
-    names: Mapping[PartName, str],
+    names: Mapping[SplitName, str],
     column: str = "",
-) -> Settled:
-    """Return texts with labels of one kind; those without a label are left out.
+) -> ResolvedLabels:
+    """Determine the task type and normalize the labels, skipping unlabeled examples.
 
     Args:
-        parts: Texts as files have them.
-        kind: Found out when None.
-        names: Of the files that parts are from, for errors.
-        column: Of the labels, whose name helps to distinguish scores from classes.
+        parts: The raw examples of each split.
+        kind: The task type. None infers it from the labels.
+        names: The file name of each split, for error messages.
+        column: Name of the label column, which helps to distinguish regression from classes.
 
     Raises:
-        UserError: A label is not of the kind asked for.
+        UserError: A label is invalid for the task type.
     """
-    # Labels as files have them; texts without any are left out.
-    parts, notes = _with_text(parts)
-    values = {part: [_plain(row.value) for row in rows] for part, rows in parts.items()}
-    every = [one for part in values.values() for one in part]
-    # A column of numbers has more ways to say that one is missing.
-    given = [one for one in every if isinstance(one, str) and one.lower() not in NO_NUMBER]
-    are_numbers = bool(given) and all(map(is_number, given)) and not any(map(_is_list, every))
+    # Parse the raw labels.
+    parts, notes = _drop_empty_texts(parts)
+    values = {part: [_parse_raw_label(row.value) for row in rows] for part, rows in parts.items()}
+    all_labels = [label for part in values.values() for label in part]
+    # Numeric columns have more spellings of a missing value.
+    present = [
+        label
+        for label in all_labels
+        if isinstance(label, str) and label.lower() not in MISSING_NUMBER_STRINGS
+    ]
+    are_numbers = (
+        bool(present) and all(map(is_finite_number, present)) and not any(map(_is_list, all_labels))
+    )
     if are_numbers:
         values = {
-            part: [one if isinstance(one, str) and is_number(one) else None for one in own]
-            for part, own in values.items()
+            part: [
+                label if isinstance(label, str) and is_finite_number(label) else None
+                for label in labels
+            ]
+            for part, labels in values.items()
         }
-    known = [one for part in values.values() for one in part if one is not None]
-    if not known:
-        raise UserError(f"{names['train']}: no text has a label")
-    if len(known) < len(every):
-        missing = f"{len(every) - len(known):,} of {len(every):,}"
-        notes.append(f"{missing} texts have no label and are left out")
-    # What they are, and each text with its own.
-    found = kind or _guess(known, column, are_numbers=are_numbers)
-    reader = _Reader(
-        kind=found,
-        separator=_separator([one for one in known if isinstance(one, str)]),
-        are_whole=are_numbers and all(float(one).is_integer() for one in given),
+    labeled = [label for part in values.values() for label in part if label is not None]
+    if not labeled:
+        raise UserError(f"{names['train']}: no example has a label")
+    if len(labeled) < len(all_labels):
+        missing = f"{len(all_labels) - len(labeled):,} of {len(all_labels):,}"
+        notes.append(f"skipped {missing} examples that have no label")
+    # Infer the task type and build the examples.
+    task_type = kind or _infer_task_type(labeled, column, are_numbers=are_numbers)
+    reader = _LabelNormalizer(
+        kind=task_type,
+        separator=_detect_separator([label for label in labeled if isinstance(label, str)]),
+        are_whole=are_numbers and all(float(label).is_integer() for label in present),
     )
     examples = {
         part: [
-            reader.example(row, value, names[part])
+            reader.build_example(row, value, names[part])
             for row, value in zip(rows, values[part], strict=True)
             if value is not None
         ]
         for part, rows in parts.items()
     }
-    if found in ("classes", "labels"):
-        examples, spelled = _spelled_alike(examples)
-        notes += spelled
+    if task_type in ("classes", "labels"):
+        examples, spelling_notes = _merge_label_spellings(examples)
+        notes += spelling_notes
     if kind is None:
-        notes.append(_in_words(found, [one.label for part in examples.values() for one in part]))
-    return Settled(examples, found, tuple(notes))
+        notes.append(
+            _describe_task_type(
+                task_type, [example.label for part in examples.values() for example in part]
+            )
+        )
+    return ResolvedLabels(examples, task_type, tuple(notes))
 
 
-def _with_text(
-    parts: Mapping[PartName, Sequence[Row]],
-) -> tuple[dict[PartName, list[Row]], list[str]]:
-    """Return the rows that have a text, and a note that counts the others."""
+def _drop_empty_texts(
+    parts: Mapping[SplitName, Sequence[RawExample]],
+) -> tuple[dict[SplitName, list[RawExample]], list[str]]:
+    """Drop rows with an empty text, and return a note with their count."""
     kept = {
         part: [row for row in rows if row.text.strip() or (row.pair or "").strip()]
         for part, rows in parts.items()
     }
-    num_rows, num_kept = (sum(map(len, one.values())) for one in (parts, kept))
+    num_rows, num_kept = (sum(map(len, splits.values())) for splits in (parts, kept))
     if num_kept == num_rows:
         return kept, []
-    return kept, [f"{num_rows - num_kept:,} of {num_rows:,} rows have no text and are left out"]
+    return kept, [f"skipped {num_rows - num_kept:,} of {num_rows:,} rows that have no text"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Reader:
-    """Turns rows into texts with labels of one kind.
+class _LabelNormalizer:
+    """Converts raw examples to `Example`s of one task type.
 
-    Args:
-        kind: Of the labels.
-        separator: Between several labels.
-        are_whole: Whether all labels are whole numbers, which "1.0" is too.
+    Attributes:
+        kind: The task type.
+        separator: Separator of multiple labels, or None for whitespace.
+        are_whole: Whether all labels are integers, possibly written like "1.0".
     """
 
-    kind: Kind
+    kind: TaskType
     separator: str | None
     are_whole: bool
 
-    def example(self, row: Row, value: str | list[str], name: str) -> Example:
-        """Return a text with its label, or with all of them; `name` is that of its file."""
+    def build_example(self, row: RawExample, value: str | list[str], name: str) -> Example:
+        """Build an example with a normalized label. `name` is the file name for error messages."""
         where = f"{name}, line {row.line:,}" if row.line else name
         if self.kind == "tags":
-            return self._tagged(row, value, where)
+            return self._build_tagging_example(row, value, where)
         if self.kind == "labels":
-            several = value.split(self.separator) if isinstance(value, str) else value
-            label = TOGETHER.join(dict.fromkeys(one.strip() for one in several if one.strip()))
+            labels = value.split(self.separator) if isinstance(value, str) else value
+            label = MULTILABEL_SEPARATOR.join(
+                dict.fromkeys(part.strip() for part in labels if part.strip())
+            )
             return Example(row.text, label, row.pair, row.group)
         if not isinstance(value, str):
-            some = ", ".join(value[:5]) or "none"
-            raise UserError(f"{where}: a text has several labels: {some}", "--kind multilabel")
-        if self.kind == "number" and not is_number(value):
+            preview = ", ".join(value[:5]) or "none"
+            raise UserError(
+                f"{where}: expected one label, got several: {preview}", "--kind multilabel"
+            )
+        if self.kind == "number" and not is_finite_number(value):
             raise UserError(f"{where}: {value!r} is not a number", "--kind classes")
         is_class_number = self.kind == "classes" and self.are_whole
         label = str(int(float(value))) if is_class_number else value
         return Example(row.text, label, row.pair, row.group)
 
-    def _tagged(self, row: Row, value: str | list[str], where: str) -> Example:
-        """Return a text in words; what space does not break stands within them."""
+    def _build_tagging_example(
+        self, row: RawExample, value: str | list[str], where: str
+    ) -> Example:
+        """Build a tagging example. Non-breaking spaces do not separate words."""
         words = re.split("[ \t\r\n]+", row.text.strip(" \t\r\n"))
         tags = value.split() if isinstance(value, str) else value
         if len(words) != len(tags):
             raise UserError(
-                f"{where}: {len(words)} words have {len(tags)} tags: {row.text[:60]!r}",
-                "words and tags stand in their order, with a space between",
+                f"{where}: {len(words)} words but {len(tags)} tags: {row.text[:60]!r}",
+                "give one tag per word, in order and separated by spaces",
             )
         return Example(" ".join(words), " ".join(tags), group=row.group)
 
 
-def _spelled_alike(
-    parts: dict[PartName, list[Example]],
-) -> tuple[dict[PartName, list[Example]], list[str]]:
-    """Return texts whose labels have one spelling where people wrote "Bad" and "bad ".
+def _merge_label_spellings(
+    parts: dict[SplitName, list[Example]],
+) -> tuple[dict[SplitName, list[Example]], list[str]]:
+    """Merge label spellings such as "Bad" and "bad " into the most frequent one.
 
-    The most frequent one stands for all that differ in case, width or form of accents alone.
+    Labels are merged if they differ only in case, whitespace or Unicode normalization.
     """
-    times = Counter(
-        label for part in parts.values() for one in part for label in one.label.split(TOGETHER)
+    counts = Counter(
+        label
+        for part in parts.values()
+        for example in part
+        for label in example.label.split(MULTILABEL_SEPARATOR)
     )
-    usual: dict[str, str] = {}
-    for label, _ in times.most_common():
-        usual.setdefault(_folded(label), label)
-    others = [one for one in times if usual[_folded(one)] != one]
-    if not others:
+    canonical: dict[str, str] = {}
+    for label, _ in counts.most_common():
+        canonical.setdefault(_fold_label(label), label)
+    variants = [label for label in counts if canonical[_fold_label(label)] != label]
+    if not variants:
         return parts, []
-    spelled = {
+    merged = {
         part: [
             replace(
-                one,
-                label=TOGETHER.join(
-                    dict.fromkeys(usual[_folded(label)] for label in one.label.split(TOGETHER))
+                example,
+                label=MULTILABEL_SEPARATOR.join(
+                    dict.fromkeys(
+                        canonical[_fold_label(label)]
+                        for label in example.label.split(MULTILABEL_SEPARATOR)
+                    )
                 ),
             )
-            for one in own
+            for example in examples
         ]
-        for part, own in parts.items()
+        for part, examples in parts.items()
     }
-    shown = ", ".join(f"{one!r} as {usual[_folded(one)]!r}" for one in others[:3])
-    return spelled, [f"labels are taken to be the same: {shown}" + ", ..." * (len(others) > 3)]
+    shown = ", ".join(f"{label!r} as {canonical[_fold_label(label)]!r}" for label in variants[:3])
+    return merged, [f"merged label spellings: {shown}" + ", ..." * (len(variants) > 3)]
 
 
-def _folded(label: str) -> str:
+def _fold_label(label: str) -> str:
     return " ".join(unicodedata.normalize("NFKC", label).casefold().split())
 
 
-def _plain(value: str | Sequence[str] | None) -> str | list[str] | None:
-    """Return a label, several, or None; a list that was written as text is one again."""
+def _parse_raw_label(value: str | Sequence[str] | None) -> str | list[str] | None:
+    """Parse a raw label into a string, a list or None. Lists written as strings become lists."""
     if value is None:
         return None
     if not isinstance(value, str):
-        return [one.strip() for one in value]
+        return [item.strip() for item in value]
     value = value.strip()
-    if LISTED.fullmatch(value):
+    if NUMPY_LIST_PATTERN.fullmatch(value):
         return re.findall(r"[\d.]+", value)
     if value.startswith("[") and value.endswith("]"):
-        with contextlib.suppress(ValueError, SyntaxError):  # "[sic]" is no list
-            return [str(one) for one in ast.literal_eval(value)]
-    return None if value.lower() in NOTHING else value
+        with contextlib.suppress(ValueError, SyntaxError):  # "[sic]" is not a list
+            return [str(item) for item in ast.literal_eval(value)]
+    return None if value.lower() in MISSING_LABEL_STRINGS else value
 
 
 def _is_list(value: str | list[str] | None) -> bool:
     return isinstance(value, list)
 
 
-def _guess(values: Sequence[str | list[str]], column: str, *, are_numbers: bool) -> Kind:
-    """Return what labels seem to be."""
-    texts = [one for one in values if isinstance(one, str)]
+def _infer_task_type(
+    values: Sequence[str | list[str]], column: str, *, are_numbers: bool
+) -> TaskType:
+    """Infer the task type from the raw labels."""
+    texts = [value for value in values if isinstance(value, str)]
     if len(texts) < len(values):
         return "labels"
     if are_numbers:
-        return "number" if _are_scores([float(one) for one in texts], column) else "classes"
-    numbers = [float(one) for one in texts if is_number(one)]
-    if len(numbers) > MOSTLY * len(texts) and _are_scores(numbers, column):
-        return "number"  # the others are mistakes, which are named
-    return "labels" if _recurs(texts, _separator(texts)) else "classes"
+        return (
+            "number"
+            if _are_regression_targets([float(value) for value in texts], column)
+            else "classes"
+        )
+    numbers = [float(value) for value in texts if is_finite_number(value)]
+    if len(numbers) > MIN_NUMERIC_LABEL_FRACTION * len(texts) and _are_regression_targets(
+        numbers, column
+    ):
+        return "number"  # the non-numeric labels are typos, reported later
+    return "labels" if _looks_multilabel(texts, _detect_separator(texts)) else "classes"
 
 
-def _are_scores(numbers: Sequence[float], column: str) -> bool:
-    """Return whether numbers measure something, rather than name classes.
+def _are_regression_targets(numbers: Sequence[float], column: str) -> bool:
+    """Return whether numeric labels are regression targets and not class IDs.
 
-    Names of classes are whole, and few or without gaps.
+    Class IDs are integers, and either few or consecutive.
     """
-    found = set(numbers)
-    if not all(one.is_integer() for one in found):
+    distinct = set(numbers)
+    if not all(value.is_integer() for value in distinct):
         return True
-    has_gaps = max(found) - min(found) >= len(found)
-    if len(found) > MOST_CLASSES:
-        return has_gaps or column.lower() in SCORES
-    return has_gaps and len(found) > MOST_CLASSES / 2 and len(numbers) < 2 * len(found)
+    has_gaps = max(distinct) - min(distinct) >= len(distinct)
+    if len(distinct) > MAX_SPARSE_CLASS_IDS:
+        return has_gaps or column.lower() in REGRESSION_COLUMNS
+    return (
+        has_gaps and len(distinct) > MAX_SPARSE_CLASS_IDS / 2 and len(numbers) < 2 * len(distinct)
+    )
 
 
-def _separator(labels: Sequence[str]) -> str | None:
-    """Return what stands between labels: the first of `SEPARATORS` in any, None for spaces."""
-    return next((one for one in SEPARATORS if any(one in label for label in labels)), None)
+def _detect_separator(labels: Sequence[str]) -> str | None:
+    """Return the first multi-label separator that occurs in any label, or None for whitespace."""
+    return next(
+        (
+            separator
+            for separator in RAW_LABEL_SEPARATORS
+            if any(separator in label for label in labels)
+        ),
+        None,
+    )
 
 
-def _recurs(labels: Sequence[str], separator: str | None) -> bool:
-    """Return whether labels are put together from others: most parts stand in several of them.
+def _looks_multilabel(labels: Sequence[str], separator: str | None) -> bool:
+    """Return whether labels look multi-label: most separated parts occur in several labels.
 
-    So "sun|wind" beside "wind|rain" is two labels, and "Washington, D.C." is one.
+    "sun|wind" together with "wind|rain" is multi-label, but "Washington, D.C." is a single label.
     """
     if separator is None:
         return False
-    wholes = set(labels)
-    times = Counter(
-        part for one in wholes for part in {part.strip() for part in one.split(separator)} if part
+    distinct = set(labels)
+    counts = Counter(
+        part
+        for label in distinct
+        for part in {part.strip() for part in label.split(separator)}
+        if part
     )
-    joined = {
-        part.strip() for one in wholes if separator in one for part in one.split(separator)
+    parts = {
+        part.strip() for label in distinct if separator in label for part in label.split(separator)
     } - {""}
-    again = sum(times[part] > 1 for part in joined)
-    return again > len(joined) / 2
+    num_recurring = sum(counts[part] > 1 for part in parts)
+    return num_recurring > len(parts) / 2
 
 
-def _in_words(kind: Kind, labels: Sequence[str]) -> str:
-    """Return in one line what was guessed, and how to change it."""
+def _describe_task_type(kind: TaskType, labels: Sequence[str]) -> str:
+    """Describe the inferred task type and how to override it."""
     if kind == "number":
-        what = "numbers (regression)"
+        description = "numbers (regression)"
     elif kind == "labels":
-        num_labels = len({part for one in labels for part in one.split(TOGETHER)} - {""})
-        what = f"several of {num_labels:,} for each text (multilabel)"
+        num_labels = len(
+            {part for label in labels for part in label.split(MULTILABEL_SEPARATOR)} - {""}
+        )
+        description = f"sets of {num_labels:,} possible labels (multilabel)"
     else:
-        what = f"{len(set(labels)):,} classes"
-    return f"labels are taken to be {what}; --kind changes that"
+        description = f"{len(set(labels)):,} classes"
+    return f"treating the labels as {description}; override this with --kind"

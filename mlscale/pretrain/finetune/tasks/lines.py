@@ -1,4 +1,4 @@
-"""Labeled texts without columns: lines with labels in them, and a folder for every class."""
+"""Loaders of datasets without columns: label-prefixed lines, and one directory per class."""
 
 from __future__ import annotations
 
@@ -7,99 +7,116 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.text_files import read_text
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.tasks.base import make_task
-from mlscale.pretrain.finetune.tasks.files import parts_at
-from mlscale.pretrain.finetune.tasks.kinds import Row, settle
+from mlscale.pretrain.finetune.tasks.files import find_split_files
+from mlscale.pretrain.finetune.tasks.kinds import RawExample, resolve_labels
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from mlscale.pretrain.finetune.tasks.base import Kind, PartName, Task
+    from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
 
-PREFIX = "__label__"
-UNLABELLED = ("unsup", "unsupervised", "unlabeled", "unlabelled")
-"""Folders of texts without a class, as IMDB's."""
+FASTTEXT_LABEL_PREFIX = "__label__"
+UNLABELED_DIR_NAMES = ("unsup", "unsupervised", "unlabeled", "unlabelled")
+"""Names of directories with unlabeled texts, as in IMDB."""
 
 
-def load_lines(path: Path, kind: Kind | None = None, *, is_fasttext: bool) -> Task:
-    """Return the task of lines that have their labels among their words.
+def load_labeled_lines(path: Path, kind: TaskType | None = None, *, is_fasttext: bool) -> Task:
+    """Load a task from files with one example and its labels per line.
 
     Args:
-        path: As `parts_at` takes it.
-        is_fasttext: Whether labels begin with `__label__`, as fastText has them; else a line's
-            first word is its label.
-        kind: What is predicted of a text; found out from the labels when None.
+        path: A file or directory, as accepted by `find_split_files`.
+        kind: The task type. Default: inferred from the labels.
+        is_fasttext: Whether labels have fastText's `__label__` prefix. Otherwise, the first word of
+            each line is the label.
 
     Raises:
-        UserError: A file cannot be read, or has too few texts.
+        UserError: A file cannot be read or has too few examples.
     """
-    files = parts_at(path)
-    rows: dict[PartName, list[Row]] = {}
-    notes = [] if is_fasttext else ["the first word of each line is taken to be its label"]
-    row_of = _marked if is_fasttext else _label_first
-    for part, file in files.items():
-        text, assumed = read_text(file)
-        notes += assumed
-        rows[part] = [row_of(line.split()) for line in text.split("\n") if line.strip()]
-    have_several = any(len(row.value or ()) > 1 for own in rows.values() for row in own)
+    files = find_split_files(path)
+    rows: dict[SplitName, list[RawExample]] = {}
+    notes = [] if is_fasttext else ["treating the first word of each line as its label"]
+    parse_line = _parse_fasttext_line if is_fasttext else _parse_label_first_line
+    for split_name, file in files.items():
+        text, file_notes = read_text(file)
+        notes += file_notes
+        rows[split_name] = [parse_line(line.split()) for line in text.split("\n") if line.strip()]
+    have_several = any(
+        len(row.value or ()) > 1 for split_rows in rows.values() for row in split_rows
+    )
     if not have_several and kind != "labels":
         rows = {
-            part: [row._replace(value=row.value[0] if row.value else None) for row in own]
-            for part, own in rows.items()
+            split_name: [
+                row._replace(value=row.value[0] if row.value else None) for row in split_rows
+            ]
+            for split_name, split_rows in rows.items()
         }
-    return _task(files["train"].stem, path, rows, kind, notes)
+    return _build_task(files["train"].stem, path, rows, kind, notes)
 
 
-def _label_first(words: Sequence[str]) -> Row:
-    return Row(" ".join(words[1:]), words[:1])
+def _parse_label_first_line(words: Sequence[str]) -> RawExample:
+    return RawExample(" ".join(words[1:]), words[:1])
 
 
-def _marked(words: Sequence[str]) -> Row:
-    labels = [one.removeprefix(PREFIX) for one in words if one.startswith(PREFIX)]
-    return Row(" ".join(one for one in words if not one.startswith(PREFIX)), labels or None)
+def _parse_fasttext_line(words: Sequence[str]) -> RawExample:
+    labels = [
+        word.removeprefix(FASTTEXT_LABEL_PREFIX)
+        for word in words
+        if word.startswith(FASTTEXT_LABEL_PREFIX)
+    ]
+    return RawExample(
+        " ".join(word for word in words if not word.startswith(FASTTEXT_LABEL_PREFIX)),
+        labels or None,
+    )
 
 
-def load_folders(path: Path, folders: Mapping[PartName, Path], kind: Kind | None = None) -> Task:
-    """Return the task of telling the folder that a text is from, as IMDB and 20 Newsgroups are.
+def load_class_directories(
+    path: Path, split_dirs: Mapping[SplitName, Path], kind: TaskType | None = None
+) -> Task:
+    """Load a classification task with one directory per class, like IMDB or 20 Newsgroups.
 
     Args:
-        path: That was asked for.
-        folders: Of `folders_at`: of each part, with a folder for every class.
-        kind: What is predicted of a text; classes when None.
+        path: The path that the user gave.
+        split_dirs: The directory of each split, from `find_split_directories`.
+        kind: The task type. Default: classification.
 
     Raises:
-        UserError: A file cannot be read, or there are too few.
+        UserError: A file cannot be read, or there are too few examples.
     """
-    rows: dict[PartName, list[Row]] = {part: [] for part in folders}
-    num_assumed = 0
-    for part, folder in folders.items():
-        classes = [one for one in sorted(folder.iterdir()) if one.is_dir()]
-        for one in classes:
-            if one.name.lower() in UNLABELLED or one.name.startswith((".", "_")):
+    rows: dict[SplitName, list[RawExample]] = {split_name: [] for split_name in split_dirs}
+    num_non_utf8 = 0
+    for split_name, split_dir in split_dirs.items():
+        classes = [class_dir for class_dir in sorted(split_dir.iterdir()) if class_dir.is_dir()]
+        for class_dir in classes:
+            if class_dir.name.lower() in UNLABELED_DIR_NAMES or class_dir.name.startswith(
+                (".", "_")
+            ):
                 continue
-            for file in sorted(one.iterdir()):
+            for file in sorted(class_dir.iterdir()):
                 if file.is_file() and not file.name.startswith("."):
-                    text, assumed = read_text(file)
-                    num_assumed += bool(assumed)
-                    rows[part].append(Row(text.strip(), one.name))
+                    text, file_notes = read_text(file)
+                    num_non_utf8 += bool(file_notes)
+                    rows[split_name].append(RawExample(text.strip(), class_dir.name))
     if not rows["train"]:
-        raise UserError(f"{folders['train']} has no texts in its folders")
-    notes = [f"{num_assumed:,} files are not UTF-8: read as Windows-1252"] * bool(num_assumed)
-    return _task(path.resolve().name, path, rows, kind or "classes", notes)
+        raise UserError(f"{split_dirs['train']} has no text files in its class directories")
+    notes = [f"{num_non_utf8:,} files are not valid UTF-8 and were read as Windows-1252"] * bool(
+        num_non_utf8
+    )
+    return _build_task(path.resolve().name, path, rows, kind or "classes", notes)
 
 
-def _task(
+def _build_task(
     name: str,
     path: Path,
-    rows: Mapping[PartName, Sequence[Row]],
-    kind: Kind | None,
+    rows: Mapping[SplitName, Sequence[RawExample]],
+    kind: TaskType | None,
     notes: Sequence[str],
 ) -> Task:
-    settled = settle(rows, kind, names=dict.fromkeys(rows, str(path)))
+    resolved = resolve_labels(rows, kind, names=dict.fromkeys(rows, str(path)))
     return make_task(
         name,
-        dict(settled.parts),
+        dict(resolved.parts),
         origin=str(path),
-        kind=settled.kind,
-        notes=(*dict.fromkeys(notes), *settled.notes),
+        kind=resolved.kind,
+        notes=(*dict.fromkeys(notes), *resolved.notes),
     )

@@ -1,4 +1,4 @@
-"""Labeled texts from the rows of a table, wherever it is: on disk or on the hub."""
+"""Construction of a task from table rows, whether they come from a file or from the Hub."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mlscale.core.data.header import blank
 from mlscale.core.data.numbers import Decimal, parse_number
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.base import make_task
-from mlscale.pretrain.finetune.tasks.kinds import Row, settle
-from mlscale.pretrain.finetune.tasks.tags import have_spans, joined, tagged
+from mlscale.pretrain.finetune.tasks.base import make_task, normalize_split_tags
+from mlscale.pretrain.finetune.tasks.kinds import RawExample, resolve_labels
+from mlscale.pretrain.finetune.tasks.tags import are_span_tags, join_words
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from mlscale.pretrain.finetune.tasks.base import Example, Kind, PartName, Task
-    from mlscale.pretrain.finetune.tasks.columns import Columns, Found
+    from mlscale.pretrain.finetune.tasks.base import Example, SplitName, Task, TaskType
+    from mlscale.pretrain.finetune.tasks.columns import ColumnSelection, ResolvedColumns
 
-SAMPLE_ROWS = 1_000
-"""Rows whose cells show what columns hold."""
-SECRET = -1
-"""Class number of texts whose class is not published."""
+NUM_SAMPLE_ROWS = 1_000
+"""Number of rows inspected to detect column types."""
+HIDDEN_LABEL_ID = -1
+"""Class index of examples whose label is not public."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sheet:
-    """A table.
+class SplitTable:
+    """The table of one dataset split.
 
-    Args:
-        name: What messages call it.
-        names: Of its columns.
-        rows: Gives all rows, each with its line.
-        classes: Names of the classes that a column has numbers of, by column.
-        decimal: What marks decimals in text.
-        notes: What was assumed.
+    Attributes:
+        name: Name used in messages.
+        names: Column names.
+        rows: Returns an iterable of (line number, cells).
+        classes: Class names of each column that stores class indices.
+        decimal: Decimal separator of numbers stored as text.
+        notes: Messages about assumptions made while reading the table.
     """
 
     name: str
@@ -47,185 +47,222 @@ class Sheet:
     notes: tuple[str, ...] = ()
 
     def sample(self) -> list[Sequence[Any]]:
-        """Return the cells of some rows."""
-        return [cells for _, cells in itertools.islice(self.rows(), SAMPLE_ROWS)]
+        """Return the cells of the first rows, for column type detection."""
+        return [cells for _, cells in itertools.islice(self.rows(), NUM_SAMPLE_ROWS)]
 
 
-class Options(NamedTuple):
-    """What is asked for beside the texts.
+class TaskOptions(NamedTuple):
+    """Task settings that do not come from the table contents.
 
-    Args:
-        name: Of the task.
-        origin: Where the texts are from.
-        headline: See `make_task`.
-        kind: What is predicted of a text; found out when None.
-        version: Of the source.
-        notes: What was assumed.
+    Attributes:
+        name: Name of the task.
+        origin: Where the data came from.
+        primary_metric: The primary metric. Default: that of the task type.
+        kind: The task type. Default: inferred from the labels.
+        version: Version of the source.
+        notes: Messages about assumptions made while reading the data.
     """
 
     name: str
     origin: str
-    headline: str | None = None
-    kind: Kind | None = None
+    primary_metric: str | None = None
+    kind: TaskType | None = None
     version: str = ""
     notes: tuple[str, ...] = ()
 
 
-def task_of_sheets(sheets: Mapping[PartName, Sheet], columns: Columns, options: Options) -> Task:
-    """Return the task of tables, one for each part.
-
-    Args:
-        sheets: "train" at least; those that lack the labels are not used.
-        columns: Which hold what.
-        options: Of the task.
+def build_task_from_tables(
+    tables: Mapping[SplitName, SplitTable], columns: ColumnSelection, options: TaskOptions
+) -> Task:
+    """Build a task from one table per split. "train" is required; unlabeled splits are skipped.
 
     Raises:
-        UserError: Columns are missing, or there are too few texts.
+        UserError: Columns are missing, or there are too few examples.
     """
-    # Which columns hold what, and which tables can be used.
-    first = sheets["train"]
-    found = columns.found_in(first.names, first.name, first.sample())
-    secret = [part for part, sheet in sheets.items() if not set(found.labels) <= set(sheet.names)]
-    notes = [*options.notes, *(note for sheet in sheets.values() for note in sheet.notes)]
-    notes += [f"{sheets[part].name} has no labels and is not used" for part in secret]
-    notes += found.notes
-    used = {part: sheet for part, sheet in sheets.items() if part not in secret}
-    # The texts with their labels.
-    classes = first.classes.get(found.labels[0], ())
-    kind = options.kind or ("classes" if classes and not _are_lists(first, found) else None)
-    if found.sentence is not None:
-        rows = {part: list(_sentences(sheet, found)) for part, sheet in used.items()}
+    # Resolve the columns and drop the splits without labels.
+    first = tables["train"]
+    resolved_columns = columns.resolve(first.names, first.name, first.sample())
+    unlabeled = [
+        part
+        for part, table in tables.items()
+        if not set(resolved_columns.labels) <= set(table.names)
+    ]
+    notes = [*options.notes, *(note for table in tables.values() for note in table.notes)]
+    notes += [f"{tables[part].name} has no labels and is not used" for part in unlabeled]
+    notes += resolved_columns.notes
+    used = {part: table for part, table in tables.items() if part not in unlabeled}
+    # Read the examples and normalize their labels.
+    classes = first.classes.get(resolved_columns.labels[0], ())
+    kind = options.kind or (
+        "classes" if classes and not _has_list_labels(first, resolved_columns) else None
+    )
+    if resolved_columns.sentence is not None:
+        rows = {
+            part: list(_iter_sentences(table, resolved_columns)) for part, table in used.items()
+        }
         kind = "tags"
     else:
-        rows = {part: list(_rows(sheet, found)) for part, sheet in used.items()}
-        kind = "tags" if _has_words(first, found) else kind
-    settled = settle(
-        rows, kind, names={part: sheet.name for part, sheet in used.items()}, column=found.labels[0]
+        rows = {
+            part: list(_iter_raw_examples(table, resolved_columns)) for part, table in used.items()
+        }
+        kind = "tags" if _has_word_lists(first, resolved_columns) else kind
+    resolved = resolve_labels(
+        rows,
+        kind,
+        names={part: table.name for part, table in used.items()},
+        column=resolved_columns.labels[0],
     )
-    parts: dict[PartName, Sequence[Example]] = dict(settled.parts)
-    if options.kind is None and settled.kind == "classes":
-        _check_sentences(first.name, parts["train"])
-    if settled.kind == "tags":
-        parts = tagged(parts)
+    parts: dict[SplitName, Sequence[Example]] = dict(resolved.parts)
+    if options.kind is None and resolved.kind == "classes":
+        _check_sentence_boundaries(first.name, parts["train"])
+    if resolved.kind == "tags":
+        parts = normalize_split_tags(parts)
     return make_task(
         options.name,
         parts,
         origin=options.origin,
-        kind=settled.kind,
-        classes=() if settled.kind == "tags" else classes,
-        headline=options.headline,
+        kind=resolved.kind,
+        classes=() if resolved.kind == "tags" else classes,
+        primary_metric=options.primary_metric,
         version=options.version,
-        notes=(*dict.fromkeys(notes), *settled.notes),
+        notes=(*dict.fromkeys(notes), *resolved.notes),
     )
 
 
-def _check_sentences(name: str, examples: Sequence[Example]) -> None:
-    """Refuse words with tags of spans that do not show where sentences end."""
-    if have_spans(one.label for one in examples) and not any(" " in one.text for one in examples):
+def _check_sentence_boundaries(name: str, examples: Sequence[Example]) -> None:
+    """Reject a table with one span-tagged word per row but no sentence boundaries."""
+    if are_span_tags(example.label for example in examples) and not any(
+        " " in example.text for example in examples
+    ):
         raise UserError(
-            f"{name} has a word and its tag in each row, and nothing that separates sentences",
-            "number them in a column called sentence_id",
+            f"{name} has one word and its tag per row, but no column that identifies sentences",
+            "add a column named sentence_id",
         )
 
 
-def _are_lists(sheet: Sheet, found: Found) -> bool:
-    place = sheet.names.index(found.labels[0])
-    return any(isinstance(row[place], list | tuple) for row in sheet.sample())
+def _has_list_labels(table: SplitTable, columns: ResolvedColumns) -> bool:
+    index = table.names.index(columns.labels[0])
+    return any(isinstance(row[index], list | tuple) for row in table.sample())
 
 
-def _has_words(sheet: Sheet, found: Found) -> bool:
-    """Return whether texts come as lists of words."""
-    place = sheet.names.index(found.text)
-    return any(isinstance(row[place], list | tuple) for row in sheet.sample())
+def _has_word_lists(table: SplitTable, columns: ResolvedColumns) -> bool:
+    """Return whether the text column holds lists of words."""
+    index = table.names.index(columns.text)
+    return any(isinstance(row[index], list | tuple) for row in table.sample())
 
 
-def _rows(sheet: Sheet, found: Found) -> Iterator[Row]:
-    """Yield the texts of a table, with None for labels that are missing or secret."""
-    text, *labels = (_place(sheet, name) for name in (found.text, *found.labels))
-    pair = None if found.pair is None else _place(sheet, found.pair)
-    value_of = _flags(found.labels) if len(labels) > 1 else _value(sheet, found.labels[0])
-    for line, cells in sheet.rows():
-        value = value_of([cells[place] for place in labels])
+def _iter_raw_examples(table: SplitTable, columns: ResolvedColumns) -> Iterator[RawExample]:
+    """Yield a table's raw examples, with None for missing or hidden labels."""
+    text, *labels = (_column_index(table, name) for name in (columns.text, *columns.labels))
+    pair = None if columns.pair is None else _column_index(table, columns.pair)
+    parse_label = (
+        _make_indicator_parser(columns.labels)
+        if len(labels) > 1
+        else _make_label_parser(table, columns.labels[0])
+    )
+    for line, cells in table.rows():
+        value = parse_label([cells[index] for index in labels])
         if isinstance(cells[text], list | tuple):
-            words = [_text(word) for word in cells[text]]
+            words = [_cell_to_text(word) for word in cells[text]]
             if words and value is not None and len(words) != len(value):
-                raise UserError(f"{sheet.name}, {line:,}: {len(words)} words, {len(value)} tags")
+                raise UserError(
+                    f"{table.name}, line {line:,}: {len(words)} words but {len(value)} tags"
+                )
             if words:
-                yield Row(joined(words), None if value is None else joined(value), line=line)
+                yield RawExample(
+                    join_words(words), None if value is None else join_words(value), line=line
+                )
         else:
-            second = None if pair is None else _text(cells[pair])
-            yield Row(_text(cells[text]), value, second, line=line)
+            second = None if pair is None else _cell_to_text(cells[pair])
+            yield RawExample(_cell_to_text(cells[text]), value, second, line=line)
 
 
-def _sentences(sheet: Sheet, found: Found) -> Iterator[Row]:
-    """Yield the sentences of a table with a word a row; only the first may have the number."""
-    places = [_place(sheet, one or "") for one in (found.sentence, found.text, found.labels[0])]
-    value_of = _value(sheet, found.labels[0])
-    number: Any = None
+def _iter_sentences(table: SplitTable, columns: ResolvedColumns) -> Iterator[RawExample]:
+    """Yield the sentences of a table with one word per row. A blank ID continues a sentence."""
+    indices = [
+        _column_index(table, name or "")
+        for name in (columns.sentence, columns.text, columns.labels[0])
+    ]
+    parse_label = _make_label_parser(table, columns.labels[0])
+    sentence_id: Any = None
     words: list[tuple[str, str]] = []
-    for _, cells in sheet.rows():
-        sentence, word, tag = (cells[place] for place in places)
-        if not blank(sentence) and sentence != number:
+    for _, cells in table.rows():
+        sentence, word, tag = (cells[index] for index in indices)
+        if not blank(sentence) and sentence != sentence_id:
             if words:
-                yield Row(joined(one for one, _ in words), joined(one for _, one in words))
-            number, words = sentence, []
-        words.append((_text(word), str(value_of([tag]) or "O")))
+                yield _join_tagged_words(words)
+            sentence_id, words = sentence, []
+        words.append((_cell_to_text(word), str(parse_label([tag]) or "O")))
     if words:
-        yield Row(joined(one for one, _ in words), joined(one for _, one in words))
+        yield _join_tagged_words(words)
 
 
-def _place(sheet: Sheet, name: str) -> int:
-    if name not in sheet.names:
-        raise UserError(f"{sheet.name} has no column {name!r}", "all parts need the same columns")
-    return sheet.names.index(name)
+def _join_tagged_words(words: Sequence[tuple[str, str]]) -> RawExample:
+    return RawExample(join_words(word for word, _ in words), join_words(tag for _, tag in words))
 
 
-def _flags(names: Sequence[str]) -> Callable[[Sequence[Any]], list[str] | None]:
-    """Return what makes a list of labels of a row's columns of 0 and 1."""
+def _column_index(table: SplitTable, name: str) -> int:
+    if name not in table.names:
+        raise UserError(
+            f"{table.name} has no column {name!r}", "all splits must have the same columns"
+        )
+    return table.names.index(name)
 
-    def value_of(cells: Sequence[Any]) -> list[str] | None:
-        plain = [str(one).strip().lower() for one in cells]
-        if all(map(blank, cells)) or "-1" in plain:  # where nobody looked
+
+def _make_indicator_parser(names: Sequence[str]) -> Callable[[Sequence[Any]], list[str] | None]:
+    """Return a function that converts a row's 0/1 indicator cells to a list of labels."""
+
+    def parse_indicators(cells: Sequence[Any]) -> list[str] | None:
+        values = [str(cell).strip().lower() for cell in cells]
+        if all(map(blank, cells)) or "-1" in values:  # the example is not annotated
             return None
-        return [name for name, one in zip(names, plain, strict=True) if one in ("1", "1.0", "true")]
+        return [
+            name for name, value in zip(names, values, strict=True) if value in ("1", "1.0", "true")
+        ]
 
-    return value_of
+    return parse_indicators
 
 
-def _value(sheet: Sheet, column: str) -> Callable[[Sequence[Any]], Any]:
-    """Return what makes a label, or a list of labels, of a row's cell."""
-    classes = sheet.classes.get(column, ())
-    place = sheet.names.index(column)
-    # Where classes have no names, -1 is one of them unless there is no other.
-    is_secret = bool(classes) or all(cells[place] == SECRET for _, cells in sheet.rows())
+def _make_label_parser(table: SplitTable, column: str) -> Callable[[Sequence[Any]], Any]:
+    """Return a function that converts a row's label cell to a label or a list of labels."""
+    classes = table.classes.get(column, ())
+    index = table.names.index(column)
+    # Without class names, -1 is an ordinary class unless it is the only value.
+    has_hidden_labels = bool(classes) or all(
+        cells[index] == HIDDEN_LABEL_ID for _, cells in table.rows()
+    )
 
-    # "4,27" may be two labels: it is a number only where all others are numbers too.
-    decimal = sheet.decimal if _are_numbers(sheet, place) else "."
+    # "4,27" can be two labels. It is a decimal number only if the whole column is numeric.
+    decimal = table.decimal if _are_numbers(table, index) else "."
 
-    def name_of(one: Any) -> str:
-        return classes[one] if classes and isinstance(one, int) else _text(one, decimal)
+    def get_label_name(value: Any) -> str:
+        return (
+            classes[value] if classes and isinstance(value, int) else _cell_to_text(value, decimal)
+        )
 
-    def value_of(cells: Sequence[Any]) -> Any:
+    def parse_label(cells: Sequence[Any]) -> Any:
         (cell,) = cells
-        if cell is None or (is_secret and cell == SECRET):
+        if cell is None or (has_hidden_labels and cell == HIDDEN_LABEL_ID):
             return None
-        return [name_of(one) for one in cell] if isinstance(cell, list | tuple) else name_of(cell)
+        if isinstance(cell, list | tuple):
+            return [get_label_name(value) for value in cell]
+        return get_label_name(cell)
 
-    return value_of
+    return parse_label
 
 
-def _are_numbers(sheet: Sheet, place: int) -> bool:
-    """Return whether a column has numbers alone, decimals marked as they are in its table."""
+def _are_numbers(table: SplitTable, index: int) -> bool:
+    """Return whether a column parses as numbers with the table's decimal comma, if it uses one."""
     try:
-        for _, cells in sheet.rows() if sheet.decimal != "." else ():
-            parse_number(cells[place], sheet.decimal)
+        for _, cells in table.rows() if table.decimal != "." else ():
+            parse_number(cells[index], table.decimal)
     except ValueError:
         return False
     return True
 
 
-def _text(cell: Any, decimal: Decimal = ".") -> str:
-    """Return a cell as text without white space around; a number with a point for decimals."""
+def _cell_to_text(cell: Any, decimal: Decimal = ".") -> str:
+    """Return a cell as stripped text, converting a decimal comma in a number to a point."""
     text = "" if cell is None else str(cell).strip()
     if decimal != "." and "," in text and isinstance(cell, str):
         try:

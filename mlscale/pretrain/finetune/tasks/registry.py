@@ -1,4 +1,4 @@
-"""Tasks by name, by file and from the hub; the form of a file follows from how it begins."""
+"""Task loading by name, path or Hub ID, with file format detection."""
 
 from __future__ import annotations
 
@@ -16,45 +16,53 @@ from mlscale.core.data.json_records import is_json
 from mlscale.core.data.text_files import find_text
 from mlscale.core.errors import UserError, unknown_name
 from mlscale.core.inputs import track_input, track_inputs
-from mlscale.pretrain.finetune.tasks.brown import load_genre, load_names, load_tags
-from mlscale.pretrain.finetune.tasks.columns import KNOWN, Columns
+from mlscale.pretrain.finetune.tasks.brown import (
+    load_brown_genre,
+    load_brown_names,
+    load_brown_pos_tags,
+)
+from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, ColumnSelection
 from mlscale.pretrain.finetune.tasks.conll import load_conll
-from mlscale.pretrain.finetune.tasks.files import folders_at, parts_at
-from mlscale.pretrain.finetune.tasks.hub import GLUE, load_glue, load_hub
-from mlscale.pretrain.finetune.tasks.kinds import ASKED
-from mlscale.pretrain.finetune.tasks.lines import PREFIX, load_folders, load_lines
-from mlscale.pretrain.finetune.tasks.movies import load_movies, load_rotten
-from mlscale.pretrain.finetune.tasks.tables import load_tables
+from mlscale.pretrain.finetune.tasks.files import find_split_directories, find_split_files
+from mlscale.pretrain.finetune.tasks.hub import GLUE_PRIMARY_METRICS, load_glue, load_hub_task
+from mlscale.pretrain.finetune.tasks.kinds import TASK_TYPES_BY_OPTION
+from mlscale.pretrain.finetune.tasks.lines import (
+    FASTTEXT_LABEL_PREFIX,
+    load_class_directories,
+    load_labeled_lines,
+)
+from mlscale.pretrain.finetune.tasks.movies import load_movie_sentiment, load_rotten_tomatoes
+from mlscale.pretrain.finetune.tasks.tables import load_table_task
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.pretrain.finetune.tasks.base import Task
 
-Form = Literal["table", "words", "fasttext", "label first"]
+DatasetFileFormat = Literal["table", "words", "fasttext", "label first"]
 
-TABLES = frozenset((".csv", ".tsv", ".tab"))
-SAMPLE_LINES = 1_000
-FEW_LINES = 20
-"""Fewer do not show whether they begin with labels."""
-MOST_WORDS = 200
-"""Of a sentence; more lines without an empty one are no words of one."""
-KNOWN_FOLDED = frozenset(map(fold, KNOWN))
-OFFLINE = {
-    "movies": load_movies,
-    "rotten": load_rotten,
-    "brown-genre": load_genre,
-    "brown-names": load_names,
-    "brown-tags": load_tags,
+TABLE_SUFFIXES = frozenset((".csv", ".tsv", ".tab"))
+NUM_SAMPLE_LINES = 1_000
+MIN_LINES_FOR_LABEL_DETECTION = 20
+"""Minimum number of lines needed to detect that each line starts with a label."""
+MAX_WORDS_PER_SENTENCE = 200
+"""A longer run of nonblank lines is not treated as one sentence in CoNLL format."""
+NORMALIZED_KNOWN_COLUMNS = frozenset(map(fold, KNOWN_COLUMNS))
+OFFLINE_TASK_LOADERS = {
+    "movies": load_movie_sentiment,
+    "rotten": load_rotten_tomatoes,
+    "brown-genre": load_brown_genre,
+    "brown-names": load_brown_names,
+    "brown-tags": load_brown_pos_tags,
 }
-NAMES = (*OFFLINE, *GLUE)
+BUILTIN_TASK_NAMES = (*OFFLINE_TASK_LOADERS, *GLUE_PRIMARY_METRICS)
 
 
-def form_of(path: Path) -> Form:
-    """Return what a file is: a table, words with tags, fastText's lines, or "4 a fine film".
+def detect_file_format(path: Path) -> DatasetFileFormat:
+    """Detect a dataset file's format: table, CoNLL words, fastText, or label-first lines.
 
     Raises:
-        UserError: It cannot be read, or is none of these.
+        UserError: The file cannot be read or matches none of the formats.
     """
     if is_parquet(path) or is_workbook(path, str(path)):
         return "table"
@@ -62,33 +70,37 @@ def form_of(path: Path) -> Form:
     if is_json(text):
         return "table"
     with text.open() as stream:
-        lines = [line.strip("\r\n") for line in itertools.islice(stream, SAMPLE_LINES)]
-    filled = [line for line in lines if line.strip()]
-    if sum(line.startswith(PREFIX) for line in filled) > len(filled) / 2:
+        lines = [line.strip("\r\n") for line in itertools.islice(stream, NUM_SAMPLE_LINES)]
+    nonblank = [line for line in lines if line.strip()]
+    if sum(line.startswith(FASTTEXT_LABEL_PREFIX) for line in nonblank) > len(nonblank) / 2:
         return "fasttext"
-    is_named_table = any(suffix.lower() in TABLES for suffix in path.suffixes[-2:])
-    if _has_header(filled):
+    is_named_table = any(suffix.lower() in TABLE_SUFFIXES for suffix in path.suffixes[-2:])
+    if _has_header(nonblank):
         return "table"
-    if not _are_words(lines, is_named_table=is_named_table):
+    if not _may_be_conll(lines, is_named_table=is_named_table):
         return "table"
-    if len(filled) == len(lines) and _begin_with_labels(filled):
+    if len(nonblank) == len(lines) and _begin_with_labels(nonblank):
         return "label first"
-    if any("\t" in line for line in filled) or _are_even(filled):
+    if any("\t" in line for line in nonblank) or _have_equal_field_counts(nonblank):
         return "words"
     raise UserError(
-        f"{path}: its lines are neither texts with labels nor words with tags",
-        "put a tab between a text and its label, or a word and its tag on a line",
+        f"{path}: unrecognized format; expected labeled texts or tagged words",
+        "separate each text from its label with a tab, or put one word and its tag on each line",
     )
 
 
 def _begin_with_labels(lines: Sequence[str]) -> bool:
-    """Return whether first words are few, as labels are; of words with tags the last ones are."""
-    first, last = ({line.split()[place] for line in lines} for place in (0, -1))
-    return len(lines) >= FEW_LINES and len(first) <= len(lines) / 3 and len(first) < len(last)
+    """Return whether the first words look like labels: few, and fewer than the last words."""
+    first, last = ({line.split()[index] for line in lines} for index in (0, -1))
+    return (
+        len(lines) >= MIN_LINES_FOR_LABEL_DETECTION
+        and len(first) <= len(lines) / 3
+        and len(first) < len(last)
+    )
 
 
-def _are_even(lines: Sequence[str]) -> bool:
-    """Return whether lines have as many columns as one another; texts have not."""
+def _have_equal_field_counts(lines: Sequence[str]) -> bool:
+    """Return whether at least half of the lines have the same number of fields, unlike prose."""
     widths = Counter(
         len(line.split()) for line in lines if not line.startswith(("#", "-DOCSTART-"))
     )
@@ -96,70 +108,73 @@ def _are_even(lines: Sequence[str]) -> bool:
 
 
 def _has_header(lines: Sequence[str]) -> bool:
-    """Return whether the first line names columns that are known, all cells short."""
+    """Return whether the first line contains a conventional column name."""
     cells = re.split(r"[\t,;|]", lines[0]) if lines else []
-    return len(cells) > 1 and any(fold(one) in KNOWN_FOLDED for one in cells)
+    return len(cells) > 1 and any(fold(cell) in NORMALIZED_KNOWN_COLUMNS for cell in cells)
 
 
-def _are_words(lines: Sequence[str], *, is_named_table: bool) -> bool:
-    """Return whether lines are words, each with its tag, and empty ones between sentences."""
-    filled = [line for line in lines if line.strip() and not line.startswith("#")]
-    with_tabs = [line.split("\t") for line in filled if "\t" in line]
-    if len(with_tabs) <= len(filled) / 2:  # "EU NNP B-NP B-ORG"
+def _may_be_conll(lines: Sequence[str], *, is_named_table: bool) -> bool:
+    """Return whether the lines may be in CoNLL format and not a table of texts."""
+    nonblank = [line for line in lines if line.strip() and not line.startswith("#")]
+    with_tabs = [line.split("\t") for line in nonblank if "\t" in line]
+    if len(with_tabs) <= len(nonblank) / 2:  # "EU NNP B-NP B-ORG"
         return not is_named_table
     longest = max(
         (
-            len(list(own))
-            for is_empty, own in itertools.groupby(lines, lambda one: not one.strip())
+            len(list(group))
+            for is_empty, group in itertools.groupby(lines, lambda line: not line.strip())
             if not is_empty
         ),
         default=0,
     )
     num_texts = sum(any(" " in cell.strip() for cell in cells) for cells in with_tabs)
-    return num_texts < len(with_tabs) / 2 and longest <= MOST_WORDS
+    return num_texts < len(with_tabs) / 2 and longest <= MAX_WORDS_PER_SENTENCE
 
 
 def load_task(
     name: str,
     data: Path | None = None,
-    columns: Columns | None = None,
+    columns: ColumnSelection | None = None,
     kind: str | None = None,
 ) -> Task:
-    """Return a task.
+    """Load a fine-tuning task from a built-in name, a path or the Hugging Face Hub.
 
     Args:
-        name: One of `NAMES`, a path, or hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]].
-        data: Where one of `NAMES` is read from.
-        columns: Which columns of a table hold what.
-        kind: What is predicted, as `--kind` names it; found out from the labels when None.
+        name: One of `BUILTIN_TASK_NAMES`, a path, or hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]].
+        data: Location of a built-in task's data.
+        columns: Column names given by the user.
+        kind: A value of `--kind`. Default: inferred from the labels.
 
     Raises:
-        UserError: There is none, or it is of another form.
+        UserError: The task was not found, or its format is not supported.
     """
-    columns = columns or Columns()
-    asked = None if kind is None else ASKED[kind]
+    columns = columns or ColumnSelection()
+    task_type = None if kind is None else TASK_TYPES_BY_OPTION[kind]
     if name.startswith(HUB):
-        return load_hub(parse_set(name), columns, kind=asked)
-    if name in OFFLINE:
-        return OFFLINE[name](data)
-    if name in GLUE:
+        return load_hub_task(parse_set(name), columns, kind=task_type)
+    if name in OFFLINE_TASK_LOADERS:
+        return OFFLINE_TASK_LOADERS[name](data)
+    if name in GLUE_PRIMARY_METRICS:
         return load_glue(name, data)
     path = Path(name)
     if not path.exists():
         if "/" in name or path.suffix:
-            raise UserError(f"--task {name}: no such file or folder")
+            raise UserError(f"--task {name}: no such file or directory")
         raise unknown_name(
-            "task", name, NAMES, listing=f"tasks: {', '.join(NAMES)}, FILE.csv or hf:OWNER/NAME"
+            "task",
+            name,
+            BUILTIN_TASK_NAMES,
+            listing=f"tasks: {', '.join(BUILTIN_TASK_NAMES)}, FILE.csv or hf:OWNER/NAME",
         )
-    folders = folders_at(path)
-    if folders:
+    split_dirs = find_split_directories(path)
+    if split_dirs:
         track_input(path)
-        return load_folders(path, folders, asked)
-    parts = parts_at(path)
-    track_inputs(parts.values())
-    form = form_of(parts["train"])
-    if form in ("fasttext", "label first"):
-        return load_lines(path, asked, is_fasttext=form == "fasttext")
-    if form == "words" and asked in (None, "tags"):
+        return load_class_directories(path, split_dirs, task_type)
+    split_files = find_split_files(path)
+    track_inputs(split_files.values())
+    file_format = detect_file_format(split_files["train"])
+    if file_format in ("fasttext", "label first"):
+        return load_labeled_lines(path, task_type, is_fasttext=file_format == "fasttext")
+    if file_format == "words" and task_type in (None, "tags"):
         return load_conll(path, label=columns.label)
-    return load_tables(path, columns, kind=asked)
+    return load_table_task(path, columns, kind=task_type)

@@ -1,7 +1,7 @@
-"""Tables of texts on disk: one's own, Superbizarre's, FLOTA's, GLUE's, and lines with tabs.
+"""Loader of tabular datasets on disk, including the Superbizarre, FLOTA and GLUE formats.
 
-Superbizarre: Hofmann et al. 2021 (ACL 2021.acl-long.279), derived words and their class.
-FLOTA: Hofmann et al. 2022, titles of papers and their field.
+Superbizarre (Hofmann et al. 2021, ACL 2021.acl-long.279) has derived words and their classes. FLOTA
+(Hofmann et al. 2022) has paper titles and their research fields.
 """
 
 from __future__ import annotations
@@ -14,124 +14,140 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.binary_tables import is_parquet
 from mlscale.core.data.header import fold
 from mlscale.core.data.tables import open_table
-from mlscale.pretrain.finetune.tasks.base import is_number
-from mlscale.pretrain.finetune.tasks.columns import KNOWN, Columns
-from mlscale.pretrain.finetune.tasks.files import parts_at
-from mlscale.pretrain.finetune.tasks.records import SAMPLE_ROWS, Options, Sheet, task_of_sheets
+from mlscale.pretrain.finetune.tasks.base import is_finite_number
+from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, ColumnSelection
+from mlscale.pretrain.finetune.tasks.files import find_split_files
+from mlscale.pretrain.finetune.tasks.records import (
+    NUM_SAMPLE_ROWS,
+    SplitTable,
+    TaskOptions,
+    build_task_from_tables,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
     from pathlib import Path
 
     from mlscale.core.data.tables import Table
-    from mlscale.pretrain.finetune.tasks.base import Kind, PartName, Task
+    from mlscale.pretrain.finetune.tasks.base import SplitName, Task, TaskType
 
-KNOWN_FOLDED = frozenset(map(fold, KNOWN))
+NORMALIZED_KNOWN_COLUMNS = frozenset(map(fold, KNOWN_COLUMNS))
 
 
-def load_tables(
+def load_table_task(
     path: Path,
-    columns: Columns,
+    columns: ColumnSelection,
     *,
     name: str | None = None,
-    headline: str | None = None,
-    kind: Kind | None = None,
+    primary_metric: str | None = None,
+    kind: TaskType | None = None,
     header: Sequence[str] | None = None,
-    labelled: Collection[PartName] = ("train", "dev", "test"),
+    labeled_splits: Collection[SplitName] = ("train", "dev", "test"),
     quotes: bool = True,
 ) -> Task:
-    """Return the task of one table, or of several that lie beside one another.
+    """Load a task from one table, or from sibling tables with one split each.
 
     Args:
-        path: As `parts_at` takes it.
-        columns: Which hold what.
-        name: Of the task; that of the file when None.
-        headline: See `make_task`.
-        kind: What is predicted of a text; found out from the labels when None.
-        header: Names of columns of tables that have none.
-        labelled: Parts that are read.
-        quotes: False where quotes around cells are text, as in GLUE's files.
+        path: A file or directory, as accepted by `find_split_files`.
+        columns: Column names given by the user.
+        name: Name of the task. Default: the training file's name.
+        primary_metric: The primary metric. Default: that of the task type.
+        kind: The task type. Default: inferred from the labels.
+        header: Column names for tables without a header.
+        labeled_splits: The splits to read.
+        quotes: False if quotes around cells are literal text, as in GLUE files.
 
     Raises:
-        UserError: A file is of another form.
+        UserError: A file is not a supported table.
     """
-    files = {part: file for part, file in parts_at(path).items() if part in labelled}
-    known = {*KNOWN, *(one for one in (columns.text, columns.pair, columns.label) if one)}
+    files = {part: file for part, file in find_split_files(path).items() if part in labeled_splits}
+    known = {
+        *KNOWN_COLUMNS,
+        *(column for column in (columns.text, columns.pair, columns.label) if column),
+    }
     with contextlib.ExitStack() as stack:
 
-        def opened(file: Path, names: Sequence[str] | None) -> Table:
+        def open_split(file: Path, names: Sequence[str] | None) -> Table:
             return stack.enter_context(open_table(file, known=known, names=names, quotes=quotes))
 
-        # Without a header, columns are numbers, and what they hold is guessed.
-        first = opened(files["train"], header)
+        # Without a header, columns are numbered and their roles are guessed.
+        first = open_split(files["train"], header)
         notes: tuple[str, ...] = ()
-        guess = None if header else _without_header(first, columns)
+        guess = None if header else _guess_headerless_columns(first, columns)
         if guess is not None:
             header, columns = guess
             notes = (
-                f"{first.name} has no header: texts are in column {columns.text}, labels in column "
-                f"{columns.label}; --text and --label name others",
+                f"{first.name} has no header: reading texts from column {columns.text} and labels "
+                f"from column {columns.label}; override this with --text and --label",
             )
-        sheets = {part: _sheet(opened(file, header), file) for part, file in files.items()}
-        options = Options(name or first.stem, str(path), headline=headline, kind=kind, notes=notes)
-        return task_of_sheets(sheets, columns, options)
+        tables = {part: _wrap_table(open_split(file, header), file) for part, file in files.items()}
+        options = TaskOptions(
+            name or first.stem, str(path), primary_metric=primary_metric, kind=kind, notes=notes
+        )
+        return build_task_from_tables(tables, columns, options)
 
 
-def _sheet(table: Table, file: Path) -> Sheet:
-    return Sheet(
+def _wrap_table(table: Table, file: Path) -> SplitTable:
+    return SplitTable(
         name=table.name,
         names=table.names,
         rows=table.rows,
-        classes=_classes(file),
+        classes=_read_parquet_class_names(file),
         decimal=table.decimal,
         notes=table.notes,
     )
 
 
-def _without_header(table: Table, columns: Columns) -> tuple[list[str], Columns] | None:
-    """Return numbers as names of columns, and which hold what, where the first row is no header.
+def _guess_headerless_columns(
+    table: Table, columns: ColumnSelection
+) -> tuple[list[str], ColumnSelection] | None:
+    """If the table has no header, return numbered column names and the guessed column roles.
 
-    It is none where it has no known name and, in some column, a value that comes again below or a
-    number above numbers.
+    The first row is data if it has no conventional column name and, in some column, its value
+    recurs below or the whole column is numeric.
 
     Args:
-        table: Read as if it had a header.
-        columns: Those that were asked for, by number.
+        table: The table, opened as if it had a header.
+        columns: Columns that the user selected by number.
     """
-    if table.dialect is None or any(fold(one) in KNOWN_FOLDED for one in table.names):
+    if table.dialect is None or any(fold(name) in NORMALIZED_KNOWN_COLUMNS for name in table.names):
         return None
-    rows = [table.names, *(cells for _, cells in itertools.islice(table.rows(), SAMPLE_ROWS))]
+    rows = [table.names, *(cells for _, cells in itertools.islice(table.rows(), NUM_SAMPLE_ROWS))]
     values = [[str(cell or "").strip() for cell in column] for column in zip(*rows, strict=True)]
-    asked = [one for one in (columns.text, columns.pair, columns.label) if one is not None]
-    if any(one in table.names for one in asked) or not any(map(_begins_at_once, values)):
+    requested = [name for name in (columns.text, columns.pair, columns.label) if name is not None]
+    if any(name in table.names for name in requested) or not any(map(_starts_with_data, values)):
         return None
-    names = [str(place + 1) for place in range(len(values))]
-    kinds = [len(set(one)) if len(set(one)) > 1 else len(rows) + 1 for one in values]
-    label = columns.label or names[kinds.index(min(kinds))]
+    names = [str(index + 1) for index in range(len(values))]
+    cardinalities = [
+        len(set(column_values)) if len(set(column_values)) > 1 else len(rows) + 1
+        for column_values in values
+    ]
+    label = columns.label or names[cardinalities.index(min(cardinalities))]
     sizes = [
-        0 if name == label else sum(map(len, one)) for name, one in zip(names, values, strict=True)
+        0 if name == label else sum(map(len, column_values))
+        for name, column_values in zip(names, values, strict=True)
     ]
     text = columns.text or names[sizes.index(max(sizes))]
-    return names, Columns(text, columns.pair, label)
+    return names, ColumnSelection(text, columns.pair, label)
 
 
-def _begins_at_once(values: Sequence[str]) -> bool:
-    """Return whether the first value of a column is one like those below it."""
+def _starts_with_data(values: Sequence[str]) -> bool:
+    """Return whether a column's first value looks like data: it recurs, or all are numbers."""
     first, *others = values
-    return bool(first) and (first in others or all(map(is_number, values)))
+    return bool(first) and (first in others or all(map(is_finite_number, values)))
 
 
-def _classes(file: Path) -> Mapping[str, Sequence[str]]:
-    """Return the names of classes that a Parquet file of the hub keeps, by column."""
+def _read_parquet_class_names(file: Path) -> Mapping[str, Sequence[str]]:
+    """Return the class names in a Parquet file's Hugging Face metadata, by column."""
     if not is_parquet(file):
         return {}
     import pyarrow.parquet as pq  # type: ignore[import-untyped]
 
-    kept = (pq.read_schema(file).metadata or {}).get(b"huggingface")
-    features: dict[str, Any] = json.loads(kept)["info"]["features"] if kept else {}
-    # Those of lists are one level deeper, in older files in a list of one.
+    metadata = (pq.read_schema(file).metadata or {}).get(b"huggingface")
+    features: dict[str, Any] = json.loads(metadata)["info"]["features"] if metadata else {}
+    # List features nest their item type; older files wrap it in a one-element list.
     inner = {
-        column: one[0] if isinstance(one, list) else one.get("feature", one)
-        for column, one in features.items()
+        column: feature[0] if isinstance(feature, list) else feature.get("feature", feature)
+        for column, feature in features.items()
     }
-    return {column: one["names"] for column, one in inner.items() if one.get("names")}
+    return {column: feature["names"] for column, feature in inner.items() if feature.get("names")}

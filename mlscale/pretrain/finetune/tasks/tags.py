@@ -1,36 +1,33 @@
-"""Tags of words, the spans that they write, and how many of those are found whole.
+"""Span tagging schemes, their conversion to IOB2, and span-level metrics.
 
-Files write spans as IOB1 (B- only where two spans of a kind meet), IOB2, IOBES, BILOU, BMES, or the
-kind of a span alone. Tasks have one way: B- begins a span, I- continues it, O is none.
+Input files can use IOB1 (B- only between adjacent spans of one type), IOB2, IOBES, BILOU, BMES or
+bare entity types. Tasks always use IOB2: B- starts a span, I- continues it, and O is outside.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Sequence
 
-    from mlscale.pretrain.finetune.tasks.base import Example, PartName
-
-LETTERS = str.maketrans("LUMW", "ESIS")
-"""What the letters of BILOU, BMES and BMEWO are called in IOBES."""
-WITH_LETTER = re.compile(r"[BIELUSMW](-.+)?")
-NO_BREAK = "\N{NO-BREAK SPACE}"
-UNSEEN = "?"
-"""In place of a word of spaces alone, which would be none."""
+IOBES_PREFIX_TRANSLATION = str.maketrans("LUMW", "ESIS")
+"""Translation of the BILOU, BMES and BMEWO prefixes to IOBES."""
+SPAN_TAG_PATTERN = re.compile(r"[BIELUSMW](-.+)?")
+NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
+BLANK_WORD_PLACEHOLDER = "?"
+"""Replaces a whitespace-only word, which would otherwise disappear."""
 
 
-class Span(NamedTuple):
-    """Words that belong together.
+class TaggedSpan(NamedTuple):
+    """A tagged span of words.
 
-    Args:
-        first: Place of the first.
-        last: Place of the last.
-        kind: What follows the dash in their tags.
+    Attributes:
+        first: Index of the first word.
+        last: Index of the last word, inclusive.
+        kind: Entity type, the part of the tag after the hyphen.
     """
 
     first: int
@@ -38,96 +35,82 @@ class Span(NamedTuple):
     kind: str
 
 
-def spans_of(tags: Sequence[str]) -> set[Span]:
-    """Return the spans of a sentence.
+def extract_spans(tags: Sequence[str]) -> set[TaggedSpan]:
+    """Extract the spans from a sentence's IOBES or IOB tags.
 
-    Tags are O, or a letter, a dash and a kind. B and S begin a span, E and S end it. I and E go
-    on with a span of their kind, and begin one where there is none: so does the scorer of
-    CoNLL-2000 and later ones.
+    B and S start a span, and E and S end it. I and E continue a span of their type, or start one if
+    there is none, as in the CoNLL-2000 scorer and its successors.
     """
-    found: set[Span] = set()
-    first, last_letter, last_kind = 0, "O", ""
-    for place, tag in enumerate((*tags, "O")):
-        letter, _, kind = tag.partition("-")
-        is_inside = last_letter != "O"
-        goes_on = is_inside and kind == last_kind and letter in "IE" and last_letter in "BI"
-        if is_inside and not goes_on:
-            found.add(Span(first, place - 1, last_kind))
-        if not goes_on:
-            first = place
-        last_letter, last_kind = letter, kind
-    return found
+    spans: set[TaggedSpan] = set()
+    first, last_prefix, last_kind = 0, "O", ""
+    for index, tag in enumerate((*tags, "O")):
+        prefix, _, kind = tag.partition("-")
+        is_inside = last_prefix != "O"
+        continues = is_inside and kind == last_kind and prefix in "IE" and last_prefix in "BI"
+        if is_inside and not continues:
+            spans.add(TaggedSpan(first, index - 1, last_kind))
+        if not continues:
+            first = index
+        last_prefix, last_kind = prefix, kind
+    return spans
 
 
-def span_scores(
+def compute_span_metrics(
     true: Iterable[Sequence[str]], predicted: Iterable[Sequence[str]]
 ) -> dict[str, float]:
-    """Return precision, recall and F1 of whole spans of the right kind, over all sentences."""
-    num_true = num_predicted = num_right = 0
-    for one, other in zip(true, predicted, strict=True):
-        wanted, given = spans_of(one), spans_of(other)
-        num_true += len(wanted)
-        num_predicted += len(given)
-        num_right += len(wanted & given)
+    """Compute micro-averaged precision, recall and F1 of exactly matching typed spans."""
+    num_true = num_predicted = num_correct = 0
+    for true_tags, predicted_tags in zip(true, predicted, strict=True):
+        true_spans, predicted_spans = extract_spans(true_tags), extract_spans(predicted_tags)
+        num_true += len(true_spans)
+        num_predicted += len(predicted_spans)
+        num_correct += len(true_spans & predicted_spans)
     return {
-        "span_f1": 2 * num_right / max(1, num_true + num_predicted),
-        "span_precision": num_right / max(1, num_predicted),
-        "span_recall": num_right / max(1, num_true),
+        "span_f1": 2 * num_correct / max(1, num_true + num_predicted),
+        "span_precision": num_correct / max(1, num_predicted),
+        "span_recall": num_correct / max(1, num_true),
     }
 
 
-def have_spans(tags: Iterable[str]) -> bool:
-    """Return whether tags write spans with letters: all of them, and O is among them."""
-    found = set(tags)
-    return "O" in found and all(map(WITH_LETTER.fullmatch, found - {"O"}))
+def are_span_tags(tags: Iterable[str]) -> bool:
+    """Return whether the tags include O and all others have a span prefix such as B- or I-."""
+    distinct = set(tags)
+    return "O" in distinct and all(map(SPAN_TAG_PATTERN.fullmatch, distinct - {"O"}))
 
 
-def with_spans(tags: Sequence[Sequence[str]]) -> list[list[str]] | None:
-    """Return the tags of sentences with spans written as B-, I- and O.
+def convert_to_iob2(tags: Sequence[Sequence[str]]) -> list[list[str]] | None:
+    """Convert the tags of each sentence to IOB2, or return None if they do not mark spans.
 
-    Args:
-        tags: Of each sentence, in any of the ways above.
-
-    Returns:
-        None where tags are of words alone, as parts of speech are.
+    Part-of-speech tags, for example, do not mark spans.
     """
-    times = Counter(tag for sentence in tags for tag in sentence)
-    others = times.keys() - {"O"}
-    if "O" not in times:
+    counts = Counter(tag for sentence in tags for tag in sentence)
+    others = counts.keys() - {"O"}
+    if "O" not in counts:
         return None
-    if have_spans(times):
-        return [_as_bio([one[0].translate(LETTERS) + one[1:] for one in own]) for own in tags]
-    # Kinds without letters: "PER PER O". "O" is a part of speech too, but not the usual one.
-    if times["O"] > sum(times.values()) / 2 and not any(one[1:2] == "-" for one in others):
-        return [_as_bio([one if one == "O" else f"I-{one}" for one in own]) for own in tags]
+    if are_span_tags(counts):
+        return [
+            _sentence_to_iob2(
+                [tag[0].translate(IOBES_PREFIX_TRANSLATION) + tag[1:] for tag in sentence]
+            )
+            for sentence in tags
+        ]
+    # Bare entity types, e.g. "PER PER O". "O" can also be a part of speech, but not the majority.
+    if counts["O"] > sum(counts.values()) / 2 and not any(tag[1:2] == "-" for tag in others):
+        return [
+            _sentence_to_iob2([tag if tag == "O" else f"I-{tag}" for tag in sentence])
+            for sentence in tags
+        ]
     return None
 
 
-def _as_bio(tags: Sequence[str]) -> list[str]:
-    found = ["O"] * len(tags)
-    for first, last, kind in spans_of(tags):
-        ending = f"-{kind}" if kind else ""
-        found[first : last + 1] = [f"B{ending}", *[f"I{ending}"] * (last - first)]
-    return found
+def _sentence_to_iob2(tags: Sequence[str]) -> list[str]:
+    converted = ["O"] * len(tags)
+    for first, last, kind in extract_spans(tags):
+        suffix = f"-{kind}" if kind else ""
+        converted[first : last + 1] = [f"B{suffix}", *[f"I{suffix}"] * (last - first)]
+    return converted
 
 
-def joined(words: Iterable[str]) -> str:
-    """Return words as a text; what space there is within them, as in "10 000", does not break."""
-    return " ".join(NO_BREAK.join(word.split()) or UNSEEN for word in words)
-
-
-def tagged(parts: Mapping[PartName, Sequence[Example]]) -> dict[PartName, Sequence[Example]]:
-    """Return texts whose tags write spans as B-, I- and O, whatever way they came in.
-
-    Args:
-        parts: Texts with tags; those of parts of speech stay as they are.
-    """
-    examples = [one for part in parts.values() for one in part]
-    tags = with_spans([one.label.split(" ") for one in examples])
-    if tags is None:
-        return dict(parts)
-    written = iter(tags)
-    return {
-        part: [replace(one, label=" ".join(next(written))) for one in own]
-        for part, own in parts.items()
-    }
+def join_words(words: Iterable[str]) -> str:
+    """Join words with spaces, making spaces within a word (e.g. "10 000") non-breaking."""
+    return " ".join(NO_BREAK_SPACE.join(word.split()) or BLANK_WORD_PLACEHOLDER for word in words)

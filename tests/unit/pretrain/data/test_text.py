@@ -9,7 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.runs import Run
-from mlscale.pretrain.data.text import load_text, passages, write_documents
+from mlscale.pretrain.data.text import (
+    iter_documents,
+    load_tokenized_corpus,
+    write_tokenized_documents,
+)
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
@@ -18,7 +22,7 @@ def test_documents_read_back_as_the_tokenizer_cuts_them(
     config: RunConfig, make_tokenizer: Callable[[str], Tokenizer], tmp_path: Path
 ) -> None:
     tokenizer = make_tokenizer("prime")
-    text = load_text(config, tokenizer, "kept", Run("", config), tmp_path / "text")
+    text = load_tokenized_corpus(config, tokenizer, "kept", Run("", config), tmp_path / "text")
     corpus = Path(config.corpus[0]).read_text(encoding="utf-8")
     held_out = sum(map(len, text.held_out))
     assert 0 < held_out < 0.05 * len(corpus)
@@ -36,7 +40,9 @@ def test_documents_read_back_as_the_tokenizer_cuts_them(
         assert again.in_word_T.tolist() == read.words.in_word_N[own].tolist()
         begin += size
     Path(config.corpus[0]).unlink()  # what was written is enough
-    assert load_text(config, tokenizer, "kept", Run("", config), tmp_path / "text").source
+    assert load_tokenized_corpus(
+        config, tokenizer, "kept", Run("", config), tmp_path / "text"
+    ).source
 
 
 def test_held_out_text_is_from_all_over_the_corpus(
@@ -46,7 +52,7 @@ def test_held_out_text_is_from_all_over_the_corpus(
     Path(config.corpus[0]).write_text("\n".join(lines), encoding="utf-8")
     config = dataclasses.replace(config, passage_chars=5, validation_chars=104)
     tokenizer = make_tokenizer("prime")
-    text = load_text(config, tokenizer, "kept", Run("", config), tmp_path / "text")
+    text = load_tokenized_corpus(config, tokenizer, "kept", Run("", config), tmp_path / "text")
     assert len(text.held_out) == 20  # of 200 that might have been
     assert np.histogram([int(one) for one in text.held_out], 4, (10_000, 20_000))[0].min() > 0
     assert list(text.held_out) == sorted(text.held_out)
@@ -58,21 +64,21 @@ def test_held_out_text_is_from_all_over_the_corpus(
 
 def test_characters_are_counted(make_tokenizer: Callable[[str], Tokenizer], tmp_path: Path) -> None:
     texts = (str(number) for number in range(2_000))
-    chars = write_documents(texts, make_tokenizer("prime"), "removed", tmp_path)
+    chars = write_tokenized_documents(texts, make_tokenizer("prime"), "removed", tmp_path)
     assert chars == [len(str(number)) for number in range(2_000)]
 
 
 def test_lines_are_joined_up_to_a_length() -> None:
     blocks = ["one two\n\nthree\n", "a  longer\tline\n", "end"]
-    assert list(passages(blocks, 13)) == ["one two three", "a longer line", "end"]
+    assert list(iter_documents(blocks, 13)) == ["one two three", "a longer line", "end"]
 
 
 def test_a_long_line_is_cut_behind_words_and_a_long_word_inside() -> None:
-    assert list(passages(["aa bb cc dddddddd"], 5)) == ["aa bb", "cc", "ddddd", "ddd"]
+    assert list(iter_documents(["aa bb cc dddddddd"], 5)) == ["aa bb", "cc", "ddddd", "ddd"]
 
 
 @given(st.lists(st.text(alphabet="ab \n\t", max_size=40)), st.integers(1, 12))
 def test_no_letter_is_lost_and_none_is_too_long(lines: list[str], most: int) -> None:
-    found = list(passages((line + "\n" for line in lines), most))
+    found = list(iter_documents((line + "\n" for line in lines), most))
     assert "".join("".join(found).split()) == "".join("".join(lines).split())
     assert all(0 < len(one) <= most and one == one.strip() for one in found)

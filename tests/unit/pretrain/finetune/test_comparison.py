@@ -5,15 +5,26 @@ import pytest
 from scipy.stats import binomtest, spearmanr
 from sklearn.metrics import precision_recall_fscore_support
 
-from mlscale.pretrain.finetune.comparison import OverTexts, _Ranks, over_texts, per_text
-from mlscale.pretrain.finetune.scores import by_class, confusion, counts_of, headline_of, scores
-from mlscale.pretrain.finetune.tasks.base import Example, Kind, Task, make_task
+from mlscale.pretrain.finetune.comparison import (
+    ResamplingResult,
+    _PairedRanks,
+    compute_example_statistics,
+    resample_difference,
+)
+from mlscale.pretrain.finetune.scores import (
+    compute_class_metrics,
+    compute_confusion_matrix,
+    compute_metrics,
+    compute_primary_metric,
+    count_outcomes,
+)
+from mlscale.pretrain.finetune.tasks.base import Example, Task, TaskType, make_task
 
 
-def make(kind: Kind, labels: list[str], headline: str | None = None) -> Task:
+def make(kind: TaskType, labels: list[str], headline: str | None = None) -> Task:
     examples = [Example(str(place), label) for place, label in enumerate(labels)]
     return make_task(
-        "x", {"train": examples, "dev": examples}, origin="x", kind=kind, headline=headline
+        "x", {"train": examples, "dev": examples}, origin="x", kind=kind, primary_metric=headline
     )
 
 
@@ -25,10 +36,13 @@ def answers(task: Task, num: int, rng: np.random.Generator) -> list[object]:
     return rng.integers(0, len(task.labels), shape).tolist()
 
 
-def compared(task: Task, mine: list[object], others: list[object]) -> OverTexts:
+def compared(task: Task, mine: list[object], others: list[object]) -> ResamplingResult:
     """Return how the difference between two trainings varies with the texts."""
-    return over_texts(
-        task, task.dev, [per_text(task, task.dev, mine)], [per_text(task, task.dev, others)]
+    return resample_difference(
+        task,
+        task.dev,
+        [compute_example_statistics(task, task.dev, mine)],
+        [compute_example_statistics(task, task.dev, others)],
     )
 
 
@@ -44,23 +58,25 @@ def compared(task: Task, mine: list[object], others: list[object]) -> OverTexts:
         ("tags", ["N V"], "accuracy"),
     ],
 )
-def test_counts_lead_to_the_scores(kind: Kind, labels: list[str], headline: str) -> None:
+def test_counts_lead_to_the_scores(kind: TaskType, labels: list[str], headline: str) -> None:
     task, rng = make(kind, labels, headline), np.random.default_rng(0)
     true, told = answers(task, 40, rng), answers(task, 40, rng)
     if kind != "labels":
         true[0] = [-1, -1, -1] if kind == "tags" else -1  # not learnt from
-    found = headline_of(task, counts_of(task, true, told).sum(0))
-    assert float(found) == pytest.approx(scores(task, true, told)[headline])
+    found = compute_primary_metric(task, count_outcomes(task, true, told).sum(0))
+    assert float(found) == pytest.approx(compute_metrics(task, true, told)[headline])
 
 
 def test_scores_by_class_are_scikit_learns() -> None:
     task, rng = make("classes", ["a", "b", "c"]), np.random.default_rng(0)
     true, told = rng.integers(0, 3, 50).tolist(), rng.integers(0, 3, 50).tolist()
-    rows = by_class(task, counts_of(task, true, told).sum(0)[None])
+    rows = compute_class_metrics(task, count_outcomes(task, true, told).sum(0)[None])
     wanted = precision_recall_fscore_support(true, told)
     for name, values in zip(("precision", "recall", "f1", "support"), wanted, strict=True):
         assert [row[name] for row in rows] == pytest.approx(values.tolist())
-    assert confusion(make("classes", ["a", "b"]), [0, 0, 1, -1], [[0, 1, 1, 0], [0, 0, 1, 0]]) == [
+    assert compute_confusion_matrix(
+        make("classes", ["a", "b"]), [0, 0, 1, -1], [[0, 1, 1, 0], [0, 0, 1, 0]]
+    ) == [
         [1.5, 0.5],
         [0.0, 1.0],
     ]
@@ -68,7 +84,7 @@ def test_scores_by_class_are_scikit_learns() -> None:
 
 def test_scores_of_spans_are_by_their_kind() -> None:
     task = make("tags", ["B-X I-X O B-Y"])  # B-X, B-Y, I-X, O
-    rows = by_class(task, counts_of(task, [[0, 2, 1]], [[0, 2, 0]]).sum(0)[None])
+    rows = compute_class_metrics(task, count_outcomes(task, [[0, 2, 1]], [[0, 2, 0]]).sum(0)[None])
     assert [(row["label"], row["recall"], row["support"]) for row in rows] == [
         ("X", 1.0, 1),
         ("Y", 0.0, 1),
@@ -92,11 +108,11 @@ def test_a_difference_varies_with_texts_as_theory_says(num_better: int, num_wors
 def test_ranks_are_those_of_texts_drawn_several_times() -> None:
     true, told = [1.0, 2.0, 2.0, 5.0, 4.0], [0.3, 0.1, 0.5, 0.5, 0.9]
     times = np.array([2, 0, 1, 1, 1])
-    pair = _Ranks(
+    pair = _PairedRanks(
         true, [np.array(told)], [np.ones(5)]
     )  # the other model tells nothing, which counts as 0
     wanted = spearmanr(np.repeat(true, times), np.repeat(told, times)).statistic
-    assert pair.drawn(times[None]) == pytest.approx(wanted)
+    assert pair.bootstrap_differences(times[None]) == pytest.approx(wanted)
 
 
 def test_rank_correlations_are_compared_over_texts() -> None:

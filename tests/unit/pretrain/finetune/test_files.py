@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.tasks.files import members, tar_members
+from mlscale.pretrain.finetune.tasks.files import read_archive_members, read_tar_members
 
 TEXT = b"a line of text\n" * 50
 
@@ -35,7 +35,7 @@ def test_files_come_out_of_every_archive(tmp_path: Path) -> None:
     path = tmp_path / "data"
     for content in (zipped("a/x.txt", TEXT, zipfile.ZIP_DEFLATED), tarred("a/x.txt")):
         path.write_bytes(content)
-        assert members(path, r"x\.txt") == {"a/x.txt": TEXT}
+        assert read_archive_members(path, r"x\.txt") == {"a/x.txt": TEXT}
 
 
 @pytest.mark.parametrize(
@@ -51,17 +51,17 @@ def test_a_damaged_archive_is_one_error(tmp_path: Path, whole: bytes) -> None:
     damaged = whole[:middle] + bytes(byte ^ 0xFF for byte in whole[middle : middle + 9])
     path.write_bytes(damaged + whole[middle + 9 :])
     with pytest.raises(UserError, match=f"^cannot read {path}: "):
-        members(path, r"x\.txt")
+        read_archive_members(path, r"x\.txt")
 
 
 def test_damage_below_another_archive_too(tmp_path: Path) -> None:
     path = tmp_path / "data"
     path.write_bytes(zipped("x.bz2", bz2.compress(TEXT)[:-9], zipfile.ZIP_STORED))
     with pytest.raises(UserError, match=f"^cannot read {path}: "):
-        members(path, r"x\.bz2")
+        read_archive_members(path, r"x\.bz2")
     wanted = re.compile("x.txt")
-    assert tar_members(tarred("x.txt"), wanted) == {"x.txt": TEXT}
+    assert read_tar_members(tarred("x.txt"), wanted) == {"x.txt": TEXT}
     with pytest.raises(UserError, match=r"^cannot read the archive within: "):
-        tar_members(tarred("x.txt")[:-20], wanted)
+        read_tar_members(tarred("x.txt")[:-20], wanted)
     with pytest.raises(UserError, match="has none of the files"):
-        tar_members(tarred("y.txt"), wanted)
+        read_tar_members(tarred("y.txt"), wanted)

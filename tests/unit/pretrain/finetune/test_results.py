@@ -1,13 +1,13 @@
 import pytest
 
-from mlscale.pretrain.finetune.predictions import predictions_of
+from mlscale.pretrain.finetune.predictions import collect_predictions
 from mlscale.pretrain.finetune.results import (
-    class_tables,
-    compare,
-    model_rows,
-    verdict,
+    build_class_tables,
+    build_model_rows,
+    compare_with_baselines,
+    describe_baseline_comparison,
 )
-from mlscale.pretrain.finetune.scores import scores
+from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks.base import Example, make_task
 
 TEXTS = [Example(str(place), "ab"[place % 2]) for place in range(80)]
@@ -30,11 +30,11 @@ RECORDS = [
 
 
 def test_scores_are_over_seeds_and_differences_seed_by_seed() -> None:
-    rows = model_rows(RECORDS, MODELS)
+    rows = build_model_rows(RECORDS, MODELS)
     assert [row["seeds"] for row in rows] == [[0, 1], [0], [0]]
     assert [row["diverged"] for row in rows] == [[], [1], []]
     assert rows[0]["scores"]["macro_f1"]["mean"] == pytest.approx(0.75)
-    random_start, words = compare(TASK, RECORDS, MODELS[1:])
+    random_start, words = compare_with_baselines(TASK, RECORDS, MODELS[1:])
     assert random_start["values"] == pytest.approx([0.2])
     assert words["values"] == pytest.approx([0.1, 0.2])  # its one value stands for every seed
 
@@ -46,27 +46,27 @@ def test_scores_are_over_seeds_and_differences_seed_by_seed() -> None:
 def test_the_verdict_follows_from_the_intervals(low: float | None, words: str) -> None:
     sure = {"floor": "random-start", "ci95": (0.2, 0.3)}
     other = {"floor": "bag-of-words", "ci95": None if low is None else (low, 0.4)}
-    assert words in verdict([sure, other])
+    assert words in describe_baseline_comparison([sure, other])
 
 
 def tuned(model: str, seed: int, num_wrong: int) -> dict[str, object]:
     """Return the record of a model that is wrong on the first texts."""
     true = TASK.targets(TEXTS)
     told = [1 - one if place < num_wrong else one for place, one in enumerate(true)]
-    return {"model": model, "seed": seed, "outcome": "trained", **scores(TASK, true, told)}
+    return {"model": model, "seed": seed, "outcome": "trained", **compute_metrics(TASK, true, told)}
 
 
 @pytest.mark.parametrize(("num_wrong", "words"), [(3, "cannot discriminate"), (20, "beats its")])
 def test_one_text_more_that_is_right_beats_nothing(num_wrong: int, words: str) -> None:
     records = [tuned("trained", seed, 2) for seed in range(3)] + [tuned(MODELS[2], 0, num_wrong)]
-    found = compare(TASK, records, MODELS[2:])
+    found = compare_with_baselines(TASK, records, MODELS[2:])
     assert found[0]["values"] == pytest.approx([(num_wrong - 2) / 80] * 3, abs=0.001)
-    assert words in verdict(found)
+    assert words in describe_baseline_comparison(found)
 
 
 def test_tables_by_class_are_means_over_seeds() -> None:
-    told = predictions_of([tuned("trained", 0, 2), tuned("trained", 1, 0)])
-    found = class_tables(TASK, told)
+    told = collect_predictions([tuned("trained", 0, 2), tuned("trained", 1, 0)])
+    found = build_class_tables(TASK, told)
     assert [(row["label"], row["recall"], row["support"]) for row in found["classes"]] == [
         ("a", pytest.approx(79 / 80), 40),
         ("b", pytest.approx(79 / 80), 40),
@@ -75,4 +75,4 @@ def test_tables_by_class_are_means_over_seeds() -> None:
 
 
 def test_without_baselines_there_is_no_verdict() -> None:
-    assert verdict([]) == ""
+    assert describe_baseline_comparison([]) == ""

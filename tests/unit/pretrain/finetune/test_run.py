@@ -16,8 +16,8 @@ from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.finetune import run as study
 from mlscale.pretrain.finetune.config import FinetuneConfig
-from mlscale.pretrain.finetune.job import tune_job, with_whole_paths
-from mlscale.pretrain.finetune.model import keep_best, kept_folder
+from mlscale.pretrain.finetune.job import make_paths_absolute, run_finetune_job
+from mlscale.pretrain.finetune.model import get_candidate_dir, select_best_model
 
 DONE: list[str] = []
 
@@ -26,10 +26,10 @@ class Inline:
     """An engine that runs one job after another where it is."""
 
     def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[Event]:
-        assert work == "mlscale.pretrain.finetune.job:tune_job"
+        assert work == "mlscale.pretrain.finetune.job:run_finetune_job"
         for job in jobs:
             DONE.append(job.key)
-            for item in tune_job(job.payload, finished[job.key]):
+            for item in run_finetune_job(job.payload, finished[job.key]):
                 if isinstance(item, Progress):
                     yield Progressed(job, item.values)
                 elif item is not None:
@@ -84,25 +84,29 @@ def test_the_best_model_is_kept(config: FinetuneConfig, tmp_path: Path) -> None:
     run = open_run("pretrain.finetune", config, out=tmp_path / "tuned")
     outcomes = [{"seed": seed, "dev": dev} for seed, dev in enumerate((0.5, 0.9, 0.9, 0.95))]
     for seed in range(3):  # that of the last seed is not there, as from an earlier version
-        folder = kept_folder(tmp_path / "tuned", seed)
+        folder = get_candidate_dir(tmp_path / "tuned", seed)
         folder.mkdir(parents=True)
         facts = {"mlscale_finetuned": {"seed": seed}}
         (folder / "config.json").write_text(json.dumps(facts))
-    assert keep_best(run, outcomes) == {"seed": 1}
+    assert select_best_model(run, outcomes) == {"seed": 1}
     assert run.notes == ["the model of seed 3 was not kept"]
-    assert keep_best(run, outcomes) == {"seed": 1}
+    assert select_best_model(run, outcomes) == {"seed": 1}
 
 
 def test_trainings_take_turns_on_devices(config: FinetuneConfig) -> None:
     config = dataclasses.replace(config, seeds=3)
-    jobs = study.make_jobs(config, data="", devices=["cuda:0", "cuda:1"], folder=None)
+    jobs = study.make_finetune_jobs(
+        config, data="", devices=["cuda:0", "cuda:1"], checkpoint_dir=None
+    )
     assert [job.payload["device"] for job in jobs] == ["cuda:0", "cuda:1", "cuda:0"]
 
 
 def test_texts_that_changed_are_noticed(config: FinetuneConfig) -> None:
-    (job,) = study.make_jobs(config, data="another hash", devices=["cpu"], folder=None)
+    (job,) = study.make_finetune_jobs(
+        config, data="another hash", devices=["cpu"], checkpoint_dir=None
+    )
     with pytest.raises(UserError, match="the texts of words have changed"):
-        list(tune_job(job.payload, ()))
+        list(run_finetune_job(job.payload, ()))
 
 
 def test_results_are_not_taken_for_those_of_other_texts(
@@ -118,14 +122,14 @@ def test_results_are_not_taken_for_those_of_other_texts(
 def test_names_of_tasks_are_no_paths(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     given = FinetuneConfig(ckpt=Path("run"), task="movies", data=Path("archive"))
-    found = with_whole_paths(given)
+    found = make_paths_absolute(given)
     assert (found.ckpt, found.task, found.data) == (
         tmp_path / "run",
         "movies",
         tmp_path / "archive",
     )
     for task, whole in (("hf:a/b", "hf:a/b"), ("a/b.csv", str(tmp_path / "a" / "b.csv"))):
-        assert with_whole_paths(dataclasses.replace(given, task=task)).task == whole
+        assert make_paths_absolute(dataclasses.replace(given, task=task)).task == whole
 
 
 def test_models_with_an_older_head_are_trained_anew_beside_new_ones() -> None:
@@ -137,10 +141,10 @@ def test_models_with_an_older_head_are_trained_anew_beside_new_ones() -> None:
     keys = ["trained, seed 0", "trained, seed 1", "bag-of-words, seed 0", "trained, seed 2"]
     run = Run("pretrain.finetune", Seeded())
     run.records = [old, new, words]
-    finished = Grid(work="", jobs=[Job(key, {}) for key in keys[:3]], key_of=study.key_of)
-    assert study.without_older_heads(run, finished) is finished
-    grid = Grid(work="", jobs=[Job(key, {}) for key in keys], key_of=study.key_of)
-    assert study.without_older_heads(run, grid).finished(run) == {
+    finished = Grid(work="", jobs=[Job(key, {}) for key in keys[:3]], key_of=study.get_job_key)
+    assert study.retrain_legacy_heads(run, finished) is finished
+    grid = Grid(work="", jobs=[Job(key, {}) for key in keys], key_of=study.get_job_key)
+    assert study.retrain_legacy_heads(run, grid).finished(run) == {
         keys[0]: [],
         keys[1]: [new],
         keys[2]: [words],

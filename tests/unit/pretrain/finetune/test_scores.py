@@ -5,9 +5,9 @@ import pytest
 from scipy.stats import pearsonr, spearmanr
 from sklearn import metrics
 
-from mlscale.pretrain.finetune.bag_of_words import predict_by_words
+from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.predictions import unpack
-from mlscale.pretrain.finetune.scores import scores
+from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks.base import Example, Task, make_task
 
 
@@ -18,7 +18,7 @@ def task(labels: list[str], texts: list[str] | None = None, **options: str) -> T
 
 def measures(*given: Any) -> dict[str, float]:
     """Return scores without the answers that come with them."""
-    found = scores(*given)
+    found = compute_metrics(*given)
     assert unpack(found.pop("told")) == given[2]
     return found
 
@@ -72,7 +72,7 @@ def test_several_labels_a_text_are_scored_as_scikit_learn_does() -> None:
 
 
 def test_words_alone_tell_what_they_can() -> None:
-    told = predict_by_words
+    told = predict_bag_of_words
     classes = task(["good", "bad"] * 5, ["a fine film", "a dull film"] * 5)
     asked = [Example("dull it is", "?"), Example("so fine", "?")]
     assert told(classes, classes.train, asked) == [0, 1]

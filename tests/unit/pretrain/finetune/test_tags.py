@@ -6,26 +6,32 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.tasks.base import Example
-from mlscale.pretrain.finetune.tasks.columns import Columns
+from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
 from mlscale.pretrain.finetune.tasks.conll import read_conll
 from mlscale.pretrain.finetune.tasks.registry import load_task
-from mlscale.pretrain.finetune.tasks.tags import Span, have_spans, span_scores, spans_of, with_spans
+from mlscale.pretrain.finetune.tasks.tags import (
+    TaggedSpan,
+    are_span_tags,
+    compute_span_metrics,
+    convert_to_iob2,
+    extract_spans,
+)
 
 
 @pytest.mark.parametrize(
     ("tags", "expected"),
     [
         ("O O", set()),
-        ("B-PER I-PER O B-LOC", {Span(0, 1, "PER"), Span(3, 3, "LOC")}),
-        ("B-PER B-PER", {Span(0, 0, "PER"), Span(1, 1, "PER")}),
-        ("I-PER I-PER O I-LOC", {Span(0, 1, "PER"), Span(3, 3, "LOC")}),
-        ("B-PER I-LOC", {Span(0, 0, "PER"), Span(1, 1, "LOC")}),
-        ("B-PER E-PER S-PER O", {Span(0, 1, "PER"), Span(2, 2, "PER")}),
-        ("B-PER E-PER I-PER", {Span(0, 1, "PER"), Span(2, 2, "PER")}),
+        ("B-PER I-PER O B-LOC", {TaggedSpan(0, 1, "PER"), TaggedSpan(3, 3, "LOC")}),
+        ("B-PER B-PER", {TaggedSpan(0, 0, "PER"), TaggedSpan(1, 1, "PER")}),
+        ("I-PER I-PER O I-LOC", {TaggedSpan(0, 1, "PER"), TaggedSpan(3, 3, "LOC")}),
+        ("B-PER I-LOC", {TaggedSpan(0, 0, "PER"), TaggedSpan(1, 1, "LOC")}),
+        ("B-PER E-PER S-PER O", {TaggedSpan(0, 1, "PER"), TaggedSpan(2, 2, "PER")}),
+        ("B-PER E-PER I-PER", {TaggedSpan(0, 1, "PER"), TaggedSpan(2, 2, "PER")}),
     ],
 )
-def test_spans_of_every_way_to_tag(tags: str, expected: set[Span]) -> None:
-    assert spans_of(tags.split()) == expected
+def test_spans_of_every_way_to_tag(tags: str, expected: set[TaggedSpan]) -> None:
+    assert extract_spans(tags.split()) == expected
 
 
 def test_scores_count_whole_spans_of_the_right_kind() -> None:
@@ -33,7 +39,7 @@ def test_scores_count_whole_spans_of_the_right_kind() -> None:
     told = ["B-PER I-PER O B-ORG", "B-ORG I-ORG", "O B-LOC"]
     # Three spans there are, four are told, one is right: the others end elsewhere or are of
     # another kind.
-    found = span_scores([one.split() for one in true], [one.split() for one in told])
+    found = compute_span_metrics([one.split() for one in true], [one.split() for one in told])
     assert found == {
         "span_precision": pytest.approx(1 / 4),
         "span_recall": pytest.approx(1 / 3),
@@ -42,7 +48,7 @@ def test_scores_count_whole_spans_of_the_right_kind() -> None:
 
 
 def test_no_spans_at_all_is_no_division_by_nought() -> None:
-    assert set(span_scores([["O"]], [["O"]]).values()) == {0.0}
+    assert set(compute_span_metrics([["O"]], [["O"]]).values()) == {0.0}
 
 
 def write(folder: Path, files: dict[str, str]) -> Path:
@@ -63,13 +69,13 @@ def write(folder: Path, files: dict[str, str]) -> Path:
     ],
 )
 def test_spans_are_written_in_one_way(tags: str, expected: str) -> None:
-    assert with_spans([tags.split()]) == [expected.split()]
+    assert convert_to_iob2([tags.split()]) == [expected.split()]
 
 
 def test_parts_of_speech_are_no_spans_though_one_is_called_o() -> None:
-    assert with_spans([["O", "V", "N", "P"]]) is None
-    assert with_spans([["DET", "NOUN"]]) is None
-    assert not have_spans(["O", "V"])
+    assert convert_to_iob2([["O", "V", "N", "P"]]) is None
+    assert convert_to_iob2([["DET", "NOUN"]]) is None
+    assert not are_span_tags(["O", "V"])
 
 
 UNIVERSAL = """# newdoc id = one
@@ -110,7 +116,7 @@ def test_a_sentence_of_each_form(
 def test_a_column_that_conll_u_does_not_have(tmp_path: Path) -> None:
     write(tmp_path, {"a.conllu": UNIVERSAL})
     with pytest.raises(UserError, match="has no column 'xpas'") as caught:
-        load_task(str(tmp_path / "a.conllu"), columns=Columns(label="xpas"))
+        load_task(str(tmp_path / "a.conllu"), columns=ColumnSelection(label="xpas"))
     assert caught.value.hint == "did you mean --label xpos?"
 
 
@@ -125,7 +131,7 @@ def test_words_and_tags_as_conll_has_them(tmp_path: Path) -> None:
         Example("U.N. heads", "B-ORG O", group="document at line 1"),
         Example("to", "O", group="document at line 1"),
     )
-    assert (task.kind, task.headline, task.labels) == ("tags", "span_f1", ("B-ORG", "O"))
+    assert (task.kind, task.primary_metric, task.labels) == ("tags", "span_f1", ("B-ORG", "O"))
     assert task.targets(task.dev) == [[-1]]  # a tag that is not learnt
     assert len(task.test) == 1
 

@@ -10,7 +10,7 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.tasks.base import Task
-from mlscale.pretrain.finetune.tasks.columns import Columns
+from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
 from mlscale.pretrain.finetune.tasks.registry import load_task
 
 TEXTS = [
@@ -113,7 +113,7 @@ def test_a_column_for_each_label(tmp_path: Path) -> None:
     assert (task.kind, task.labels) == ("labels", ("insult", "threat", "toxic"))
     targets = dict(zip([one.text for one in task.train], task.targets(task.train), strict=True))
     assert targets == {"you": [0, 0, 0], "fool": [1, 0, 1], "beware": [0, 1, 1]}
-    some = load_task(str(tmp_path), columns=Columns(label="toxic,insult"))
+    some = load_task(str(tmp_path), columns=ColumnSelection(label="toxic,insult"))
     assert some.labels == ("insult", "toxic")
 
 
@@ -130,5 +130,5 @@ def test_words_with_tags_in_tables(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text(by_row)
     for name in ("a.jsonl", "a.parquet", "a.csv"):
         task = load_task(str(tmp_path / name))
-        assert (task.kind, task.headline) == ("tags", "span_f1")
+        assert (task.kind, task.primary_metric) == ("tags", "span_f1")
         assert pairs(task) == {("in New York", "O B-LOC I-LOC")}

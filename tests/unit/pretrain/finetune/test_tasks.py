@@ -10,11 +10,11 @@ import datasets  # type: ignore[import-untyped]
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.pretrain.finetune.scores import scores
+from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks import hub
 from mlscale.pretrain.finetune.tasks.base import Example, make_task, split
-from mlscale.pretrain.finetune.tasks.brown import name_tags, plain_tags
-from mlscale.pretrain.finetune.tasks.columns import Columns
+from mlscale.pretrain.finetune.tasks.brown import convert_to_name_tags, strip_tag_suffixes
+from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
 from mlscale.pretrain.finetune.tasks.registry import load_task
 
 GOOD, BAD = "such a fine film", "dull, dull"
@@ -33,7 +33,7 @@ def many(*rows: str, times: int = 10) -> str:
 def test_one_table_is_divided_the_same_way_every_time(tmp_path: Path) -> None:
     write(tmp_path, {"my.csv": "text,label\n" + many(f'"{GOOD}, isn\'t it?",good', f'"{BAD}",bad')})
     task = load_task(str(tmp_path / "my.csv"))
-    assert (task.name, task.kind, task.headline, task.labels) == (
+    assert (task.name, task.kind, task.primary_metric, task.labels) == (
         "my",
         "classes",
         "macro_f1",
@@ -61,7 +61,7 @@ def test_parts_beside_one_another_as_superbizarre_has_them(tmp_path: Path) -> No
             "prefit",
             "unfold",
         ]
-    as_numbers = load_task(str(tmp_path), columns=Columns(label="score"))
+    as_numbers = load_task(str(tmp_path), columns=ColumnSelection(label="score"))
     assert (as_numbers.kind, as_numbers.targets(as_numbers.train)) == ("number", [0.9, 0.1])
 
 
@@ -75,7 +75,7 @@ def test_glue_as_it_was_published(tmp_path: Path) -> None:
         },
     )
     task = load_task("cola", cola)
-    assert task.headline == "matthews"
+    assert task.primary_metric == "matthews"
     assert task.train[0] == Example('He said "no.', "1")
     assert (len(task.dev), task.test) == (1, ())
     head = "Quality\t#1 ID\t#2 ID\t#1 String\t#2 String\n"
@@ -157,8 +157,8 @@ def test_classes_of_the_hub_keep_their_order(monkeypatch: pytest.MonkeyPatch) ->
     )
     monkeypatch.setattr(hub, "load_split", lambda *given: {"train": texts, "validation": texts})
     task = load_task("mrpc")
-    assert (task.headline, task.labels) == ("f1", ("not_equivalent", "equivalent"))
-    assert scores(task, [1, 0, 1], [1, 1, 1])["f1"] == pytest.approx(0.8)
+    assert (task.primary_metric, task.labels) == ("f1", ("not_equivalent", "equivalent"))
+    assert compute_metrics(task, [1, 0, 1], [1, 1, 1])["f1"] == pytest.approx(0.8)
 
 
 def test_minus_one_is_a_label_unless_labels_are_secret(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,11 +214,16 @@ def test_genres_names_and_tags_of_the_brown_corpus(tmp_path: Path) -> None:
     genres = load_task("brown-genre", tmp_path)
     assert len(genres.train + genres.dev + genres.test) == 12 * 2
     assert set(genres.labels) <= {"press reportage", "press editorial", "press reviews"}
-    assert name_tags(["np", "at", "nn-tl"]) == ["B-NAME", "O", "B-NAME"]
+    assert convert_to_name_tags(["np", "at", "nn-tl"]) == ["B-NAME", "O", "B-NAME"]
     tagged = load_task("brown-tags", tmp_path)
     assert tagged.train[0].label == "at np nn vbd cd ."
     assert (tagged.headline, tagged.notes) == ("accuracy", task.notes[1:])
-    assert plain_tags(["fw-nn-tl", "pps+bez-hl", "--", "---hl"]) == ["fw", "pps+bez", "--", "--"]
+    assert strip_tag_suffixes(["fw-nn-tl", "pps+bez-hl", "--", "---hl"]) == [
+        "fw",
+        "pps+bez",
+        "--",
+        "--",
+    ]
 
 
 def test_equal_texts_go_to_one_part() -> None:
@@ -275,9 +280,12 @@ def test_mistakes_are_one_line(
 
 def test_a_column_that_is_not_there_is_named(tmp_path: Path) -> None:
     write(tmp_path, {"a.csv": "title,stars\n" + many("x,1", "y,2")})
-    assert load_task(str(tmp_path / "a.csv"), columns=Columns(label="stars")).labels == ("1", "2")
+    assert load_task(str(tmp_path / "a.csv"), columns=ColumnSelection(label="stars")).labels == (
+        "1",
+        "2",
+    )
     with pytest.raises(UserError, match="has no column 'star'"):
-        load_task(str(tmp_path / "a.csv"), columns=Columns(label="star"))
+        load_task(str(tmp_path / "a.csv"), columns=ColumnSelection(label="star"))
 
 
 def test_labels_sort_as_numbers_where_they_are() -> None:

@@ -11,15 +11,15 @@ from transformers import pipeline
 
 from mlscale.core.config import to_dict
 from mlscale.core.engine.jobs import Progress
-from mlscale.pretrain.boundaries import make_boundary
-from mlscale.pretrain.data.tokenizer import find_specials
+from mlscale.pretrain.boundaries import get_boundary_method
+from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.finetune import job
 from mlscale.pretrain.finetune.config import FinetuneConfig
-from mlscale.pretrain.finetune.scores import scores
+from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks.base import Example, Task, make_task
-from mlscale.pretrain.finetune.tuner import Tuner
-from mlscale.pretrain.model.build import make_model
-from mlscale.pretrain.trained import Trained
+from mlscale.pretrain.finetune.tuner import Finetuner
+from mlscale.pretrain.model.build import make_masked_lm
+from mlscale.pretrain.trained import LoadedEncoder
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 WORDS = ("number", "value", "return", "argument", "function", "class", "module", "string", "list")
@@ -48,11 +48,11 @@ def make(kind: str) -> Task:
 
 
 @pytest.fixture
-def trained(tokenizer_folder: Callable[[str], Path]) -> Callable[[str], Trained]:
-    def build(boundary: str, architecture: Any = "roberta") -> Trained:
-        tokenizer, way = load_tokenizer(tokenizer_folder("prime")), make_boundary(boundary)
-        specials = find_specials(tokenizer)
-        model = make_model(
+def trained(tokenizer_folder: Callable[[str], Path]) -> Callable[[str], LoadedEncoder]:
+    def build(boundary: str, architecture: Any = "roberta") -> LoadedEncoder:
+        tokenizer, way = load_tokenizer(tokenizer_folder("prime")), get_boundary_method(boundary)
+        specials = find_special_token_ids(tokenizer)
+        model = make_masked_lm(
             architecture,
             "very-low",
             vocabulary_size=500,
@@ -60,7 +60,7 @@ def trained(tokenizer_folder: Callable[[str], Path]) -> Callable[[str], Trained]
             table_rows=way.table.rows if way.table else None,
         )
         model.config._attn_implementation = "sdpa"
-        return Trained(model, tokenizer, way, specials)
+        return LoadedEncoder(model, tokenizer, way, specials)
 
     return build
 
@@ -68,9 +68,11 @@ def trained(tokenizer_folder: Callable[[str], Path]) -> Callable[[str], Trained]
 CONFIG = FinetuneConfig(ckpt=Path("x"), task="x", lr=0.01, batch=8, epochs=4, dropout=0.0)
 
 
-def tuner(trained: Trained, task: Task, config: FinetuneConfig = CONFIG, **more: Any) -> Tuner:
+def tuner(
+    trained: LoadedEncoder, task: Task, config: FinetuneConfig = CONFIG, **more: Any
+) -> Finetuner:
     options: Any = {"seed": 0, "keeps": True, "device": "cpu", **more}
-    return Tuner(config, trained, task, task.train, **options)
+    return Finetuner(config, trained, task, task.train, **options)
 
 
 def drained(predicting: Generator[None, None, Any]) -> Any:
@@ -83,19 +85,19 @@ def drained(predicting: Generator[None, None, Any]) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["classes", "number", "tags", "labels"])
-def test_it_learns_what_is_plain_to_see(kind: str, trained: Callable[..., Trained]) -> None:
+def test_it_learns_what_is_plain_to_see(kind: str, trained: Callable[..., LoadedEncoder]) -> None:
     task = make(kind)
     one = tuner(trained("none", "modernbert"), task)
     for _ in range(4 * one.steps_per_epoch):
         one.advance()
     told = drained(one.predict(one.read(task.dev)))
-    found = scores(task, task.targets(task.dev), told)
-    assert found[task.headline] > 0.8
+    found = compute_metrics(task, task.targets(task.dev), told)
+    assert found[task.primary_metric] > 0.8
 
 
 @pytest.mark.parametrize("kind", ["classes", "number", "tags", "labels"])
 def test_transformers_tells_the_same_with_the_model_that_is_kept(
-    kind: str, trained: Callable[..., Trained], tmp_path: Path
+    kind: str, trained: Callable[..., LoadedEncoder], tmp_path: Path
 ) -> None:
     task = make(kind)
     one = tuner(trained("none", "modernbert"), task)
@@ -125,7 +127,7 @@ def test_transformers_tells_the_same_with_the_model_that_is_kept(
 
 
 def test_an_answer_does_not_depend_on_what_is_beside_a_text(
-    trained: Callable[..., Trained],
+    trained: Callable[..., LoadedEncoder],
 ) -> None:
     given = trained("binary")
     model = tuner(given, make("classes")).model.eval()
@@ -137,7 +139,7 @@ def test_an_answer_does_not_depend_on_what_is_beside_a_text(
     torch.testing.assert_close(alone, beside)
 
 
-def test_the_rate_rises_and_falls(trained: Callable[..., Trained]) -> None:
+def test_the_rate_rises_and_falls(trained: Callable[..., LoadedEncoder]) -> None:
     config = dataclasses.replace(CONFIG, lr=1.0, batch=24, warmup_frac=0.25)
     one = tuner(trained("none"), make("classes"), config)
     found = []
@@ -147,12 +149,12 @@ def test_the_rate_rises_and_falls(trained: Callable[..., Trained]) -> None:
     assert found == pytest.approx([1 / 2, 1, 6 / 7, 5 / 7, 4 / 7, 3 / 7, 2 / 7, 1 / 7])
 
 
-def test_modernbert_is_tuned_too(trained: Callable[..., Trained]) -> None:
+def test_modernbert_is_tuned_too(trained: Callable[..., LoadedEncoder]) -> None:
     one = tuner(trained("binary", "modernbert"), make("classes"))
     assert one.advance() > 0
 
 
-def test_a_random_start_keeps_nothing_of_the_encoder(trained: Callable[..., Trained]) -> None:
+def test_a_random_start_keeps_nothing_of_the_encoder(trained: Callable[..., LoadedEncoder]) -> None:
     given = trained("binary")
     name = "embeddings.word_embeddings.weight"
     kept = given.model.base_model.state_dict()[name]
@@ -161,7 +163,7 @@ def test_a_random_start_keeps_nothing_of_the_encoder(trained: Callable[..., Trai
         assert torch.equal(made, kept) is keeps
 
 
-def test_finetune_only_brings_its_table_in(trained: Callable[..., Trained]) -> None:
+def test_finetune_only_brings_its_table_in(trained: Callable[..., LoadedEncoder]) -> None:
     given = trained("finetune-only")
     assert "boundary_ids" not in given.inputs(["two words"])
     assert given.for_tuning().inputs(["two words"])["boundary_ids"].max() == 1
@@ -175,7 +177,7 @@ def test_finetune_only_brings_its_table_in(trained: Callable[..., Trained]) -> N
 
 
 def test_heads_of_one_seed_are_the_same_whatever_the_encoder(
-    trained: Callable[..., Trained],
+    trained: Callable[..., LoadedEncoder],
 ) -> None:
     heads = [
         tuner(trained(boundary), make("classes"), keeps=keeps).model.classifier.out_proj.weight
@@ -190,7 +192,7 @@ def test_heads_of_one_seed_are_the_same_whatever_the_encoder(
 
 def run_job(payload: Any, finished: Any = (), most: int | None = None) -> list[Any]:
     found = []
-    for item in job.tune_job(payload, finished):
+    for item in job.run_finetune_job(payload, finished):
         if item is not None and not isinstance(item, Progress):
             found.append(item)
             if len(found) == most:
@@ -199,15 +201,17 @@ def run_job(payload: Any, finished: Any = (), most: int | None = None) -> list[A
 
 
 def test_a_training_goes_on_to_the_same_end(
-    trained: Callable[..., Trained], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    trained: Callable[..., LoadedEncoder], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     task = make("classes")
-    monkeypatch.setattr(job, "task_of", lambda config: task)
+    monkeypatch.setattr(job, "load_configured_task", lambda config: task)
     monkeypatch.setattr(job, "load_trained", lambda path, **_kwargs: trained("binary"))
     config = dataclasses.replace(CONFIG, dropout=0.1, checkpoint_every_s=0)
     steps: list[int] = []
-    advance = Tuner.advance
-    monkeypatch.setattr(Tuner, "advance", lambda self: (steps.append(self.step), advance(self))[1])
+    advance = Finetuner.advance
+    monkeypatch.setattr(
+        Finetuner, "advance", lambda self: (steps.append(self.step), advance(self))[1]
+    )
     payload = {
         "names": {"model": "trained", "seed": 3},
         "config": to_dict(config),

@@ -9,7 +9,11 @@ import torch
 from torch.nn import functional as F
 
 from mlscale.pretrain.model import attention
-from mlscale.pretrain.model.attention import documents_attention, has_kernel, varlen_attention
+from mlscale.pretrain.model.attention import (
+    can_use_varlen_kernel,
+    packed_attention,
+    varlen_attention,
+)
 
 GROUPS = ((2, 3), (1, 5), (1, 9))
 
@@ -41,11 +45,11 @@ def slow(
 def test_the_kernel_is_asked_for_what_the_loop_over_documents_gives(
     window: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attention, "KERNEL", slow)
+    monkeypatch.setattr(attention, "VARLEN_KERNEL", slow)
     q_PHD, k_PHD, v_PHD = torch.randn(3, 20, 2, 8, generator=torch.Generator().manual_seed(0))
     options: Any = {"groups": GROUPS, "scaling": 0.3, "sliding_window": window}
     q, k, v = (x_PHD.transpose(0, 1)[None] for x_PHD in (q_PHD, k_PHD, v_PHD))
-    expected, _ = documents_attention(None, q, k, v, None, **options)
+    expected, _ = packed_attention(None, q, k, v, None, **options)
     torch.testing.assert_close(varlen_attention(q_PHD, k_PHD, v_PHD, **options), expected[0])
 
 
@@ -53,11 +57,11 @@ def test_the_kernel_is_asked_for_what_the_loop_over_documents_gives(
 def test_old_devices_have_no_such_kernel(
     capability: tuple[int, int], expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attention, "KERNEL", slow)
+    monkeypatch.setattr(attention, "VARLEN_KERNEL", slow)
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
     q: Any = SimpleNamespace(dtype=torch.bfloat16, shape=(1, 2, 3, 8), is_cuda=True, device="cuda")
-    assert has_kernel(q, 0.0) is expected
+    assert can_use_varlen_kernel(q, 0.0) is expected
 
 
 def test_processors_have_no_such_kernel() -> None:
-    assert not has_kernel(torch.zeros(1, 2, 3, 8, dtype=torch.bfloat16), 0.0)
+    assert not can_use_varlen_kernel(torch.zeros(1, 2, 3, 8, dtype=torch.bfloat16), 0.0)

@@ -4,37 +4,52 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.pretrain.boundaries import STARTS
-from mlscale.pretrain.model.batches import Batch, Specials, Tokens, pack, sequences
-from mlscale.pretrain.model.build import compute_twice, make_model, with_table
-from mlscale.pretrain.model.objective import Objective, to_inputs
-from mlscale.pretrain.training.config import SCALES
+from mlscale.pretrain.boundaries import WORD_START_EMBEDDING
+from mlscale.pretrain.model.batches import (
+    MaskedTokens,
+    PackedBatch,
+    SpecialTokenIds,
+    pack_sequences,
+    split_into_sequences,
+)
+from mlscale.pretrain.model.build import (
+    add_boundary_embedding,
+    enable_activation_checkpointing,
+    make_masked_lm,
+)
+from mlscale.pretrain.model.objective import PretrainingObjective, move_batch_to_device
+from mlscale.pretrain.training.config import MODEL_SCALES
 
-SPECIALS = Specials(pad=0, begin=2, end=3, mask=4)
+SPECIALS = SpecialTokenIds(pad=0, begin=2, end=3, mask=4)
 WORDS = 300
 ARCHITECTURES = ["roberta", "modernbert"]
 
 
-def some_batch(*, with_rows: bool = False, changed: bool = False) -> Batch:
+def some_batch(*, with_rows: bool = False, changed: bool = False) -> PackedBatch:
     rng = np.random.default_rng(0)
     sizes = np.array([5, 100, 9, 5, 40])
     ids_N = rng.integers(5, WORDS, sizes.sum())
     targets_N = np.where(rng.random(len(ids_N)) < 0.3, ids_N, -1)
     if changed:
         ids_N[:5] = 7  # one of two documents that are as long
-    tokens = Tokens(ids_N, targets_N, rng.integers(0, 2, len(ids_N)), ids_N % 2, sizes)
-    return pack(tokens, *sequences(sizes, 110), SPECIALS, STARTS if with_rows else None)
+    tokens = MaskedTokens(ids_N, targets_N, rng.integers(0, 2, len(ids_N)), ids_N % 2, sizes)
+    return pack_sequences(
+        tokens,
+        *split_into_sequences(sizes, 110),
+        SPECIALS,
+        WORD_START_EMBEDDING if with_rows else None,
+    )
 
 
-def objective_of(model: torch.nn.Module) -> Objective:
-    return Objective(model, has_head=False, head_weight=1.0)
+def objective_of(model: torch.nn.Module) -> PretrainingObjective:
+    return PretrainingObjective(model, has_head=False, head_weight=1.0)
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_packed_and_padded_batches_give_the_same_loss_and_gradients(architecture: str) -> None:
     batch = some_batch()
-    model = make_model(architecture, "very-low", vocabulary_size=WORDS, specials=SPECIALS)
-    loss, _ = objective_of(model)(to_inputs(batch, "cpu"), len(batch.asked_M), 1)
+    model = make_masked_lm(architecture, "very-low", vocabulary_size=WORDS, specials=SPECIALS)
+    loss, _ = objective_of(model)(move_batch_to_device(batch, "cpu"), len(batch.masked_M), 1)
     loss.backward()
     padded = type(model)(type(model.config)(**model.config.to_dict()))
     padded.load_state_dict(model.state_dict())
@@ -44,7 +59,7 @@ def test_packed_and_padded_batches_give_the_same_loss_and_gradients(architecture
     shape = len(lengths), max(lengths)
     ids_BT, seen_BT = torch.zeros(shape, dtype=torch.long), torch.zeros(shape, dtype=torch.long)
     labels_P = torch.full((len(batch.ids_P),), -100)
-    labels_P[batch.asked_M] = torch.from_numpy(batch.targets_M)
+    labels_P[batch.masked_M] = torch.from_numpy(batch.targets_M)
     labels_BT = torch.full(shape, -100)
     begin = 0
     for row, length in enumerate(lengths):
@@ -64,11 +79,11 @@ def test_packed_and_padded_batches_give_the_same_loss_and_gradients(architecture
 def test_a_document_leaves_the_others_as_they_are(
     architecture: str, number_format: torch.dtype
 ) -> None:
-    model = make_model(architecture, "very-low", vocabulary_size=WORDS, specials=SPECIALS)
+    model = make_masked_lm(architecture, "very-low", vocabulary_size=WORDS, specials=SPECIALS)
     objective = objective_of(model.eval())
     states = []
     for changed in (False, True):
-        inputs = to_inputs(some_batch(changed=changed), "cpu")
+        inputs = move_batch_to_device(some_batch(changed=changed), "cpu")
         with (
             torch.no_grad(),
             torch.autocast("cpu", number_format, enabled=number_format.itemsize < 4),
@@ -82,26 +97,26 @@ def test_a_document_leaves_the_others_as_they_are(
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_a_table_of_zeros_changes_nothing_but_the_number_of_parameters(architecture: str) -> None:
     plain, tabled = (
-        make_model(
+        make_masked_lm(
             architecture, "very-low", vocabulary_size=WORDS, specials=SPECIALS, table_rows=rows
         )
-        for rows in (None, STARTS.rows)
+        for rows in (None, WORD_START_EMBEDDING.rows)
     )
     with torch.no_grad():
-        without = objective_of(plain.eval())._hidden(to_inputs(some_batch(), "cpu"))
-        inputs = to_inputs(some_batch(with_rows=True), "cpu")
-        assert inputs.rows_P is not None
+        without = objective_of(plain.eval())._hidden(move_batch_to_device(some_batch(), "cpu"))
+        inputs = move_batch_to_device(some_batch(with_rows=True), "cpu")
+        assert inputs.boundary_ids_P is not None
         assert torch.equal(objective_of(tabled.eval())._hidden(inputs), without)
         longest = slice(len(some_batch().ids_P) - 102, len(some_batch().ids_P))
         ids_BT = inputs.ids_P[None, longest]
         logits = plain_logits(plain, ids_BT)
-        rows_BT = inputs.rows_P[None, longest]
+        rows_BT = inputs.boundary_ids_P[None, longest]
         tabled.config._attn_implementation = "sdpa"
         torch.testing.assert_close(tabled(ids_BT, boundary_ids=rows_BT).logits, logits)
         tabled.boundary_embeddings.weight[1] = 1.0
         assert not torch.equal(tabled(ids_BT, boundary_ids=rows_BT).logits, logits)
     sizes = [sum(one.numel() for one in model.parameters()) for model in (plain, tabled)]
-    assert sizes[1] - sizes[0] == 2 * SCALES["very-low"].width
+    assert sizes[1] - sizes[0] == 2 * MODEL_SCALES["very-low"].width
 
 
 def plain_logits(model: torch.nn.Module, ids_BT: torch.Tensor) -> torch.Tensor:
@@ -112,23 +127,23 @@ def plain_logits(model: torch.nn.Module, ids_BT: torch.Tensor) -> torch.Tensor:
 
 def test_sizes_of_the_scales() -> None:
     found = {}
-    for scale in SCALES:
+    for scale in MODEL_SCALES:
         with torch.device("meta"):
-            model = make_model("roberta", scale, vocabulary_size=16_000, specials=SPECIALS)
+            model = make_masked_lm("roberta", scale, vocabulary_size=16_000, specials=SPECIALS)
         found[scale] = round(sum(one.numel() for one in model.base_model.parameters()) / 1e6, 1)
     assert found == {"very-low": 2.5, "low": 7.4, "medium": 33.7, "high": 97.7}
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_computing_twice_changes_no_gradient(architecture: str) -> None:
-    inputs = to_inputs(some_batch(), "cpu")
+    inputs = move_batch_to_device(some_batch(), "cpu")
     gradients = []
     for twice in (False, True):
-        model = make_model(
+        model = make_masked_lm(
             architecture, "very-low", vocabulary_size=WORDS, specials=SPECIALS, dropout=0.1
         )
         if twice:
-            compute_twice(model)
+            enable_activation_checkpointing(model)
             assert any(getattr(one, "gradient_checkpointing", False) for one in model.modules())
         torch.manual_seed(1)
         loss, _ = objective_of(model.train())(inputs, 1, 1)
@@ -138,22 +153,22 @@ def test_computing_twice_changes_no_gradient(architecture: str) -> None:
 
 
 def test_a_head_asks_for_the_starts_of_words() -> None:
-    model = make_model("roberta", "very-low", vocabulary_size=WORDS, specials=SPECIALS)
+    model = make_masked_lm("roberta", "very-low", vocabulary_size=WORDS, specials=SPECIALS)
     batch = some_batch()
     alone = objective_of(model)
-    both = Objective(model, has_head=True, head_weight=0.5)
+    both = PretrainingObjective(model, has_head=True, head_weight=0.5)
     assert both.head is not None
     torch.nn.init.zeros_(both.head.weight)
     torch.nn.init.zeros_(both.head.bias)
     told = int((batch.starts_P >= 0).sum())
-    inputs = to_inputs(batch, "cpu")
+    inputs = move_batch_to_device(batch, "cpu")
     with torch.no_grad():
-        losses = [one(inputs, len(batch.asked_M), told)[0] for one in (alone, both)]
+        losses = [one(inputs, len(batch.masked_M), told)[0] for one in (alone, both)]
     assert float(losses[1] - losses[0]) == pytest.approx(0.5 * np.log(2), abs=1e-5)
 
 
 def test_a_table_can_be_added_later() -> None:
-    model = make_model("roberta", "very-low", vocabulary_size=WORDS, specials=SPECIALS)
-    later = with_table(model, 2)
+    model = make_masked_lm("roberta", "very-low", vocabulary_size=WORDS, specials=SPECIALS)
+    later = add_boundary_embedding(model, 2)
     assert torch.equal(later.get_input_embeddings().weight, model.get_input_embeddings().weight)
     assert not later.boundary_embeddings.weight.any()

@@ -11,9 +11,9 @@ from transformers import BertConfig, BertForMaskedLM, pipeline
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.pretrain.data.tokenizer import find_specials
+from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.predict.config import FillConfig
-from mlscale.pretrain.predict.fill import encode_masked, run
+from mlscale.pretrain.predict.fill import encode_masked_text, run
 from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 pytestmark = pytest.mark.usefixtures("small")
@@ -29,14 +29,14 @@ def test_a_mask_stands_where_its_piece_stood(
     spaces: str, stream: Stream, make_tokenizer: Callable[[str], Tokenizer]
 ) -> None:
     tokenizer = make_tokenizer(spaces)
-    mask = find_specials(tokenizer).mask
+    mask = find_special_token_ids(tokenizer).mask
     whole = tokenizer.encode(TEXT, stream=stream)
     num_tried = 0
     for place, (first, last) in enumerate(whole.offsets_T2.tolist()):
         first += TEXT[first] == " "  # which a mark of the word stands for
         if not TEXT[first:last].isalnum():
             continue
-        found = encode_masked(f"{TEXT[:first]}[MASK]{TEXT[last:]}", tokenizer, mask, stream)
+        found = encode_masked_text(f"{TEXT[:first]}[MASK]{TEXT[last:]}", tokenizer, mask, stream)
         if len(found.ids_T) != len(whole.ids_T):
             continue  # what is left of the word is cut in another way
         num_tried += 1
@@ -48,14 +48,14 @@ def test_a_mask_stands_where_its_piece_stood(
 
 
 def test_two_masks_side_by_side_are_of_one_word(make_tokenizer: Callable[[str], Tokenizer]) -> None:
-    found = encode_masked("a [MASK][MASK]s [MASK]", make_tokenizer("prime"), 4, "removed")
+    found = encode_masked_text("a [MASK][MASK]s [MASK]", make_tokenizer("prime"), 4, "removed")
     assert found.word_T.tolist() == [0, 1, 1, 1, 2]
     assert found.in_word_T.tolist() == [0, 0, 1, 2, 0]
 
 
 def test_no_bare_mark_stands_before_a_mask(make_tokenizer: Callable[[str], Tokenizer]) -> None:
     tokenizer = make_tokenizer("default")
-    found = encode_masked("the [MASK] [MASK] of [MASK]", tokenizer, 4, "kept")
+    found = encode_masked_text("the [MASK] [MASK] of [MASK]", tokenizer, 4, "kept")
     the, of = (tokenizer.vocabulary[f"\u2581{word}"] for word in ("the", "of"))
     assert found.ids_T.tolist() == [the, 4, 4, of, 4]
     assert found.word_T.tolist() == [0, 1, 2, 3, 4]

@@ -16,7 +16,7 @@ from transformers import (
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.pretrain.predict.answers import Model
+from mlscale.pretrain.predict.answers import Predictor
 from mlscale.pretrain.predict.config import PredictConfig
 from mlscale.pretrain.predict.run import run
 from mlscale.pretrain.trained import load_tuned
@@ -55,7 +55,7 @@ def model(tmp_path: Path) -> Callable[..., Path]:
 
 
 def asked(folder: Path, texts: list[tuple[str, ...]]) -> list[dict[str, Any]]:
-    return Model(load_tuned(folder), device="cpu", batch=3).ask(texts)
+    return Predictor(load_tuned(folder), device="cpu", batch=3).predict(texts)
 
 
 @pytest.mark.parametrize(

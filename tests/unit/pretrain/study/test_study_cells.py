@@ -4,8 +4,8 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
-from mlscale.pretrain.boundaries import BOUNDARIES
-from mlscale.pretrain.study.cells import make_cells, make_texts
+from mlscale.pretrain.boundaries import BOUNDARY_METHODS
+from mlscale.pretrain.study.cells import make_grid_cells, prepare_corpora
 from mlscale.pretrain.study.config import StudyConfig
 
 
@@ -13,7 +13,7 @@ def test_every_way_comes_with_the_tokenizer_that_it_takes() -> None:
     config = StudyConfig(
         tasks=("t",), tokenizers=("bpe", "unigram"), boundaries=("binary", "none", "marker")
     )
-    found = [(cell.tokenizer, cell.boundary, cell.text) for cell in make_cells(config)]
+    found = [(cell.tokenizer, cell.boundary, cell.corpus_name) for cell in make_grid_cells(config)]
     assert found == [
         ("bpe", "none", "bpe-prime-removed"),
         ("bpe", "binary", "bpe-prime-removed"),
@@ -25,8 +25,8 @@ def test_every_way_comes_with_the_tokenizer_that_it_takes() -> None:
 
 
 def test_marks_are_for_marker_alone_and_tokens_of_spaces_for_space_token() -> None:
-    config = StudyConfig(tasks=("t",), tokenizers=("bpe",), boundaries=tuple(BOUNDARIES))  # type: ignore[arg-type]
-    texts = {cell.boundary: cell.text for cell in make_cells(config)}
+    config = StudyConfig(tasks=("t",), tokenizers=("bpe",), boundaries=tuple(BOUNDARY_METHODS))  # type: ignore[arg-type]
+    texts = {cell.boundary: cell.corpus_name for cell in make_grid_cells(config)}
     assert texts.pop("marker") == "bpe-default-kept"
     assert texts.pop("space-token") == "bpe-prime-kept"
     assert set(texts.values()) == {"bpe-prime-removed"}
@@ -37,11 +37,11 @@ def test_all_cells_are_legal_and_read_the_same_documents(tmp_path: Path, text: s
     config = StudyConfig(
         corpus=(str(tmp_path / "text.txt"),),
         tasks=("t",),
-        boundaries=tuple(BOUNDARIES),  # type: ignore[arg-type]
+        boundaries=tuple(BOUNDARY_METHODS),  # type: ignore[arg-type]
         vocab_size=300,
     )
-    # `make_texts` has `check_tokenizer` look at every tokenizer
-    found = make_texts(config, make_cells(config), Run("", config), tmp_path / "texts")
+    # `prepare_corpora` has `check_tokenizer` look at every tokenizer
+    found = prepare_corpora(config, make_grid_cells(config), Run("", config), tmp_path / "texts")
     assert len(found) == 9
     assert len({tuple(one.chars_D) for one in found.values()}) == 1
     assert len({int(one.ids.end_D[-1]) for one in found.values()}) == 9

@@ -17,8 +17,8 @@ from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.study import cells
 from mlscale.pretrain.study import run as grid
 from mlscale.pretrain.study.config import StudyConfig
-from mlscale.pretrain.study.jobs import cell_job
-from mlscale.pretrain.training.config import SCALES, Scale
+from mlscale.pretrain.study.jobs import run_cell_job
+from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale
 from mlscale.pretrain.training.trainer import DivergedError
 
 DONE: list[Any] = []
@@ -32,9 +32,9 @@ class Inline:
         self.left = most_records
 
     def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[Event]:
-        assert work == "mlscale.pretrain.study.jobs:cell_job"
+        assert work == "mlscale.pretrain.study.jobs:run_cell_job"
         for job in jobs:
-            for item in cell_job(job.payload, finished[job.key]):
+            for item in run_cell_job(job.payload, finished[job.key]):
                 if isinstance(item, Progress):
                     yield Progressed(job, item.values)
                 elif item is not None:
@@ -50,7 +50,9 @@ class Inline:
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> StudyConfig:
     monkeypatch.setitem(
-        SCALES, "very-low", Scale(layers=1, width=16, heads=2, inner=32, lr=2e-3, batch_chars=4_096)
+        MODEL_SCALES,
+        "very-low",
+        ModelScale(layers=1, width=16, heads=2, inner=32, lr=2e-3, batch_chars=4_096),
     )
     monkeypatch.setattr(grid, "engine_for", lambda *_, **__: Inline())
     (tmp_path / "text.txt").write_text(text[:60_000], encoding="utf-8")
@@ -125,14 +127,14 @@ def test_advice_on_labels_names_a_setting_that_the_study_has(
     config: StudyConfig, tmp_path: Path
 ) -> None:
     run = Run("pretrain.study", config)
-    assert grid.load_tasks(config, run)[config.tasks[0]].kind == "classes"
+    assert grid.load_study_tasks(config, run)[config.tasks[0]].kind == "classes"
     assert any('"kind" in a --config file changes that' in note for note in run.notes)
     assert "--kind" not in " ".join(run.notes)
     numbers = dataclasses.replace(config, kind="regression")
-    assert grid.load_tasks(numbers, run)[config.tasks[0]].kind == "number"
+    assert grid.load_study_tasks(numbers, run)[config.tasks[0]].kind == "number"
     (tmp_path / "words.csv").write_text("text,label\n" + "to read,good\nto write,bad\n" * 20)
     with pytest.raises(UserError, match="is not a number") as caught:
-        grid.load_tasks(numbers, run)
+        grid.load_study_tasks(numbers, run)
     assert caught.value.hint == '"kind": "classes" in a --config file'
 
 
@@ -225,14 +227,14 @@ def test_a_disk_that_a_machine_does_not_see_is_named() -> None:
     pretraining = {"config": {}, "folder": "/none/models/a", "text": "/none/text/b", "chars": 1}
     payload = {"names": names, "pretraining": pretraining, "tunings": []}
     with pytest.raises(UserError, match="is not there"):
-        list(cell_job(payload, ()))
+        list(run_cell_job(payload, ()))
 
 
 def test_a_training_that_hangs_gives_no_sign_of_life(
     config: StudyConfig, given: list[Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     study(config, tmp_path / "study")
-    monkeypatch.setattr("mlscale.pretrain.study.jobs.PULSE_S", 0.001)
+    monkeypatch.setattr("mlscale.pretrain.study.jobs.PROGRESS_POLL_INTERVAL_S", 0.001)
     looks = threading.Semaphore(0)
 
     def look(*options: Any) -> Any:
@@ -249,7 +251,7 @@ def test_a_training_that_hangs_gives_no_sign_of_life(
     monkeypatch.setattr("mlscale.pretrain.study.jobs.wait", look)
     monkeypatch.setattr("mlscale.pretrain.study.jobs.run", hang)
     payload = given[1].payload
-    signs = [one for one in cell_job(payload, ()) if isinstance(one, Progress)]
+    signs = [one for one in run_cell_job(payload, ()) if isinstance(one, Progress)]
     chars = payload["pretraining"]["chars"]
     assert [one.values["chars"] / chars for one in signs] == [0.25, 0.5]
 
@@ -262,15 +264,15 @@ def test_what_the_run_did_not_write_stays(tmp_path: Path) -> None:
     (folder / "tuning").symlink_to(disk)
     job = Job("a", {"pretraining": {"folder": str(folder)}})
     (folder / "checkpoints" / "letter.txt").touch()
-    grid._keep_model(job)
+    grid._remove_job_checkpoints(job)
     assert (disk / "1" / "state.json").exists()
     assert (folder / "checkpoints" / "letter.txt").exists()
     (folder / "checkpoints" / "letter.txt").unlink()
-    grid._keep_model(job)
+    grid._remove_job_checkpoints(job)
     assert not (folder / "checkpoints").exists()
     for name in ("ids.bin", "text.json", "letter.txt"):
         (disk / name).touch()
-    cells._remove_made(folder / "tuning")
+    cells._remove_generated_files(folder / "tuning")
     assert (disk / "ids.bin").exists()  # behind a link
-    cells._remove_made(disk)
+    cells._remove_generated_files(disk)
     assert {one.name for one in disk.iterdir()} == {"1", "letter.txt"}

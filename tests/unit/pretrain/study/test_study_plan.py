@@ -3,18 +3,18 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.runs import Run
-from mlscale.pretrain.model.batches import Specials
-from mlscale.pretrain.model.build import make_model
+from mlscale.pretrain.model.batches import SpecialTokenIds
+from mlscale.pretrain.model.build import make_masked_lm
 from mlscale.pretrain.study.config import StudyConfig
-from mlscale.pretrain.study.plan import products, run
-from mlscale.pretrain.training.trainer import Costs
+from mlscale.pretrain.study.plan import count_matmul_weights, run
+from mlscale.pretrain.training.trainer import FlopCounter
 
 
 def test_products_are_those_of_the_model() -> None:
-    specials = Specials(pad=0, begin=1, end=2, mask=3)
-    model = make_model("roberta", "very-low", vocabulary_size=500, specials=specials)
-    costs = Costs(model)
-    block, head = products("very-low", 500)
+    specials = SpecialTokenIds(pad=0, begin=1, end=2, mask=3)
+    model = make_masked_lm("roberta", "very-low", vocabulary_size=500, specials=specials)
+    costs = FlopCounter(model)
+    block, head = count_matmul_weights("very-low", 500)
     assert (costs._token, costs._asked) == (2 * block, 2 * head)
 
 

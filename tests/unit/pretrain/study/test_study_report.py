@@ -8,8 +8,8 @@ from mlscale.core.report.blocks import FigureBlock, Report, SortableTable
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
 from mlscale.pretrain.study import report
-from mlscale.pretrain.study.config import tiny
-from mlscale.pretrain.training.config import NLL
+from mlscale.pretrain.study.config import make_tiny_config
+from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
 ANSWER = "this task cannot discriminate: the trained model does not clearly beat bag-of-words"
 
@@ -22,8 +22,14 @@ def test_figures_say_what_they_do_not_show(monkeypatch: pytest.MonkeyPatch) -> N
     names = {"scale": "low", "tokenizer": "bpe", "boundary": "binary", "seeds": [0]}
     models = {"trained": found(0.6), "random-start": found(0.5), "bag-of-words": found(0.7)}
     cell = {**names, **models, "task": "t", "score": "macro_f1", "to_none": found(0.1)}
-    curve = {"chars": [1], NLL: [2.0]}
-    trained = {**names, "diverged": [], "tokens": 3, NLL: found(2.0), "to_none": found(-0.2)}
+    curve = {"chars": [1], VALIDATION_NLL_KEY: [2.0]}
+    trained = {
+        **names,
+        "diverged": [],
+        "tokens": 3,
+        VALIDATION_NLL_KEY: found(2.0),
+        "to_none": found(-0.2),
+    }
     tables = {
         "answers": [{"task": "t", "scale": "low", "answer": ANSWER, "over_texts": False}],
         "cells": [cell],
@@ -32,7 +38,7 @@ def test_figures_say_what_they_do_not_show(monkeypatch: pytest.MonkeyPatch) -> N
     made: list[Report] = []
     monkeypatch.setattr(report, "draw", lambda *_, **__: "<svg/>")
     monkeypatch.setattr("mlscale.core.report.build.write_page", lambda _, page: made.append(page))
-    report.write_report(Run("pretrain.study", tiny()), Result(study="s", tables=tables))
+    report.write_report(Run("pretrain.study", make_tiny_config()), Result(study="s", tables=tables))
     _, task, pretraining, _ = made[0].sections
     forest = task.blocks[0]
     assert isinstance(forest, FigureBlock)

@@ -4,16 +4,16 @@ from typing import Any
 
 import pytest
 
-from mlscale.pretrain.finetune.comparison import Scored
-from mlscale.pretrain.finetune.scores import scores
+from mlscale.pretrain.finetune.comparison import TaskScores
+from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks.base import Example, make_task
-from mlscale.pretrain.study.cells import CELL, Cell
-from mlscale.pretrain.study.results import answers
-from mlscale.pretrain.study.summary import pretraining_rows, task_rows
-from mlscale.pretrain.training.config import NLL
+from mlscale.pretrain.study.cells import CELL_KEYS, GridCell
+from mlscale.pretrain.study.results import build_findings
+from mlscale.pretrain.study.summary import build_pretraining_rows, build_task_rows
+from mlscale.pretrain.training.config import VALIDATION_NLL_KEY
 
 CELLS = [
-    Cell(scale="low", tokenizer=tokenizer, boundary=boundary)
+    GridCell(scale="low", tokenizer=tokenizer, boundary=boundary)
     for tokenizer in ("bpe", "unigram")
     for boundary in ("none", "binary")
 ]
@@ -22,22 +22,22 @@ TEXTS = [Example(str(place), "ab"[place % 2]) for place in range(80)]
 TASK = make_task("t", {"train": TEXTS, "dev": TEXTS}, origin="t")
 
 
-def rows_of(logged: list[dict[str, Any]], cells: list[Cell]) -> list[dict[str, Any]]:
-    return task_rows(logged, cells, {"t": "macro_f1"}, {"t": scored(logged)})
+def rows_of(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[dict[str, Any]]:
+    return build_task_rows(logged, cells, {"t": "macro_f1"}, {"t": scored(logged)})
 
 
-def scored(logged: list[dict[str, Any]]) -> Scored:
-    return Scored(TASK, [one for one in logged if one.get("task") == "t"], CELL)
+def scored(logged: list[dict[str, Any]]) -> TaskScores:
+    return TaskScores(TASK, [one for one in logged if one.get("task") == "t"], CELL_KEYS)
 
 
-def answered(logged: list[dict[str, Any]], cells: list[Cell]) -> list[dict[str, Any]]:
-    return answers(rows_of(logged, cells), {"t": scored(logged)})
+def answered(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[dict[str, Any]]:
+    return build_findings(rows_of(logged, cells), {"t": scored(logged)})
 
 
-def tuned(cell: Cell, model: str, *values: float) -> list[dict[str, Any]]:
+def tuned(cell: GridCell, model: str, *values: float) -> list[dict[str, Any]]:
     return [
         {
-            **cell.names(),
+            **cell.to_record(),
             "seed": seed,
             "task": "t",
             "model": model,
@@ -105,7 +105,7 @@ def test_a_tokenizer_that_does_not_beat_its_baselines_is_left_out() -> None:
 
 def test_ways_are_sorted_by_where_their_intervals_lie() -> None:
     ways = {"binary": (0.801, 0.819), "wwm": (0.601, 0.619), "wb-head": (0.60, 0.84)}
-    others = [Cell(scale="low", tokenizer="bpe", boundary=way) for way in ways]  # type: ignore[arg-type]
+    others = [GridCell(scale="low", tokenizer="bpe", boundary=way) for way in ways]  # type: ignore[arg-type]
     cells = [NONE, *others]
     logged = [
         words(0.1),
@@ -120,7 +120,7 @@ def test_ways_are_sorted_by_where_their_intervals_lie() -> None:
 
 
 def test_trainings_that_diverged_are_not_called_missing() -> None:
-    lost = [{**cell.names(), "seed": 0, "outcome": "diverged", "why": "nan"} for cell in CELLS]
+    lost = [{**cell.to_record(), "seed": 0, "outcome": "diverged", "why": "nan"} for cell in CELLS]
     (found,) = answered([words(0.4), *lost], CELLS)
     assert (found["discriminates"], found["answer"]) == (None, "all training runs diverged")
     apart = [
@@ -144,12 +144,14 @@ def wrong(num: int, **names: Any) -> dict[str, Any]:
     """Return the record of a model that is wrong on the first texts."""
     true = TASK.targets(TEXTS)
     told = [1 - one if place < num else one for place, one in enumerate(true)]
-    return {"task": "t", "outcome": "trained", **names, **scores(TASK, true, told)}
+    return {"task": "t", "outcome": "trained", **names, **compute_metrics(TASK, true, told)}
 
 
 def test_answers_hold_for_other_texts_where_records_keep_predictions() -> None:
     """All seeds agree, so only the variance over texts gives the differences an interval."""
-    binary, wwm = (Cell(scale="low", tokenizer="bpe", boundary=way) for way in ("binary", "wwm"))
+    binary, wwm = (
+        GridCell(scale="low", tokenizer="bpe", boundary=way) for way in ("binary", "wwm")
+    )
     cells = [NONE, binary, wwm]
 
     def logged(num_floor: int) -> list[dict[str, Any]]:
@@ -157,7 +159,7 @@ def test_answers_hold_for_other_texts_where_records_keep_predictions() -> None:
         found = [wrong(num_floor, **names, seed=0, model="bag-of-words")]
         for cell, num in zip(cells, (22, 20, 2), strict=True):
             for seed in range(3):
-                own = {**cell.names(), "seed": seed}
+                own = {**cell.to_record(), "seed": seed}
                 found.append(wrong(num, **own, model="trained"))
                 found.append(wrong(60, **own, model="random-start"))
         return found
@@ -175,10 +177,16 @@ def test_answers_hold_for_other_texts_where_records_keep_predictions() -> None:
 
 
 def test_pretraining_is_compared_by_its_last_measurement() -> None:
-    def trained(cell: Cell, seed: int, *values: float) -> list[dict[str, Any]]:
-        names = {**cell.names(), "seed": seed}
+    def trained(cell: GridCell, seed: int, *values: float) -> list[dict[str, Any]]:
+        names = {**cell.to_record(), "seed": seed}
         steps = [
-            {**names, "step": step, "chars": 10 * step, "tokens": 3 * step, NLL: value}
+            {
+                **names,
+                "step": step,
+                "chars": 10 * step,
+                "tokens": 3 * step,
+                VALIDATION_NLL_KEY: value,
+            }
             for step, value in enumerate(values, 1)
         ]
         return [*steps, {**names, "outcome": "pretrained", "parameters": 7}]
@@ -189,8 +197,8 @@ def test_pretraining_is_compared_by_its_last_measurement() -> None:
         *trained(BINARY, 1, 3.0, 1.9),
         {**BINARY.names(), "seed": 0, "outcome": "diverged", "why": "nan"},
     ]
-    none, binary = pretraining_rows(logged, CELLS[:2])
-    assert none[NLL]["mean"] == pytest.approx(2.1)
-    assert none["curve"] == {"chars": [10, 20], NLL: pytest.approx([3.1, 2.1])}
+    none, binary = build_pretraining_rows(logged, CELLS[:2])
+    assert none[VALIDATION_NLL_KEY]["mean"] == pytest.approx(2.1)
+    assert none["curve"] == {"chars": [10, 20], VALIDATION_NLL_KEY: pytest.approx([3.1, 2.1])}
     assert (binary["seeds"], binary["diverged"]) == ([1], [0])
     assert binary["to_none"]["values"] == pytest.approx([-0.3])

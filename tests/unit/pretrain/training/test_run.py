@@ -17,12 +17,12 @@ from mlscale.core.checkpoints import checkpoint_steps
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.pretrain.boundaries import BOUNDARIES, make_boundary
-from mlscale.pretrain.data.tokenizer import find_tokenizer
+from mlscale.pretrain.boundaries import BOUNDARY_METHODS, get_boundary_method
+from mlscale.pretrain.data.tokenizer import load_or_train_tokenizer
 from mlscale.pretrain.trained import load_trained
-from mlscale.pretrain.training.config import SCALES, RunConfig, Scale
-from mlscale.pretrain.training.run import _check_sizes, result_of, run
-from mlscale.pretrain.training.trainer import Taken, Trainer
+from mlscale.pretrain.training.config import MODEL_SCALES, ModelScale, RunConfig
+from mlscale.pretrain.training.run import _check_sizes, build_pretraining_result, run
+from mlscale.pretrain.training.trainer import MaskedLMTrainer, StepStats
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 TIMES = ("tokens_per_s", "flops_utilisation")
@@ -31,7 +31,9 @@ TIMES = ("tokens_per_s", "flops_utilisation")
 @pytest.fixture(autouse=True)
 def _small_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(
-        SCALES, "very-low", Scale(layers=1, width=16, heads=2, inner=32, lr=2e-3, batch_chars=4_096)
+        MODEL_SCALES,
+        "very-low",
+        ModelScale(layers=1, width=16, heads=2, inner=32, lr=2e-3, batch_chars=4_096),
     )
 
 
@@ -50,14 +52,14 @@ def train(config: RunConfig, folder: Path) -> None:
 
 
 def stop_before(monkeypatch: pytest.MonkeyPatch, step: int, error: BaseException) -> None:
-    advance = Trainer.advance
+    advance = MaskedLMTrainer.advance
 
-    def stopping(trainer: Trainer, **options: bool) -> Taken:
+    def stopping(trainer: MaskedLMTrainer, **options: bool) -> StepStats:
         if trainer.step == step:
             raise error
         return advance(trainer, **options)
 
-    monkeypatch.setattr(Trainer, "advance", stopping)
+    monkeypatch.setattr(MaskedLMTrainer, "advance", stopping)
 
 
 def test_going_on_from_a_checkpoint_equals_never_having_stopped(
@@ -135,7 +137,7 @@ def test_a_finished_model_without_checkpoints_is_not_trained_again(
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
 
 
-@pytest.mark.parametrize("boundary", BOUNDARIES)
+@pytest.mark.parametrize("boundary", BOUNDARY_METHODS)
 def test_every_way_trains_and_loads_with_transformers(
     boundary: str,
     config: RunConfig,
@@ -146,7 +148,7 @@ def test_every_way_trains_and_loads_with_transformers(
     config = dataclasses.replace(config, boundary=boundary, tokenizer=tokenizer, epochs=0.2)
     train(config, tmp_path / "run")
     folder = tmp_path / "run" / "model"
-    has_table = BOUNDARIES[boundary].table is not None
+    has_table = BOUNDARY_METHODS[boundary].table is not None
     model = AutoModelForMaskedLM.from_pretrained(folder, trust_remote_code=has_table)
     assert hasattr(model, "boundary_embeddings") == has_table
     assert model.config.mlscale_boundary == boundary
@@ -195,22 +197,25 @@ def test_a_tokenizer_is_trained_where_none_is_given(
     folder = kept / ("bpe-default" if boundary == "marker" else "bpe-prime")
     assert len(load_tokenizer(folder).vocabulary) == 300
     Path(config.corpus[0]).unlink()  # it is not trained again
-    assert find_tokenizer(config, make_boundary(boundary), Run("", config), kept).path == folder
+    assert (
+        load_or_train_tokenizer(config, get_boundary_method(boundary), Run("", config), kept).path
+        == folder
+    )
 
 
 def test_a_loss_that_is_no_number_ends_the_training(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = dataclasses.replace(config, checkpoint_every_s=0.0)
-    advance = Trainer.advance
+    advance = MaskedLMTrainer.advance
 
-    def broken(trainer: Trainer, **options: bool) -> Taken:
+    def broken(trainer: MaskedLMTrainer, **options: bool) -> StepStats:
         if trainer.step == 3:
             with torch.no_grad():
                 next(iter(trainer.objective.parameters())).fill_(float("nan"))
         return advance(trainer, **options)
 
-    monkeypatch.setattr(Trainer, "advance", broken)
+    monkeypatch.setattr(MaskedLMTrainer, "advance", broken)
     with pytest.raises(WorkFailed) as caught:
         train(config, tmp_path / "run")
     assert caught.value.message == (
@@ -222,13 +227,13 @@ def test_a_loss_that_is_no_number_ends_the_training(
 def test_a_process_stops_where_another_is_asked_to(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    advance = Trainer.advance
+    advance = MaskedLMTrainer.advance
 
-    def stopping(trainer: Trainer, **options: bool) -> Taken:
+    def stopping(trainer: MaskedLMTrainer, **options: bool) -> StepStats:
         taken = advance(trainer, **options)
         return dataclasses.replace(taken, wants_stop=trainer.step == 3)
 
-    monkeypatch.setattr(Trainer, "advance", stopping)
+    monkeypatch.setattr(MaskedLMTrainer, "advance", stopping)
     with pytest.raises(KeyboardInterrupt):
         train(config, tmp_path / "run")
     assert checkpoint_steps(tmp_path / "run" / "checkpoints") == [3]
@@ -237,7 +242,7 @@ def test_a_process_stops_where_another_is_asked_to(
 def test_a_result_has_the_last_of_each_number() -> None:
     run = Run("pretrain.run", RunConfig())
     run.records = [{"loss": 3.0, "validation_nll_per_char": 1.5}, {"loss": 2.0}]
-    metrics = result_of(run, {}, "complete").metrics
+    metrics = build_pretraining_result(run, {}, "complete").metrics
     assert {name: one.value for name, one in metrics.items()} == {
         "loss": 2.0,
         "validation_nll_per_char": 1.5,

@@ -10,62 +10,66 @@ import pytest
 import torch
 
 from mlscale.core.runs import Run
-from mlscale.pretrain.boundaries import make_boundary
-from mlscale.pretrain.data.steps import Steps
-from mlscale.pretrain.data.text import load_text
-from mlscale.pretrain.data.tokenizer import find_specials, text_ids
-from mlscale.pretrain.model.batches import Batch, Specials
-from mlscale.pretrain.model.build import make_model
-from mlscale.pretrain.model.objective import Objective
+from mlscale.pretrain.boundaries import get_boundary_method
+from mlscale.pretrain.data.steps import StepLoader
+from mlscale.pretrain.data.text import load_tokenized_corpus
+from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
+from mlscale.pretrain.model.batches import PackedBatch, SpecialTokenIds
+from mlscale.pretrain.model.build import make_masked_lm
+from mlscale.pretrain.model.objective import PretrainingObjective
 from mlscale.pretrain.training.config import RunConfig
-from mlscale.pretrain.training.distributed import Team
+from mlscale.pretrain.training.distributed import TrainingGroup
 from mlscale.pretrain.training.trainer import (
-    Costs,
     DivergedError,
-    Trainer,
-    learning_rate,
-    measure_peak,
+    FlopCounter,
+    MaskedLMTrainer,
+    compute_learning_rate,
+    measure_peak_flops,
 )
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
 def test_the_rate_rises_and_falls_to_its_share(config: RunConfig) -> None:
     config = dataclasses.replace(config, lr=1.0, warmup_frac=0.2, final_lr_frac=0.1)
-    found = [learning_rate(config, done) for done in (0.05, 0.1, 0.2, 0.6, 1.0)]
+    found = [compute_learning_rate(config, done) for done in (0.05, 0.1, 0.2, 0.6, 1.0)]
     assert found == pytest.approx([0.25, 0.5, 1.0, 0.55, 0.1])
     cosine = dataclasses.replace(config, schedule="cosine")
-    assert learning_rate(cosine, 0.4) == pytest.approx(0.1 + 0.9 * (0.5 + 0.5 * 0.5**0.5))
-    assert learning_rate(dataclasses.replace(config, schedule="constant"), 0.9) == 1.0
+    assert compute_learning_rate(cosine, 0.4) == pytest.approx(0.1 + 0.9 * (0.5 + 0.5 * 0.5**0.5))
+    assert compute_learning_rate(dataclasses.replace(config, schedule="constant"), 0.9) == 1.0
 
 
 def test_operations_of_a_batch_are_those_of_its_matrix_products() -> None:
-    specials = Specials(pad=0, begin=2, end=3, mask=4)
-    model = make_model("roberta", "very-low", vocabulary_size=1_000, specials=specials)
+    specials = SpecialTokenIds(pad=0, begin=2, end=3, mask=4)
+    model = make_masked_lm("roberta", "very-low", vocabulary_size=1_000, specials=specials)
     none = np.zeros(0, np.int64)
-    batch = Batch(
+    batch = PackedBatch(
         ids_P=np.zeros(50, np.int64),
-        places_P=none,
-        rows_P=None,
+        positions_P=none,
+        boundary_ids_P=None,
         starts_P=none,
         groups=((3, 10), (1, 20)),
-        asked_M=np.zeros(7, np.int64),
+        masked_M=np.zeros(7, np.int64),
         targets_M=none,
     )
     blocks = 2 * (4 * 128 * 128 + 2 * 128 * 512) * 50
     attention = 2 * 2 * 128 * (3 * 10**2 + 20**2)  # queries by keys, weights by values
     head = (128 * 128 + 128 * 1_000) * 7
-    assert Costs(model).of(batch) == 3 * 2 * (blocks + attention + head)
+    assert FlopCounter(model).count_flops(batch) == 3 * 2 * (blocks + attention + head)
 
 
-def trainer_of(config: RunConfig, tokenizer: Tokenizer, folder: Path) -> tuple[Trainer, Steps]:
-    way, specials = make_boundary("none"), find_specials(tokenizer)
-    text = load_text(config, tokenizer, way.stream, Run("", config), folder)
-    steps = Steps(text, config, way, specials=specials, text_ids=text_ids(tokenizer))
-    model = make_model(
+def trainer_of(
+    config: RunConfig, tokenizer: Tokenizer, folder: Path
+) -> tuple[MaskedLMTrainer, StepLoader]:
+    way, specials = get_boundary_method("none"), find_special_token_ids(tokenizer)
+    text = load_tokenized_corpus(config, tokenizer, way.stream, Run("", config), folder)
+    steps = StepLoader(
+        text, config, way, specials=specials, text_ids=get_regular_token_ids(tokenizer)
+    )
+    model = make_masked_lm(
         "roberta", "very-low", vocabulary_size=500, specials=specials, dropout=config.dropout
     )
-    objective = Objective(model, has_head=False, head_weight=1.0)
-    return Trainer(config, objective, steps, Team(), "float32"), steps
+    objective = PretrainingObjective(model, has_head=False, head_weight=1.0)
+    return MaskedLMTrainer(config, objective, steps, TrainingGroup(), "float32"), steps
 
 
 def test_every_step_drops_others_also_after_a_validation(
@@ -89,11 +93,11 @@ def test_gradients_that_are_no_numbers_change_nothing(
     config: RunConfig, make_tokenizer: Callable[[str], Tokenizer], tmp_path: Path
 ) -> None:
     trainer, _ = trainer_of(config, make_tokenizer("prime"), tmp_path / "text")
-    before = {name: one.clone() for name, one in trainer.weights().items()}
+    before = {name: one.clone() for name, one in trainer.gather_weights().items()}
     next(trainer.objective.parameters()).register_hook(lambda g: g * float("inf"))
     with pytest.raises(DivergedError, match="training diverged: the gradient became"):
         trainer.advance()
-    assert all(torch.equal(one, before[name]) for name, one in trainer.weights().items())
+    assert all(torch.equal(one, before[name]) for name, one in trainer.gather_weights().items())
     assert trainer.step == 0
 
 
@@ -101,7 +105,7 @@ def test_a_product_of_square_matrices_has_two_operations_a_term(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("time.perf_counter", itertools.count().__next__)  # a second a look
-    assert measure_peak("cpu", torch.float32) == 2 * 1_024**3
+    assert measure_peak_flops("cpu", torch.float32) == 2 * 1_024**3
 
 
 def test_the_first_step_has_the_first_rate_and_gradients_cut_to_their_norm(
@@ -111,7 +115,7 @@ def test_the_first_step_has_the_first_rate_and_gradients_cut_to_their_norm(
         config, lr=0.5, warmup_frac=0.5, max_grad_norm=0.01, epochs=9.0, dropout=0.0
     )
     trainer, steps = trainer_of(config, make_tokenizer("prime"), tmp_path / "text")
-    before = {name: one.clone() for name, one in trainer.weights().items()}
+    before = {name: one.clone() for name, one in trainer.gather_weights().items()}
     taken = trainer.advance()
     assert taken.lr == pytest.approx(1 / (steps.total + 1))  # 0.5, half risen after half of all
     assert taken.grad_norm > 0.01

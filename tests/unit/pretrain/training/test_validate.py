@@ -8,12 +8,16 @@ import numpy as np
 import pytest
 import torch
 
-from mlscale.pretrain.boundaries import make_boundary
-from mlscale.pretrain.data.tokenizer import find_specials
-from mlscale.pretrain.model.build import make_model
-from mlscale.pretrain.model.objective import Objective
+from mlscale.pretrain.boundaries import get_boundary_method
+from mlscale.pretrain.data.tokenizer import find_special_token_ids
+from mlscale.pretrain.model.build import make_masked_lm
+from mlscale.pretrain.model.objective import PretrainingObjective
 from mlscale.pretrain.training.config import RunConfig
-from mlscale.pretrain.training.validate import Validation, chosen_words, words_under
+from mlscale.pretrain.training.validate import (
+    WholeWordValidator,
+    map_tokens_to_spans,
+    sample_masked_words,
+)
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
@@ -21,14 +25,14 @@ def test_tokens_are_found_under_words() -> None:
     spans = [(0, 3), (8, 12)]  # of "the old cat, sat"
     offsets_T2 = np.array([[0, 2], [2, 3], [3, 4], [3, 7], [7, 11], [11, 12], [13, 16]])
     has_word_T = np.array([True, True, False, True, True, True, True])
-    assert words_under(spans, offsets_T2, has_word_T).tolist() == [0, 0, -1, -1, 1, 1, -1]
-    assert words_under([], offsets_T2, has_word_T).tolist() == [-1] * 7
+    assert map_tokens_to_spans(spans, offsets_T2, has_word_T).tolist() == [0, 0, -1, -1, 1, 1, -1]
+    assert map_tokens_to_spans([], offsets_T2, has_word_T).tolist() == [-1] * 7
 
 
 def test_about_one_word_in_seven_is_chosen_whatever_cuts_the_text(text: str) -> None:
-    spans = chosen_words(text, 3)
+    spans = sample_masked_words(text, 3)
     assert len(spans) / len(text.split()) == pytest.approx(0.15, abs=0.01)
-    assert spans == chosen_words(text, 3) != chosen_words(text, 4)
+    assert spans == sample_masked_words(text, 3) != sample_masked_words(text, 4)
     assert all(" " not in text[begin:end] for begin, end in spans)
 
 
@@ -44,30 +48,30 @@ def test_every_tokenizer_is_asked_for_the_same_letters(
 ) -> None:
     tokenizer = make_tokenizer(spaces)
     texts = [" ".join(text[begin : begin + 300].split()) for begin in range(0, 3_000, 300)]
-    specials = find_specials(tokenizer)
+    specials = find_special_token_ids(tokenizer)
     config = dataclasses.replace(config, length=512)  # no text is cut, so words stay in order
-    asked = Validation(
-        texts, tokenizer, make_boundary(boundary), specials=specials, config=config
-    )._asked
+    asked = WholeWordValidator(
+        texts, tokenizer, get_boundary_method(boundary), specials=specials, config=config
+    )._masked
     words: dict[int, str] = {}
     targets = [one for batch in asked.batches for one in batch.targets_M.tolist()]
     for word, target in zip(asked.word_M.tolist(), targets, strict=True):
         words[word] = words.get(word, "") + tokenizer.surface(target)
-    spans = [(one, span) for n, one in enumerate(texts) for span in chosen_words(one, n)]
+    spans = [(one, span) for n, one in enumerate(texts) for span in sample_masked_words(one, n)]
     assert [words[n] for n in range(len(spans))] == [one[a:b] for one, (a, b) in spans]
     assert asked.num_chars == sum(b - a for _, (a, b) in spans)
     for batch in asked.batches:
-        assert (batch.ids_P[batch.asked_M] == specials.mask).all()
+        assert (batch.ids_P[batch.masked_M] == specials.mask).all()
 
 
 def test_no_sequence_is_longer_than_those_trained_on(
     make_tokenizer: Callable[[str], Tokenizer], config: RunConfig, text: str
 ) -> None:
     tokenizer = make_tokenizer("prime")
-    specials = find_specials(tokenizer)
-    asked = Validation(
-        [text[:3_000]], tokenizer, make_boundary("none"), specials=specials, config=config
-    )._asked
+    specials = find_special_token_ids(tokenizer)
+    asked = WholeWordValidator(
+        [text[:3_000]], tokenizer, get_boundary_method("none"), specials=specials, config=config
+    )._masked
     lengths = [length for batch in asked.batches for _, length in batch.groups]
     assert max(lengths) == config.length
 
@@ -77,25 +81,27 @@ def test_a_score_is_of_whole_words_and_by_character(
 ) -> None:
     tokenizer = make_tokenizer("prime")
     texts = [" ".join(text[begin : begin + 300].split()) for begin in range(0, 3_000, 300)]
-    specials = find_specials(tokenizer)
-    model = make_model("roberta", "very-low", vocabulary_size=500, specials=specials)
+    specials = find_special_token_ids(tokenizer)
+    model = make_masked_lm("roberta", "very-low", vocabulary_size=500, specials=specials)
     output = model.get_output_embeddings()
     with torch.no_grad():  # whatever it reads, it has all tokens with even ids first
         output.weight.zero_()
         output.bias[::2] = 1.0
     trainer: Any = SimpleNamespace(
-        objective=Objective(model, has_head=False, head_weight=1.0),
+        objective=PretrainingObjective(model, has_head=False, head_weight=1.0),
         computing=contextlib.nullcontext,
         device="cpu",
     )
-    asked = Validation(texts, tokenizer, make_boundary("none"), specials=specials, config=config)
+    asked = WholeWordValidator(
+        texts, tokenizer, get_boundary_method("none"), specials=specials, config=config
+    )
     score = asked.score(trainer)
 
-    words = [one[a:b] for n, one in enumerate(texts) for a, b in chosen_words(one, n)]
+    words = [one[a:b] for n, one in enumerate(texts) for a, b in sample_masked_words(one, n)]
     ids = [tokenizer.encode(word, stream="removed").ids_T for word in words]
     odd = np.concatenate(ids) % 2
     nats = len(odd) * np.log(250 * np.e + 250) - (1 - odd).sum()
     assert score is not None
     assert score.nll_per_char == pytest.approx(nats / sum(map(len, words)), rel=1e-5)
-    assert score.right == pytest.approx(np.mean([(one % 2 == 0).all() for one in ids]))
+    assert score.word_accuracy == pytest.approx(np.mean([(one % 2 == 0).all() for one in ids]))
     assert score.num_words == len(words)
