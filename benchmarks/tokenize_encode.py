@@ -64,14 +64,14 @@ def mlscale(text: str, tokenizer: str) -> tuple[float, str]:
     import numpy as np
 
     from mlscale.tokenize.encoding.choose import coder_for
-    from mlscale.tokenize.encoding.work import documents_in
+    from mlscale.tokenize.encoding.worker import iter_text_documents
     from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
     blocks = re.findall(r"[^\0]{1,1000000}(?:\n|\Z)", text)
     loaded = load_tokenizer(tokenizer)
     began_s = time.process_time()
     coder = coder_for(loaded, "kept")
-    found = [coder.code(data) for data in documents_in(blocks, "blank-lines", "space")]
+    found = [coder.code(data) for data in iter_text_documents(blocks, "blank-lines", "space")]
     ids = np.concatenate([one.ids() for one in found])
     taken_s = time.process_time() - began_s
     before = np.cumsum([0, *(len(one.codes_T) for one in found)])
@@ -85,15 +85,15 @@ def file_to_file(text: str, tokenizer: str) -> tuple[float, str]:
     from mlscale.core.config import to_dict
     from mlscale.tokenize.corpus.read import open_corpus
     from mlscale.tokenize.encoding.config import EncodeConfig
-    from mlscale.tokenize.encoding.shards import divide
-    from mlscale.tokenize.encoding.work import encode_shards
+    from mlscale.tokenize.encoding.shards import split_into_shards
+    from mlscale.tokenize.encoding.worker import encode_shards
 
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "text.txt"
         file.write_text(text, encoding="utf-8")
         began_s = time.process_time()
         config = EncodeConfig(corpus=(str(file),), tokenizer=Path(tokenizer))
-        shards = divide(open_corpus(config.corpus), config.documents, 16 * MB)
+        shards = split_into_shards(open_corpus(config.corpus), config.documents, 16 * MB)
         payload = {
             "config": to_dict(config),
             "stream": "kept",

@@ -11,7 +11,7 @@ from mlscale.commands.state_files import (
 from mlscale.core.run_files import RunPolicy
 from mlscale.tokenize.compare.config import PRESETS as COMPARE_PRESETS
 from mlscale.tokenize.compare.config import CompareConfig
-from mlscale.tokenize.encoding.config import EncodeConfig, written_to
+from mlscale.tokenize.encoding.config import EncodeConfig, resolve_output_path
 from mlscale.tokenize.evaluation.config import EvalConfig
 from mlscale.tokenize.tokenizer.export_config import ExportConfig
 from mlscale.tokenize.train.config import PRESETS as TRAIN_PRESETS
@@ -20,7 +20,7 @@ from mlscale.tokenize.train.config import TrainConfig
 
 def _resolve_output_file(invocation: Invocation[EncodeConfig]) -> Invocation[EncodeConfig]:
     """Allow `--out` to name the token ID file instead of the run directory."""
-    config, out = written_to(invocation.config, invocation.out)
+    config, out = resolve_output_path(invocation.config, invocation.out)
     return replace(invocation, config=config, out=out)
 
 

@@ -14,7 +14,11 @@ from mlscale.core.summary import (
     named_table,
     short_table,
 )
-from mlscale.tokenize.evaluation.report import STREAMS, rates_table, text_table
+from mlscale.tokenize.evaluation.report import (
+    STREAM_LABELS,
+    build_boundary_table,
+    build_text_metrics_table,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -99,9 +103,9 @@ def _summarize_rates(
     rows: Sequence[Row], rates: Sequence[Mapping[str, Any]], changes: Sequence[Mapping[str, Any]]
 ) -> Iterator[SummaryBlock]:
     """Summarize rates, and how those of all but the first differ from the first's."""
-    yield short_table(rates_table(rows, rates))
+    yield short_table(build_boundary_table(rows, rates))
     if changes:
-        yield short_table(rates_table(rows[1:], changes), first_header="to first")
+        yield short_table(build_boundary_table(rows[1:], changes), first_header="to first")
 
 
 def _summarize_text(
@@ -114,8 +118,8 @@ def _summarize_text(
         protocol: Of the result.
         compared: What numbers of tokens are compared with.
     """
-    for stream, title in STREAMS.items():
-        table = text_table(rows, [stream])
+    for stream, title in STREAM_LABELS.items():
+        table = build_text_metrics_table(rows, [stream])
         yield short_table(table, first_header=f"{title} spaces")
     yield f"word, bytes: tokens a word, bytes a token\nratio: of tokens, to {compared}"
     yield "whole: % of words in one token; twice: % of pieces with and without a mark"
@@ -127,7 +131,7 @@ def _summarize_languages(rows: Sequence[Row]) -> Iterator[SummaryBlock]:
     cells = [
         (
             row["name"],
-            STREAMS[stream],
+            STREAM_LABELS[stream],
             f"{found['gini']:.3f}",
             *(f"{found['parity'][name]:.2f}" for name in others),
         )
@@ -152,7 +156,7 @@ def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
         number = rows[0]["golds"][gold]["f1"]["n"]
         yield f"\nboundaries in {number:,} words of {gold}, %"
         for size, own in by_size.items():
-            table = rates_table(own, [row["golds"][gold] for row in own])
+            table = build_boundary_table(own, [row["golds"][gold] for row in own])
             title = f"{size:,} pieces" if size else "others"
             yield short_table(table, first_header=title)
     yield ""

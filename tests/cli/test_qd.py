@@ -5,10 +5,11 @@ import json
 from pathlib import Path
 
 import pytest
-from mlscale.cli.qd import draw_study
 from rich.console import Console
 
 from mlscale.cli.main import run_command
+from mlscale.cli.summary import print_summary
+from mlscale.rl.qd.terminal import summarize_study
 
 SOURCE = "def solve(genomes): return -genomes.std(axis=1), genomes[:, :2]\n"
 FLAGS = ["--evaluations", "600", "--batch-size", "200", "--cells", "5,5", "--genes", "3", "--json"]
@@ -68,7 +69,10 @@ def test_qd_study_table_fits_80_columns() -> None:
         "seconds": 110.66,
     }
     stream = io.StringIO()
-    draw_study({"tables": {"batches": [row], "verdict": {}}}, Console(file=stream, width=80))
+    print_summary(
+        summarize_study({"tables": {"batches": [row], "verdict": {}}}),
+        Console(file=stream, width=80),
+    )
     title, line = stream.getvalue().splitlines()
     assert " ".join(title.split()) == "batch QD-score coverage, % difference, % to verdict seconds"
     assert " ".join(line.split()) == "131,072 3,189 80.5 -21.49 -20.02 same within 1 % 110.66"

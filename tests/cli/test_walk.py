@@ -2,8 +2,10 @@
 
 import io
 
-from mlscale.cli.walk import draw_study
 from rich.console import Console
+
+from mlscale.cli.summary import print_summary
+from mlscale.rl.walk.terminal import summarize_study
 
 
 def test_walk_study_table_fits_80_columns() -> None:
@@ -18,7 +20,7 @@ def test_walk_study_table_fits_80_columns() -> None:
         "verdict": "not told apart",
     }
     stream = io.StringIO()
-    draw_study({"tables": {"splits": [row]}}, Console(file=stream, width=80))
+    print_summary(summarize_study({"tables": {"splits": [row]}}), Console(file=stream, width=80))
     title, line = stream.getvalue().splitlines()
     assert " ".join(title.split()) == (
         "robots steps seeds tracking 95 % from 95 % to against the best falls, %"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from runner import run_mlscale
 
-from mlscale.tokenize.gold.hunspell import installed_dictionary
+from mlscale.tokenize.gold.hunspell import find_installed_dictionary
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,7 +29,9 @@ def compare(out: Path, *flags: str) -> dict[str, Any]:
     return document
 
 
-@pytest.mark.skipif(installed_dictionary() is None, reason="no hunspell dictionary is installed")
+@pytest.mark.skipif(
+    find_installed_dictionary() is None, reason="no hunspell dictionary is installed"
+)
 def test_without_marks_words_are_cut_more_as_they_are_made(tmp_path: Path) -> None:
     tables = compare(tmp_path / "run")["tables"]
     changes = {row["model"]: row["golds"]["hunspell"] for row in tables["changes"]}

@@ -112,7 +112,7 @@ def test_real_lines_have_the_ids_of_the_tokenizers(
         variant = Variant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
         tokenizer = tokenizer_from(variant, train_vocabulary(variant, words, 1_500))
         for stream in ("kept", "removed"):
-            whole = tokenizer.encode_all(lines, stream=stream)
+            whole = tokenizer.encode_batch(lines, stream=stream)
             coded = coder_for(tokenizer, stream).code(data)
             assert np.array_equal(coded.ids(), np.concatenate([one.ids_T for one in whole]))
             starts_T = np.concatenate([one.start_T for one in whole])

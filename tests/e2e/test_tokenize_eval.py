@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from mlscale.cli import main
-from mlscale.tokenize.gold.hunspell import installed_dictionary
+from mlscale.tokenize.gold.hunspell import find_installed_dictionary
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(installed_dictionary() is None, reason="no hunspell dictionary"),
+    pytest.mark.skipif(find_installed_dictionary() is None, reason="no hunspell dictionary"),
 ]
 TEXT = "docstrings:python"
 

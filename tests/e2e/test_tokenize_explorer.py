@@ -20,11 +20,11 @@ from tokenizers import (
 )
 
 from mlscale.tokenize.corpus.read import open_corpus
-from mlscale.tokenize.explorer.pack import pack, shipped
+from mlscale.tokenize.explorer.pack import serialize_tokenizers, shipped
 from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
-from mlscale.tokenize.tokenizer.splitting import MARKER, WHITESPACE
+from mlscale.tokenize.tokenizer.splitting import WHITESPACE, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.train.training import train_all, trainings_of
+from mlscale.tokenize.train.training import plan_training_jobs, run_training_jobs
 from mlscale.tokenize.train.words import Words
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def texts() -> list[str]:
 
 def run_page(tokenizers: list[Tokenizer], texts: list[str]) -> Any:
     script = shipped("segment.js") + HARNESS
-    given = json.dumps({"packed": pack(tokenizers), "texts": texts})
+    given = json.dumps({"packed": serialize_tokenizers(tokenizers), "texts": texts})
     assert NODE is not None
     done = subprocess.run(
         [NODE, "-e", script], input=given, capture_output=True, text=True, check=True
@@ -85,7 +85,7 @@ def test_the_page_cuts_text_as_the_tokenizers_do(byte_level: bool) -> None:
         for spaces in ("default", "prime")
     ]
     trained: dict[Variant, Any] = {}
-    for _, found, _ in train_all(trainings_of(variants), words(), 1500):
+    for _, found, _ in run_training_jobs(plan_training_jobs(variants), words(), 1500):
         trained |= found
     tokenizers = [tokenizer_from(variant, trained[variant]) for variant in variants]
     for tokenizer, found in zip(tokenizers, run_page(tokenizers, texts()), strict=True):
@@ -138,11 +138,13 @@ def test_the_page_cuts_text_as_others_do(make: Any, tmp_path: Path) -> None:
             assert pieces == encoding.tokens, text
 
 
-@pytest.mark.parametrize("steps", [[], [normalizers.Prepend(MARKER)]], ids=["gemma", "llama2"])
+@pytest.mark.parametrize(
+    "steps", [[], [normalizers.Prepend(WORD_START_MARKER)]], ids=["gemma", "llama2"]
+)
 def test_the_page_cuts_text_that_stays_whole(steps: list[Any], tmp_path: Path) -> None:
     trainer = SentencePieceBPETokenizer()
     trainer.train_from_iterator(words().after_space, vocab_size=1500, show_progress=False)
-    trainer.normalizer = normalizers.Sequence([*steps, normalizers.Replace(" ", MARKER)])
+    trainer.normalizer = normalizers.Sequence([*steps, normalizers.Replace(" ", WORD_START_MARKER)])
     document = json.loads(trainer.to_str()) | {"pre_tokenizer": None}
     (tmp_path / "tokenizer.json").write_text(json.dumps(document), encoding="utf-8")
     tokenizer = load_tokenizer(tmp_path)

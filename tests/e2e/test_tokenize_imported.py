@@ -46,14 +46,14 @@ def test_ids_are_those_of_transformers(
     folder = pretrained(name)
     found = load_tokenizer(folder)
     assert found.name == name.partition("/")[2]
-    assert [one.ids_T.tolist() for one in found.encode_all(LINES)] == ids(
+    assert [one.ids_T.tolist() for one in found.encode_batch(LINES)] == ids(
         AutoTokenizer.from_pretrained(folder)
     )
     if any(folder.glob("*.model")):
         pytest.importorskip("sentencepiece")
     for file in (one for pattern in OLD for one in folder.glob(pattern)):
         shutil.copyfile(file, tmp_path / file.name)
-    old = load_tokenizer(tmp_path).encode_all(LINES)
+    old = load_tokenizer(tmp_path).encode_batch(LINES)
     assert [one.ids_T.tolist() for one in old] == ids(AutoTokenizer.from_pretrained(tmp_path))
 
 

@@ -136,7 +136,7 @@ def test_what_is_no_model_is_refused(tmp_path: Path) -> None:
 def test_another_library_may_have_brought_the_types_of_messages() -> None:
     script = (
         "import sentencepiece.sentencepiece_model_pb2\n"
-        "from mlscale.tokenize.tokenizer.sentencepiece_reading import new_model\n"
+        "from mlscale.tokenize.tokenizer.sentencepiece_import import create_model_proto\n"
         "print(len(new_model().SerializeToString()))"
     )
     command = [sys.executable, "-c", script]

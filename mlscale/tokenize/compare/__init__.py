@@ -1,1 +1,1 @@
-"""The trio of each model side by side: trained, measured, and shown where they differ."""
+"""`mlscale tokenize compare`: train and compare tokenizers with and without boundary markers."""

@@ -1,4 +1,4 @@
-"""Settings of `mlscale tokenize compare`. Standard library only: `--help` imports this."""
+"""Configuration of `mlscale tokenize compare`. Imported by `--help`, so keep imports light."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Literal
 
 from mlscale.core.config import opt
-from mlscale.tokenize.train.config import MODELS, VocabularyConfig
+from mlscale.tokenize.train.config import SUBWORD_MODELS, VocabularyConfig
 
-WORDS = (
+DEFAULT_EXAMPLE_WORDS = (
     "unhappiness", "disagreement", "preprocessing", "unbelievably", "reinitialized",
     "nonlinearity", "hyperparameters", "tokenization",
 )  # fmt: skip
@@ -17,45 +17,67 @@ WORDS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompareConfig(VocabularyConfig):
-    """Settings of `mlscale tokenize compare`."""
+    """Configuration of `mlscale tokenize compare`."""
 
     models: tuple[Literal["bpe", "wordpiece", "unigram"], ...] = opt(
-        MODELS, help="Trained with and without word boundary markers.", metavar="NAMES"
+        SUBWORD_MODELS,
+        help="Comma-separated subword models, each trained with and without word-boundary markers.",
+        metavar="NAMES",
     )
     vocab_size: tuple[int, ...] = opt(
-        (16_000,), help="Pieces wanted; several, with commas, are compared.", ge=6, metavar="SIZES"
+        (16_000,),
+        help="Comma-separated vocabulary sizes to train and compare.",
+        ge=6,
+        metavar="SIZES",
     )
     tokenizers: tuple[Path, ...] = opt(
-        (), help="Others to compare with: folders, tokenizer.json, SentencePiece.", metavar="PATHS"
+        (),
+        help=(
+            "Comma-separated existing tokenizers to include: directories, tokenizer.json files "
+            "or SentencePiece models."
+        ),
+        metavar="PATHS",
     )
     flota: int | None = opt(
         None,
-        help="Also measure the largest with words cut into their K longest pieces.",
+        help=(
+            "Also evaluate the largest vocabularies with FLOTA, keeping the K longest subwords "
+            "per word."
+        ),
         ge=1,
         metavar="K",
     )
-    gold: tuple[str, ...] = opt((), help="Words with their parts; else hunspell.", metavar="SETS")
+    gold: tuple[str, ...] = opt(
+        (),
+        help=(
+            "Comma-separated gold morpheme segmentations, each NAME:FILE or FILE, or none. "
+            "Default: derived from the Hunspell dictionary."
+        ),
+        metavar="SETS",
+    )
     words: tuple[str, ...] = opt(
-        WORDS, help="Words to show as each tokeniser splits them.", metavar="WORDS"
+        DEFAULT_EXAMPLE_WORDS,
+        help="Comma-separated example words whose segmentations the report shows.",
+        metavar="WORDS",
     )
     resamples: int = opt(
-        10_000, help="Bootstrap resamples of gold words, for the intervals.", ge=100
+        10_000, help="Number of bootstrap resamples for the confidence intervals.", ge=100
     )
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """Return the sizes, each once, the largest first."""
+        """The distinct vocabulary sizes, in descending order."""
         return tuple(sorted(set(self.vocab_size), reverse=True))
 
 
-def tiny() -> CompareConfig:
-    """Return settings for seconds: all models on one package's docstrings."""
+def tiny_preset() -> CompareConfig:
+    """Return a preset that compares all models on one package's docstrings in seconds."""
     return CompareConfig(corpus=("docstrings:gymnasium",), vocab_size=(3_000,), resamples=1_000)
 
 
-def paper() -> CompareConfig:
-    """Return the models and the size of Gow-Smith et al. 2022; name your own corpus."""
+def paper_preset() -> CompareConfig:
+    """Return the models and vocabulary size of Gow-Smith et al. 2022; pass a corpus."""
     return CompareConfig(models=("bpe", "unigram"), vocab_size=(16_000,))
 
 
-PRESETS = {"tiny": tiny, "paper": paper}
+PRESETS = {"tiny": tiny_preset, "paper": paper_preset}

@@ -1,4 +1,4 @@
-"""The report of a comparison: what was found, a box to type words in, figures and tables."""
+"""HTML report of the tokenizer comparison: F1 figures, findings, an explorer and tables."""
 
 from __future__ import annotations
 
@@ -10,10 +10,14 @@ from mlscale.core.report.blocks import Card, Column, Facts, FigureBlock, Section
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.heat_map import HeatCell, HeatMap
 from mlscale.core.report.numbers import interval, percent, points, tick
-from mlscale.tokenize.compare.figures import paint_f1, paint_f1_by_size, paint_lengths
-from mlscale.tokenize.compare.results import TITLES
-from mlscale.tokenize.evaluation.report import rates_table, text_table
-from mlscale.tokenize.explorer.pack import can_pack, explorer
+from mlscale.tokenize.compare.figures import (
+    plot_f1_by_tokenizer,
+    plot_f1_by_vocab_size,
+    plot_token_lengths,
+)
+from mlscale.tokenize.compare.results import FINDING_LABELS, MODEL_TITLES
+from mlscale.tokenize.evaluation.report import build_boundary_table, build_text_metrics_table
+from mlscale.tokenize.explorer.pack import build_explorer_widget, is_explorer_supported
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -23,99 +27,128 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 Row = dict[str, Any]
-SENTENCE = "The unhappy tokenizer reinitialized its hyperparameters."
+EXAMPLE_SENTENCE = "The unhappy tokenizer reinitialized its hyperparameters."
 NUM_EXAMPLES = 5
-FIGURE_IN, AROUND_IN, ROW_IN = 3.1, 0.8, 0.3
-OF_TEXT = (
-    "What the corpus takes, with tokens that stand for whitespace and without them. Relative: to "
-    "the same model with markers; for others, to the first row."
+FIGURE_HEIGHT_IN, FIGURE_MARGIN_IN, ROW_HEIGHT_IN = 3.1, 0.8, 0.3
+CORPUS_TABLE_CAPTION = (
+    "Corpus metrics with and without whitespace tokens. Relative length is compared with the "
+    "same model with markers, or with the first row for other tokenizers."
 )
 
 
 def write_report(run: Run, result: Result, tokenizers: Sequence[Tokenizer]) -> None:
-    """Draw the figures and write `report.html` into the run's directory."""
+    """Plot the figures and write `report.html` to the run directory."""
     tables = result.tables
     rows = tables["tokenizers"]
     sections = [
         *(
             Section(
-                f"{TITLES[one['model']]} without markers, {one['size']:,} pieces",
-                (Facts(one["sentences"]),),
+                f"Morpheme boundaries: {gold}",
+                (_build_f1_figure(run, gold, rows), _build_boundary_table(gold, rows)),
+                export_name=f"parts_of_words_{gold}",
             )
-            for one in tables["findings"]
-        ),
-        _explorer(tokenizers, [row["word"] for row in tables["words"]], run),
-        *([Section("Chosen words", (chosen_words(tables["words"]),))] if tables["words"] else []),
-        *(
-            Section(f"Parts of words: {gold}", (_f1(run, gold, rows), _rates(gold, rows)))
             for gold in result.protocol["golds"]
         ),
-        _lengths(run, tables["lengths"], rows),
-        where_they_differ(tables["differences"]),
-        Section("Text", (text_table(rows, caption=OF_TEXT),)),
-        Section("Conditions", (Facts(_conditions(result.protocol)),)),
+        *(_build_finding_section(finding) for finding in tables["findings"]),
+        _build_explorer_section(tokenizers, [row["word"] for row in tables["words"]], run),
+    ]
+    if tables["words"]:
+        examples = build_example_words_table(tables["words"])
+        sections.append(Section("Example words", (examples,), export_name="chosen_words"))
+    sections += [
+        _build_lengths_section(run, tables["lengths"], rows),
+        build_disagreement_section(tables["differences"]),
+        Section(
+            "Corpus metrics",
+            (build_text_metrics_table(rows, caption=CORPUS_TABLE_CAPTION),),
+            export_name="text",
+        ),
+        Section("Setup", (Facts(_describe_setup(result.protocol)),)),
     ]
     report = report_on(
         run,
         result,
-        title="Subword vocabularies with and without word boundary markers",
-        cards=_cards(tables["changes"], tables["findings"]),
+        title="Subword tokenizers with and without word-boundary markers",
+        cards=_build_cards(tables["changes"], tables["findings"]),
         sections=tuple(sections),
     )
     write_page(run, report)
 
 
-def _explorer(tokenizers: Sequence[Tokenizer], words: Sequence[str], run: Run) -> Section:
-    shown = [one for one in tokenizers if can_pack(one)]
-    for one in tokenizers:
-        if one not in shown:
-            run.note(f"{one.name} splits text in a way that the report's page cannot reproduce")
-    return Section("Type a word", (explorer(shown, [*words[:NUM_EXAMPLES], SENTENCE]),))
+def _build_finding_section(finding: Row) -> Section:
+    """Build the section that summarizes the effect of removing one model's markers."""
+    title = f"{MODEL_TITLES[finding['model']]} without markers, vocabulary size {finding['size']:,}"
+    sentences = {FINDING_LABELS.get(key, key): text for key, text in finding["sentences"].items()}
+    return Section(title, (Facts(sentences),))
 
 
-def _f1(run: Run, gold: str, rows: Sequence[Row]) -> FigureBlock:
-    """Draw F1 against the size of vocabularies; where there is one size, of each tokenizer."""
+def _build_explorer_section(
+    tokenizers: Sequence[Tokenizer], words: Sequence[str], run: Run
+) -> Section:
+    shown = [tokenizer for tokenizer in tokenizers if is_explorer_supported(tokenizer)]
+    for tokenizer in tokenizers:
+        if tokenizer not in shown:
+            run.note(
+                f"{tokenizer.name} is omitted from the report's explorer, which cannot reproduce "
+                "its pre-tokenization"
+            )
+    return Section(
+        "Tokenizer explorer",
+        (build_explorer_widget(shown, [*words[:NUM_EXAMPLES], EXAMPLE_SENTENCE]),),
+    )
+
+
+def _build_f1_figure(run: Run, gold: str, rows: Sequence[Row]) -> FigureBlock:
+    """Plot F1 against vocabulary size, or per tokenizer if there is only one size."""
     shown = [
         row | {"f1": row["golds"][gold]["f1"]["value"], "f1_ci95": row["golds"][gold]["f1"]["ci95"]}
         for row in rows
     ]
     trained = [row for row in shown if row["size"] is not None]
-    caption = f"F1 of boundaries between the parts of words of {gold}, with 95 % intervals"
+    caption = f"Morpheme boundary F1 on {gold}, with 95% bootstrap confidence intervals"
     name = f"f1_{gold}"
     if len({row["size"] for row in trained}) == 1:
-        paint = functools.partial(paint_f1, rows=shown)
-        svg = draw(run, name, paint, height_in=AROUND_IN + ROW_IN * len(shown))
-        return FigureBlock(svg=svg, caption=f"{caption} over words.", alt="F1 of each tokeniser")
-    svg = draw(run, name, functools.partial(paint_f1_by_size, rows=trained), height_in=FIGURE_IN)
-    caption += " over words, against the size of the vocabulary."
+        paint = functools.partial(plot_f1_by_tokenizer, rows=shown)
+        svg = draw(run, name, paint, height_in=FIGURE_MARGIN_IN + ROW_HEIGHT_IN * len(shown))
+        return FigureBlock(svg=svg, caption=f"{caption} over words.", alt="F1 of each tokenizer")
+    svg = draw(
+        run,
+        name,
+        functools.partial(plot_f1_by_vocab_size, rows=trained),
+        height_in=FIGURE_HEIGHT_IN,
+    )
+    caption += " over words, by vocabulary size."
     return FigureBlock(svg=svg, caption=caption, alt="F1 against vocabulary size")
 
 
-def _rates(gold: str, rows: Sequence[Row]) -> SortableTable:
+def _build_boundary_table(gold: str, rows: Sequence[Row]) -> SortableTable:
     rates = [row["golds"][gold] for row in rows]
-    return rates_table(rows, rates, f"Boundaries in {rates[0]['f1']['n']:,} words of {gold}.")
+    return build_boundary_table(
+        rows, rates, f"Morpheme boundary metrics on {rates[0]['f1']['n']:,} {gold} words."
+    )
 
 
-def _lengths(run: Run, lengths: Sequence[Row], rows: Sequence[Row]) -> Section:
+def _build_lengths_section(run: Run, lengths: Sequence[Row], rows: Sequence[Row]) -> Section:
     by_name = {row["name"]: row for row in reversed(rows)}  # the largest size comes first
-    found = [by_name[one["name"]] | {"tokens": one["tokens"]} for one in lengths]
+    plotted = [by_name[entry["name"]] | {"tokens": entry["tokens"]} for entry in lengths]
     svg = draw(
-        run, "token_lengths", functools.partial(paint_lengths, rows=found), height_in=FIGURE_IN
+        run,
+        "token_lengths",
+        functools.partial(plot_token_lengths, rows=plotted),
+        height_in=FIGURE_HEIGHT_IN,
     )
-    caption = "Running tokens of the corpus's words by length in letters. Dotted: means."
-    return Section(
-        "Length of tokens", (FigureBlock(svg=svg, caption=caption, alt="Tokens by length"),)
-    )
+    caption = "Distribution of token lengths over the corpus's words. Dotted lines are the means."
+    return Section("Token length", (FigureBlock(svg=svg, caption=caption, alt="Tokens by length"),))
 
 
-def _cards(changes: Sequence[Row], found: Sequence[Row]) -> tuple[Card, ...]:
-    sizes = {row["size"] for row in found}
+def _build_cards(changes: Sequence[Row], findings: Sequence[Row]) -> tuple[Card, ...]:
+    sizes = {row["size"] for row in findings}
     return tuple(
         Card(
-            name=f"{TITLES[change['model']]}: what F1 gains without markers",
+            name=f"{MODEL_TITLES[change['model']]}: F1 gain without markers",
             value=points(rates["f1"]["value"]),
             interval=interval(rates["f1"]["ci95"], points),
-            n=f"{rates['f1']['n']:,} words of {gold}",
+            n=f"{rates['f1']['n']:,} {gold} words",
             unit="points",
         )
         for change in changes
@@ -124,71 +157,82 @@ def _cards(changes: Sequence[Row], found: Sequence[Row]) -> tuple[Card, ...]:
     )
 
 
-def _conditions(protocol: Mapping[str, Any]) -> dict[str, str]:
+def _describe_setup(protocol: Mapping[str, Any]) -> dict[str, str]:
     text = protocol["text"]
     return {
         "text": f"{text['name']}: {protocol['text_words']:,} words, {protocol['text_bytes']:,} "
         f"bytes, sha256 {text['sha256']}",
-        "text from": ", ".join(filter(None, (text["origin"], text["version"]))),
+        "text source": ", ".join(filter(None, (text["origin"], text["version"]))),
         **{
-            f"words of {name}": f"{gold['origin']}, sha256 {gold['sha256']}"
+            f"gold set {name}": f"{gold['origin']}, sha256 {gold['sha256']}"
             for name, gold in protocol["golds"].items()
         },
-        "intervals": f"{protocol['resamples']:,} resamples of words, 95 %",
+        "confidence intervals": f"95%, from {protocol['resamples']:,} bootstrap resamples of words",
         "Renyi efficiency": f"alpha {protocol['renyi_alpha']:g}",
-        "meaning": protocol["meaning"],
+        "note": protocol["meaning"],
     }
 
 
-def chosen_words(rows: Sequence[Row]) -> SortableTable:
-    """Return the chosen words as each tokenizer cuts them."""
+def build_example_words_table(rows: Sequence[Row]) -> SortableTable:
+    """Build the table of each tokenizer's segmentation of the example words."""
     names = list(rows[0]["cuts"])
     return SortableTable(
-        caption="Words as each tokeniser cuts them after a space.",
+        caption="Segmentation of each example word when it follows a space.",
         columns=(Column("word"), *(Column(name) for name in names)),
         rows=tuple((row["word"], *(row["cuts"][name] for name in names)) for row in rows),
     )
 
 
-def where_they_differ(rows: Sequence[Row]) -> Section:
-    """Return how much each two tokenizers differ, and the commonest words that they cut apart."""
-    return Section("Where two tokenisers differ", (_shares(rows), _words(rows)))
-
-
-def _shares(rows: Sequence[Row]) -> HeatMap:
-    names = list(dict.fromkeys(name for row in rows for name in (row["first"], row["second"])))
-    shares = {frozenset((row["first"], row["second"])): row["share"] for row in rows}
-    largest = max(shares.values()) or 1.0
-    return HeatMap(
-        caption="Share of the corpus's running words that two tokenisers cut differently.",
-        corner="",
-        columns=tuple(names),
-        rows=tuple(
-            (one, tuple(_cell(shares, one, other, largest) for other in names)) for one in names
-        ),
-        scale=tuple((k / 4, tick(round(k * largest / 4, 3))) for k in range(0, 5, 2)),
-        scale_title="running words cut differently",
+def build_disagreement_section(rows: Sequence[Row]) -> Section:
+    """Build the section on pairwise disagreement: a heatmap and the most frequent examples."""
+    return Section(
+        "Segmentation differences",
+        (_build_disagreement_heatmap(rows), _build_disagreement_table(rows)),
+        export_name="where_two_tokenisers_differ",
     )
 
 
-def _cell(shares: Any, one: str, other: str, largest: float) -> HeatCell | None:
-    if one == other:
+def _build_disagreement_heatmap(rows: Sequence[Row]) -> HeatMap:
+    names = list(dict.fromkeys(name for row in rows for name in (row["first"], row["second"])))
+    fractions = {frozenset((row["first"], row["second"])): row["share"] for row in rows}
+    largest = max(fractions.values()) or 1.0
+    return HeatMap(
+        caption="Fraction of word occurrences that each pair of tokenizers segments differently.",
+        corner="",
+        columns=tuple(names),
+        rows=tuple(
+            (
+                first,
+                tuple(_build_heatmap_cell(fractions, first, second, largest) for second in names),
+            )
+            for first in names
+        ),
+        scale=tuple((k / 4, tick(round(k * largest / 4, 3))) for k in range(0, 5, 2)),
+        scale_title="words segmented differently",
+    )
+
+
+def _build_heatmap_cell(fractions: Any, first: str, second: str, largest: float) -> HeatCell | None:
+    if first == second:
         return None
-    share = shares[frozenset((one, other))]
-    text = f"{one} and {other} cut {percent(share)} of running words differently"
-    return HeatCell(percent(share, 2), share / largest, text)
+    fraction = fractions[frozenset((first, second))]
+    text = f"{first} and {second} segment {percent(fraction)} of word occurrences differently"
+    return HeatCell(percent(fraction, 2), fraction / largest, text)
 
 
-def _words(rows: Sequence[Row]) -> SortableTable:
+def _build_disagreement_table(rows: Sequence[Row]) -> SortableTable:
     return SortableTable(
-        caption="The commonest words that each two cut differently. Filter by the names of two.",
+        caption=(
+            "Most frequent words that each pair segments differently. Filter by two tokenizer "
+            "names."
+        ),
         columns=(
             Column("word"),
             Column("occurrences", "number", 0),
-            Column("first cuts", "long"),
-            Column("second cuts", "long"),
-            Column("first"),
-            Column("second"),
+            Column("first segmentation", "long"),
+            Column("second segmentation", "long"),
+            Column("first tokenizer"),
+            Column("second tokenizer"),
         ),
         rows=tuple(
             (

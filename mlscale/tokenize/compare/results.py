@@ -1,43 +1,67 @@
-"""From measured pairs, with word boundary markers and without, to what dropping them did."""
+"""Evaluation of tokenizer pairs with and without word-boundary markers, and the findings."""
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 from mlscale.core.comparison import side
 from mlscale.core.data.source import hash_texts
 from mlscale.core.files import to_json
 from mlscale.core.report.numbers import interval, percent, points
 from mlscale.core.results import clean
-from mlscale.tokenize.compare.trained import folder_of
-from mlscale.tokenize.evaluation.judge import ALPHA
-from mlscale.tokenize.evaluation.results import Row, measure, rate_words, row_of
+from mlscale.tokenize.compare.training import get_tokenizer_directory
+from mlscale.tokenize.evaluation.metrics import DEFAULT_RENYI_ALPHA
+from mlscale.tokenize.evaluation.results import (
+    TokenizerRow,
+    add_boundary_metrics,
+    build_tokenizer_row,
+    evaluate_tokenizer,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.runs import Run
     from mlscale.tokenize.compare.config import CompareConfig
-    from mlscale.tokenize.compare.trained import Pair
-    from mlscale.tokenize.evaluation.judge import Measured
+    from mlscale.tokenize.compare.training import TokenizerPair
+    from mlscale.tokenize.evaluation.metrics import TokenizerMetrics
     from mlscale.tokenize.evaluation.token_counts import TextCounts
     from mlscale.tokenize.gold.base import GoldSet
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-TITLES = {"bpe": "BPE", "wordpiece": "WordPiece", "unigram": "Unigram"}
-RATES = {"f1": "boundaries, F1", "prefix_f1": "prefixes, F1", "suffix_f1": "suffixes, F1"}
+MODEL_TITLES = {"bpe": "BPE", "wordpiece": "WordPiece", "unigram": "Unigram"}
+FINDING_KEYS = {"f1": "boundaries, F1", "prefix_f1": "prefixes, F1", "suffix_f1": "suffixes, F1"}
+FINDING_LABELS = {
+    "boundaries, F1": "boundary F1",
+    "prefixes, F1": "prefix F1",
+    "suffixes, F1": "suffix F1",
+    "tokens": "token count",
+    "there twice": "redundancy",
+}
+"""Display label of each stored key of a finding's `sentences`."""
 
 
-class Measuring:
-    """Measures tokenizers on one text and the same words, each pair once over all processes.
+class PairChangeRow(TypedDict):
+    """Row of the `changes` table: metrics without markers minus those with them, by gold set."""
 
-    Args:
-        text: The corpus.
-        golds: Words with their parts.
-        config: How many resamples, and their seed.
-        run: Shows progress; its directory keeps what was measured.
-        corpus_sha256: Of the corpus.
+    model: str
+    size: int
+    golds: dict[str, dict[str, Any]]
+
+
+class FindingRow(TypedDict):
+    """Row of the `findings` table: sentences on the effect of removing one model's markers."""
+
+    model: str
+    size: int
+    sentences: dict[str, str]
+
+
+class PairEvaluator:
+    """Evaluator of tokenizers on one corpus and its gold sets.
+
+    Results for each pair are cached in the run directory, so a resumed run does not repeat them.
     """
 
     def __init__(
@@ -51,41 +75,39 @@ class Measuring:
         self._text, self._golds, self._config, self._run = text, golds, config, run
         self._conditions = [corpus_sha256, *(gold.source.sha256 for gold in golds)]
 
-    def pair(self, pair: Pair) -> tuple[list[Row], Row]:
-        """Return the rows of both tokenizers, and how rates change from the first to the second.
+    def evaluate_pair(self, pair: TokenizerPair) -> tuple[list[TokenizerRow], PairChangeRow]:
+        """Return both tokenizers' rows and the change in metrics from removing the markers.
 
-        Lengths are compared with that of the one with markers.
+        Sequence lengths are relative to the tokenizer with markers.
         """
         name = f"measures/{pair.model}-{pair.size}.json"
-        key = self._key(pair)
-        document = self._stored(name, key)
+        key = self._compute_cache_key(pair)
+        document = self._load_cached(name, key)
         if document is None:
-            rows, change = self._measured(pair)
+            rows, change = self._evaluate_uncached(pair)
             document = clean({"key": key, "rows": rows, "change": change})
             self._run.write(name, to_json(document))
         return document["rows"], document["change"]
 
-    def other(self, tokenizer: Tokenizer, first: Row) -> Row:
-        """Return the row of a tokenizer that was trained elsewhere.
-
-        Args:
-            tokenizer: What to measure.
-            first: The row of the tokenizer that lengths are compared with.
-        """
-        found = self._measure(tokenizer)
-        row = row_of(tokenizer, found, found) | {"size": None}
-        for one in row["streams"].values():
-            one["relative_length"] = one["num_tokens"] / first["streams"]["kept"]["num_tokens"]
-        self._rates([row], [found])
+    def evaluate_other(self, tokenizer: Tokenizer, first: TokenizerRow) -> TokenizerRow:
+        """Return the row of a tokenizer trained elsewhere, with lengths relative to `first`."""
+        metrics = self._compute_metrics(tokenizer)
+        row = build_tokenizer_row(tokenizer, metrics, metrics)
+        row["size"] = None
+        for values in row["streams"].values():
+            values["relative_length"] = (
+                values["num_tokens"] / first["streams"]["kept"]["num_tokens"]
+            )
+        self._add_boundary_metrics([row], [metrics])
         return row
 
-    def _key(self, pair: Pair) -> str:
-        """Return the hash of all that measures depend on."""
-        both = (one.tokenizer.backend.to_str() for one in (pair.default, pair.prime))
+    def _compute_cache_key(self, pair: TokenizerPair) -> str:
+        """Hash everything that a pair's metrics depend on."""
+        both = (trained.tokenizer.backend.to_str() for trained in (pair.default, pair.prime))
         return hash_texts([*self._conditions, *both])
 
-    def _stored(self, name: str, key: str) -> dict[str, Any] | None:
-        """Return what an earlier process of the run measured, None where it is not the same."""
+    def _load_cached(self, name: str, key: str) -> dict[str, Any] | None:
+        """Load cached results from before a resume, or return None if they are missing or stale."""
         if self._run.path is None:
             return None
         try:
@@ -97,85 +119,92 @@ class Measuring:
         self._run.artifacts.append(name)
         return document
 
-    def _measured(self, pair: Pair) -> tuple[list[Row], Row]:
+    def _evaluate_uncached(self, pair: TokenizerPair) -> tuple[list[TokenizerRow], PairChangeRow]:
         both = (pair.default, pair.prime)
-        found = [self._measure(one.tokenizer) for one in both]
-        rows = [
-            row_of(one.tokenizer, streams, found[0])
-            | {"size": one.size, "path": folder_of(one.variant, one.size)}
-            for one, streams in zip(both, found, strict=True)
-        ]
-        changes = self._rates(rows, found)
+        metrics = [self._compute_metrics(trained.tokenizer) for trained in both]
+        rows = []
+        for trained, by_stream in zip(both, metrics, strict=True):
+            row = build_tokenizer_row(trained.tokenizer, by_stream, metrics[0])
+            row["size"], row["path"] = (
+                trained.size,
+                get_tokenizer_directory(trained.variant, trained.size),
+            )
+            rows.append(row)
+        changes = self._add_boundary_metrics(rows, metrics)
         return rows, {"model": pair.model, "size": pair.size, "golds": changes}
 
-    def _measure(self, tokenizer: Tokenizer) -> dict[Stream, Measured]:
-        return measure(tokenizer, self._text, self._golds, self._run, alpha=ALPHA)
+    def _compute_metrics(self, tokenizer: Tokenizer) -> dict[Stream, TokenizerMetrics]:
+        return evaluate_tokenizer(
+            tokenizer, self._text, self._golds, self._run, alpha=DEFAULT_RENYI_ALPHA
+        )
 
-    def _rates(self, rows: Sequence[Row], found: Sequence[dict[Stream, Measured]]) -> Row:
-        """Put rates with intervals into rows; return how the last differs from the first."""
+    def _add_boundary_metrics(
+        self, rows: Sequence[TokenizerRow], metrics: Sequence[dict[Stream, TokenizerMetrics]]
+    ) -> dict[str, dict[str, Any]]:
+        """Add boundary metrics to the rows; return the last one's differences from the first."""
         changes = {}
         for gold in self._golds:
-            drawn = {"num_resamples": self._config.resamples, "seed": self._config.seed}
-            for change in rate_words(rows, found, gold, **drawn):
+            bootstrap = {"num_resamples": self._config.resamples, "seed": self._config.seed}
+            for change in add_boundary_metrics(rows, metrics, gold, **bootstrap):
                 changes[gold.name] = {
-                    name: one._asdict() | {"n": rows[0]["golds"][gold.name][name]["n"]}
-                    for name, one in change.items()
+                    name: difference._asdict() | {"n": rows[0]["golds"][gold.name][name]["n"]}
+                    for name, difference in change.items()
                 }
         return changes
 
 
-def findings(rows: Sequence[Row], changes: Sequence[Row], size: int) -> list[Row]:
-    """Return a row for each model, with sentences by what they are about.
+def summarize_findings(
+    rows: Sequence[TokenizerRow], changes: Sequence[PairChangeRow], size: int
+) -> list[FindingRow]:
+    """Summarize the effect of removing markers for each model at one vocabulary size.
 
-    Args:
-        rows: Of trained tokenizers, the one with markers right before the one without.
-        changes: Of their rates, in the same order.
-        size: Of which vocabularies.
+    `rows` alternates between the tokenizers with and without markers, in the order of `changes`.
     """
     pairs = zip(rows[::2], rows[1::2], changes, strict=True)
     return [
-        {"model": change["model"], "size": size, "sentences": _sentences(default, prime, change)}
+        {
+            "model": change["model"],
+            "size": size,
+            "sentences": _describe_change(default, prime, change),
+        }
         for default, prime, change in pairs
         if change["size"] == size
     ]
 
 
-def _sentences(default: Row, prime: Row, change: Row) -> dict[str, str]:
-    found = {}
+def _describe_change(
+    default: TokenizerRow, prime: TokenizerRow, change: PairChangeRow
+) -> dict[str, str]:
+    sentences = {}
     for gold, rates in change["golds"].items():
-        for rate, title in RATES.items():
+        for rate, title in FINDING_KEYS.items():
             if rate in rates:
                 name = title if len(change["golds"]) == 1 else f"{title}, {gold}"
                 before, after = (row["golds"][gold][rate]["value"] for row in (default, prime))
-                found[name] = rate_change(before, after, rates[rate])
+                sentences[name] = format_metric_change(before, after, rates[rate])
     before, after = (row["streams"]["removed"]["num_tokens"] for row in (default, prime))
     with_spaces = prime["streams"]["kept"]["num_tokens"] / default["streams"]["kept"]["num_tokens"]
-    found["tokens"] = (
-        f"{_relative(after / before)} without those of spaces, {_relative(with_spaces)} with them"
+    sentences["tokens"] = (
+        f"{_format_ratio(after / before)} without space tokens, {_format_ratio(with_spaces)} with "
+        "them"
     )
-    found["there twice"] = (
-        f"{percent(default['redundancy'])} of pieces, with and without a mark; then "
-        f"{percent(prime['redundancy']) if prime['redundancy'] else 'none'}"
+    sentences["there twice"] = (
+        f"{percent(default['redundancy'])} of tokens are duplicates with markers, "
+        f"{percent(prime['redundancy']) if prime['redundancy'] else 'none'} without"
     )
-    return found
+    return sentences
 
 
-def rate_change(before: float, after: float, change: Mapping[str, Any]) -> str:
-    """Return how a rate changed, and whether that is more than chance.
-
-    Args:
-        before: With markers.
-        after: Without.
-        change: Its value and interval, as ratios.
-    """
+def format_metric_change(before: float, after: float, change: Mapping[str, Any]) -> str:
+    """Describe a metric's change from `before` to `after` and whether it is significant."""
     rates = f"{percent(before)} to {percent(after)}"
     if change["ci95"] is None:
         return f"{rates}, {points(change['value'])} points"
-    size = f"{points(change['value'])} points" if side(change["ci95"]) else "no clear change"
-    return f"{rates}, {size} (95 % interval {interval(change['ci95'], points)})"
+    size = f"{points(change['value'])} points" if side(change["ci95"]) else "no significant change"
+    return f"{rates}, {size} (95% CI {interval(change['ci95'], points)})"
 
 
-def _relative(ratio: float) -> str:
+def _format_ratio(ratio: float) -> str:
     if round(ratio, 3) == 1:
-        return "as many"
+        return "unchanged"
     return f"{percent(abs(ratio - 1), 2)} {'more' if ratio > 1 else 'fewer'}"

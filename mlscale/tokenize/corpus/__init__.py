@@ -1,1 +1,1 @@
-"""Texts of any size, read as blocks of whole lines, from files, folders, the hub or packages."""
+"""Streaming of text corpora from files, directories, the Hugging Face Hub or docstrings."""

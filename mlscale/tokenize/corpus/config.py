@@ -1,4 +1,4 @@
-"""Settings of every command that reads a corpus. Standard library only: `--help` imports this."""
+"""Corpus options shared by several commands. Imported by `--help`, so keep imports light."""
 
 from __future__ import annotations
 
@@ -7,43 +7,61 @@ from typing import Literal
 
 from mlscale.core.config import Seeded, opt
 
-Errors = Literal["strict", "replace"]
-LongLines = Literal["refuse", "cut"]
+DecodeErrorMode = Literal["strict", "replace"]
+LongLineMode = Literal["refuse", "cut"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
-    """What text has to be like.
+class TextReadOptions:
+    """Handling of invalid UTF-8 and overlong lines when reading a corpus.
 
-    Args:
-        errors: Whether bytes that are no UTF-8 are an error or become U+FFFD.
-        max_line_bytes: The longest line.
-        long_lines: Whether longer ones are an error or cut into several.
+    Attributes:
+        errors: Whether invalid UTF-8 raises an error or is replaced with U+FFFD.
+        max_line_bytes: Maximum line length in bytes.
+        long_lines: Whether longer lines raise an error or are split.
     """
 
-    errors: Errors = "strict"
+    errors: DecodeErrorMode = "strict"
     max_line_bytes: int = 10_000_000
-    long_lines: LongLines = "refuse"
+    long_lines: LongLineMode = "refuse"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CorpusConfig(Seeded):
-    """Where text comes from and what it has to be like."""
+    """Location of a text corpus and the options for reading it."""
 
     corpus: tuple[str, ...] = opt(
         (),
-        help="Files, folders, hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]]; else docstrings.",
+        help=(
+            "Text files, directories, or Hub datasets (hf:OWNER/NAME[:CONFIG][:SPLIT[:COLUMN]]). "
+            "Default: the docstrings of installed Python packages."
+        ),
         argument=True,
         metavar="CORPUS",
     )
-    column: str = opt("text", help="Column of text in tables, JSON and hf: sets.", metavar="NAME")
-    errors: Errors = opt("strict", help="Bytes that are not UTF-8: an error, or read as U+FFFD.")
-    long_lines: LongLines = opt("refuse", help="Longer lines: an error, or cut into several.")
-    max_line_bytes: int = opt(10_000_000, help="The longest line.", ge=1_000, metavar="BYTES")
+    column: str = opt(
+        "text",
+        help="Name of the text column in tables, JSON files and Hub datasets.",
+        metavar="NAME",
+    )
+    errors: DecodeErrorMode = opt(
+        "strict",
+        help="Handling of invalid UTF-8: strict raises an error, replace substitutes U+FFFD.",
+    )
+    long_lines: LongLineMode = opt(
+        "refuse",
+        help=(
+            "Handling of lines longer than --max-line-bytes: refuse raises an error, cut splits "
+            "them."
+        ),
+    )
+    max_line_bytes: int = opt(
+        10_000_000, help="Maximum length of a line of text, in bytes.", ge=1_000, metavar="BYTES"
+    )
 
     @property
-    def rules(self) -> Rules:
-        """What text has to be like."""
-        return Rules(
+    def rules(self) -> TextReadOptions:
+        """Options for handling invalid UTF-8 and overlong lines."""
+        return TextReadOptions(
             errors=self.errors, max_line_bytes=self.max_line_bytes, long_lines=self.long_lines
         )

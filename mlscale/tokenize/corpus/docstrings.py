@@ -1,4 +1,4 @@
-"""The default corpus: documentation strings of the Python packages that are installed anyway."""
+"""The default corpus: the docstrings of installed Python packages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 STANDARD_LIBRARY = "python"
-PACKAGES = (
+DOCSTRING_PACKAGES = (
     "torch",
     "transformers",
     "numpy",
@@ -31,40 +31,47 @@ PACKAGES = (
     "gymnasium",
     STANDARD_LIBRARY,
 )
-SPEC = "docstrings"
-FORM = "1"
-"""Of the cached file: raised when the same packages give another text."""
+DOCSTRINGS_SPEC = "docstrings"
+CACHE_VERSION = "1"
+"""Version of the cached corpus; increment it when the same packages yield different text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Packages:
-    """Packages whose documentation strings are read.
+class PackageSelection:
+    """Packages whose docstrings form the corpus.
 
-    Args:
-        versions: Of each its version, in the order of reading.
-        missing: Those of the default that are not installed.
+    Attributes:
+        versions: Version of each package, in reading order.
+        missing: Default packages that are not installed.
     """
 
     versions: dict[str, str]
     missing: tuple[str, ...]
 
-    def sentence(self) -> str:
-        """Return names and versions on one line."""
+    def describe(self) -> str:
+        """Format the package names and versions as one line."""
         return ", ".join(f"{name} {version}" for name, version in self.versions.items())
 
 
-def find_packages(spec: str) -> Packages:
-    """Return the packages that `docstrings` or `docstrings:NAME,NAME` stands for.
+def find_packages(spec: str) -> PackageSelection:
+    """Resolve `docstrings` or `docstrings:NAME,NAME` to installed packages.
 
     Raises:
-        UserError: One is not known or not installed, or none is.
+        UserError: A named package is not supported or not installed.
     """
-    named = [name for name in spec.removeprefix(SPEC).removeprefix(":").split(",") if name]
+    named = [
+        name for name in spec.removeprefix(DOCSTRINGS_SPEC).removeprefix(":").split(",") if name
+    ]
     for name in named:
-        if name not in PACKAGES:
-            raise unknown_name("package", name, PACKAGES, listing=f"one of {', '.join(PACKAGES)}")
+        if name not in DOCSTRING_PACKAGES:
+            raise unknown_name(
+                "package",
+                name,
+                DOCSTRING_PACKAGES,
+                listing=f"one of {', '.join(DOCSTRING_PACKAGES)}",
+            )
     versions, missing = {}, []
-    for name in named or PACKAGES:
+    for name in named or DOCSTRING_PACKAGES:
         version = platform.python_version() if name == STANDARD_LIBRARY else version_of(name)
         if version is None:
             missing.append(name)
@@ -72,42 +79,42 @@ def find_packages(spec: str) -> Packages:
             versions[name] = version
     if named and missing:
         raise UserError(f"{missing[0]} is not installed", f"pip install {missing[0]}")
-    return Packages(versions=versions, missing=tuple(missing))
+    return PackageSelection(versions=versions, missing=tuple(missing))
 
 
-def cached_docstrings(packages: Packages, tell: Callable[[int, int], None]) -> Path:
-    """Return the file that holds the documentation strings of packages, written if need be.
+def get_docstring_corpus_file(
+    packages: PackageSelection, on_progress: Callable[[int, int], None]
+) -> Path:
+    """Return the cached file of the packages' docstrings, creating it if necessary.
 
-    Args:
-        packages: Which.
-        tell: Called with how many source files of how many were read.
+    `on_progress` receives the number of source files read and the total.
 
     Raises:
         UserError: The cache cannot be written.
     """
-    key = hashlib.sha256(f"{FORM} {packages.sentence()}".encode()).hexdigest()[:16]
+    key = hashlib.sha256(f"{CACHE_VERSION} {packages.describe()}".encode()).hexdigest()[:16]
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     path = cache / "mlscale" / f"docstrings-{key}.txt"
     if path.is_file():
         return path
-    files = [file for name in packages.versions for file in _sources(name)]
+    files = [file for name in packages.versions for file in _list_source_files(name)]
     texts = []
-    for number, file in enumerate(files):
-        texts += _texts_of(file)
-        tell(number + 1, len(files))
+    for index, file in enumerate(files):
+        texts += _extract_docstrings(file)
+        on_progress(index + 1, len(files))
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise UserError(
             f"cannot write {path.parent}: {error.strerror}",
-            "name another cache: export XDG_CACHE_HOME=DIR",
+            "choose another cache directory: export XDG_CACHE_HOME=DIR",
         ) from error
     write_atomic(path, "".join(f"{text}\n\n" for text in dict.fromkeys(texts)))
     return path
 
 
-def _sources(package: str) -> list[Path]:
-    """Return the source files of a package by their path below it, tests left out."""
+def _list_source_files(package: str) -> list[Path]:
+    """List a package's source files, excluding tests, sorted by relative path."""
     if package == STANDARD_LIBRARY:
         folder = Path(sysconfig.get_paths()["stdlib"])
     else:
@@ -116,22 +123,22 @@ def _sources(package: str) -> list[Path]:
             return []
         folder = Path(spec.origin).parent
     skipped = {"test", "tests", "testing", "site-packages", "dist-packages", "idlelib", "lib2to3"}
-    found = (path for path in folder.rglob("*.py") if path.is_file())
-    kept = (path for path in found if not skipped & set(path.relative_to(folder).parts))
+    files = (path for path in folder.rglob("*.py") if path.is_file())
+    kept = (path for path in files if not skipped & set(path.relative_to(folder).parts))
     return sorted(kept, key=lambda path: path.relative_to(folder).as_posix())
 
 
-def _texts_of(file: Path) -> list[str]:
-    """Return the documentation strings of a file as plain text; none where it does not parse."""
+def _extract_docstrings(file: Path) -> list[str]:
+    """Extract a file's docstrings as plain text, or none if the file does not parse."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of the parser, about other people's escapes
+        warnings.simplefilter("ignore")  # invalid escapes in third-party code
         try:
             texts = docstrings(file.read_text(encoding="utf-8"))
         except (OSError, SyntaxError, ValueError, RecursionError):
             return []
-    return [text for text in texts if "\0" not in text and _is_unicode(text)]
+    return [text for text in texts if "\0" not in text and _is_encodable(text)]
 
 
-def _is_unicode(text: str) -> bool:
-    """Return whether a text can be written as UTF-8: escapes may name half a character."""
-    return not any("\ud800" <= one <= "\udfff" for one in text)
+def _is_encodable(text: str) -> bool:
+    """Return whether a text can be encoded as UTF-8; escapes can produce lone surrogates."""
+    return not any("\ud800" <= char <= "\udfff" for char in text)

@@ -1,4 +1,4 @@
-"""A corpus named on the command line, as blocks of whole lines of text."""
+"""Resolution of corpus arguments, and streaming of their text in blocks of whole lines."""
 
 from __future__ import annotations
 
@@ -14,159 +14,160 @@ from mlscale.core.data.source import Source
 from mlscale.core.data.text_files import PACKED, TextFile, find_text, is_packed
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
-from mlscale.tokenize.corpus.config import Rules
-from mlscale.tokenize.corpus.docstrings import SPEC, cached_docstrings, find_packages
+from mlscale.tokenize.corpus.config import TextReadOptions
+from mlscale.tokenize.corpus.docstrings import (
+    DOCSTRINGS_SPEC,
+    find_packages,
+    get_docstring_corpus_file,
+)
 from mlscale.tokenize.corpus.records import (
-    COLUMN,
-    UTF8,
-    chunks_of,
-    hub_texts,
-    line_texts,
-    table_texts,
-    whole_lines,
+    DEFAULT_TEXT_COLUMN,
+    UTF8_ENCODINGS,
+    iter_hub_texts,
+    iter_jsonl_texts,
+    iter_line_blocks,
+    iter_table_texts,
+    iter_utf8_chunks,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.tokenize.corpus.config import CorpusConfig, Errors
+    from mlscale.tokenize.corpus.config import CorpusConfig, DecodeErrorMode
 
 TEXT_SUFFIXES = frozenset({".txt", ".md", ".text"})
 RECORD_SUFFIXES = frozenset({".jsonl", ".ndjson", ".json"})
-"""Of JSON lines; that of C4 is .json.gz."""
+"""Suffixes of JSON Lines files; C4 uses .json.gz."""
 TABLE_SUFFIXES = frozenset({".csv", ".tsv", ".tab"})
 BINARY_SUFFIXES = frozenset({".parquet", ".xlsx"})
-ONE_BYTE = (*UTF8, "cp1252")
-"""Encodings in which the byte of a line's end is nothing else, so that files can be divided."""
-SMALL_BYTES = 1 << 16
-IN_FOLDERS = TEXT_SUFFIXES | {".jsonl", ".ndjson", ".parquet"}
-"""Other tables beside texts are settings and labels, most often: they are read when named."""
+SPLITTABLE_ENCODINGS = (*UTF8_ENCODINGS, "cp1252")
+"""Encodings in which byte 0x0A is always a newline, so that files can be split at lines."""
+SMALL_FILE_BYTES = 1 << 16
+DIRECTORY_TEXT_SUFFIXES = TEXT_SUFFIXES | {".jsonl", ".ndjson", ".parquet"}
+"""Suffixes read from directories; other tables usually hold config or labels, not text."""
 BLOCK_CHARS = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class FileForm:
-    """How a file is read.
+class CorpusFileFormat:
+    """Detected format of a corpus file.
 
-    Args:
-        kind: "records" for a JSON object a line, which can be read from any line on; "table" for
-            all else that has columns.
-        encoding: As Python names it, "" for a table, which tells it itself.
-        is_packed: Whether it has to be unpacked.
-        notes: What was assumed, in plain words.
+    Attributes:
+        kind: "text", "records" for JSON Lines (readable from any line), or "table" for other
+            formats with columns.
+        encoding: Python codec name, or "" for a table, whose reader detects it.
+        is_compressed: Whether the file must be decompressed.
+        notes: Assumptions made during detection, to report to the user.
     """
 
     kind: Literal["text", "records", "table"]
     encoding: str = ""
-    is_packed: bool = False
+    is_compressed: bool = False
     notes: tuple[str, ...] = ()
 
 
-def suffix_of(path: Path) -> str:
-    """Return the suffix that tells what a file holds, that of packing taken off."""
+def get_content_suffix(path: Path) -> str:
+    """Return a file's lowercase suffix, ignoring any compression suffix."""
     inner = path.with_suffix("") if path.suffix.lower() in PACKED else path
     return inner.suffix.lower()
 
 
-def find_form(path: Path, errors: Errors = "strict") -> FileForm:
-    """Return how a file is read, for which text is looked through once.
+def detect_file_format(path: Path, errors: DecodeErrorMode = "strict") -> CorpusFileFormat:
+    """Detect a corpus file's format and encoding, which may require one pass over its text.
 
-    Args:
-        path: Of the file.
-        errors: "replace" where bytes that are no UTF-8 become U+FFFD, not another encoding.
+    With `errors="replace"`, invalid UTF-8 becomes U+FFFD instead of suggesting another encoding.
 
     Raises:
-        UserError: It cannot be read, is no text, or its encoding cannot be told.
+        UserError: The file is unreadable or binary, or its encoding cannot be detected.
     """
-    suffix = suffix_of(path)
+    suffix = get_content_suffix(path)
     if suffix in BINARY_SUFFIXES:
-        return FileForm("table")
+        return CorpusFileFormat("table")
     is_text = suffix not in RECORD_SUFFIXES | TABLE_SUFFIXES
     if is_text and _is_small_utf8(path):
-        return FileForm("text", "utf-8")
-    found = find_text(path, errors=errors)
-    if is_text or (suffix in RECORD_SUFFIXES and is_by_line(found)):
+        return CorpusFileFormat("text", "utf-8")
+    text_file = find_text(path, errors=errors)
+    if is_text or (suffix in RECORD_SUFFIXES and is_by_line(text_file)):
         kind: Literal["text", "records"] = "text" if is_text else "records"
-        return FileForm(kind, found.encoding, is_packed(path), found.notes)
-    return FileForm("table", notes=found.notes)
+        return CorpusFileFormat(kind, text_file.encoding, is_packed(path), text_file.notes)
+    return CorpusFileFormat("table", notes=text_file.notes)
 
 
 def _is_small_utf8(path: Path) -> bool:
-    """Say whether a file is plain text, as most of thousands of small files are, at one glance."""
+    """Return whether a file is small, valid UTF-8; a fast path for corpora of many files."""
     try:
         with path.open("rb") as file:
-            head = file.read(SMALL_BYTES)
+            head = file.read(SMALL_FILE_BYTES)
         head.decode()
-    except (OSError, ValueError):  # `find_text` says what is wrong
+    except (OSError, ValueError):  # `find_text` reports the error
         return False
-    return len(head) < SMALL_BYTES and b"\0" not in head
+    return len(head) < SMALL_FILE_BYTES and b"\0" not in head
 
 
 @dataclass(kw_only=True)
 class Corpus:
-    """Texts in a fixed order.
+    """Ordered collection of text sources that is streamed in blocks.
 
-    Args:
-        names: What was asked for.
-        paths: Files to read.
-        hub: Sets of the hub to read after them.
-        column: Where records have their text.
-        rules: What text has to be like.
-        origin: Where it comes from, for the result.
-        version: Of the packages it comes from.
-        licence: As far as it is known.
-        notes: What was found missing, in plain words.
-        tell: Called with what is assumed of a file once it is looked at.
+    Attributes:
+        names: The corpus arguments as given.
+        paths: Local files to read.
+        hub: Hub dataset specs, read after the files.
+        column: Name of the text column in records and tables.
+        rules: Handling of invalid UTF-8 and overlong lines.
+        origin: Provenance of the text, for the result.
+        version: Versions of the packages that provided docstrings.
+        licence: License of the text, if known.
+        notes: Messages about missing packages.
+        on_note: Called with each assumption made while detecting a file's format.
     """
 
     names: tuple[str, ...]
     paths: tuple[Path, ...]
     hub: tuple[str, ...] = ()
-    column: str = COLUMN
-    rules: Rules = field(default_factory=Rules)
+    column: str = DEFAULT_TEXT_COLUMN
+    rules: TextReadOptions = field(default_factory=TextReadOptions)
     origin: str = ""
     version: str = ""
     licence: str = ""
     notes: tuple[str, ...] = ()
-    tell: Callable[[str], None] = lambda _note: None
+    on_note: Callable[[str], None] = lambda _note: None
 
     def __post_init__(self) -> None:
-        """Start with nothing read."""
-        self._forms: dict[Path, FileForm] = {}
+        """Initialize the format cache, byte counter and hash."""
+        self._formats: dict[Path, CorpusFileFormat] = {}
         self.num_bytes = 0
         self._digest = hashlib.sha256()
 
-    def blocks(self, tell: Callable[[float, float | None, str], None]) -> Iterator[str]:
-        """Yield the text in blocks of whole lines, and count and hash its bytes on the way.
+    def blocks(self, on_progress: Callable[[float, float | None, str], None]) -> Iterator[str]:
+        """Yield the text in blocks of whole lines, counting and hashing its bytes.
 
-        Args:
-            tell: Called with the bytes read of the files, how many there are (None where sets of
-                the hub are read too), and what is read.
+        `on_progress` receives the bytes read, the total (None if Hub datasets are included), and a
+        status text.
 
         Raises:
-            UserError: Something cannot be read or is no text.
+            UserError: A source is unreadable or is not text.
         """
         sizes = [path.stat().st_size for path in self.paths]
-        total, before = (None if self.hub else float(sum(sizes))), 0
+        total, offset = (None if self.hub else float(sum(sizes))), 0
         self.num_bytes, self._digest = 0, hashlib.sha256()
         for path, size in zip(self.paths, sizes, strict=True):
 
-            def told(
-                done: int, before: int = before, size: int = size, name: str = path.name
+            def on_bytes_read(
+                done: int, offset: int = offset, size: int = size, name: str = path.name
             ) -> None:
-                tell(before + min(done, size), total, f"bytes read, {name}")
+                on_progress(offset + min(done, size), total, f"bytes read, {name}")
 
-            yield from map(self._seen, self._of_file(path, told))
-            before += size
-            tell(before, total, f"bytes read, {path.name}")
+            yield from map(self._track_block, self._read_file(path, on_bytes_read))
+            offset += size
+            on_progress(offset, total, f"bytes read, {path.name}")
         for spec in self.hub:
-            for block in _joined(hub_texts(spec, self.column)):
-                yield self._seen(block)
-                tell(self.num_bytes, None, f"bytes of text read, {spec}")
+            for block in _join_into_blocks(iter_hub_texts(spec, self.column)):
+                yield self._track_block(block)
+                on_progress(self.num_bytes, None, f"bytes of text read, {spec}")
 
     def source(self) -> Source:
-        """Return what was read, once it was."""
+        """Return the corpus's provenance and hash; valid after `blocks` has been consumed."""
         return Source(
             name=", ".join(self.names),
             origin=self.origin,
@@ -176,61 +177,63 @@ class Corpus:
             hashed="the text in UTF-8, in the order of reading",
         )
 
-    def form(self, path: Path) -> FileForm:
-        """Return how a file is read.
+    def get_format(self, path: Path) -> CorpusFileFormat:
+        """Return a file's format, detecting it on first use.
 
         Raises:
-            UserError: It cannot be read, is no text, or its encoding cannot be told.
+            UserError: The file is unreadable or binary, or its encoding cannot be detected.
         """
-        if path not in self._forms:
-            self._forms[path] = find_form(path, self.rules.errors)
-            for note in self._forms[path].notes:
-                self.tell(note)
-        return self._forms[path]
+        if path not in self._formats:
+            self._formats[path] = detect_file_format(path, self.rules.errors)
+            for note in self._formats[path].notes:
+                self.on_note(note)
+        return self._formats[path]
 
-    def _seen(self, block: str) -> str:
+    def _track_block(self, block: str) -> str:
         data = block.encode()
         self.num_bytes += len(data)
         self._digest.update(data)
         return block
 
-    def _of_file(self, path: Path, told: Callable[[int], None]) -> Iterator[str]:
-        form = self.form(path)
+    def _read_file(self, path: Path, on_progress: Callable[[int], None]) -> Iterator[str]:
+        form = self.get_format(path)
         if form.kind == "table":
-            return _joined(table_texts(path, self.column, self.rules.errors, told))
+            return _join_into_blocks(
+                iter_table_texts(path, self.column, self.rules.errors, on_progress)
+            )
         file = TextFile(path, str(path), form.encoding, errors=self.rules.errors)
         if form.kind == "records":
-            return _joined(line_texts(file, self.column, told))
-        return whole_lines(chunks_of(file, told), self.rules, file.name)
+            return _join_into_blocks(iter_jsonl_texts(file, self.column, on_progress))
+        return iter_line_blocks(iter_utf8_chunks(file, on_progress), self.rules, file.name)
 
 
-def _joined(texts: Iterable[str]) -> Iterator[str]:
-    """Yield texts together, each ended by a newline."""
-    held: list[str] = []
+def _join_into_blocks(texts: Iterable[str]) -> Iterator[str]:
+    """Join texts into blocks, terminating each text with a newline."""
+    buffer: list[str] = []
     size = 0
     for text in texts:
-        held.append(text if text.endswith("\n") else f"{text}\n")
+        buffer.append(text if text.endswith("\n") else f"{text}\n")
         size += len(text)
         if size >= BLOCK_CHARS:
-            yield "".join(held)
-            held, size = [], 0
-    if held:
-        yield "".join(held)
+            yield "".join(buffer)
+            buffer, size = [], 0
+    if buffer:
+        yield "".join(buffer)
 
 
 def corpus_of(config: CorpusConfig, run: Run) -> Corpus:
-    """Return the corpus that settings name; a note names what was found missing.
+    """Open the corpus named by a config, reporting progress and notes to the run.
 
     Raises:
-        UserError: There is no such thing.
+        UserError: A corpus source does not exist.
     """
     corpus = open_corpus(
         config.corpus,
         rules=config.rules,
         column=config.column,
-        collecting=lambda done, total: run.reporter.progress(done, total, "sources read"),
+        on_progress=lambda done, total: run.reporter.progress(done, total, "source files read"),
     )
-    corpus.tell = run.note
+    corpus.on_note = run.note
     for note in corpus.notes:
         run.note(note)
     return corpus
@@ -239,83 +242,89 @@ def corpus_of(config: CorpusConfig, run: Run) -> Corpus:
 def open_corpus(
     names: Sequence[str],
     *,
-    rules: Rules | None = None,
-    column: str = COLUMN,
-    collecting: Callable[[int, int], None] | None = None,
+    rules: TextReadOptions | None = None,
+    column: str = DEFAULT_TEXT_COLUMN,
+    on_progress: Callable[[int, int], None] | None = None,
 ) -> Corpus:
-    """Return the corpus that names stand for, none of it read yet.
+    """Resolve corpus arguments to a `Corpus` without reading its text.
 
     Args:
-        names: Files, folders, `hf:...` sets; `docstrings[:PACKAGE,...]`, which no name stands for.
-        rules: What text has to be like.
-        column: Where records have their text.
-        collecting: Called with how many source files with documentation strings were read, of how
-            many.
+        names: Files, directories, `hf:...` datasets or `docstrings[:PACKAGE,...]` (the default).
+        rules: Handling of invalid UTF-8 and overlong lines.
+        column: Name of the text column in records and tables.
+        on_progress: Called with the number of source files scanned for docstrings and the total.
 
     Raises:
-        UserError: There is no such thing.
+        UserError: A corpus source does not exist.
     """
-    wanted = tuple(names) or (SPEC,)
+    specs = tuple(names) or (DOCSTRINGS_SPEC,)
     paths: list[Path] = []
     hub: list[str] = []
     versions: list[str] = []
     notes: list[str] = []
     local_names: list[str] = []
-    for name in wanted:
+    for name in specs:
         if name.startswith(PREFIX):
             hub.append(name)
-        elif name == SPEC or name.startswith(f"{SPEC}:"):
+        elif name == DOCSTRINGS_SPEC or name.startswith(f"{DOCSTRINGS_SPEC}:"):
             packages = find_packages(name)
-            paths.append(cached_docstrings(packages, collecting or (lambda _done, _all: None)))
-            versions.append(packages.sentence())
-            track_digest(f"the corpus {name}", packages.sentence())
+            paths.append(
+                get_docstring_corpus_file(packages, on_progress or (lambda _done, _all: None))
+            )
+            versions.append(packages.describe())
+            track_digest(f"the corpus {name}", packages.describe())
             if packages.missing:
-                notes.append(f"not installed, so not read: {', '.join(packages.missing)}")
+                notes.append(
+                    f"skipped packages that are not installed: {', '.join(packages.missing)}"
+                )
         else:
-            paths += _files_at(Path(name))
+            paths += _list_corpus_files(Path(name))
             local_names.append(name)
-    track_inputs(local_names, IN_FOLDERS)
+    track_inputs(local_names, DIRECTORY_TEXT_SUFFIXES)
     return Corpus(
-        names=wanted if names else ("documentation strings of installed packages",),
+        names=specs if names else ("documentation strings of installed packages",),
         paths=tuple(paths),
         hub=tuple(hub),
         column=column,
-        rules=rules or Rules(),
-        origin="packages" if versions and len(versions) == len(wanted) else ", ".join(wanted),
+        rules=rules or TextReadOptions(),
+        origin="packages" if versions and len(versions) == len(specs) else ", ".join(specs),
         version="; ".join(versions),
         licence="each package's own" if versions else "",
         notes=tuple(notes),
     )
 
 
-def _files_at(path: Path) -> list[Path]:
-    """Return a file, or those below a folder whose names say that they hold text.
+def _list_corpus_files(path: Path) -> list[Path]:
+    """Return the path itself if it is a file, or the text files below it if it is a directory.
 
     Raises:
-        UserError: There is none.
+        UserError: The path does not exist or contains no text files.
     """
     if path.is_file():
         return [path]
     if not path.is_dir():
         raise UserError(
-            f"{path}: no such file or folder",
-            "a corpus is files, folders, hf:NAME, or nothing for the text of installed packages",
+            f"corpus not found: {path}: no such file or directory",
+            "pass files, directories or hf:NAME, or omit the corpus to use the docstrings of "
+            "installed packages",
         )
-    found = (one for one in path.rglob("*") if one.is_file() and _is_read(one))
+    candidates = (file for file in path.rglob("*") if file.is_file() and _has_text_suffix(file))
     files = [
-        one
-        for one in found
-        if not any(part.startswith(".") for part in one.relative_to(path).parts)
+        file
+        for file in candidates
+        if not any(part.startswith(".") for part in file.relative_to(path).parts)
     ]
     if not files:
         raise UserError(
             f"{path} has no text files",
-            f"files end in {', '.join(sorted(IN_FOLDERS))}, .gz",
+            f"supported suffixes: {', '.join(sorted(DIRECTORY_TEXT_SUFFIXES))}, .gz",
         )
-    return sorted(files, key=lambda one: one.relative_to(path).as_posix())
+    return sorted(files, key=lambda file: file.relative_to(path).as_posix())
 
 
-def _is_read(path: Path) -> bool:
-    """Say whether a folder's file is text by its name; .json is when packed, as C4 is."""
-    suffix = suffix_of(path)
-    return suffix in IN_FOLDERS or (suffix == ".json" and suffix != path.suffix.lower())
+def _has_text_suffix(path: Path) -> bool:
+    """Return whether to read a file found in a directory; .json only if compressed, as in C4."""
+    suffix = get_content_suffix(path)
+    return suffix in DIRECTORY_TEXT_SUFFIXES or (
+        suffix == ".json" and suffix != path.suffix.lower()
+    )

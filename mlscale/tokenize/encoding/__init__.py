@@ -1,1 +1,1 @@
-"""Text into token ids, in bulk: words repeat, so each distinct one is looked up once."""
+"""Bulk encoding of text to token IDs, which tokenizes each distinct word only once."""

@@ -1,9 +1,9 @@
-"""Texts into tokens by distinct units: cut, look each up, gather; new ones are encoded once.
+"""Cached bulk encoder: split text into units, look up each unit, and gather their tokens.
 
-Units are numbered by a hash table with open addressing whose keys are the strings themselves, 16
-bytes each, so that no two are ever taken for one.
+A unit is a pre-token with its leading space; new units are encoded once. Units are indexed by an
+open-addressing hash table whose 16-byte keys are the strings themselves, so lookups are exact.
 
-Letters: U units, T tokens, S texts that start, K keys.
+Shape suffixes: U units; T tokens; S texts that start in a batch; K keys.
 """
 
 from __future__ import annotations
@@ -15,37 +15,39 @@ import numpy as np
 
 from mlscale.tokenize.encoding.coded import Coded
 from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.encoding.word_encoder import END
+from mlscale.tokenize.encoding.word_encoder import UNIT_SEPARATOR
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-LONGEST = 16
-"""Bytes of a key."""
+MAX_KEY_BYTES = 16
+"""Length of a hash table key; longer units are cached in a dict instead."""
 
 _MIX_LOW, _MIX_HIGH = np.uint64(0xD6E8FEB86659FD93), np.uint64(0x9E3779B97F4A7C15)
-_MASK_LOW = np.array([*((1 << 8 * min(n, 8)) - 1 for n in range(LONGEST + 1)), 0], np.uint64)
-_MASK_HIGH = np.array([*((1 << 8 * max(n - 8, 0)) - 1 for n in range(LONGEST + 1)), 0], np.uint64)
-MOST_UNITS = 4_000_000
-"""Distinct units that are remembered; then all are forgotten, so that memory has an end."""
+_MASK_LOW = np.array([*((1 << 8 * min(n, 8)) - 1 for n in range(MAX_KEY_BYTES + 1)), 0], np.uint64)
+_MASK_HIGH = np.array(
+    [*((1 << 8 * max(n - 8, 0)) - 1 for n in range(MAX_KEY_BYTES + 1)), 0], np.uint64
+)
+MAX_CACHED_UNITS = 4_000_000
+"""The cache is cleared when it exceeds this many distinct units, to bound its memory."""
 
 
-def keys_of(
+def pack_keys(
     data: bytes, begin_K: NDArray[np.intp], length_K: NDArray[np.intp]
 ) -> tuple[NDArray[np.uint64], NDArray[np.uint64]]:
-    """Return parts of a text as keys.
+    """Pack substrings of `data` into 128-bit hash table keys.
 
     Args:
-        data: Text without the byte 0: text that ends in it has the key of a shorter one.
-        begin_K: (K,) where parts begin.
-        length_K: (K,) their lengths; what is longer than `LONGEST` gets the key of nothing.
+        data: Text without NUL bytes, because a trailing NUL would alias a shorter key.
+        begin_K: (K,) start offsets of the substrings.
+        length_K: (K,) their lengths; those above `MAX_KEY_BYTES` get the empty key.
 
     Returns:
-        (K,) the first eight bytes as numbers, and (K,) the rest.
+        (K,) first eight bytes and (K,) remaining bytes of each key, as integers.
     """
-    padded = np.frombuffer(data + bytes(LONGEST), np.uint8)
+    padded = np.frombuffer(data + bytes(MAX_KEY_BYTES), np.uint8)
     windows = np.ndarray((len(data) + 8,), "<u8", padded.data, strides=(1,))
-    length_K = np.minimum(length_K, LONGEST + 1)
+    length_K = np.minimum(length_K, MAX_KEY_BYTES + 1)
     low_K = windows[begin_K] & _MASK_LOW[length_K]
     high_K = np.zeros(len(low_K), np.uint64)
     longer = np.flatnonzero(length_K > 8)
@@ -53,112 +55,107 @@ def keys_of(
     return low_K, high_K
 
 
-class KeyTable:
-    """Numbers from 1 on, by key. The empty string is no key."""
+class UnitHashTable:
+    """Vectorized hash table from non-empty 128-bit keys to unit indices, which start at 1."""
 
     def __init__(self) -> None:
         self._bits = 16
         self._slots = np.zeros(1 << self._bits, np.intp)
         self._low = np.zeros(1 << self._bits, np.uint64)
         self._high = np.zeros(1 << self._bits, np.uint64)
-        self._numbers: list[NDArray[np.intp]] = []
+        self._indices: list[NDArray[np.intp]] = []
         self._num_keys = 0
 
     def find(self, low_K: NDArray[np.uint64], high_K: NDArray[np.uint64]) -> NDArray[np.intp]:
-        """Return (K,) the numbers of keys, 0 for those that are not in the table."""
-        slot_K = self._home(low_K, high_K)
-        found_K = self._slots.take(slot_K)
-        other = np.flatnonzero(self._differ(found_K, low_K, high_K))
-        while len(other):
-            slot_K[other] = (slot_K[other] + 1) & (len(self._slots) - 1)
-            found = self._slots[slot_K[other]]
-            found_K[other] = found
-            other = other[self._differ(found, low_K[other], high_K[other])]
-        return found_K
+        """Look up the (K,) unit indices of keys, with 0 for missing keys."""
+        slot_K = self._hash(low_K, high_K)
+        index_K = self._slots.take(slot_K)
+        colliding = np.flatnonzero(self._is_collision(index_K, low_K, high_K))
+        while len(colliding):
+            slot_K[colliding] = (slot_K[colliding] + 1) & (len(self._slots) - 1)
+            probed = self._slots[slot_K[colliding]]
+            index_K[colliding] = probed
+            colliding = colliding[self._is_collision(probed, low_K[colliding], high_K[colliding])]
+        return index_K
 
-    def _differ(
-        self, found_K: NDArray[np.intp], low_K: NDArray[np.uint64], high_K: NDArray[np.uint64]
+    def _is_collision(
+        self, index_K: NDArray[np.intp], low_K: NDArray[np.uint64], high_K: NDArray[np.uint64]
     ) -> NDArray[np.bool_]:
-        """Return where a slot is taken by another key."""
-        differ: NDArray[np.bool_] = (self._low.take(found_K) != low_K) | (
-            self._high.take(found_K) != high_K
+        """Return a mask of the probed slots that are occupied by a different key."""
+        differ: NDArray[np.bool_] = (self._low.take(index_K) != low_K) | (
+            self._high.take(index_K) != high_K
         )
-        differ &= found_K != 0
+        differ &= index_K != 0
         return differ
 
     def add(
-        self, low_K: NDArray[np.uint64], high_K: NDArray[np.uint64], numbers_K: NDArray[np.intp]
+        self, low_K: NDArray[np.uint64], high_K: NDArray[np.uint64], index_K: NDArray[np.intp]
     ) -> None:
-        """Take in keys that differ from one another and from those in the table."""
-        if not len(numbers_K):
+        """Insert keys that are distinct and not yet in the table."""
+        if not len(index_K):
             return
-        self._num_keys += len(numbers_K)
-        self._numbers.append(numbers_K)
-        last = int(numbers_K.max())
+        self._num_keys += len(index_K)
+        self._indices.append(index_K)
+        last = int(index_K.max())
         if last >= len(self._low):
-            self._low, self._high = (np.resize(one, 2 * last) for one in (self._low, self._high))
-        self._low[numbers_K], self._high[numbers_K] = low_K, high_K
+            self._low, self._high = (np.resize(half, 2 * last) for half in (self._low, self._high))
+        self._low[index_K], self._high[index_K] = low_K, high_K
         if 4 * self._num_keys > len(self._slots):
             while 4 * self._num_keys > 1 << self._bits:
                 self._bits += 1
             self._slots = np.zeros(1 << self._bits, np.intp)
-            self._numbers = [np.concatenate(self._numbers)]
-            numbers_K = self._numbers[0]
-        self._place(numbers_K)
+            self._indices = [np.concatenate(self._indices)]
+            index_K = self._indices[0]
+        self._insert_slots(index_K)
 
-    def _place(self, numbers_K: NDArray[np.intp]) -> None:
-        """Put keys into the first free slots from where they belong."""
-        slot_K = self._home(self._low[numbers_K], self._high[numbers_K])
-        while len(numbers_K):
+    def _insert_slots(self, index_K: NDArray[np.intp]) -> None:
+        """Insert unit indices into the first free slots by linear probing."""
+        slot_K = self._hash(self._low[index_K], self._high[index_K])
+        while len(index_K):
             free = self._slots[slot_K] == 0
-            self._slots[slot_K[free]] = numbers_K[free]
-            out = self._slots[slot_K] != numbers_K
-            numbers_K, slot_K = numbers_K[out], (slot_K[out] + 1) & (len(self._slots) - 1)
+            self._slots[slot_K[free]] = index_K[free]
+            pending = self._slots[slot_K] != index_K
+            index_K, slot_K = index_K[pending], (slot_K[pending] + 1) & (len(self._slots) - 1)
 
-    def _home(self, low_K: NDArray[np.uint64], high_K: NDArray[np.uint64]) -> NDArray[np.int64]:
+    def _hash(self, low_K: NDArray[np.uint64], high_K: NDArray[np.uint64]) -> NDArray[np.int64]:
         mixed_K = (low_K ^ high_K * _MIX_HIGH) * _MIX_LOW
         return (mixed_K >> np.uint64(64 - self._bits)).astype(np.int64)
 
 
 class UnitEncoder(Protocol):
-    """Knows what units are for a tokenizer, and what tokens they have."""
+    """Tokenizer-specific splitting of text into units and encoding of those units."""
 
-    def prepared(self, data: bytes) -> bytes:
-        """Return texts as they are to be cut."""
+    def normalize(self, data: bytes) -> bytes:
+        """Normalize texts before they are split into units."""
 
-    def cut(self, data: bytes) -> NDArray[np.intp]:
-        """Return (U + 1,) where units begin, and the end of the data."""
+    def split_units(self, data: bytes) -> NDArray[np.intp]:
+        """Return the (U + 1,) start offsets of the units, followed by the end of the data."""
 
-    def known(self) -> dict[bytes, list[int]]:
-        """Return the codes of units that `encode` is not asked for, at most 16 bytes each."""
+    def get_predefined_units(self) -> dict[bytes, list[int]]:
+        """Return the token codes of units (up to 16 bytes each) that bypass `encode`."""
 
     def encode(self, units: bytes) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
-        """Return (T,) the codes of units, each behind END, and (U,) their numbers of tokens."""
+        """Encode separator-prefixed units; return (T,) token codes and (U,) token counts."""
 
 
-class UnitCoder:
-    """Encodes distinct units once.
-
-    Args:
-        encoder: What gives units their tokens.
-    """
+class CachedBulkEncoder:
+    """Bulk encoder that tokenizes each distinct unit once, using a `UnitEncoder`."""
 
     def __init__(self, encoder: UnitEncoder) -> None:
         self._encoder = encoder
-        self._forget()
+        self._reset_cache()
 
     def code(self, data: bytes) -> Coded:
-        """Return the tokens of texts.
+        """Encode a batch of non-empty UTF-8 texts, each prefixed with the text start byte.
 
-        Args:
-            data: Texts in UTF-8, START in front of each that starts here; none is empty. A text
-                may go on from call to call where a whitespace character begins.
+        A text may continue in the next call, provided that the break is before a whitespace
+        character.
         """
-        data = self._encoder.prepared(data)
-        edges = self._encoder.cut(data)
-        numbers_U = self._numbers(data, edges)
-        begin_U = self._end.take(numbers_U - 1)
-        length_U = self._end.take(numbers_U) - begin_U
+        data = self._encoder.normalize(data)
+        edges = self._encoder.split_units(data)
+        index_U = self._lookup_units(data, edges)
+        begin_U = self._end.take(index_U - 1)
+        length_U = self._end.take(index_U) - begin_U
         end_U = np.cumsum(length_U)
         before_U = end_U - length_U
         from_T = np.repeat(begin_U - before_U, length_U)
@@ -166,43 +163,43 @@ class UnitCoder:
         at_S = np.flatnonzero(np.frombuffer(data, np.uint8) == START[0])
         return Coded(self._codes.take(from_T), before_U[np.searchsorted(edges, at_S)])
 
-    def _forget(self) -> None:
-        """Start with the units that have no word."""
-        self._table = KeyTable()
-        self._number_of_long: dict[bytes, int] = {}
+    def _reset_cache(self) -> None:
+        """Clear the cache and seed it with the encoder's predefined whitespace units."""
+        self._table = UnitHashTable()
+        self._long_unit_indices: dict[bytes, int] = {}
         self._codes = np.zeros(1 << 16, np.uint32)
         self._end = np.zeros(1 << 16, np.int64)
         self._num_units = 0
-        known = self._encoder.known()
+        known = self._encoder.get_predefined_units()
         if known:
             codes = np.array(list(itertools.chain(*known.values())), np.uint32)
-            numbers = self._remember(codes, np.array([len(one) for one in known.values()]))
-            length = np.array([len(one) for one in known], np.intp)
-            keys = keys_of(b"".join(known), np.cumsum(length) - length, length)
-            self._table.add(*keys, numbers)
+            indices = self._store_tokens(codes, np.array([len(item) for item in known.values()]))
+            length = np.array([len(item) for item in known], np.intp)
+            keys = pack_keys(b"".join(known), np.cumsum(length) - length, length)
+            self._table.add(*keys, indices)
 
-    def _numbers(self, data: bytes, edges: NDArray[np.intp]) -> NDArray[np.intp]:
-        """Return (U,) the numbers of units; those not seen before are encoded."""
-        if self._num_units > MOST_UNITS:
-            self._forget()
+    def _lookup_units(self, data: bytes, edges: NDArray[np.intp]) -> NDArray[np.intp]:
+        """Return the (U,) cache indices of the units, encoding those that are not cached."""
+        if self._num_units > MAX_CACHED_UNITS:
+            self._reset_cache()
         length_U = np.diff(edges)
-        if b"\0" in data:  # no key can have it
+        if b"\0" in data:  # keys cannot contain NUL
             at = np.flatnonzero(np.frombuffer(data, np.uint8) == 0)
-            length_U[np.searchsorted(edges, at, side="right") - 1] = LONGEST + 1
-        low_U, high_U = keys_of(data, edges[:-1], length_U)
-        numbers_U = self._table.find(low_U, high_U)
-        missing = np.flatnonzero(numbers_U == 0)
+            length_U[np.searchsorted(edges, at, side="right") - 1] = MAX_KEY_BYTES + 1
+        low_U, high_U = pack_keys(data, edges[:-1], length_U)
+        index_U = self._table.find(low_U, high_U)
+        missing = np.flatnonzero(index_U == 0)
         if len(missing):
-            is_long = length_U[missing] > LONGEST
+            is_long = length_U[missing] > MAX_KEY_BYTES
             short, long = missing[~is_long], missing[is_long]
             spans = zip(edges[long].tolist(), edges[long + 1].tolist(), strict=True)
-            numbers_U[long] = self._learn_long([data[begin:end] for begin, end in spans])
-            numbers_U[short] = self._learn_short(
+            index_U[long] = self._cache_long_units([data[begin:end] for begin, end in spans])
+            index_U[short] = self._cache_short_units(
                 data, edges[short], length_U[short], low_U[short], high_U[short]
             )
-        return numbers_U
+        return index_U
 
-    def _learn_short(
+    def _cache_short_units(
         self,
         data: bytes,
         begin_K: NDArray[np.intp],
@@ -210,7 +207,7 @@ class UnitCoder:
         low_K: NDArray[np.uint64],
         high_K: NDArray[np.uint64],
     ) -> NDArray[np.intp]:
-        """Return (K,) the numbers of units that the table has not, some of them the same."""
+        """Encode and cache short units, which may repeat, and return their (K,) cache indices."""
         if not len(begin_K):
             return np.zeros(0, np.intp)
         order_K = np.lexsort((high_K, low_K))
@@ -218,53 +215,55 @@ class UnitCoder:
         is_first_K = np.ones(len(order_K), bool)
         is_first_K[1:] = (low_K[1:] != low_K[:-1]) | (high_K[1:] != high_K[:-1])
         new = order_K[is_first_K]
-        found = self._encoder.encode(behind_ends(data, begin_K[new], length_K[new]))
-        numbers = self._remember(*found)
-        self._table.add(low_K[is_first_K], high_K[is_first_K], numbers)
-        numbers_K = np.empty(len(order_K), np.intp)
-        numbers_K[order_K] = numbers[np.cumsum(is_first_K) - 1]
-        return numbers_K
+        encoded = self._encoder.encode(join_with_separators(data, begin_K[new], length_K[new]))
+        indices = self._store_tokens(*encoded)
+        self._table.add(low_K[is_first_K], high_K[is_first_K], indices)
+        index_K = np.empty(len(order_K), np.intp)
+        index_K[order_K] = indices[np.cumsum(is_first_K) - 1]
+        return index_K
 
-    def _learn_long(self, units: list[bytes]) -> list[int]:
-        """Return the numbers of units that are no keys."""
-        known = self._number_of_long
+    def _cache_long_units(self, units: list[bytes]) -> list[int]:
+        """Return the cache indices of units that are too long for keys, encoding new ones."""
+        known = self._long_unit_indices
         new = list(dict.fromkeys(unit for unit in units if unit not in known))
         if new:
-            numbers = self._remember(*self._encoder.encode(END + END.join(new)))
-            known.update(zip(new, numbers.tolist(), strict=True))
+            indices = self._store_tokens(
+                *self._encoder.encode(UNIT_SEPARATOR + UNIT_SEPARATOR.join(new))
+            )
+            known.update(zip(new, indices.tolist(), strict=True))
         return [known[unit] for unit in units]
 
-    def _remember(self, codes: NDArray[np.uint32], lengths: NDArray[np.int64]) -> NDArray[np.intp]:
-        """Take in the tokens of units, and return their numbers."""
+    def _store_tokens(
+        self, codes: NDArray[np.uint32], lengths: NDArray[np.int64]
+    ) -> NDArray[np.intp]:
+        """Append the tokens of new units to the cache and return the units' indices."""
         first, last = self._num_units + 1, self._num_units + len(lengths)
         begin = int(self._end[first - 1])
         ends = begin + np.cumsum(lengths)
-        self._codes = _with_room(self._codes, int(ends[-1]))
-        self._end = _with_room(self._end, last + 1)
+        self._codes = _ensure_capacity(self._codes, int(ends[-1]))
+        self._end = _ensure_capacity(self._end, last + 1)
         self._codes[begin : ends[-1]] = codes
         self._end[first : last + 1] = ends
         self._num_units = last
         return np.arange(first, last + 1, dtype=np.intp)
 
 
-def behind_ends(data: bytes, begin_K: NDArray[np.intp], length_K: NDArray[np.intp]) -> bytes:
-    """Return parts of a text together, END in front of each.
-
-    Args:
-        data: The text.
-        begin_K: (K,) where parts begin.
-        length_K: (K,) their lengths.
-    """
+def join_with_separators(
+    data: bytes, begin_K: NDArray[np.intp], length_K: NDArray[np.intp]
+) -> bytes:
+    """Concatenate the substrings given by (K,) offsets and lengths, each after a separator byte."""
     size_K = length_K + 1
     end_K = np.cumsum(size_K)
-    place_K = end_K - size_K
-    from_N = np.repeat(begin_K - place_K - 1, size_K)
+    offset_K = end_K - size_K
+    from_N = np.repeat(begin_K - offset_K - 1, size_K)
     from_N += np.arange(len(from_N))
-    text_N = np.frombuffer(data, np.uint8).take(from_N, mode="clip")  # -1 is where an END comes
-    text_N[place_K] = END[0]
+    text_N = np.frombuffer(data, np.uint8).take(
+        from_N, mode="clip"
+    )  # index -1 is overwritten below
+    text_N[offset_K] = UNIT_SEPARATOR[0]
     return text_N.tobytes()
 
 
-def _with_room(array: NDArray[Any], length: int) -> NDArray[Any]:
-    """Return an array that is long enough, twice as long where it was not."""
+def _ensure_capacity(array: NDArray[Any], length: int) -> NDArray[Any]:
+    """Return the array, resized to twice `length` if it is shorter than `length`."""
     return array if length <= len(array) else np.resize(array, 2 * length)

@@ -1,6 +1,6 @@
-"""Which way of encoding goes with a tokenizer: distinct units once, or each text whole.
+"""Selection of the bulk encoding strategy for a tokenizer: cached units or whole texts.
 
-Letters: T tokens, S texts.
+Shape suffixes: T tokens; S texts.
 """
 
 from __future__ import annotations
@@ -11,68 +11,64 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.encoding.bulk import UnitCoder
-from mlscale.tokenize.encoding.chunk_encoder import ChunkEncoder, hard_texts
-from mlscale.tokenize.encoding.coded import Coded, codes_of
+from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
+from mlscale.tokenize.encoding.chunk_encoder import ChunkEncoder, iter_probe_texts
+from mlscale.tokenize.encoding.coded import Coded, to_token_codes
 from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.encoding.flota import FlotaEncoder
-from mlscale.tokenize.encoding.word_encoder import WordEncoder, knows_units
+from mlscale.tokenize.encoding.word_encoder import WordEncoder, has_known_pre_tokenization
 
 if TYPE_CHECKING:
-    from mlscale.tokenize.encoding.coded import Coder
+    from mlscale.tokenize.encoding.coded import BulkEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
 
-class TextCoder:
-    """Encodes with any tokenizer, text by text."""
+class WholeTextEncoder:
+    """Fallback bulk encoder that works with any tokenizer by encoding each text whole."""
 
     def __init__(self, tokenizer: Tokenizer, stream: Stream) -> None:
         self._tokenizer, self._stream = tokenizer, stream
 
     def code(self, data: bytes) -> Coded:
-        """Return the tokens of texts.
-
-        Args:
-            data: Texts in UTF-8, START in front of each; none is empty, and none goes on.
-        """
-        texts = [one.decode() for one in data.split(START)[1:]]
-        found = self._tokenizer.encode_all(texts, stream=self._stream)
-        ends_S = np.cumsum([0, *(len(one.ids_T) for one in found)])
-        codes = [np.zeros(0, np.uint32), *map(codes_of, found)]
+        """Encode a batch of complete, non-empty UTF-8 texts, each after the text start byte."""
+        texts = [raw.decode() for raw in data.split(START)[1:]]
+        encodings = self._tokenizer.encode_batch(texts, stream=self._stream)
+        ends_S = np.cumsum([0, *(len(encoding.ids_T) for encoding in encodings)])
+        codes = [np.zeros(0, np.uint32), *map(to_token_codes, encodings)]
         return Coded(np.concatenate(codes), ends_S[:-1])
 
 
-def coder_for(tokenizer: Tokenizer, stream: Stream, *, max_pieces: int | None = None) -> Coder:
-    """Return the fastest way to encode: distinct units once, or else each text whole.
+def coder_for(
+    tokenizer: Tokenizer, stream: Stream, *, max_pieces: int | None = None
+) -> BulkEncoder:
+    """Build the fastest exact bulk encoder: cached units if possible, otherwise whole texts.
 
-    Args:
-        tokenizer: Any.
-        stream: With the tokens of spaces or without.
-        max_pieces: Of a word as FLOTA cuts it; None for the tokenizer's own cuts.
+    `max_pieces` enables FLOTA with that many tokens per word.
 
     Raises:
-        UserError: FLOTA is asked for where units are not known.
+        UserError: FLOTA is requested for a tokenizer whose word boundaries are unknown.
     """
-    if not knows_units(tokenizer):
+    if not has_known_pre_tokenization(tokenizer):
         if max_pieces is not None:
             raise UserError(
-                f"{tokenizer.name} may split text in other places than FLOTA needs",
-                "--flota goes with the tokenisers of `mlscale tokenize train`",
+                f"FLOTA does not support {tokenizer.name}, whose pre-tokenization may differ from "
+                "mlscale's",
+                "use --flota with a tokenizer trained by `mlscale tokenize train`",
             )
-        return _for_others(tokenizer, stream)
+        return _make_third_party_encoder(tokenizer, stream)
     if max_pieces is None:
-        return UnitCoder(WordEncoder(tokenizer, stream))
-    return UnitCoder(FlotaEncoder(tokenizer, stream, max_pieces))
+        return CachedBulkEncoder(WordEncoder(tokenizer, stream))
+    return CachedBulkEncoder(FlotaEncoder(tokenizer, stream, max_pieces))
 
 
-def _for_others(tokenizer: Tokenizer, stream: Stream) -> Coder:
-    """Return what encodes chunks once, if their tokens are those of texts likely to differ."""
-    data = b"".join(START + text.encode() for text in hard_texts(tokenizer))
-    by_texts = TextCoder(tokenizer, stream)
-    wanted = by_texts.code(data)
+def _make_third_party_encoder(tokenizer: Tokenizer, stream: Stream) -> BulkEncoder:
+    """Use chunk caching if it matches whole-text encoding on probe texts; else fall back."""
+    data = b"".join(START + text.encode() for text in iter_probe_texts(tokenizer))
+    whole_text_encoder = WholeTextEncoder(tokenizer, stream)
+    expected = whole_text_encoder.code(data)
     for marks_starts in (False, True):
         encoder = ChunkEncoder(tokenizer, stream, marks_starts=marks_starts)
-        found = UnitCoder(encoder).code(data)
-        if all(map(np.array_equal, astuple(found), astuple(wanted))):
-            return UnitCoder(encoder)
-    return by_texts
+        actual = CachedBulkEncoder(encoder).code(data)
+        if all(map(np.array_equal, astuple(actual), astuple(expected))):
+            return CachedBulkEncoder(encoder)
+    return whole_text_encoder

@@ -1,10 +1,10 @@
-"""Others' tokenizers by distinct chunks: text cut only where none of their pieces can lie across.
+"""Chunk-level caching for third-party tokenizers, splitting only where no token can span.
 
-That is at a single space between two words. Nearly all tokenizers begin a piece there; what they do
-with the text between such spaces is their own affair, so they are given chunks as text. Whether the
-tokens of chunks are those of whole texts is tried out first, on what is likely to differ.
+Text is split at single spaces between two words, where nearly all tokenizers start a new token. The
+chunks in between are passed to the tokenizer as ordinary text. Before this encoder is used, it is
+checked against whole-text encoding on a set of difficult probe texts.
 
-Letters: U units, which are chunks here; T tokens.
+Shape suffixes: U units (chunks); T tokens.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.tokenize.encoding.coded import codes_of
-from mlscale.tokenize.encoding.cutting import START, Kinds, cut_at_spaces
-from mlscale.tokenize.encoding.word_encoder import END
-from mlscale.tokenize.tokenizer.splitting import MARKER
-from mlscale.tokenize.tokenizer.vocabulary import from_letters
+from mlscale.tokenize.encoding.coded import to_token_codes
+from mlscale.tokenize.encoding.cutting import START, CharClassifier, find_chunk_boundaries
+from mlscale.tokenize.encoding.word_encoder import UNIT_SEPARATOR
+from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
+from mlscale.tokenize.tokenizer.vocabulary import from_byte_level
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-BEFORE = "a"
-"""A word in front of all chunks, so that none begins what the tokenizer is given."""
-BREAK = b"\n"
-"""Stands for the beginning of a text: nothing goes on behind it."""
-ENDS_WHITE = re.compile(r"\A\n\s|\s\Z")
-"""Of chunks with BREAK where a text begins."""
-HARD = (
+DUMMY_FIRST_WORD = "a"
+"""Word prepended to the joined chunks, so that no chunk is at the start of the input."""
+TEXT_BREAK = b"\n"
+"""Stands in for the start of a text; no token continues across it."""
+EDGE_WHITESPACE_PATTERN = re.compile(r"\A\n\s|\s\Z")
+"""Matches chunks that start a text with whitespace or that end in whitespace."""
+PROBE_TEXTS = (
     *("a", "the end", "in 1", "1 in", ", and", "   indented"),
     "\t tab",
     "I'll say: don't, DON\u2019T and we've 1234567 or 3.14 of  them ",
@@ -43,88 +43,78 @@ HARD = (
     "\ufb01ne \U0001f600\U0001f600 \u0e33 \u0301 a\u2009b \u2014 \u2153",
     "{x: [1, 2]} == != -> __init__ http://a.b/c?d=e#f I I of of the THE",
 )
-"""Texts with much that tokenizers treat in ways of their own."""
-ACROSS = re.compile(r"\S \S")
-MOST_PIECES = 1_000
-"""That lie across a space, and are tried out."""
+"""Texts with features that tokenizers commonly handle in special ways."""
+INNER_SPACE_PATTERN = re.compile(r"\S \S")
+MAX_PROBED_TOKENS = 1_000
+"""Maximum number of space-spanning vocabulary tokens to include in the probe texts."""
 
 
 class ChunkEncoder:
-    """Gives chunks their tokens.
+    """Unit encoder for third-party tokenizers, whose units are space-delimited chunks.
 
-    Args:
-        tokenizer: Another's.
-        stream: With the tokens of spaces or without.
-        marks_starts: Whether a text begins as if a space were in front of it.
+    `marks_starts` is whether the tokenizer treats the start of a text like a preceding space.
     """
 
     def __init__(self, tokenizer: Tokenizer, stream: Stream, *, marks_starts: bool) -> None:
         self._tokenizer, self._stream, self._marks_starts = tokenizer, stream, marks_starts
-        self._kinds = Kinds()
+        self._classifier = CharClassifier()
 
-    def prepared(self, data: bytes) -> bytes:
-        """Return texts as they are: the tokenizer normalizes them itself."""
+    def normalize(self, data: bytes) -> bytes:
+        """Return the texts unchanged, since the tokenizer applies its own normalizer."""
         return data
 
-    def cut(self, data: bytes) -> NDArray[np.intp]:
-        """Return where chunks begin, and the end of the data."""
-        return cut_at_spaces(data, self._kinds)
+    def split_units(self, data: bytes) -> NDArray[np.intp]:
+        """Return the start offsets of the chunks, followed by the end of the data."""
+        return find_chunk_boundaries(data, self._classifier)
 
-    def known(self) -> dict[bytes, list[int]]:
-        """Return no chunks."""
+    def get_predefined_units(self) -> dict[bytes, list[int]]:
+        """Return an empty mapping, since no chunk has predefined tokens."""
         return {}
 
     def encode(self, units: bytes) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
-        """Return the tokens of chunks.
-
-        Args:
-            units: Chunks, each behind END.
-
-        Returns:
-            (T,) codes and (U,) numbers of tokens.
-        """
-        texts = [one.decode() for one in units.replace(START, BREAK).split(END)[1:]]
-        # Whitespace at the ends of a text would go on in its neighbors: such chunks are alone
-        alone = [unit for unit, text in enumerate(texts) if ENDS_WHITE.search(text)]
+        """Encode separator-prefixed chunks; return (T,) token codes and (U,) token counts."""
+        texts = [raw.decode() for raw in units.replace(START, TEXT_BREAK).split(UNIT_SEPARATOR)[1:]]
+        # Whitespace at a chunk's edge could merge with its neighbors, so encode those separately.
+        alone = [unit for unit, text in enumerate(texts) if EDGE_WHITESPACE_PATTERN.search(text)]
         is_alone = set(alone)
         together = [unit for unit in range(len(texts)) if unit not in is_alone]
-        joined = BEFORE + "".join([texts[unit] for unit in together])
-        given = [joined, *(_as_text(texts[unit]) for unit in alone)]
-        first, *rest = self._tokenizer.encode_all(given, stream=self._stream)
+        joined = DUMMY_FIRST_WORD + "".join([texts[unit] for unit in together])
+        inputs = [joined, *(_to_standalone_text(texts[unit]) for unit in alone)]
+        first, *rest = self._tokenizer.encode_batch(inputs, stream=self._stream)
 
-        # Tokens are of the chunk in which they begin; that of the break in front of a text is the
-        # text's own only where it stands for a space
-        ends = np.cumsum([len(BEFORE), *(len(texts[unit]) for unit in together)])
+        # A token belongs to the chunk in which it starts. The token of the break before a text
+        # belongs to that text only if the tokenizer marks text starts like spaces.
+        ends = np.cumsum([len(DUMMY_FIRST_WORD), *(len(texts[unit]) for unit in together)])
         has_break = np.array(
-            [*(texts[unit].startswith(BREAK.decode()) for unit in together), False]
+            [*(texts[unit].startswith(TEXT_BREAK.decode()) for unit in together), False]
         )
         begin_T, end_T = first.offsets_T2.T
-        place_T = np.searchsorted(ends[:-1], begin_T, side="right") - 1
-        is_own_T = place_T >= 0
+        position_T = np.searchsorted(ends[:-1], begin_T, side="right") - 1
+        is_own_T = position_T >= 0
         if not self._marks_starts:
-            is_own_T &= end_T > ends[place_T] + has_break[place_T]
-        units_T = [np.array([*together, -1])[place_T[is_own_T]]]
-        codes_T = [codes_of(first)[is_own_T]]
-        for unit, found in zip(alone, rest, strict=True):
-            is_own_T = found.offsets_T2[:, 0] >= len(BEFORE) * (texts[unit][0] == " ")
-            codes_T.append(codes_of(found)[is_own_T])
+            is_own_T &= end_T > ends[position_T] + has_break[position_T]
+        units_T = [np.array([*together, -1])[position_T[is_own_T]]]
+        codes_T = [to_token_codes(first)[is_own_T]]
+        for unit, encoding in zip(alone, rest, strict=True):
+            is_own_T = encoding.offsets_T2[:, 0] >= len(DUMMY_FIRST_WORD) * (texts[unit][0] == " ")
+            codes_T.append(to_token_codes(encoding)[is_own_T])
             units_T.append(np.full(len(codes_T[-1]), unit))
         unit_T = np.concatenate(units_T)
         order_T = np.argsort(unit_T, kind="stable")
         return np.concatenate(codes_T)[order_T], np.bincount(unit_T, minlength=len(texts))
 
 
-def _as_text(chunk: str) -> str:
-    """Return the text that a chunk begins, or one in which it is the second word."""
-    return chunk[1:] if chunk.startswith(BREAK.decode()) else BEFORE + chunk
+def _to_standalone_text(chunk: str) -> str:
+    """Convert a chunk to a text that it starts, or in which it is the second word."""
+    return chunk[1:] if chunk.startswith(TEXT_BREAK.decode()) else DUMMY_FIRST_WORD + chunk
 
 
-def hard_texts(tokenizer: Tokenizer) -> Iterator[str]:
-    """Yield texts in which chunks are most likely to have other tokens than the whole."""
-    yield from HARD
+def iter_probe_texts(tokenizer: Tokenizer) -> Iterator[str]:
+    """Yield texts on which chunk-level and whole-text encoding are most likely to differ."""
+    yield from PROBE_TEXTS
     for token in tokenizer.backend.get_added_tokens_decoder().values():
         yield f"some {token.content} text,{token.content} or{token.content} ."
-    to_text = from_letters if tokenizer.byte_level else str
-    spaced = (to_text(piece).replace(MARKER, " ") for piece in tokenizer.vocabulary)
-    for piece in itertools.islice(filter(ACROSS.search, spaced), MOST_PIECES):
+    to_text = from_byte_level if tokenizer.byte_level else str
+    spaced = (to_text(piece).replace(WORD_START_MARKER, " ") for piece in tokenizer.vocabulary)
+    for piece in itertools.islice(filter(INNER_SPACE_PATTERN.search, spaced), MAX_PROBED_TOKENS):
         yield f"{piece}, x{piece} {piece}"

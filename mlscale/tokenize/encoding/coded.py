@@ -1,6 +1,6 @@
-"""What every way of encoding gives back: tokens with their words, of many texts at once.
+"""Output format of all bulk encoders: token IDs with word flags, for many texts at once.
 
-Letters: T tokens, S texts that start.
+Shape suffixes: T tokens; S texts that start in a batch.
 """
 
 from __future__ import annotations
@@ -14,47 +14,43 @@ from numpy.typing import NDArray
 if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Encoded
 
-STARTS, NO_WORD, SHIFT = 1, 2, 2
-"""A token's code is its id, shifted, and two bits: it starts a word, it is of none."""
+WORD_START_BIT, NON_WORD_BIT, TOKEN_ID_SHIFT = 1, 2, 2
+"""A token code is the ID shifted left by two flag bits: starts a word, and is not in a word."""
 
 
 @dataclass(frozen=True, slots=True)
 class Coded:
-    """Tokens of texts, one text after another.
+    """Concatenated token codes of several texts.
 
-    Args:
-        codes_T: (T,) ids with their bits.
-        starts_S: (S,) number of tokens before each text that starts.
+    Attributes:
+        codes_T: (T,) token IDs combined with their word flags.
+        starts_S: (S,) token offset of each text that starts in this batch.
     """
 
     codes_T: NDArray[np.uint32]
     starts_S: NDArray[np.int64]
 
     def ids(self) -> NDArray[np.uint32]:
-        """Return (T,) ids."""
-        return np.right_shift(self.codes_T, SHIFT, dtype=np.uint32)
+        """Return the (T,) token IDs."""
+        return np.right_shift(self.codes_T, TOKEN_ID_SHIFT, dtype=np.uint32)
 
     def word_starts(self) -> NDArray[np.bool_]:
-        """Return (T,) whether a word begins."""
-        return (self.codes_T & STARTS).astype(bool)
+        """Return a (T,) mask of the tokens that start a word."""
+        return (self.codes_T & WORD_START_BIT).astype(bool)
 
-    def of_words(self) -> NDArray[np.bool_]:
-        """Return (T,) whether a token is of a word; what stands for whitespace is of none."""
-        return ~(self.codes_T & NO_WORD).astype(bool)
-
-
-def codes_of(text: Encoded) -> NDArray[np.uint32]:
-    """Return (T,) the codes of a text's tokens."""
-    bits_T = np.where(text.word_T < 0, NO_WORD, 0) | np.where(text.start_T, STARTS, 0)
-    return (text.ids_T << SHIFT | bits_T).astype(np.uint32)
+    def in_word_mask(self) -> NDArray[np.bool_]:
+        """Return a (T,) mask of the tokens that belong to a word, i.e. are not whitespace."""
+        return ~(self.codes_T & NON_WORD_BIT).astype(bool)
 
 
-class Coder(Protocol):
-    """Encodes texts."""
+def to_token_codes(text: Encoded) -> NDArray[np.uint32]:
+    """Pack an encoded text's token IDs and word flags into (T,) token codes."""
+    bits_T = np.where(text.word_T < 0, NON_WORD_BIT, 0) | np.where(text.start_T, WORD_START_BIT, 0)
+    return (text.ids_T << TOKEN_ID_SHIFT | bits_T).astype(np.uint32)
+
+
+class BulkEncoder(Protocol):
+    """Encoder of batches of texts to token codes."""
 
     def code(self, data: bytes) -> Coded:
-        """Return the tokens of texts.
-
-        Args:
-            data: Texts in UTF-8, `cutting.START` in front of each that starts here; none is empty.
-        """
+        """Encode a batch of non-empty UTF-8 texts, each prefixed with the text start byte."""

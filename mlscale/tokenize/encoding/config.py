@@ -1,4 +1,4 @@
-"""Settings of `mlscale tokenize encode`. Standard library only: `--help` imports this."""
+"""Configuration of `mlscale tokenize encode`. Imported by `--help`, so keep imports light."""
 
 from __future__ import annotations
 
@@ -10,51 +10,68 @@ from mlscale.core.config import opt
 from mlscale.core.errors import UserError
 from mlscale.tokenize.corpus.config import CorpusConfig
 
-Documents = Literal["blank-lines", "lines", "files"]
-LineEnds = Literal["space", "keep"]
-Format = Literal["bin", "parquet"]
-FILE_NAME: Final = "ids"
+DocumentBoundary = Literal["blank-lines", "lines", "files"]
+NewlineMode = Literal["space", "keep"]
+OutputFormat = Literal["bin", "parquet"]
+DEFAULT_OUTPUT_STEM: Final = "ids"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EncodeConfig(CorpusConfig):
-    """Settings of `mlscale tokenize encode`."""
+    """Configuration of `mlscale tokenize encode`."""
 
-    tokenizer: Path = opt(help="Folder, file or name of the hub.", metavar="PATH")
+    tokenizer: Path = opt(help="Tokenizer directory, file or Hugging Face Hub ID.", metavar="PATH")
     spaces: Literal["own", "kept", "removed"] = opt(
-        "own", help="Tokens of spaces; own: as the tokeniser was trained."
+        "own",
+        help=(
+            "Whether whitespace tokens are kept or removed; own follows how the tokenizer was "
+            "trained."
+        ),
     )
     flota: int | None = opt(
-        None, help="Cut words into their K longest pieces, and drop the rest.", ge=1, metavar="K"
+        None,
+        help="Tokenize with FLOTA: keep only the K longest subwords of each word.",
+        ge=1,
+        metavar="K",
     )
-    documents: Documents = opt(
-        "blank-lines", help="What separates documents in text files; a record is always one."
+    documents: DocumentBoundary = opt(
+        "blank-lines",
+        help="Document boundary in text files. Each JSON or table record is always one document.",
     )
-    line_ends: LineEnds = opt("space", help="Line ends in documents: a space, or as they are.")
-    format: Format = opt("bin", help="Memory-mapped ids, or a Parquet row for each document.")
+    line_ends: NewlineMode = opt(
+        "space", help="Whether newlines within a document are replaced with a space or kept."
+    )
+    format: OutputFormat = opt(
+        "bin",
+        help="Output format: memory-mappable token IDs (bin), or one Parquet row per document.",
+    )
     file: Path | None = opt(
-        None, help="Where ids are written, without a suffix; else in the run directory.", flag=False
+        None,
+        help="Output path for the token IDs, without a suffix. Default: in the run directory.",
+        flag=False,
     )
     workers: int | None = opt(
-        None, help="Processes; by default one for each core.", ge=1, may_change=True
+        None, help="Number of worker processes. Default: one per CPU core.", ge=1, may_change=True
     )
-    stretch_mb: float = opt(16.0, help="Megabytes encoded between writes.", gt=0, flag=False)
+    stretch_mb: float = opt(
+        16.0, help="Shard size: megabytes of text encoded between writes.", gt=0, flag=False
+    )
 
 
-def written_to(config: EncodeConfig, out: Path | None) -> tuple[EncodeConfig, Path | None]:
-    """Return the settings and the run directory where `--out` names a file of ids.
+def resolve_output_path(config: EncodeConfig, out: Path | None) -> tuple[EncodeConfig, Path | None]:
+    """Return the config and run directory for an `--out` value that may name a token ID file.
 
-    Args:
-        config: The settings.
-        out: As in `ids.bin` or `ids.parquet`, whose run directory is then `ids.run`; anything else
-            is a run directory.
+    For `ids.bin` or `ids.parquet`, the run directory is `ids.run`. Any other path is itself the run
+    directory.
 
     Raises:
-        UserError: The file's ending is that of the other format.
+        UserError: The file's suffix conflicts with `--format`.
     """
     if out is None or out.suffix not in (".bin", ".parquet"):
         return config, out
-    kind: Format = "bin" if out.suffix == ".bin" else "parquet"
+    kind: OutputFormat = "bin" if out.suffix == ".bin" else "parquet"
     if config.format == "parquet" != kind:
-        raise UserError(f"--format parquet does not go with {out.name}", "leave --format out")
+        raise UserError(
+            f"--format parquet conflicts with the output file {out.name}", "omit --format"
+        )
     return replace(config, format=kind, file=out.with_suffix("")), out.with_suffix(".run")

@@ -1,10 +1,10 @@
-"""FLOTA: a word as its few longest pieces, whatever the tokenizer's own model would choose.
+"""FLOTA (few longest token approximation): represent a word by its k longest subwords.
 
 Source: Hofmann et al. 2022, "An Embarrassingly Simple Method to Mitigate Undesirable Properties of
-Pretrained Language Model Tokenizers" (ACL 2022, short papers), and the code released with it. The
-longest piece anywhere in the word is taken, the first of equals, then the longest in what is left,
-until there are k; what is left then is dropped. Deviation: a word without any known piece is one
-unknown token here, and nothing there.
+Pretrained Language Model Tokenizers" (ACL 2022, short papers), and its released code. FLOTA takes
+the longest vocabulary token anywhere in the word (the leftmost on ties), then the longest in the
+remainder, until it has k tokens. The rest of the word is dropped. Deviation: a word without any
+known subword becomes one unknown token instead of no token.
 """
 
 from __future__ import annotations
@@ -16,12 +16,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mlscale.tokenize.encoding.coded import SHIFT, STARTS
+from mlscale.tokenize.encoding.coded import TOKEN_ID_SHIFT, WORD_START_BIT
 from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.encoding.word_encoder import END, WordEncoder, knows_units, unicode_form
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER, spaced
+from mlscale.tokenize.encoding.word_encoder import (
+    UNIT_SEPARATOR,
+    WordEncoder,
+    get_unicode_normalizer,
+    has_known_pre_tokenization,
+)
+from mlscale.tokenize.tokenizer.splitting import (
+    CONTINUATION,
+    WORD_START_MARKER,
+    make_space_prefix_pre_tokenizer,
+)
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.vocabulary import to_letters
+from mlscale.tokenize.tokenizer.vocabulary import to_byte_level
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -31,8 +40,8 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Stream
 
 
-class Piece(NamedTuple):
-    """A part of a word: where it begins and ends, and its id."""
+class FlotaPiece(NamedTuple):
+    """A subword selected by FLOTA: its start and end offsets in the word, and its token ID."""
 
     begin: int
     end: int
@@ -40,77 +49,73 @@ class Piece(NamedTuple):
 
 
 class Flota:
-    """Cuts words with the vocabulary of any tokenizer.
+    """FLOTA word segmenter, which works with the vocabulary of any tokenizer.
 
     Args:
-        tokenizer: Whose vocabulary.
-        max_pieces: How many pieces a word has at most.
+        tokenizer: Provides the vocabulary; see `load_tokenizer`.
+        max_pieces: Maximum number of subwords per word (k in the paper).
     """
 
     def __init__(self, tokenizer: Tokenizer, max_pieces: int) -> None:
         self._max_pieces = max_pieces
-        self._to_piece = to_letters if tokenizer.byte_level else str
-        wordless = tokenizer.special_ids | tokenizer.space_ids
+        self._to_piece = to_byte_level if tokenizer.byte_level else str
+        excluded_ids = tokenizer.special_ids | tokenizer.space_ids
         self._ids = {
-            piece: number
-            for piece, number in tokenizer.vocabulary.items()
-            if number not in wordless
+            piece: token_id
+            for piece, token_id in tokenizer.vocabulary.items()
+            if token_id not in excluded_ids
         }
         self._longest = max(map(len, self._ids), default=0)
-        mark = tokenizer.marker
-        self._always_starts = mark == CONTINUATION
-        self._first, self._later = ("", mark) if self._always_starts else (mark, "")
+        marker = tokenizer.marker
+        self._always_starts = marker == CONTINUATION
+        self._first, self._later = ("", marker) if self._always_starts else (marker, "")
 
-    def pieces(self, word: str, *, marked: bool = True) -> list[Piece]:
-        """Return the pieces of a word in its order.
+    def pieces(self, word: str, *, marked: bool = True) -> list[FlotaPiece]:
+        """Return the selected subwords of a word or punctuation run, from left to right.
 
-        Args:
-            word: A word, or a run of punctuation.
-            marked: Whether a space is in front of it, for forms that mark those.
+        `marked` is whether the word follows a space, which matters if the vocabulary has word-start
+        markers.
         """
         marked = marked or self._always_starts
-        taken: list[Piece] = []
+        taken: list[FlotaPiece] = []
         for length in range(min(len(word), self._longest), 0, -1):
             for begin in range(len(word) - length + 1):
                 end = begin + length
-                if any(begin < one.end and one.begin < end for one in taken):
+                if any(begin < piece.end and piece.begin < end for piece in taken):
                     continue
-                number = self._find(word[begin:end], starts=marked and not begin)
-                if number is not None:
-                    taken.append(Piece(begin, end, number))
+                token_id = self._find_token_id(word[begin:end], starts=marked and not begin)
+                if token_id is not None:
+                    taken.append(FlotaPiece(begin, end, token_id))
                     if len(taken) == self._max_pieces:
                         return sorted(taken)
         return sorted(taken)
 
-    def _find(self, part: str, *, starts: bool) -> int | None:
-        """Return the id of a part, of the other form where it is not in the one that fits."""
+    def _find_token_id(self, part: str, *, starts: bool) -> int | None:
+        """Look up a substring, preferring the form (marked or not) that suits its position."""
         piece = self._to_piece(part)
         forms = (self._first, self._later) if starts else (self._later, self._first)
-        found = (self._ids.get(form + piece) for form in forms)
-        return next((number for number in found if number is not None), None)
+        candidates = (self._ids.get(form + piece) for form in forms)
+        return next((token_id for token_id in candidates if token_id is not None), None)
 
     def segment_all(self, words: Iterable[str]) -> list[list[str]]:
-        """Return words as lists of parts, as `Tokenizer.segment_all` does.
+        """Segment words in the format of `Tokenizer.segment_all`.
 
-        What is dropped is a part too, so that the parts are the word.
+        Dropped substrings are included, so that the parts concatenate to the word.
         """
-        return [self._parts(word) for word in words]
+        return [self._segment(word) for word in words]
 
-    def _parts(self, word: str) -> list[str]:
-        cuts = {0, len(word)}
+    def _segment(self, word: str) -> list[str]:
+        boundaries = {0, len(word)}
         for piece in self.pieces(word):
-            cuts |= {piece.begin, piece.end}
-        edges = sorted(cuts)
+            boundaries |= {piece.begin, piece.end}
+        edges = sorted(boundaries)
         return [word[begin:end] for begin, end in itertools.pairwise(edges)]
 
 
 class FlotaEncoder(WordEncoder):
-    """Cuts units as FLOTA does, and spaces as the tokenizer does.
+    """Unit encoder that applies FLOTA to words and the tokenizer's own handling to spaces.
 
-    Args:
-        tokenizer: One of the nine variants, on characters or on bytes.
-        stream: With the tokens of spaces or without.
-        max_pieces: How many pieces a word has at most.
+    The tokenizer must be one trained by mlscale. `max_pieces` limits the subwords per word.
     """
 
     def __init__(self, tokenizer: Tokenizer, stream: Stream, max_pieces: int) -> None:
@@ -118,43 +123,45 @@ class FlotaEncoder(WordEncoder):
         self._flota = Flota(tokenizer, max_pieces)
         self._unk_id = tokenizer.unk_id
 
-    def pieces(self, unit: str, *, is_first: bool = False) -> list[Piece]:
-        """Return the pieces of a unit, those of a space in front of a word among them.
+    def pieces(self, unit: str, *, is_first: bool = False) -> list[FlotaPiece]:
+        """Return the subwords of a unit, including the tokens of its leading space.
 
-        Args:
-            unit: A word, a run of punctuation or a whitespace character, perhaps behind a space.
-            is_first: Whether it begins a text, as if behind a space that has no piece.
+        `is_first` means that the unit starts a text, which acts like a space that has no token.
         """
         if unit.isspace():
-            return [Piece(0, len(unit), code >> SHIFT) for code in self.encode_space(unit)]
+            return [
+                FlotaPiece(0, len(unit), code >> TOKEN_ID_SHIFT) for code in self.encode_space(unit)
+            ]
         has_space = unit.startswith(" ")
         word = unit[has_space:]
-        found = self._flota.pieces(word, marked=is_first or has_space)
-        if not found and self._unk_id is not None:
-            found = [Piece(0, len(word), self._unk_id)]
+        word_pieces = self._flota.pieces(word, marked=is_first or has_space)
+        if not word_pieces and self._unk_id is not None:
+            word_pieces = [FlotaPiece(0, len(word), self._unk_id)]
         if not has_space:
-            return found
-        lead = [Piece(0, 1, code >> SHIFT) for code in self._lead]
-        return lead + [Piece(one.begin + 1, one.end + 1, one.number) for one in found]
+            return word_pieces
+        lead = [FlotaPiece(0, 1, code >> TOKEN_ID_SHIFT) for code in self._lead]
+        return lead + [
+            FlotaPiece(piece.begin + 1, piece.end + 1, piece.number) for piece in word_pieces
+        ]
 
     def encode(self, units: bytes) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
-        """Return the tokens of units, as `WordEncoder.encode` does."""
+        """Encode separator-prefixed units; return (T,) token codes and (U,) token counts."""
         codes: list[int] = []
         lengths = []
-        for unit in units.split(END)[1:]:
-            found = self.pieces(unit.removeprefix(START).decode(), is_first=unit.startswith(START))
+        for unit in units.split(UNIT_SEPARATOR)[1:]:
+            pieces = self.pieces(unit.removeprefix(START).decode(), is_first=unit.startswith(START))
             num_lead = len(self._lead) if unit.startswith(b" ") else 0
             codes += self._lead[:num_lead]
             codes += [
-                piece.number << SHIFT | (0 if place else STARTS)
-                for place, piece in enumerate(found[num_lead:])
+                piece.number << TOKEN_ID_SHIFT | (0 if position else WORD_START_BIT)
+                for position, piece in enumerate(pieces[num_lead:])
             ]
-            lengths.append(len(found))
+            lengths.append(len(pieces))
         return np.array(codes, np.uint32), np.array(lengths, np.int64)
 
 
 class FlotaEncoding(NamedTuple):
-    """Of a text what `tokenizers.Encoding` says under the same names."""
+    """The fields of `tokenizers.Encoding` that mlscale uses, for a FLOTA-encoded text."""
 
     ids: list[int]
     offsets: list[tuple[int, int]]
@@ -162,92 +169,89 @@ class FlotaEncoding(NamedTuple):
 
 
 class FlotaBackend:
-    """Stands where the backend of a tokenizer does, whose vocabulary and settings it has.
+    """Drop-in replacement for the backend of an mlscale tokenizer that encodes with FLOTA.
 
-    Args:
-        tokenizer: One of the nine variants, on characters or on bytes.
-        max_pieces: How many pieces a word has at most.
+    All other attributes are delegated to the original backend.
     """
 
     def __init__(self, tokenizer: Tokenizer, max_pieces: int) -> None:
-        self._own = tokenizer.backend
+        self._backend = tokenizer.backend
         encoder = FlotaEncoder(tokenizer, "kept", max_pieces)
         self._pieces = cache(encoder.pieces)
-        self._form = unicode_form(tokenizer.backend)
-        self._cutter = spaced()
-        self._is_marked = tokenizer.marker == MARKER
+        self._normalizer = get_unicode_normalizer(tokenizer.backend)
+        self._pre_tokenizer = make_space_prefix_pre_tokenizer()
+        self._is_marked = tokenizer.marker == WORD_START_MARKER
         self._lead = " " if encoder.marks_words else ""
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._own, name)
+        return getattr(self._backend, name)
 
     def encode_batch(
         self, texts: Iterable[str], *, add_special_tokens: bool = False
     ) -> list[FlotaEncoding]:
-        """Return the tokens of texts; special tokens are never added."""
+        """Encode a batch of texts; special tokens are never added."""
         return [self._encode(text) for text in texts]
 
     def _encode(self, text: str) -> FlotaEncoding:
-        found = FlotaEncoding([], [], [])
-        given = self._lead + (text.replace(MARKER, " ") if self._is_marked else text)
-        for number, (unit, (begin, end)) in enumerate(self._cutter.pre_tokenize_str(given)):
-            shown = self._form.normalize_str(unit) if self._form else unit
-            for piece in self._pieces(shown):
+        encoding = FlotaEncoding([], [], [])
+        prefixed = self._lead + (text.replace(WORD_START_MARKER, " ") if self._is_marked else text)
+        for word_id, (unit, (begin, end)) in enumerate(
+            self._pre_tokenizer.pre_tokenize_str(prefixed)
+        ):
+            normalized = self._normalizer.normalize_str(unit) if self._normalizer else unit
+            for piece in self._pieces(normalized):
                 first = begin + piece.begin
-                last = end if piece.end == len(shown) else begin + piece.end
-                found.ids.append(piece.number)
-                found.offsets.append((self._place(first, end), self._place(last, end)))
-                found.word_ids.append(number)
-        return found
+                last = end if piece.end == len(normalized) else begin + piece.end
+                encoding.ids.append(piece.number)
+                encoding.offsets.append(
+                    (self._to_text_offset(first, end), self._to_text_offset(last, end))
+                )
+                encoding.word_ids.append(word_id)
+        return encoding
 
-    def _place(self, place: int, end: int) -> int:
-        """Return a place in the text itself; another Unicode form may be longer than it."""
-        return max(0, min(place, end) - len(self._lead))
+    def _to_text_offset(self, offset: int, end: int) -> int:
+        """Map an offset to the original text, clamping it if normalization added characters."""
+        return max(0, min(offset, end) - len(self._lead))
 
 
 class FlotaTokenizer(Tokenizer):
-    """A tokenizer whose words are their few longest pieces; make it with `with_flota`."""
+    """Tokenizer that segments words with FLOTA; create it with `make_flota_tokenizer`."""
 
     flota: Flota
 
-    def _cut(self, words: Sequence[str]) -> None:
+    def _segment_uncached(self, words: Sequence[str]) -> None:
         self._segments.update(zip(words, self.flota.segment_all(words), strict=True))
 
 
-def with_flota(tokenizer: Tokenizer, max_pieces: int) -> Tokenizer:
-    """Return a tokenizer of the same vocabulary that cuts words into their longest pieces.
-
-    Args:
-        tokenizer: One of the nine variants, on characters or on bytes.
-        max_pieces: How many pieces a word has at most.
-    """
+def make_flota_tokenizer(tokenizer: Tokenizer, max_pieces: int) -> Tokenizer:
+    """Wrap an mlscale tokenizer so that it keeps only each word's `max_pieces` longest subwords."""
     settings = {field.name: getattr(tokenizer, field.name) for field in fields(Tokenizer)}
     settings |= {
         "name": f"{tokenizer.name}+flota{max_pieces}",
         "kind": "flota",
         "backend": FlotaBackend(tokenizer, max_pieces),
     }
-    found = FlotaTokenizer(**settings)
-    found.flota = Flota(tokenizer, max_pieces)
-    return found
+    wrapped = FlotaTokenizer(**settings)
+    wrapped.flota = Flota(tokenizer, max_pieces)
+    return wrapped
 
 
-def all_with_flota(
+def make_flota_tokenizers(
     tokenizers: Iterable[Tokenizer], max_pieces: int | None, note: Callable[[str], None]
 ) -> list[Tokenizer]:
-    """Return tokenizers as FLOTA has them; none where it is not asked for.
+    """Build a FLOTA version of each supported tokenizer, or none if `max_pieces` is None.
 
-    Args:
-        tokenizers: Any.
-        max_pieces: How many pieces a word has at most; None for no FLOTA.
-        note: Called with the names of tokenizers FLOTA does not go with.
+    `note` is called for each tokenizer that FLOTA does not support.
     """
     if max_pieces is None:
         return []
-    found = []
+    wrapped = []
     for tokenizer in tokenizers:
-        if knows_units(tokenizer):
-            found.append(with_flota(tokenizer, max_pieces))
+        if has_known_pre_tokenization(tokenizer):
+            wrapped.append(make_flota_tokenizer(tokenizer, max_pieces))
         else:
-            note(f"{tokenizer.name} may split text in other places than FLOTA needs")
-    return found
+            note(
+                f"skipping FLOTA for {tokenizer.name}, whose pre-tokenization may differ from "
+                "mlscale's"
+            )
+    return wrapped

@@ -1,6 +1,6 @@
-"""Ids read back, mapped into memory: what `mlscale pretrain` trains on.
+"""Memory-mapped reading of token ID files, the training data of `mlscale pretrain`.
 
-Letters: T tokens, W tokens of a window, D documents.
+Shape suffixes: T tokens; W tokens in a window; D documents.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.tokenize.encoding.writing import (
-    ENDINGS,
-    SCHEMA,
+    ID_FILE_SUFFIXES,
+    IDS_SCHEMA,
     TOKENS_A_BYTE,
-    beside,
+    append_suffix,
     number_in_documents,
 )
 
-HINT = "`mlscale tokenize encode FILE --tokenizer DIR --out ids.bin` writes it"
+ENCODE_HINT = "create it with `mlscale tokenize encode FILE --tokenizer DIR --out ids.bin`"
 
 
 @dataclass(frozen=True, slots=True)
-class Window:
-    """Tokens that follow one another.
+class TokenWindow:
+    """Contiguous range of tokens, with their document and word indices.
 
-    Args:
-        ids_W: (W,) ids.
-        document_W: (W,) number of each token's document in the whole file.
-        word_W: (W,) number of its word, from 0 on in each document, -1 for spaces. A word that
-            the window cuts into counts from there on.
-        in_word_W: (W,) how many tokens of the same word come before, -1 for spaces.
+    Attributes:
+        ids_W: (W,) token IDs.
+        document_W: (W,) index of each token's document in the whole file.
+        word_W: (W,) index of each token's word, counted from the start of its document or of the
+            window; -1 for whitespace. A word that the window truncates starts at the window's edge.
+        in_word_W: (W,) position of each token within its word; -1 for whitespace.
     """
 
     ids_W: NDArray[np.unsignedinteger]
@@ -45,20 +45,20 @@ class Window:
 
     @property
     def start_W(self) -> NDArray[np.bool_]:  # noqa: N802 - a shape suffix
-        """(W,) whether a word begins."""
+        """(W,) mask of the tokens that start a word."""
         starts: NDArray[np.bool_] = self.in_word_W == 0
         return starts
 
 
 @dataclass(frozen=True)
 class Ids:
-    """The tokens of many documents, one after another.
+    """Memory-mapped token IDs of concatenated documents, as returned by `open_ids`.
 
-    Args:
-        facts: What `ids.json` says.
-        ids_T: (T,) ids, on disk until they are looked at.
-        begin_D: (D,) number of tokens before each document.
-        word_bits: Two bits for each token.
+    Attributes:
+        facts: Metadata from `ids.json`.
+        ids_T: (T,) token IDs, read from disk on access.
+        begin_D: (D,) token offset at which each document starts.
+        word_bits: Packed word flags, two bits per token.
     """
 
     facts: dict[str, Any]
@@ -71,34 +71,29 @@ class Ids:
 
     @cached_property
     def end_D(self) -> NDArray[np.int64]:  # noqa: N802 - a shape suffix
-        """(D,) number of tokens up to the end of each document."""
+        """(D,) token offset at which each document ends."""
         return np.append(self.begin_D[1:], len(self.ids_T))
 
-    def document(self, number: int) -> Window:
-        """Return a document, counted from 0."""
+    def document(self, number: int) -> TokenWindow:
+        """Return the tokens of the document with the given zero-based index."""
         return self.window(int(self.begin_D[number]), int(self.end_D[number]))
 
-    def window(self, begin: int, end: int) -> Window:
-        """Return the tokens from one number up to another.
-
-        Args:
-            begin: Number of the first, from 0 on.
-            end: Number behind the last; what is past the end of the file is left out.
-        """
+    def window(self, begin: int, end: int) -> TokenWindow:
+        """Return the tokens in the range [begin, end), truncated at the end of the file."""
         end = min(end, len(self.ids_T))
-        starts_W, of_word_W = self._bits(begin, end)
+        starts_W, of_word_W = self._read_word_flags(begin, end)
         starts_W[np.flatnonzero(of_word_W)[:1]] = True
         first, last = np.searchsorted(self.begin_D, [begin, end - 1], side="right") - 1
         edges = np.maximum(self.begin_D[first : last + 1] - begin, 0)
         word_W, in_word_W = number_in_documents(starts_W, of_word_W, edges)
-        return Window(
+        return TokenWindow(
             ids_W=np.array(self.ids_T[begin:end]),
             document_W=np.repeat(np.arange(first, last + 1), np.diff(edges, append=end - begin)),
             word_W=word_W,
             in_word_W=in_word_W,
         )
 
-    def _bits(self, begin: int, end: int) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
+    def _read_word_flags(self, begin: int, end: int) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
         first = begin // TOKENS_A_BYTE
         packed = self.word_bits[first : -(-end // TOKENS_A_BYTE)]
         bits = np.unpackbits(packed).astype(bool).reshape(-1, 2)
@@ -107,33 +102,40 @@ class Ids:
 
 
 def open_ids(path: Path | str) -> Ids:
-    """Return the ids that `mlscale tokenize encode` wrote.
+    """Memory-map the token IDs written by `mlscale tokenize encode`.
 
     Args:
-        path: The file, as in `ids.bin`, or the run directory that holds it.
+        path: The ID file (e.g. `ids.bin`), or the run directory that contains it.
 
     Raises:
-        UserError: There are none, or they are not whole.
+        UserError: The files are missing, corrupt or truncated.
     """
     file = Path(path)
     target = file / "ids" if file.is_dir() else file.with_suffix("")
-    description = beside(target, ".json")
+    description = append_suffix(target, ".json")
     try:
-        facts = json.loads(description.read_text(encoding="utf-8"))
-        if not isinstance(facts, dict) or facts.get("schema") != SCHEMA:
-            raise ValueError(f"its schema is not {SCHEMA}")
-        kinds = (facts["dtype"], "u1", "<i8")
-        files = [beside(target, ending) for ending in ENDINGS]
-        ids, words, documents = map(_mapped, files, kinds)
+        metadata = json.loads(description.read_text(encoding="utf-8"))
+        if not isinstance(metadata, dict) or metadata.get("schema") != IDS_SCHEMA:
+            raise ValueError(f"expected schema {IDS_SCHEMA}")
+        dtypes = (metadata["dtype"], "u1", "<i8")
+        files = [append_suffix(target, suffix) for suffix in ID_FILE_SUFFIXES]
+        ids, words, documents = map(_memmap, files, dtypes)
     except FileNotFoundError as error:
-        raise UserError(f"{error.filename}: no such file", HINT) from None
+        raise UserError(
+            f"token ID file not found: {error.filename}: no such file", ENCODE_HINT
+        ) from None
     except (OSError, ValueError, KeyError) as error:
-        raise UserError(f"{description} cannot be used: {one_line(error)}", HINT) from error
-    if len(ids) != facts["num_tokens"]:
-        raise UserError(f"{files[0]} has {len(ids):,} ids, not {facts['num_tokens']:,}", HINT)
-    return Ids(facts, ids, documents, words)
+        raise UserError(
+            f"invalid token ID metadata in {description}: {one_line(error)}", ENCODE_HINT
+        ) from error
+    if len(ids) != metadata["num_tokens"]:
+        raise UserError(
+            f"{files[0]} has {len(ids):,} token IDs; expected {metadata['num_tokens']:,}",
+            ENCODE_HINT,
+        )
+    return Ids(metadata, ids, documents, words)
 
 
-def _mapped(path: Path, dtype: str) -> NDArray[Any]:
-    """Return a file as an array; an empty one cannot be mapped."""
+def _memmap(path: Path, dtype: str) -> NDArray[Any]:
+    """Memory-map a file as an array, handling empty files, which cannot be mapped."""
     return np.memmap(path, dtype, "r") if path.stat().st_size else np.zeros(0, dtype)

@@ -1,4 +1,4 @@
-"""`mlscale tokenize encode`: from texts to ids on disk, by as many processes as there are cores."""
+"""`mlscale tokenize encode`: encode a corpus to token ID files with multiple processes."""
 
 from __future__ import annotations
 
@@ -19,10 +19,20 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, write_atomic, writing
 from mlscale.core.results import Metric, Result
 from mlscale.tokenize.corpus.read import corpus_of
-from mlscale.tokenize.encoding.choose import TextCoder, coder_for
-from mlscale.tokenize.encoding.config import FILE_NAME
-from mlscale.tokenize.encoding.shards import divide, fingerprint, shared_out
-from mlscale.tokenize.encoding.writing import beside, has_parts, read_parts, write_ids, write_table
+from mlscale.tokenize.encoding.choose import WholeTextEncoder, coder_for
+from mlscale.tokenize.encoding.config import DEFAULT_OUTPUT_STEM
+from mlscale.tokenize.encoding.shards import (
+    assign_shards_to_workers,
+    fingerprint_corpus,
+    split_into_shards,
+)
+from mlscale.tokenize.encoding.writing import (
+    append_suffix,
+    has_all_shard_parts,
+    read_shard_parts,
+    write_ids,
+    write_parquet,
+)
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.saving import JSON_NAME
 
@@ -37,56 +47,56 @@ if TYPE_CHECKING:
     from mlscale.tokenize.encoding.shards import Shard
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-WORK = "mlscale.tokenize.encoding.work:encode_shards"
-UNFINISHED = "unfinished"
-"""Folder of what was encoded and is not put together yet."""
-COUNTED = {
+WORKER_ENTRY_POINT = "mlscale.tokenize.encoding.worker:encode_shards"
+UNFINISHED_DIR = "unfinished"
+"""Directory of the encoded shards that have not been merged yet."""
+SHARD_COUNT_KEYS = {
     "num_documents": "documents",
     "num_tokens": "tokens",
     "num_words": "words",
     "num_unknown": "unknown_tokens",
     "text_bytes": "text_bytes",
 }
-"""What `ids.json` calls the counts of shards' records."""
+"""Maps each total in `ids.json` to the key of its count in the shard records."""
 
 
 def run(config: EncodeConfig, run: Run) -> Result:
-    """Encode the shards that are missing, and put all together.
+    """Encode the shards that are not finished yet, then merge all shards into one file.
 
     Raises:
-        UserError: Something cannot be read or is no text, or has changed since the run began.
+        UserError: The input is unreadable or not text, or has changed since the run started.
         WorkFailed: The disk is full.
     """
-    # Load the tokenizer; what it cannot do is refused here.
-    encoding = Encoding(config, run)
+    # Load the tokenizer first, so that unsupported options fail early.
+    encoding = CorpusEncodingRun(config, run)
 
-    # Divide the corpus into shards, and encode those that this run has not yet.
+    # Split the corpus into shards and encode the missing ones.
     corpus = corpus_of(config, run)
-    shards = divide(corpus, config.documents, int(config.stretch_mb * 1e6))
-    plan = encoding.plan(corpus, shards)
-    missing = encoding.missing(shards, plan)
+    shards = split_into_shards(corpus, config.documents, int(config.stretch_mb * 1e6))
+    plan = encoding.compute_fingerprint(corpus, shards)
+    missing = encoding.find_missing_shards(shards, plan)
     if missing:
         encoding.encode(missing, shards, plan)
 
-    # Sum up what every process counted.
-    totals = totals_of(run.records)
+    # Sum the counts of all shards.
+    totals = sum_shard_records(run.records)
     if not totals["num_documents"]:
         run.rewind(0)
         shutil.rmtree(encoding.folder, ignore_errors=True)
-        raise UserError("the corpus is empty", "give files that have text")
-    facts = {
+        raise UserError("the corpus is empty", "pass files that contain text")
+    metadata = {
         **totals,
         "spaces": encoding.stream,
         "flota": config.flota,
         "documents": config.documents,
         "line_ends": config.line_ends,
         "corpus": list(corpus.names),
-        "tokenizer": encoding.about_tokenizer(),
+        "tokenizer": encoding.describe_tokenizer(),
     }
 
-    # Put the ids of all shards together in one file.
+    # Merge the shards into the output file.
     if not encoding.is_written():
-        encoding.write(facts)
+        encoding.write(metadata)
     return Result(
         study=run.study,
         metrics={
@@ -96,42 +106,44 @@ def run(config: EncodeConfig, run: Run) -> Result:
             "unknown_tokens": Metric(totals["num_unknown"], "tokens", 1),
             "text_bytes": Metric(totals["text_bytes"], "bytes", 1),
         },
-        protocol=facts,
+        protocol=metadata,
         tables={"files": [str(path) for path in encoding.files()]},
     )
 
 
-class Encoding:
-    """One corpus encoded by one tokenizer.
+class CorpusEncodingRun:
+    """Resumable encoding of one corpus with one tokenizer.
 
     Attributes:
-        folder: Of what was encoded and is not put together yet.
-        stream: With the tokens of spaces or without.
+        folder: Directory of the encoded shards that have not been merged yet.
+        stream: Whether whitespace tokens are kept or removed.
     """
 
     def __init__(self, config: EncodeConfig, run: Run) -> None:
         if run.path is None:
-            raise ValueError("ids need a directory")
-        # every process then reads the same files, whatever the hub has by that time
+            raise ValueError("encoding requires a run directory")
+        # Resolve a Hub ID once, so that all workers read the same files even if the Hub changes.
         config = replace(config, tokenizer=local_model(config.tokenizer, weights=False))
         self._config, self._run = config, run
-        self.folder: Path = run.path / UNFINISHED
-        self._target: Path = config.file or run.path / FILE_NAME
+        self.folder: Path = run.path / UNFINISHED_DIR
+        self._target: Path = config.file or run.path / DEFAULT_OUTPUT_STEM
         self._tokenizer: Tokenizer = load_tokenizer(config.tokenizer, note=run.note)
         self.stream: Stream = (
-            self._tokenizer.own_stream if config.spaces == "own" else config.spaces
+            self._tokenizer.default_stream if config.spaces == "own" else config.spaces
         )
-        coder = coder_for(self._tokenizer, self.stream, max_pieces=config.flota)  # or refuses
-        if isinstance(coder, TextCoder):
-            run.note("pieces may lie across spaces: each text is encoded as a whole, which is slow")
+        coder = coder_for(
+            self._tokenizer, self.stream, max_pieces=config.flota
+        )  # validates --flota
+        if isinstance(coder, WholeTextEncoder):
+            run.note("tokens may span spaces, so each text is encoded whole, which is slow")
 
-    def plan(self, corpus: Corpus, shards: Sequence[Shard]) -> str:
-        """Return what is equal as long as neither texts nor tokenizer change.
+    def compute_fingerprint(self, corpus: Corpus, shards: Sequence[Shard]) -> str:
+        """Compute a fingerprint of the corpus and tokenizer, to detect changes on resume.
 
-        Earlier versions had every file in a shard of its own: what they began starts anew.
+        Earlier versions put every file in its own shard, so their unfinished runs are restarted.
         """
-        seen = to_json([fingerprint(corpus), self.about_tokenizer()["sha256"]])
-        plan = hashlib.sha256(seen.encode()).hexdigest()[:16]
+        inputs = to_json([fingerprint_corpus(corpus), self.describe_tokenizer()["sha256"]])
+        plan = hashlib.sha256(inputs.encode()).hexdigest()[:16]
         if any(len(shard["spans"]) != 1 for shard in shards):
             if self._has_records_of(plan):
                 self._run.rewind(0)
@@ -160,10 +172,10 @@ class Encoding:
     def _matches_auto_tokenizer(self) -> bool:
         return load_tokenizer(self._config.tokenizer, legacy=True).path == self._tokenizer.path
 
-    def about_tokenizer(self) -> dict[str, Any]:
-        """Return the name, hash and size of the tokenizer."""
+    def describe_tokenizer(self) -> dict[str, Any]:
+        """Return the tokenizer's name, SHA-256 hash and vocabulary size."""
         path = self._tokenizer.path
-        if path is None:  # made of several files
+        if path is None:  # converted from several files
             content = self._tokenizer.backend.to_str().encode()
         else:
             content = (path / JSON_NAME if path.is_dir() else path).read_bytes()
@@ -173,59 +185,64 @@ class Encoding:
             "vocabulary_size": max(self._tokenizer.vocabulary.values()) + 1,
         }
 
-    def missing(self, shards: Sequence[Shard], plan: str) -> list[int]:
-        """Return the shards that are yet to be encoded.
+    def find_missing_shards(self, shards: Sequence[Shard], plan: str) -> list[int]:
+        """Return the indices of the shards that still need to be encoded.
 
         Raises:
-            UserError: Others were encoded of another text.
+            UserError: Finished shards were encoded from a different corpus or tokenizer.
         """
         run = self._run
         if any(record["plan"] != plan for record in run.records):
             raise UserError(
-                "the corpus or the tokeniser has changed since this run began",
-                "start another with --out",
+                "the corpus or the tokenizer has changed since this run started",
+                "start a new run with --out",
             )
         done = {record["stretch"] for record in run.records}
-        whole = len(done) == len(shards) and self.is_written()
-        left = (has_parts(self.folder, one["stretch"], one["files"]) for one in run.records)
-        if not whole and not all(left):
+        is_complete = len(done) == len(shards) and self.is_written()
+        parts_exist = (
+            has_all_shard_parts(self.folder, record["stretch"], record["files"])
+            for record in run.records
+        )
+        if not is_complete and not all(parts_exist):
             run.rewind(0)
             done = set()
         if done:
-            run.note(f"{len(done)} of {len(shards)} shards are encoded already")
-        return [number for number in range(len(shards)) if number not in done]
+            run.note(f"{len(done)} of {len(shards)} shards are already encoded")
+        return [index for index in range(len(shards)) if index not in done]
 
     def encode(self, missing: list[int], shards: Sequence[Shard], plan: str) -> None:
-        """Encode shards, shared out among processes."""
+        """Encode the given shards, distributed over worker processes."""
         num_workers = self._config.workers or default_workers(1)
-        tokenizer = self._handed_over()
+        tokenizer = self._get_worker_tokenizer_path()
         jobs = [
             Job(
-                f"from shard {share[0]}",
+                f"from shard {group[0]}",
                 {
                     "config": to_dict(replace(self._config, tokenizer=tokenizer)),
                     "stream": self.stream,
                     "folder": str(self.folder.absolute()),
-                    "shards": [(one, shards[one]) for one in share],
+                    "shards": [(index, shards[index]) for index in group],
                 },
             )
-            for share in shared_out(missing, shards, num_workers)
+            for group in assign_shards_to_workers(missing, shards, num_workers)
         ]
         engine = make_engine(num_workers=len(jobs))
-        progress = _Progress(self._run, shards, missing)
-        with closing(engine.run(WORK, jobs, {})) as events:
+        progress = _ProgressTracker(self._run, shards, missing)
+        with closing(engine.run(WORKER_ENTRY_POINT, jobs, {})) as events:
             for event in events:
                 if isinstance(event, Recorded):
                     self._run.log({**event.record, "plan": plan})
                 elif isinstance(event, Lost):
-                    self._run.note(f"a process {event.reason}; another one takes over")
+                    self._run.note(
+                        f"a worker process {event.reason}; a new one is taking over its shards"
+                    )
                 elif isinstance(event, Failed):
                     if not self._run.records:
                         shutil.rmtree(self.folder, ignore_errors=True)
                     raise event.error
-                progress.take(event)
+                progress.update(event)
 
-    def _handed_over(self) -> Path:
+    def _get_worker_tokenizer_path(self) -> Path:
         """Return the path from which the workers load the tokenizer.
 
         A backend built by Transformers is serialized, so that workers need not import it.
@@ -234,7 +251,7 @@ class Encoding:
         if self._tokenizer.path is not None and self._reads_tokenizer_json():
             return self._tokenizer.path.absolute()
         is_single = bool(self._tokenizer.facts) or not self._config.tokenizer.is_dir()
-        if is_single or backend.encode_special_tokens:  # which is not serialized
+        if is_single or backend.encode_special_tokens:  # this setting is not serialized
             return self._config.tokenizer
         file = self.folder.absolute() / "backend.json"
         with writing(file):
@@ -243,51 +260,55 @@ class Encoding:
         return file
 
     def files(self) -> list[Path]:
-        """Return the file of ids first, and that which is written last."""
+        """Return the output paths, with the ID file first and the last-written file last."""
         if self._config.format == "parquet":
-            return [beside(self._target, ".parquet")]
-        return [beside(self._target, ".bin"), beside(self._target, ".json")]
+            return [append_suffix(self._target, ".parquet")]
+        return [append_suffix(self._target, ".bin"), append_suffix(self._target, ".json")]
 
     def is_written(self) -> bool:
-        """Say whether all is put together."""
+        """Return whether the shards have been merged into the final output."""
         return self.files()[-1].is_file() and not self.folder.exists()
 
-    def write(self, facts: dict[str, Any]) -> None:
-        """Put all shards together and remove them."""
-        write = write_table if self._config.format == "parquet" else write_ids
+    def write(self, metadata: dict[str, Any]) -> None:
+        """Merge all shards into the output file and delete them."""
+        write = write_parquet if self._config.format == "parquet" else write_ids
         in_order = sorted(self._run.records, key=lambda record: record["stretch"])
-        parts = (read_parts(self.folder, one["stretch"], one["files"]) for one in in_order)
-        write(self._target, chain.from_iterable(parts), facts)
+        parts = (
+            read_shard_parts(self.folder, record["stretch"], record["files"]) for record in in_order
+        )
+        write(self._target, chain.from_iterable(parts), metadata)
         shutil.rmtree(self.folder)
 
 
-class _Progress:
-    """Tells the reporter how many megabytes are read, of all shards together."""
+class _ProgressTracker:
+    """Reports the megabytes read across all shards."""
 
     def __init__(self, run: Run, shards: Sequence[Shard], missing: Sequence[int]) -> None:
-        sizes = {number: shards[number]["size"] for number in missing}
+        sizes = {index: shards[index]["size"] for index in missing}
         self._reporter, self._sizes = run.reporter, sizes
         self._total_mb = sum(sizes.values()) / 1e6 if all(sizes.values()) else None
         self._read: dict[int, float] = {}
-        self._began_s = time.monotonic()
+        self._start_s = time.monotonic()
 
-    def take(self, event: Event) -> None:
-        """Take in an event of the engine."""
+    def update(self, event: Event) -> None:
+        """Update the progress from an engine event."""
         if isinstance(event, Progressed):
             self._read[int(event.values["stretch"] or 0)] = float(event.values["bytes_read"] or 0)
         elif isinstance(event, Recorded):
-            number = int(event.record["stretch"] or 0)
-            self._read[number] = self._sizes[number]
+            index = int(event.record["stretch"] or 0)
+            self._read[index] = self._sizes[index]
         else:
             return
         done_mb = sum(self._read.values()) / 1e6
-        rate = done_mb / max(time.monotonic() - self._began_s, 1e-3)
+        rate = done_mb / max(time.monotonic() - self._start_s, 1e-3)
         self._reporter.progress(done_mb, self._total_mb, f"MB read, {rate:.0f} MB/s")
 
 
-def totals_of(records: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the sums over shards, and a hash that is equal for equal documents in equal shards."""
+def sum_shard_records(records: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Sum the counts of all shards, and combine their text hashes in shard order."""
     in_order = sorted(records, key=lambda record: record["stretch"])
-    digest = hashlib.sha256("".join(one["text_sha256"] for one in in_order).encode())
-    sums = {name: sum(int(one[key]) for one in in_order) for name, key in COUNTED.items()}
+    digest = hashlib.sha256("".join(record["text_sha256"] for record in in_order).encode())
+    sums = {
+        name: sum(int(record[key]) for record in in_order) for name, key in SHARD_COUNT_KEYS.items()
+    }
     return {**sums, "text_sha256": digest.hexdigest()}

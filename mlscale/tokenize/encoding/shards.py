@@ -1,36 +1,36 @@
-"""A corpus divided into shards that are encoded one by one, whoever does it."""
+"""Splitting of a corpus into shards that workers can encode independently."""
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Any, TypedDict
 
-from mlscale.tokenize.corpus.read import ONE_BYTE
+from mlscale.tokenize.corpus.read import SPLITTABLE_ENCODINGS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from mlscale.tokenize.corpus.read import Corpus, FileForm
-    from mlscale.tokenize.encoding.config import Documents
+    from mlscale.tokenize.corpus.read import Corpus, CorpusFileFormat
+    from mlscale.tokenize.encoding.config import DocumentBoundary
 
-LINE, BLANK_LINE = re.compile(rb"\n"), re.compile(rb"\n[ \t\r]*\n")
-BLANK_END = re.compile(rb"\n[ \t\r]*\Z")
-WINDOW_BYTES = 1 << 16
-SMALL_BYTES = 1 << 20
-"""Files below this size are encoded together."""
+NEWLINE_PATTERN, BLANK_LINE_PATTERN = re.compile(rb"\n"), re.compile(rb"\n[ \t\r]*\n")
+TRAILING_BLANK_PATTERN = re.compile(rb"\n[ \t\r]*\Z")
+SCAN_WINDOW_BYTES = 1 << 16
+MAX_MERGED_FILE_BYTES = 1 << 20
+"""Files up to this size are merged into a shared shard."""
 
 
-class Span(TypedDict):
-    """Whole documents that follow one another in a source.
+class SourceSpan(TypedDict):
+    """Contiguous range of whole documents in one corpus source.
 
-    Keys:
-        source: A file's path, or a set of the hub.
-        begin: Where in the file it begins.
-        end: Where it ends; None for all that the source has.
-        size: Bytes of the file that it is, packed ones counted as they are; 0 where not known.
-        kind: What the file holds, as in `FileForm`, or "hub".
-        encoding: Of the file's text.
+    Attributes:
+        source: File path or Hub dataset spec.
+        begin: Start offset in bytes.
+        end: End offset in bytes, or None for the whole source.
+        size: Size on disk in bytes (compressed, if applicable), or 0 if unknown.
+        kind: File kind as in `CorpusFileFormat`, or "hub".
+        encoding: Text encoding of the file.
     """
 
     source: str
@@ -42,58 +42,59 @@ class Span(TypedDict):
 
 
 class Shard(TypedDict):
-    """What is encoded and written at once: a span of a large file, or small files together.
+    """Unit of encoding work: one span of a large file, or several small files.
 
-    Keys:
-        spans: In order.
-        size: Of all of them.
+    Attributes:
+        spans: The shard's spans, in corpus order.
+        size: Total size of the spans in bytes.
     """
 
-    spans: list[Span]
+    spans: list[SourceSpan]
     size: int
 
 
-def divide(corpus: Corpus, documents: Documents, shard_bytes: int) -> list[Shard]:
-    """Return the shards of a corpus, the same for the same files.
+def split_into_shards(corpus: Corpus, documents: DocumentBoundary, shard_bytes: int) -> list[Shard]:
+    """Split a corpus into shards deterministically.
 
-    Packed files, tables and sets of the hub are not divided, and neither is a text file that is
-    one document.
+    Compressed files, tables, Hub datasets and single-document text files are not split.
 
     Raises:
-        UserError: A file is no text, or its encoding cannot be told.
+        UserError: A file is not text, or its encoding cannot be detected.
     """
-    found: list[Shard] = []
+    shards: list[Shard] = []
     for path in corpus.paths:
-        for span in _spans_of(path, corpus.form(path), documents, shard_bytes):
-            if found and _is_small(span, shard_bytes - found[-1]["size"]):
-                found[-1]["spans"].append(span)
-                found[-1]["size"] += span["size"]
+        for span in _iter_file_spans(path, corpus.get_format(path), documents, shard_bytes):
+            if shards and _fits_previous_shard(span, shard_bytes - shards[-1]["size"]):
+                shards[-1]["spans"].append(span)
+                shards[-1]["size"] += span["size"]
             else:
-                found.append({"spans": [span], "size": span["size"]})
+                shards.append({"spans": [span], "size": span["size"]})
     for spec in corpus.hub:
-        span = Span(source=spec, begin=0, end=None, size=0, kind="hub", encoding="")
-        found.append({"spans": [span], "size": 0})
-    return found
+        span = SourceSpan(source=spec, begin=0, end=None, size=0, kind="hub", encoding="")
+        shards.append({"spans": [span], "size": 0})
+    return shards
 
 
-def _is_small(span: Span, room_bytes: int) -> bool:
-    """Say whether a span is a small file, which goes to what comes before: each shard costs."""
-    return span["end"] is None and span["size"] <= min(SMALL_BYTES, room_bytes)
+def _fits_previous_shard(span: SourceSpan, room_bytes: int) -> bool:
+    """Return whether a span is a small file to append to the previous shard, saving overhead."""
+    return span["end"] is None and span["size"] <= min(MAX_MERGED_FILE_BYTES, room_bytes)
 
 
-def _spans_of(path: Path, form: FileForm, documents: Documents, shard_bytes: int) -> Iterator[Span]:
+def _iter_file_spans(
+    path: Path, form: CorpusFileFormat, documents: DocumentBoundary, shard_bytes: int
+) -> Iterator[SourceSpan]:
     size, begin = path.stat().st_size, 0
-    pattern = _end_of_document(form, documents)
+    pattern = _get_document_separator(form, documents)
     if pattern is None or size <= shard_bytes:
         yield _span(path, form, 0, None, size)
         return
     while begin < size:
-        end = _next_end(path, min(begin + shard_bytes, size), pattern)
+        end = _find_next_document_end(path, min(begin + shard_bytes, size), pattern)
         yield _span(path, form, begin, end, end - begin)
         begin = end
 
 
-def _span(path: Path, form: FileForm, begin: int, end: int | None, size: int) -> Span:
+def _span(path: Path, form: CorpusFileFormat, begin: int, end: int | None, size: int) -> SourceSpan:
     return {
         "source": str(path),
         "begin": begin,
@@ -104,49 +105,50 @@ def _span(path: Path, form: FileForm, begin: int, end: int | None, size: int) ->
     }
 
 
-def shared_out(missing: Sequence[int], shards: Sequence[Shard], num_shares: int) -> list[list[int]]:
-    """Return shards in shares of about one size, neighbors together: they share words.
+def assign_shards_to_workers(
+    missing: Sequence[int], shards: Sequence[Shard], num_workers: int
+) -> list[list[int]]:
+    """Partition the shard indices `missing` into at most `num_workers` groups of similar size.
 
-    Args:
-        missing: Numbers of the shards to share out.
-        shards: All there are.
-        num_shares: How many shares at most; none is empty.
+    Adjacent shards stay together, because they tend to share words. No group is empty.
     """
-    shares: list[list[int]] = [[] for _ in range(num_shares)]
-    sizes = [max(1, shards[number]["size"]) for number in missing]
+    groups: list[list[int]] = [[] for _ in range(num_workers)]
+    sizes = [max(1, shards[index]["size"]) for index in missing]
     total, before = sum(sizes), 0
-    for number, size in zip(missing, sizes, strict=True):
-        shares[num_shares * (2 * before + size) // (2 * total)].append(number)
+    for index, size in zip(missing, sizes, strict=True):
+        groups[num_workers * (2 * before + size) // (2 * total)].append(index)
         before += size
-    return [share for share in shares if share]
+    return [group for group in groups if group]
 
 
-def fingerprint(corpus: Corpus) -> list[Any]:
-    """Return what tells whether files are as they were: their sizes and times of change."""
+def fingerprint_corpus(corpus: Corpus) -> list[Any]:
+    """Return the path, size and modification time of each corpus file, to detect changes."""
     stats = [(path, path.stat()) for path in corpus.paths]
     return [[str(path), stat.st_size, stat.st_mtime_ns] for path, stat in stats]
 
 
-def _end_of_document(form: FileForm, documents: Documents) -> re.Pattern[bytes] | None:
-    """Return what ends a document of a file, None where the file cannot be divided."""
-    if form.is_packed or form.encoding not in ONE_BYTE:
+def _get_document_separator(
+    form: CorpusFileFormat, documents: DocumentBoundary
+) -> re.Pattern[bytes] | None:
+    """Return the pattern that ends a document, or None if the file cannot be split."""
+    if form.is_compressed or form.encoding not in SPLITTABLE_ENCODINGS:
         return None
     if form.kind == "records":
-        return LINE
-    return {"lines": LINE, "blank-lines": BLANK_LINE, "files": None}[documents]
+        return NEWLINE_PATTERN
+    return {"lines": NEWLINE_PATTERN, "blank-lines": BLANK_LINE_PATTERN, "files": None}[documents]
 
 
-def _next_end(path: Path, position: int, pattern: re.Pattern[bytes]) -> int:
-    """Return where the first document ends that ends behind a position, or the file."""
+def _find_next_document_end(path: Path, position: int, pattern: re.Pattern[bytes]) -> int:
+    """Return the offset of the first document end after `position`, or the end of the file."""
     with path.open("rb") as file:
         file.seek(position)
-        held = b""
-        while window := file.read(WINDOW_BYTES):
-            held += window
-            if match := pattern.search(held):
+        buffer = b""
+        while window := file.read(SCAN_WINDOW_BYTES):
+            buffer += window
+            if match := pattern.search(buffer):
                 return position + match.end()
-            open_end = BLANK_END.search(held)
-            cut = open_end.start() if open_end else len(held)
-            position += cut
-            held = held[cut:]
-        return position + len(held)
+            open_end = TRAILING_BLANK_PATTERN.search(buffer)
+            consumed = open_end.start() if open_end else len(buffer)
+            position += consumed
+            buffer = buffer[consumed:]
+        return position + len(buffer)

@@ -1,12 +1,12 @@
-"""Unigram's best cuts of thousands of short words at once, in NumPy.
+"""Vectorized Viterbi segmentation of many short words with a Unigram model, in NumPy.
 
-`tokenizers` spends most of a word's time on making strings. Here all words go through the same
-steps together: from each start, down a trie of the pieces. Scores are summed in its order and in
-float64, and of equal sums the earlier start stays, so the pieces are the same.
+`tokenizers` spends most of its per-word time allocating strings. Here all words advance in lockstep
+through a trie of the tokens, from each start position. Scores are summed in the same order and in
+float64, and ties go to the earlier start, so the segmentations match those of `tokenizers`.
 
-Letters: N bytes, U words, K words that are still under way, T tokens, V pieces, L bytes of a piece.
+Shape suffixes: N bytes; U words; K active words; T tokens; V vocabulary; L bytes per token.
 
-Source: Kudo 2018, section 3.2 (Viterbi's algorithm over pieces).
+Source: Kudo 2018, section 3.2.
 """
 
 from __future__ import annotations
@@ -22,84 +22,83 @@ if TYPE_CHECKING:
 
     Index = NDArray[np.intp]
 
-LONGEST = 24
-"""Bytes of a word: steps grow with the square of the longest."""
-SEPARATOR = ord("\n")
-NOWHERE, ROOT = 0, 1
-BRANCHES = 16
-"""Of a node: the trie goes by half bytes, which takes an eighth of the memory."""
+MAX_WORD_BYTES = 24
+"""Longest word handled here; the number of steps grows quadratically with it."""
+WORD_SEPARATOR = ord("\n")
+NO_NODE, ROOT_NODE = 0, 1
+TRIE_FANOUT = 16
+"""Children per trie node; branching on nibbles takes an eighth of the memory of bytes."""
 
 
-class Viterbi:
-    """Cuts words as a Unigram model does.
-
-    Args:
-        pieces: Text and log-probability of each, by id.
-    """
+class ViterbiSegmenter:
+    """Unigram word segmenter, built from (token, log-probability) pairs in ID order."""
 
     def __init__(self, pieces: Sequence[tuple[str, float]]) -> None:
-        spelt = [text.encode() for text, _ in pieces]
-        self._length_V = np.array([len(one) for one in spelt])
-        ids = np.flatnonzero([0 < len(one) <= LONGEST and SEPARATOR not in one for one in spelt])
-        bytes_VL = np.array(spelt, f"S{LONGEST}").view(np.uint8).reshape(-1, LONGEST)
+        encoded = [text.encode() for text, _ in pieces]
+        self._length_V = np.array([len(token) for token in encoded])
+        ids = np.flatnonzero(
+            [0 < len(token) <= MAX_WORD_BYTES and WORD_SEPARATOR not in token for token in encoded]
+        )
+        bytes_VL = (
+            np.array(encoded, f"S{MAX_WORD_BYTES}").view(np.uint8).reshape(-1, MAX_WORD_BYTES)
+        )
 
-        # Level by level: a node is numbered by the place of the edge that leads to it
-        node_V, edges = np.full(len(spelt), ROOT), np.zeros(0, np.intp)
-        for depth in range(LONGEST):
+        # Build the trie level by level; a node's index follows from that of its incoming edge.
+        node_V, edges = np.full(len(encoded), ROOT_NODE), np.zeros(0, np.intp)
+        for depth in range(MAX_WORD_BYTES):
             longer = ids[self._length_V[ids] > depth]
-            for half in np.divmod(bytes_VL[longer, depth], BRANCHES):
-                new, place = np.unique(BRANCHES * node_V[longer] + half, return_inverse=True)
-                node_V[longer] = ROOT + 1 + len(edges) + place
+            for half in np.divmod(bytes_VL[longer, depth], TRIE_FANOUT):
+                new, edge_index = np.unique(
+                    TRIE_FANOUT * node_V[longer] + half, return_inverse=True
+                )
+                node_V[longer] = ROOT_NODE + 1 + len(edges) + edge_index
                 edges = np.append(edges, new)
-        num_nodes = ROOT + 1 + len(edges)
-        self._child = np.full(BRANCHES * num_nodes, NOWHERE, np.int32)
-        self._child[edges] = np.arange(ROOT + 1, num_nodes)
+        num_nodes = ROOT_NODE + 1 + len(edges)
+        self._child = np.full(TRIE_FANOUT * num_nodes, NO_NODE, np.int32)
+        self._child[edges] = np.arange(ROOT_NODE + 1, num_nodes)
         self._id, self._score = np.zeros(num_nodes, np.uint32), np.full(num_nodes, -np.inf)
         self._id[node_V[ids]] = ids
         self._score[node_V[ids]] = np.array([score for _, score in pieces])[ids]
 
-    def cut(self, words: bytes) -> tuple[NDArray[np.uint32], Index, Index]:
-        """Return the tokens of words, but for long ones and those with an unknown character.
-
-        Args:
-            words: In UTF-8, a line end in front of each.
+    def segment(self, words: bytes) -> tuple[NDArray[np.uint32], Index, Index]:
+        """Segment newline-prefixed UTF-8 words, except long ones or those with unknown characters.
 
         Returns:
-            (T,) ids, (T,) the word of each, and the words that were left out.
+            (T,) token IDs, (T,) the word index of each token, and the indices of the skipped words.
         """
         text_N = np.frombuffer(words + b"\n", np.uint8)
-        between = np.flatnonzero(text_N == SEPARATOR)
+        between = np.flatnonzero(text_N == WORD_SEPARATOR)
         begin_U, end_U = between[:-1] + 1, between[1:]
-        is_cut_U = end_U - begin_U <= LONGEST
-        last_N, unknown = self._best_ends(text_N, begin_U[is_cut_U])
+        is_handled_U = end_U - begin_U <= MAX_WORD_BYTES
+        last_N, unknown = self._run_forward_pass(text_N, begin_U[is_handled_U])
         word_N = np.repeat(np.arange(len(begin_U)), np.diff(between))
-        is_cut_U[word_N[unknown]] = False
+        is_handled_U[word_N[unknown]] = False
 
-        # Back from the end of each word
+        # Backtrack from the end of each word.
         ends_N = np.zeros(len(text_N), np.bool_)
-        at_K = end_U[is_cut_U]
-        while len(at_K := at_K[text_N[at_K - 1] != SEPARATOR]):
+        at_K = end_U[is_handled_U]
+        while len(at_K := at_K[text_N[at_K - 1] != WORD_SEPARATOR]):
             ends_N[at_K] = True
             at_K -= self._length_V[self._id[last_N[at_K]]]
         end_T = np.flatnonzero(ends_N)
-        return self._id[last_N[end_T]], word_N[end_T - 1], np.flatnonzero(~is_cut_U)
+        return self._id[last_N[end_T]], word_N[end_T - 1], np.flatnonzero(~is_handled_U)
 
-    def _best_ends(
+    def _run_forward_pass(
         self, text_N: NDArray[np.uint8], start_K: Index
     ) -> tuple[NDArray[np.int32], Index]:
-        """Return (N,) the last node of the best cut up to each byte, and unknown characters."""
-        halves = np.divmod(text_N, BRANCHES)
+        """Return each offset's (N,) best final trie node, and the offsets of unknown characters."""
+        halves = np.divmod(text_N, TRIE_FANOUT)
         size_N = np.uint8(1) + (text_N >= 0xC0) + (text_N >= 0xE0) + (text_N >= 0xF0)
         best_N, last_N = np.full(len(text_N), -np.inf), np.zeros(len(text_N), np.int32)
         best_N[start_K] = 0.0
         is_unknown_N = np.zeros(len(text_N), np.bool_)
-        while len(start_K := start_K[text_N[start_K] != SEPARATOR]):
-            is_unknown_N[start_K] = True  # until the character is found as a piece of its own
-            from_K, node_K, depth = start_K, np.full(len(start_K), ROOT, np.int32), 0
+        while len(start_K := start_K[text_N[start_K] != WORD_SEPARATOR]):
+            is_unknown_N[start_K] = True  # until it matches a single-character token
+            from_K, node_K, depth = start_K, np.full(len(start_K), ROOT_NODE, np.int32), 0
             while len(from_K):
                 for half_N in halves:
-                    node_K = self._child.take(BRANCHES * node_K + half_N[depth:].take(from_K))
-                alive = np.flatnonzero(node_K != NOWHERE)
+                    node_K = self._child.take(TRIE_FANOUT * node_K + half_N[depth:].take(from_K))
+                alive = np.flatnonzero(node_K != NO_NODE)
                 from_K, node_K, depth = from_K.take(alive), node_K.take(alive), depth + 1
                 score_K = self._score.take(node_K)
                 is_unknown_N[from_K[(size_N.take(from_K) == depth) & (score_K > -np.inf)]] = False

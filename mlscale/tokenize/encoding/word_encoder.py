@@ -1,6 +1,6 @@
-"""The tokens of units, from the tokenizer's own model and without its work on whole texts.
+"""Encoding of units with a tokenizer's subword model, bypassing its whole-text pipeline.
 
-Letters: U units, T tokens of all of them.
+Shape suffixes: U units; T tokens.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.tokenize.encoding.coded import NO_WORD, SHIFT, STARTS
-from mlscale.tokenize.encoding.cutting import START, Kinds, cut
-from mlscale.tokenize.encoding.viterbi import Viterbi
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER, WHITESPACE
-from mlscale.tokenize.tokenizer.variants import normalizer_of
-from mlscale.tokenize.tokenizer.vocabulary import to_letters
+from mlscale.tokenize.encoding.coded import NON_WORD_BIT, TOKEN_ID_SHIFT, WORD_START_BIT
+from mlscale.tokenize.encoding.cutting import START, CharClassifier, find_unit_boundaries
+from mlscale.tokenize.encoding.viterbi import ViterbiSegmenter
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WHITESPACE, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
+from mlscale.tokenize.tokenizer.vocabulary import to_byte_level
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -25,23 +25,19 @@ if TYPE_CHECKING:
 
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-END = b"\xfe"
-"""In front of each unit that is to be encoded; no text in UTF-8 has this byte."""
-LINE_END = "\n"
-"""What the model is given in its place: words have none."""
-MANY_UNITS = 1_000
-"""For fewer, the fixed cost of NumPy's steps outweighs what they save."""
+UNIT_SEPARATOR = b"\xfe"
+"""Byte that precedes each unit to be encoded; it never occurs in UTF-8."""
+MODEL_SEPARATOR = "\n"
+"""Separator passed to the subword model instead; words never contain a newline."""
+MIN_UNITS_FOR_VITERBI = 1_000
+"""For fewer units, NumPy's fixed overhead outweighs the gain from vectorization."""
 
 
 class WordEncoder:
-    """Cuts units into tokens as a tokenizer of ours cuts text that they are part of.
-
-    Args:
-        tokenizer: One of the nine variants, on characters or on bytes.
-        stream: With the tokens of spaces or without.
+    """Unit encoder for mlscale tokenizers; its output matches encoding the whole text.
 
     Attributes:
-        marks_words: Whether pieces that begin a word carry the space in front of it.
+        marks_words: Whether word-initial tokens include the preceding space as a marker.
     """
 
     def __init__(self, tokenizer: Tokenizer, stream: Stream) -> None:
@@ -53,7 +49,7 @@ class WordEncoder:
         self._model = tokenizer.backend.model
         self._is_unigram = isinstance(self._model, Unigram)
         self._units = Backend(self._model)
-        end = self._letters(LINE_END)
+        end = self._to_model_alphabet(MODEL_SEPARATOR)
         self._units.add_special_tokens([AddedToken(end, normalized=False)])
         self._end_id = self._units.token_to_id(end)
         self._keeps_spaces = stream == "kept"
@@ -62,120 +58,129 @@ class WordEncoder:
         self._has_spaces = tokenizer.marker != CONTINUATION
         self.marks_words = tokenizer.marker not in ("", CONTINUATION)
         self._lead = [] if self.marks_words else self.encode_space(" ")
-        self._kinds = Kinds()
-        self._form = unicode_form(tokenizer.backend)
-        self._marker = MARKER.encode() if tokenizer.marker == MARKER else None
+        self._classifier = CharClassifier()
+        self._normalizer = get_unicode_normalizer(tokenizer.backend)
+        self._marker = WORD_START_MARKER.encode() if tokenizer.marker == WORD_START_MARKER else None
 
-    def prepared(self, data: bytes) -> bytes:
-        """Return texts as the tokenizer's normalizer leaves them, but for the marks it adds."""
-        if self._form is not None and not data.isascii():
-            parts = (self._form.normalize_str(one.decode()) for one in data.split(START))
+    def normalize(self, data: bytes) -> bytes:
+        """Apply the tokenizer's normalization, but without adding word-start markers."""
+        if self._normalizer is not None and not data.isascii():
+            parts = (self._normalizer.normalize_str(raw.decode()) for raw in data.split(START))
             data = START.join(part.encode() for part in parts)
         return data if self._marker is None else data.replace(self._marker, b" ")
 
-    def cut(self, data: bytes) -> NDArray[np.intp]:
-        """Return where units begin, and the end of the data."""
-        return cut(data, self._kinds)
+    def split_units(self, data: bytes) -> NDArray[np.intp]:
+        """Return the start offsets of the units, followed by the end of the data."""
+        return find_unit_boundaries(data, self._classifier)
 
-    def known(self) -> dict[bytes, list[int]]:
-        """Return the codes of the units that have no word."""
-        return {one.encode() or START: self.encode_space(one) for one in ("", *WHITESPACE)}
+    def get_predefined_units(self) -> dict[bytes, list[int]]:
+        """Return the token codes of the whitespace-only units."""
+        return {char.encode() or START: self.encode_space(char) for char in ("", *WHITESPACE)}
 
     def encode_space(self, text: str) -> list[int]:
-        """Return the codes of a whitespace character that no word follows.
-
-        Args:
-            text: The character; "" for the start of a text.
-        """
+        """Encode a whitespace character that precedes no word; "" denotes the start of a text."""
         text = text or (" " if self.marks_words else "")
         if not (text and self._has_spaces and self._keeps_spaces):
             return []
-        tokens = self._model.tokenize(self._marked(self._letters(text)))
-        return [token.id << SHIFT | NO_WORD for token in tokens]
+        tokens = self._model.tokenize(self._apply_markers(self._to_model_alphabet(text)))
+        return [token.id << TOKEN_ID_SHIFT | NON_WORD_BIT for token in tokens]
 
     def encode(self, units: bytes) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
-        """Return the tokens of units.
+        """Encode separator-prefixed units; return (T,) token codes and (U,) token counts.
 
-        Args:
-            units: Words and runs of punctuation, perhaps behind a space or START, each behind END.
-
-        Returns:
-            (T,) codes and (U,) numbers of tokens.
+        Each unit is a word or punctuation run, optionally preceded by a space or a text start.
         """
         if self.marks_words:
             words = units.replace(START, b" ")
         else:
-            words = units.replace(END + START, END).replace(END + b" ", END)
-        text = self._marked(self._letters(words.replace(END, LINE_END.encode()).decode()))
-        num_units = units.count(END)
-        is_together = self._is_unigram and not self._byte_level and num_units >= MANY_UNITS
-        ids_T, unit_T = self._by_viterbi(text) if is_together else self._by_model(text)
-        codes_T, kept_T = self._with_bits(ids_T, unit_T)
+            words = units.replace(UNIT_SEPARATOR + START, UNIT_SEPARATOR).replace(
+                UNIT_SEPARATOR + b" ", UNIT_SEPARATOR
+            )
+        text = self._apply_markers(
+            self._to_model_alphabet(
+                words.replace(UNIT_SEPARATOR, MODEL_SEPARATOR.encode()).decode()
+            )
+        )
+        num_units = units.count(UNIT_SEPARATOR)
+        use_viterbi = (
+            self._is_unigram and not self._byte_level and num_units >= MIN_UNITS_FOR_VITERBI
+        )
+        ids_T, unit_T = (
+            self._encode_with_viterbi(text) if use_viterbi else self._encode_with_model(text)
+        )
+        codes_T, kept_T = self._add_word_flags(ids_T, unit_T)
         length_U = np.bincount(unit_T[kept_T], minlength=num_units)
         if not self._lead:
             return codes_T[kept_T], length_U
-        return self._with_lead(units, codes_T[kept_T], length_U)
+        return self._insert_space_tokens(units, codes_T[kept_T], length_U)
 
-    def _by_model(self, text: str) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
-        """Return (T,) the ids of units, each behind a line end, and (T,) the unit of each."""
-        # The fast way says neither where tokens are nor of which word; the line end's token does
-        (found,) = self._units.encode_batch_fast([text], add_special_tokens=False)
-        ids_T = np.array(found.ids, np.uint32)
+    def _encode_with_model(self, text: str) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
+        """Encode newline-prefixed units; return (T,) token IDs and (T,) their unit indices."""
+        # encode_batch_fast returns no offsets or word IDs, so the separator token delimits units.
+        (encoding,) = self._units.encode_batch_fast([text], add_special_tokens=False)
+        ids_T = np.array(encoding.ids, np.uint32)
         end_T = ids_T == self._end_id
         return ids_T[~end_T], (np.cumsum(end_T) - 1)[~end_T]
 
-    def _by_viterbi(self, text: str) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
-        """Return the same for Unigram; the model is given only what `Viterbi` leaves out."""
-        ids_T, unit_T, left = self._viterbi.cut(text.encode())
-        if not len(left):
+    def _encode_with_viterbi(self, text: str) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
+        """Encode units with vectorized Viterbi, using the model only for those that it skips."""
+        ids_T, unit_T, skipped = self._viterbi.segment(text.encode())
+        if not len(skipped):
             return ids_T, unit_T
-        units = text.split(LINE_END)[1:]
-        ids, place = self._by_model("".join(LINE_END + units[one] for one in left.tolist()))
-        at = np.searchsorted(unit_T, left[place])
-        return np.insert(ids_T, at, ids), np.insert(unit_T, at, left[place])
+        units = text.split(MODEL_SEPARATOR)[1:]
+        ids, position = self._encode_with_model(
+            "".join(MODEL_SEPARATOR + units[unit] for unit in skipped.tolist())
+        )
+        at = np.searchsorted(unit_T, skipped[position])
+        return np.insert(ids_T, at, ids), np.insert(unit_T, at, skipped[position])
 
     @functools.cached_property
-    def _viterbi(self) -> Viterbi:
-        return Viterbi(json.loads(self._units.to_str())["model"]["vocab"])
+    def _viterbi(self) -> ViterbiSegmenter:
+        return ViterbiSegmenter(json.loads(self._units.to_str())["model"]["vocab"])
 
-    def _letters(self, text: str) -> str:
-        return to_letters(text) if self._byte_level else text
+    def _to_model_alphabet(self, text: str) -> str:
+        return to_byte_level(text) if self._byte_level else text
 
-    def _marked(self, text: str) -> str:
-        """Return text with markers for spaces, where the form has them; on bytes it has letters."""
-        return text.replace(" ", MARKER) if self.marks_words else text
+    def _apply_markers(self, text: str) -> str:
+        """Replace spaces with word-start markers if used; byte-level text has no literal spaces."""
+        return text.replace(" ", WORD_START_MARKER) if self.marks_words else text
 
-    def _with_bits(
+    def _add_word_flags(
         self, ids_T: NDArray[np.uint32], unit_T: NDArray[np.int64]
     ) -> tuple[NDArray[np.uint32], NDArray[np.bool_]]:
-        """Return the codes of tokens, and which of them the stream has."""
+        """Return the token codes and a mask of the tokens that the output stream keeps."""
         space_T = self._is_space[ids_T]
         word_T = np.flatnonzero(~space_T)
-        codes_T = np.left_shift(ids_T, SHIFT, dtype=np.uint32)
-        codes_T[space_T] |= NO_WORD
-        codes_T[word_T[np.diff(unit_T[word_T], prepend=-1) != 0]] |= STARTS
+        codes_T = np.left_shift(ids_T, TOKEN_ID_SHIFT, dtype=np.uint32)
+        codes_T[space_T] |= NON_WORD_BIT
+        codes_T[word_T[np.diff(unit_T[word_T], prepend=-1) != 0]] |= WORD_START_BIT
         return codes_T, ~space_T | self._keeps_spaces
 
-    def _with_lead(
+    def _insert_space_tokens(
         self, units: bytes, codes_T: NDArray[np.uint32], length_U: NDArray[np.int64]
     ) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
-        """Put the tokens of a space in front of the units that begin with one."""
+        """Insert the space's tokens before each unit that starts with a space."""
         begin_U = np.cumsum(length_U) - length_U
         text_N = np.frombuffer(units, np.uint8)
-        behind = text_N[np.flatnonzero(text_N == END[0]) + 1] == ord(" ")
-        at = np.repeat(begin_U[behind], len(self._lead))
-        lead = np.tile(np.array(self._lead, np.uint32), int(behind.sum()))
-        return np.insert(codes_T, at, lead), length_U + len(self._lead) * behind
+        after_space = text_N[np.flatnonzero(text_N == UNIT_SEPARATOR[0]) + 1] == ord(" ")
+        at = np.repeat(begin_U[after_space], len(self._lead))
+        lead = np.tile(np.array(self._lead, np.uint32), int(after_space.sum()))
+        return np.insert(codes_T, at, lead), length_U + len(self._lead) * after_space
 
 
-def knows_units(tokenizer: Tokenizer) -> bool:
-    """Return whether a tokenizer is known to cut text where `cutting` does, as all of ours do."""
+def has_known_pre_tokenization(tokenizer: Tokenizer) -> bool:
+    """Return whether a tokenizer is known to split text at mlscale's unit boundaries."""
     return tokenizer.spaces != "unknown" and tokenizer.punctuation_is_word
 
 
-def unicode_form(backend: Backend) -> Normalizer | None:
-    """Return what brings text into the Unicode form of a tokenizer of ours, None for none."""
+def get_unicode_normalizer(backend: Backend) -> Normalizer | None:
+    """Return the Unicode normalizer (NFC or NFKC) of an mlscale tokenizer, or None."""
     settings = backend.normalizer.__getstate__().decode() if backend.normalizer else ""
     return next(
-        (normalizer_of(one) for one in ("nfkc", "nfc") if f'"{one.upper()}"' in settings), None
+        (
+            make_unicode_normalizer(form)
+            for form in ("nfkc", "nfc")
+            if f'"{form.upper()}"' in settings
+        ),
+        None,
     )

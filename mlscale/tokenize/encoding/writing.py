@@ -1,10 +1,10 @@
-"""Ids on disk: in parts while they are encoded, then in one file, or a table with a row a document.
+"""Writing of token IDs: temporary shard files, the final binary files, and Parquet.
 
-Beside `ids.bin`, which is numbers and nothing else: `ids.words.bin`, two bits for each token
-(it starts a word, it is of a word); `ids.documents.bin`, 64-bit numbers of the tokens at which
-documents begin; and `ids.json`, written last, which says what they all are.
+`ids.bin` contains raw IDs only. `ids.words.bin` has two bits per token (starts a word, belongs to a
+word). `ids.documents.bin` has the 64-bit token offset of each document. `ids.json` describes them
+all and is written last.
 
-Letters: T tokens, D documents, S texts that start.
+Shape suffixes: T tokens; D documents; S texts that start in a batch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 
 from mlscale.core.files import to_json, write_atomic, writing
 from mlscale.tokenize.encoding.coded import Coded
-from mlscale.tokenize.tokenizer.tokenizer import number_words
+from mlscale.tokenize.tokenizer.tokenizer import compute_word_indices
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -26,72 +26,75 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-ENDINGS = (".bin", ".words.bin", ".documents.bin")
+ID_FILE_SUFFIXES = (".bin", ".words.bin", ".documents.bin")
 TOKENS_A_BYTE = 4
-SCHEMA = "mlscale.ids/1"
-TOKENS = 1 << 24
-"""In a file, more or less: a shard may be all of a packed file, which memory cannot hold."""
+IDS_SCHEMA = "mlscale.ids/1"
+TOKENS_PER_PART_FILE = 1 << 24
+"""Approximate size of a shard's part files; a shard from a compressed file may exceed memory."""
 
 
 def number_in_documents(
     start_T: NDArray[np.bool_], of_word_T: NDArray[np.bool_], begin_D: NDArray[np.int64]
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the number of each token's word in its document, and its place in the word.
+    """Compute each token's word index within its document and its position within the word.
 
     Args:
-        start_T: (T,) whether a word begins.
-        of_word_T: (T,) whether a token is of a word.
-        begin_D: (D,) number of tokens before each document, the first 0.
+        start_T: (T,) whether each token starts a word.
+        of_word_T: (T,) whether each token belongs to a word.
+        begin_D: (D,) token offset of each document, starting with 0.
 
     Returns:
-        (T,) numbers from 0 on in each document and (T,) places from 0 on; -1 for spaces.
+        (T,) word indices and (T,) positions, both zero-based and -1 for whitespace tokens.
     """
     words_T = np.cumsum(start_T, dtype=np.int64)
-    word_T, in_word_T = number_words(words_T, of_word_T)
+    word_T, in_word_T = compute_word_indices(words_T, of_word_T)
     before_D = np.concatenate([[0], words_T])[begin_D]
     before_T = np.repeat(before_D, np.diff(begin_D, append=len(start_T)))
     word_T[of_word_T] -= before_T[of_word_T]
     return word_T, in_word_T
 
 
-def dtype_for(vocabulary_size: int) -> str:
-    """Return the smallest of two little-endian types that holds every id."""
+def select_id_dtype(vocabulary_size: int) -> str:
+    """Return the little-endian dtype for token IDs: uint16 if they all fit, otherwise uint32."""
     return "<u2" if vocabulary_size <= 1 << 16 else "<u4"
 
 
-def beside(target: Path, ending: str) -> Path:
-    """Return the path of one of the files, as in `ids.words.bin`."""
-    return target.with_name(target.name + ending)
+def append_suffix(target: Path, suffix: str) -> Path:
+    """Append a suffix to a path, e.g. `ids` and `.words.bin` give `ids.words.bin`."""
+    return target.with_name(target.name + suffix)
 
 
 def write_ids(target: Path, parts: Iterable[Coded], facts: dict[str, Any]) -> None:
-    """Write tokens and what belongs to them; what was there before is replaced at the end.
+    """Write the binary token ID files, replacing existing ones only after writing succeeds.
 
     Args:
-        target: Path without an ending.
-        parts: The tokens in order.
-        facts: What `ids.json` says beside the form of the files.
+        target: Output path without a suffix.
+        parts: Token codes in corpus order.
+        facts: Metadata to store in `ids.json`, in addition to the schema and dtype.
 
     Raises:
         WorkFailed: The disk is full.
     """
-    dtype = dtype_for(facts["tokenizer"]["vocabulary_size"])
-    files = [beside(target, ending) for ending in ENDINGS]
-    unfinished = [beside(target, f"{ending}.unfinished") for ending in ENDINGS]
+    dtype = select_id_dtype(facts["tokenizer"]["vocabulary_size"])
+    files = [append_suffix(target, suffix) for suffix in ID_FILE_SUFFIXES]
+    unfinished = [append_suffix(target, f"{suffix}.unfinished") for suffix in ID_FILE_SUFFIXES]
     with writing(target), ExitStack() as stack:
         for path in unfinished:
             stack.callback(path.unlink, missing_ok=True)
         with ExitStack() as opened:
-            ids, words, documents = (opened.enter_context(one.open("wb")) for one in unfinished)
+            ids, words, documents = (
+                opened.enter_context(partial.open("wb")) for partial in unfinished
+            )
             _write_all(parts, dtype, ids, words, documents)
             for file in (ids, words, documents):
                 file.flush()
                 os.fsync(file.fileno())
-        beside(target, ".json").unlink(missing_ok=True)
+        append_suffix(target, ".json").unlink(missing_ok=True)
         for path, final in zip(unfinished, files, strict=True):
             path.replace(final)
     write_atomic(
-        beside(target, ".json"), to_json({"schema": SCHEMA, "dtype": dtype, **facts}) + "\n"
+        append_suffix(target, ".json"),
+        to_json({"schema": IDS_SCHEMA, "dtype": dtype, **facts}) + "\n",
     )
 
 
@@ -99,25 +102,27 @@ def _write_all(
     parts: Iterable[Coded], dtype: str, ids: BinaryIO, words: BinaryIO, documents: BinaryIO
 ) -> None:
     done = 0
-    held = np.zeros((0, 2), bool)  # bits of fewer tokens than a byte has room for
+    pending = np.zeros((0, 2), bool)  # flags that do not fill a byte yet
     for part in parts:
         ids.write(part.ids().astype(dtype).data)
         documents.write((part.starts_S + done).astype("<i8").data)
         done += len(part.codes_T)
-        bits = np.concatenate([held, np.stack([part.word_starts(), part.of_words()], axis=1)])
-        cut = len(bits) - len(bits) % TOKENS_A_BYTE
-        words.write(np.packbits(bits[:cut]).data)
-        held = bits[cut:]
-    words.write(np.packbits(held).data)
+        bits = np.concatenate(
+            [pending, np.stack([part.word_starts(), part.in_word_mask()], axis=1)]
+        )
+        num_complete = len(bits) - len(bits) % TOKENS_A_BYTE
+        words.write(np.packbits(bits[:num_complete]).data)
+        pending = bits[num_complete:]
+    words.write(np.packbits(pending).data)
 
 
-def write_table(target: Path, parts: Iterable[Coded], facts: dict[str, Any]) -> None:
-    """Write the columns `input_ids` and `word_ids`, numbers of words with null for spaces.
+def write_parquet(target: Path, parts: Iterable[Coded], metadata: dict[str, Any]) -> None:
+    """Write a Parquet file with `input_ids` and `word_ids` (null for whitespace) per document.
 
     Args:
-        target: Path without its ending.
-        parts: The tokens in order; a part is a group of rows.
-        facts: What the table's own metadata say, as `mlscale`.
+        target: Output path without a suffix.
+        parts: Token codes in corpus order; each part becomes a row group.
+        metadata: Stored in the file's schema metadata under the key `mlscale`.
 
     Raises:
         WorkFailed: The disk is full.
@@ -125,71 +130,71 @@ def write_table(target: Path, parts: Iterable[Coded], facts: dict[str, Any]) -> 
     import pyarrow as pa  # type: ignore[import-untyped]
     import pyarrow.parquet as pq  # type: ignore[import-untyped]
 
-    kind = pa.from_numpy_dtype(np.dtype(dtype_for(facts["tokenizer"]["vocabulary_size"])))
-    schema = pa.schema(
-        {"input_ids": pa.large_list(kind), "word_ids": pa.large_list(pa.int32())},
-        metadata={"mlscale": to_json(facts)},
+    id_type = pa.from_numpy_dtype(
+        np.dtype(select_id_dtype(metadata["tokenizer"]["vocabulary_size"]))
     )
-    unfinished = beside(target, ".parquet.unfinished")
+    schema = pa.schema(
+        {"input_ids": pa.large_list(id_type), "word_ids": pa.large_list(pa.int32())},
+        metadata={"mlscale": to_json(metadata)},
+    )
+    unfinished = append_suffix(target, ".parquet.unfinished")
     with writing(target):
         try:
             with pq.ParquetWriter(unfinished, schema) as file:
                 for part in parts:
-                    file.write_table(pa.table(_columns(part, kind), schema=schema))
-            unfinished.replace(beside(target, ".parquet"))
+                    file.write_table(pa.table(_to_arrow_columns(part, id_type), schema=schema))
+            unfinished.replace(append_suffix(target, ".parquet"))
         finally:
             unfinished.unlink(missing_ok=True)
 
 
-def _columns(part: Coded, kind: Any) -> list[Any]:
+def _to_arrow_columns(part: Coded, id_type: Any) -> list[Any]:
     import pyarrow as pa
 
     edges = pa.array(np.append(part.starts_S, len(part.codes_T)))
-    of_word_T = part.of_words()
+    of_word_T = part.in_word_mask()
     word_T, _ = number_in_documents(part.word_starts(), of_word_T, part.starts_S)
     return [
-        pa.LargeListArray.from_arrays(edges, pa.array(part.ids().astype(kind.to_pandas_dtype()))),
+        pa.LargeListArray.from_arrays(
+            edges, pa.array(part.ids().astype(id_type.to_pandas_dtype()))
+        ),
         pa.LargeListArray.from_arrays(edges, pa.array(word_T.astype(np.int32), mask=~of_word_T)),
     ]
 
 
-class PartWriter:
-    """Writes the tokens of a shard.
-
-    Attributes:
-        num_files: Files written.
-    """
+class ShardWriter:
+    """Writer of a shard's token codes to temporary part files, counted by `num_files`."""
 
     def __init__(self, folder: Path, shard: int) -> None:
         self._folder, self._shard = folder, shard
-        self._held = [Coded(np.zeros(0, np.uint32), np.zeros(0, np.int64))]
-        self._num_held, self._room = 0, TOKENS
+        self._buffer = [Coded(np.zeros(0, np.uint32), np.zeros(0, np.int64))]
+        self._num_buffered, self._capacity = 0, TOKENS_PER_PART_FILE
         self.num_files = 0
 
     def add(self, coded: Coded) -> None:
-        """Take in tokens, and write those of the documents before the last when there are many.
+        """Buffer tokens, and write the completed documents when the buffer is full.
 
         Raises:
             WorkFailed: The disk is full.
         """
-        self._held.append(coded)
-        self._num_held += len(coded.codes_T)
-        if self._num_held < self._room:
+        self._buffer.append(coded)
+        self._num_buffered += len(coded.codes_T)
+        if self._num_buffered < self._capacity:
             return
-        held = _concatenated(self._held)
-        cut = int(held.starts_S[-1])
-        if cut:
-            self._write(Coded(held.codes_T[:cut], held.starts_S[:-1]))
-        rest = Coded(held.codes_T[cut:].copy(), held.starts_S[-1:] - cut)
-        self._held, self._num_held = [rest], len(rest.codes_T)
-        self._room = TOKENS + 2 * self._num_held
+        buffered = _concatenate(self._buffer)
+        split = int(buffered.starts_S[-1])
+        if split:
+            self._write(Coded(buffered.codes_T[:split], buffered.starts_S[:-1]))
+        rest = Coded(buffered.codes_T[split:].copy(), buffered.starts_S[-1:] - split)
+        self._buffer, self._num_buffered = [rest], len(rest.codes_T)
+        self._capacity = TOKENS_PER_PART_FILE + 2 * self._num_buffered
 
     def close(self) -> None:
-        """Write the rest."""
-        self._write(_concatenated(self._held))
+        """Write the remaining buffered tokens."""
+        self._write(_concatenate(self._buffer))
 
     def _write(self, coded: Coded) -> None:
-        path = _path_of(self._folder, self._shard, self.num_files)
+        path = _get_part_path(self._folder, self._shard, self.num_files)
         with writing(path):
             self._folder.mkdir(parents=True, exist_ok=True)
         content = io.BytesIO()
@@ -198,24 +203,24 @@ class PartWriter:
         self.num_files += 1
 
 
-def read_parts(folder: Path, shard: int, num_files: int) -> Iterator[Coded]:
-    """Yield the tokens of a shard, file by file."""
-    for number in range(num_files):
-        with np.load(_path_of(folder, shard, number), allow_pickle=False) as part:
+def read_shard_parts(folder: Path, shard: int, num_files: int) -> Iterator[Coded]:
+    """Yield a shard's token codes, one part file at a time."""
+    for index in range(num_files):
+        with np.load(_get_part_path(folder, shard, index), allow_pickle=False) as part:
             yield Coded(part["codes_T"], part["starts_S"])
 
 
-def has_parts(folder: Path, shard: int, num_files: int) -> bool:
-    """Return whether all files of a shard are there."""
-    return all(_path_of(folder, shard, number).is_file() for number in range(num_files))
+def has_all_shard_parts(folder: Path, shard: int, num_files: int) -> bool:
+    """Return whether all part files of a shard exist."""
+    return all(_get_part_path(folder, shard, index).is_file() for index in range(num_files))
 
 
-def _concatenated(parts: list[Coded]) -> Coded:
+def _concatenate(parts: list[Coded]) -> Coded:
     sizes = [len(part.codes_T) for part in parts]
     before = np.cumsum([0, *sizes])
     starts = [part.starts_S + at for part, at in zip(parts, before, strict=False)]
     return Coded(np.concatenate([part.codes_T for part in parts]), np.concatenate(starts))
 
 
-def _path_of(folder: Path, shard: int, number: int) -> Path:
-    return folder / f"{shard:06}-{number:04}.npz"
+def _get_part_path(folder: Path, shard: int, index: int) -> Path:
+    return folder / f"{shard:06}-{index:04}.npz"

@@ -1,1 +1,1 @@
-"""What tells tokenizers apart, as pure functions of counts. Diagnostics: none predicts a score."""
+"""Intrinsic tokenizer metrics. They are diagnostics and do not predict model quality."""

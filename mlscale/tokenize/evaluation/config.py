@@ -1,4 +1,4 @@
-"""Settings of `mlscale tokenize eval`. Standard library only: `--help` imports this."""
+"""Configuration of `mlscale tokenize eval`. Imported by `--help`, so keep imports light."""
 
 from __future__ import annotations
 
@@ -12,42 +12,60 @@ from mlscale.tokenize.corpus.config import CorpusConfig
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvalConfig(CorpusConfig):
-    """Settings of `mlscale tokenize eval`."""
+    """Configuration of `mlscale tokenize eval`."""
 
     tokenizers: tuple[Path, ...] = opt(
-        help="Folders, files or names of the hub; the first is the baseline.",
+        help="Tokenizer directories, files or Hugging Face Hub IDs. The first is the baseline.",
         argument=True,
         metavar="TOKENIZER",
     )
     corpus: tuple[str, ...] = opt(
         (),
-        help="Text to measure on: files, folders, hf:NAME, with commas; else docstrings.",
+        help=(
+            "Comma-separated evaluation texts: files, directories or hf:NAME. Default: the "
+            "docstrings of installed Python packages."
+        ),
         metavar="CORPUS",
     )
     gold: tuple[str, ...] = opt(
-        (), help="Words with their parts: NAME:FILE, FILE or none; else hunspell's.", metavar="SETS"
+        (),
+        help=(
+            "Comma-separated gold morpheme segmentations, each NAME:FILE or FILE, or none. "
+            "Default: derived from the Hunspell dictionary."
+        ),
+        metavar="SETS",
     )
     labelled: tuple[str, ...] = opt(
-        (), help="Texts with labels, which naive Bayes predicts from their tokens.", metavar="FILES"
+        (),
+        help="Comma-separated labeled text files, for naive Bayes classification from tokens.",
+        metavar="FILES",
+        cli_name="labeled",
     )
     parallel: tuple[str, ...] = opt(
         (),
-        help="One text in several languages: en=FILE,de=FILE; the first is the baseline.",
+        help=(
+            "Parallel text for cross-lingual token parity, e.g. en=FILE,de=FILE. The first "
+            "language is the baseline."
+        ),
         metavar="FILES",
     )
     flota: int | None = opt(
         None,
-        help="Also measure each with words cut into their K longest pieces.",
+        help="Also evaluate each tokenizer with FLOTA, keeping the K longest subwords per word.",
         ge=1,
         metavar="K",
     )
-    alpha: float = opt(2.5, help="Order of the Renyi efficiency.", gt=0, metavar="ORDER")
+    alpha: float = opt(
+        2.5, help="Order (alpha) of the Renyi efficiency metric.", gt=0, metavar="ORDER"
+    )
     resamples: int = opt(
-        10_000, help="Bootstrap resamples of words and lines, for the intervals.", ge=100
+        10_000, help="Number of bootstrap resamples for the confidence intervals.", ge=100
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate that at least one tokenizer is given."""
         check_fields(self)
         if not self.tokenizers:
-            raise UserError("no tokenizer named", "as in mlscale tokenize eval DIR")
+            raise UserError(
+                "no tokenizer given", "pass at least one, e.g. mlscale tokenize eval DIR"
+            )

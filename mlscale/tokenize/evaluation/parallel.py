@@ -1,6 +1,6 @@
-"""The same text in several languages, and what a tokenizer needs for each.
+"""Cross-lingual tokenization parity: the token cost of the same text in several languages.
 
-Letters: N lines; L languages; B resamples.
+Shape suffixes: N lines; L languages; B resamples.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import numpy as np
 
 from mlscale.core.data.text_files import read_text
 from mlscale.core.errors import UserError
-from mlscale.tokenize.evaluation.bootstrap import NUM_RESAMPLES, interval, resampled_sums
+from mlscale.tokenize.evaluation.bootstrap import NUM_RESAMPLES, bootstrap_sums, percentile_interval
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
 
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-HINT = "as in --parallel en=en.txt,de=de.txt: a sentence a line, in the same order"
+PARALLEL_USAGE_HINT = "use e.g. --parallel en=en.txt,de=de.txt, with one aligned sentence per line"
 
 
 @dataclass(frozen=True, slots=True)
 class ParallelText:
-    """Lines that say the same in several languages.
+    """Line-aligned translations of one text.
 
-    Args:
-        languages: Their names; the first is the one that others are compared with.
-        lines: Of each language its N lines.
-        notes: What was assumed of the files, in plain words.
+    Attributes:
+        languages: Language names; the first is the baseline.
+        lines: The N lines of each language.
+        notes: Assumptions made while reading the files.
     """
 
     languages: tuple[str, ...]
@@ -42,15 +42,15 @@ class ParallelText:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LanguageCosts:
-    """What a tokenizer needs for the same text in several languages, with 95 % intervals.
+    """Token cost of a parallel text in each language, with 95% bootstrap CIs over lines.
 
-    Args:
-        num_tokens: By language.
-        bytes_per_token: By language.
-        parity: By language, how many times the tokens of the first it needs.
-        parity_ci95: The same from resamples of the lines.
-        gini: How unequally languages are treated: 0 for equally.
-        gini_ci95: The same from resamples of the lines.
+    Attributes:
+        num_tokens: Token count per language.
+        bytes_per_token: Mean bytes per token, per language.
+        parity: Each language's token count divided by the baseline's.
+        parity_ci95: Confidence interval of each parity.
+        gini: Gini coefficient of the token counts; 0 if all languages cost the same.
+        gini_ci95: Confidence interval of the Gini coefficient.
     """
 
     num_tokens: dict[str, int]
@@ -61,37 +61,39 @@ class LanguageCosts:
     gini_ci95: tuple[float, float] | None
 
 
-def read_parallel(specs: Sequence[str]) -> ParallelText:
-    """Return the same text in several languages; lines that one of them lacks are left out of all.
-
-    Args:
-        specs: `LANGUAGE=FILE` each.
+def read_parallel_text(specs: Sequence[str]) -> ParallelText:
+    """Read parallel text from `LANGUAGE=FILE` specs, skipping lines that are blank in any.
 
     Raises:
-        UserError: A file cannot be read, or they have different numbers of lines.
+        UserError: A file cannot be read, or the files have different numbers of lines.
     """
     texts: dict[str, list[str]] = {}
     notes: tuple[str, ...] = ()
     for spec in specs:
         language, _, file = spec.partition("=")
         if not file or language in texts:
-            raise UserError(f"--parallel {spec}: expected LANGUAGE=FILE, each language once", HINT)
-        text, assumed = read_text(Path(file))
-        notes += assumed
+            raise UserError(
+                f"--parallel {spec}: expected LANGUAGE=FILE, each language once",
+                PARALLEL_USAGE_HINT,
+            )
+        text, file_notes = read_text(Path(file))
+        notes += file_notes
         texts[language] = text.removesuffix("\n").split("\n")
-    numbers = {language: len(lines) for language, lines in texts.items()}
-    if len(set(numbers.values())) > 1:
-        shown = ", ".join(f"{language} {number:,}" for language, number in numbers.items())
-        raise UserError(f"--parallel: the files have different numbers of lines: {shown}", HINT)
+    line_counts = {language: len(lines) for language, lines in texts.items()}
+    if len(set(line_counts.values())) > 1:
+        shown = ", ".join(f"{language} {count:,}" for language, count in line_counts.items())
+        raise UserError(
+            f"--parallel: the files have different numbers of lines: {shown}", PARALLEL_USAGE_HINT
+        )
     if len(texts) < 2:
-        raise UserError("--parallel needs two languages or more", HINT)
+        raise UserError("--parallel requires at least two languages", PARALLEL_USAGE_HINT)
     full = [lines for lines in zip(*texts.values(), strict=True) if all(map(str.strip, lines))]
     if not full:
-        raise UserError("--parallel: no line has text in all languages", HINT)
+        raise UserError("--parallel: no line has text in all languages", PARALLEL_USAGE_HINT)
     return ParallelText(tuple(texts), tuple(zip(*full, strict=True)), notes)
 
 
-def count_languages(
+def compute_language_costs(
     tokenizer: Tokenizer,
     text: ParallelText,
     *,
@@ -99,59 +101,47 @@ def count_languages(
     num_resamples: int = NUM_RESAMPLES,
     seed: int = 0,
 ) -> LanguageCosts:
-    """Return what a tokenizer needs for each language.
+    """Compute a tokenizer's token counts, parity and Gini coefficient on a parallel text.
 
-    Args:
-        tokenizer: Any.
-        text: The same in all languages.
-        stream: With the tokens that stand for whitespace, or without; None for what the tokenizer
-            was trained for.
-        num_resamples: Of the lines.
-        seed: Of the draws.
+    `stream` selects whether whitespace tokens are counted; the default is as trained.
     """
     tokens_NL = np.array(
         [
-            [len(line.ids_T) for line in tokenizer.encode_all(lines, stream=stream)]
+            [len(line.ids_T) for line in tokenizer.encode_batch(lines, stream=stream)]
             for lines in text.lines
         ],
         np.int64,
     ).T
     sums_1L = tokens_NL.sum(0, keepdims=True).astype(np.float64)
-    sums_BL = resampled_sums(tokens_NL, num_resamples=num_resamples, seed=seed)
-    parity_BL = parity(sums_BL)
+    sums_BL = bootstrap_sums(tokens_NL, num_resamples=num_resamples, seed=seed)
+    parity_BL = compute_parity(sums_BL)
     num_bytes = [sum(len(line.encode()) for line in lines) for lines in text.lines]
     names = text.languages
     return LanguageCosts(
         num_tokens=dict(zip(names, sums_1L[0].astype(int).tolist(), strict=True)),
         bytes_per_token=dict(zip(names, (num_bytes / sums_1L[0]).tolist(), strict=True)),
-        parity=dict(zip(names, parity(sums_1L)[0].tolist(), strict=True)),
-        parity_ci95=dict(zip(names, map(interval, parity_BL.T), strict=True)),
-        gini=float(gini(sums_1L)[0]),
-        gini_ci95=interval(gini(sums_BL)),
+        parity=dict(zip(names, compute_parity(sums_1L)[0].tolist(), strict=True)),
+        parity_ci95=dict(zip(names, map(percentile_interval, parity_BL.T), strict=True)),
+        gini=float(compute_gini(sums_1L)[0]),
+        gini_ci95=percentile_interval(compute_gini(sums_BL)),
     )
 
 
-def parity(tokens_BL: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return (B, L) how many times the tokens of the first language each needs.
-
-    Args:
-        tokens_BL: (B, L) tokens of each text in each language.
+def compute_parity(tokens_BL: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Compute tokenization parity: (B, L) token counts divided by those of the first language.
 
     Source: Petrov et al. 2023, "Language model tokenizers introduce unfairness between languages".
     """
     return tokens_BL / tokens_BL[:, :1]
 
 
-def gini(costs_BL: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return (B,) how unequal costs are: 0 for all the same, towards 1 where one has them all.
+def compute_gini(costs_BL: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Compute (B,) Gini coefficients of (B, L) costs: 0 if equal, near 1 if concentrated.
 
-    The mean difference of all pairs, each with itself too, over twice the mean; of sorted costs
-    that is a weighted sum.
-
-    Args:
-        costs_BL: (B, L) what each text costs in each language.
+    This is the mean absolute difference over all ordered pairs divided by twice the mean, computed
+    as a weighted sum of the sorted costs.
     """
     num_languages = costs_BL.shape[1]
     weight_L = 2 * np.arange(1, num_languages + 1) - num_languages - 1
-    found: NDArray[np.float64] = (np.sort(costs_BL) @ weight_L) / (num_languages * costs_BL.sum(1))
-    return found
+    gini_B: NDArray[np.float64] = (np.sort(costs_BL) @ weight_L) / (num_languages * costs_BL.sum(1))
+    return gini_B

@@ -1,4 +1,4 @@
-"""Tables of measured tokenizers, as pages and the terminal show them."""
+"""Tables of tokenizer metrics, shared by the HTML report and the terminal summary."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
 Row = dict[str, Any]
-STREAMS = {"kept": "with", "removed": "without"}
-RATES = {
+STREAM_LABELS = {"kept": "with", "removed": "without"}
+BOUNDARY_COLUMNS = {
     "precision": Column("precision, %", "percent", 1, short="P"),
     "recall": Column("recall, %", "percent", 1, short="R"),
     "prefix_f1": Column("prefix F1, %", "percent", 1, short="prefix"),
@@ -19,86 +19,94 @@ RATES = {
     "exact": Column("exact, %", "percent", 1, short="exact"),
     "morph_score": Column("MorphScore, %", "percent", 1, short="MorphS"),
 }
-"""Beside F1, which has an interval."""
-OF_TEXT = {
+"""Columns of the boundary metrics other than F1, which is shown with its interval."""
+TEXT_COLUMNS = {
     "num_tokens": Column("tokens", "number", 0),
-    "fertility": Column("a word", "number", 2, short="word"),
-    "bytes_per_token": Column("bytes a token", "number", 2, short="bytes"),
-    "relative_length": Column("relative", "number", 3, short="ratio"),
+    "fertility": Column("tokens per word", "number", 2, short="tok/word"),
+    "bytes_per_token": Column("bytes per token", "number", 2, short="B/tok"),
+    "relative_length": Column("relative length", "number", 3, short="ratio"),
     "kept_whole": Column(
-        "words whole, %", "percent", 1, help="runs of letters that are one token", short="whole"
+        "single-token words, %",
+        "percent",
+        1,
+        help="runs of letters that are a single token",
+        short="whole",
     ),
     "unknown": Column("unknown, %", "percent", 3),
-    "num_used": Column("pieces used", "number", 0),
+    "num_used": Column("tokens used", "number", 0),
     "shannon": Column("Shannon", "number", 3, help="Shannon efficiency", short="Shan."),
     "renyi": Column("Renyi", "number", 3, help="Renyi efficiency", short="Renyi"),
 }
 
 
-def rates_table(
+def build_boundary_table(
     rows: Sequence[Row], rates: Sequence[Mapping[str, Any]], caption: str = ""
 ) -> SortableTable:
-    """Return F1 with its interval, and the other rates there are.
+    """Build the table of F1 with its confidence interval and the other available metrics.
 
-    Args:
-        rows: Of tokenizers.
-        rates: Of each row by name, F1 among them, or how they differ from another row's.
-        caption: What they are of.
+    `rates` has one mapping per tokenizer row, holding its metrics or their paired differences.
     """
-    shown = {name: column for name, column in RATES.items() if name in rates[0]}
+    shown = {name: column for name, column in BOUNDARY_COLUMNS.items() if name in rates[0]}
     return SortableTable(
         caption=caption,
         columns=(
-            Column("tokeniser", short="tokeniser"),
-            Column("pieces", "number", 0),
+            Column("tokenizer", short="tokenizer"),
+            Column("vocabulary size", "number", 0),
             Column("F1, %", "percent", 1, short="F1"),
-            Column("F1 ±, %", "percent", 1, help="half of the 95 % interval of F1", short="±"),
+            Column(
+                "F1 ±, %",
+                "percent",
+                1,
+                help="half-width of the 95% confidence interval of F1",
+                short="±",
+            ),
             *shown.values(),
         ),
         rows=tuple(
             (
                 row["name"],
                 row["vocabulary_size"],
-                found["f1"]["value"],
-                _half(found["f1"]["ci95"]),
-                *(found[name]["value"] for name in shown),
+                metrics["f1"]["value"],
+                _half_width(metrics["f1"]["ci95"]),
+                *(metrics[name]["value"] for name in shown),
             )
-            for row, found in zip(rows, rates, strict=True)
+            for row, metrics in zip(rows, rates, strict=True)
         ),
     )
 
 
-def _half(ci95: Sequence[float] | None) -> float | None:
+def _half_width(ci95: Sequence[float] | None) -> float | None:
     return (ci95[1] - ci95[0]) / 2 if ci95 else None
 
 
-def text_table(
-    rows: Sequence[Row], streams: Iterable[str] = STREAMS, caption: str = ""
+def build_text_metrics_table(
+    rows: Sequence[Row], streams: Iterable[str] = STREAM_LABELS, caption: str = ""
 ) -> SortableTable:
-    """Return what a text takes.
+    """Build the table of corpus metrics, with one row per tokenizer and stream.
 
-    Args:
-        rows: Of tokenizers.
-        streams: "kept", with the tokens that stand for whitespace, or "removed", without.
-        caption: What is shown.
+    A stream is "kept" (whitespace tokens are counted) or "removed" (they are not).
     """
     return SortableTable(
         caption=caption,
         columns=(
-            Column("tokeniser", short="tokeniser"),
-            Column("pieces", "number", 0, short="pieces"),
+            Column("tokenizer", short="tokenizer"),
+            Column("vocabulary size", "number", 0, short="vocab"),
             Column("spaces"),
-            *OF_TEXT.values(),
+            *TEXT_COLUMNS.values(),
             Column(
-                "there twice, %", "percent", 1, help="pieces with and without a mark", short="twice"
+                "redundancy, %",
+                "percent",
+                1,
+                help="tokens that exist both with and without a word-boundary marker",
+                short="dup",
             ),
         ),
         rows=tuple(
             (
                 row["name"],
                 row["vocabulary_size"],
-                STREAMS[stream],
-                *(row["streams"][stream][name] for name in OF_TEXT),
+                STREAM_LABELS[stream],
+                *(row["streams"][stream][name] for name in TEXT_COLUMNS),
                 row["redundancy"],
             )
             for row in rows

@@ -1,79 +1,105 @@
-"""Measured tokenizers as rows of a result: text in both streams, and words with known parts."""
+"""Result rows of a tokenizer evaluation: corpus metrics per stream, and boundary metrics."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from mlscale.core.report.numbers import significant
-from mlscale.tokenize.evaluation.bootstrap import interval
-from mlscale.tokenize.evaluation.judge import Measured, judge
-from mlscale.tokenize.evaluation.judged_words import differences_of, resampled
+from mlscale.tokenize.evaluation.bootstrap import percentile_interval
+from mlscale.tokenize.evaluation.boundaries import (
+    bootstrap_boundary_metrics,
+    compute_paired_differences,
+)
+from mlscale.tokenize.evaluation.metrics import TokenizerMetrics, compute_tokenizer_metrics
 from mlscale.tokenize.evaluation.token_counts import count_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.tokenize.evaluation.judged_words import Difference
+    from mlscale.tokenize.evaluation.boundaries import MetricDifference
     from mlscale.tokenize.evaluation.token_counts import TextCounts
     from mlscale.tokenize.gold.base import GoldSet
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-STREAMS: tuple[Stream, ...] = ("kept", "removed")
-Row = dict[str, Any]
-OF_TEXT = (
-    "num_tokens", "fertility", "bytes_per_token", "kept_whole", "unknown", "num_used", "shannon",
+TOKEN_STREAMS: tuple[Stream, ...] = ("kept", "removed")
+CORPUS_METRICS = (
+    "num_tokens",
+    "fertility",
+    "bytes_per_token",
+    "kept_whole",
+    "unknown",
+    "num_used",
+    "shannon",
     "renyi",
-)  # fmt: skip
-"""Measures of a text that a row has for each stream."""
-MUCH_UNKNOWN = 0.01
-"""Share of tokens, those of whitespace apart."""
+)
+"""Corpus metrics that a result row stores for each stream."""
+UNKNOWN_WARNING_FRACTION = 0.01
+"""A note is shown if more than this fraction of the non-whitespace tokens is unknown."""
 
 
-def measure(
+class MetricEstimate(TypedDict):
+    """A metric's value, its 95% bootstrap confidence interval and the sample size."""
+
+    value: float
+    ci95: tuple[float, float] | None
+    n: int
+
+
+class TokenizerRow(TypedDict):
+    """Row of the `tokenizers` table; `size` is the requested vocabulary size in a comparison."""
+
+    name: str
+    path: str
+    kind: str
+    spaces: str
+    vocabulary_size: int
+    redundancy: float
+    streams: dict[str, dict[str, float]]
+    golds: dict[str, dict[str, MetricEstimate]]
+    size: NotRequired[int | None]
+    labelled: NotRequired[dict[str, dict[str, Any]]]
+    languages: NotRequired[dict[str, dict[str, Any]]]
+
+
+def evaluate_tokenizer(
     tokenizer: Tokenizer, text: TextCounts, golds: Sequence[GoldSet], run: Run, *, alpha: float
-) -> dict[Stream, Measured]:
-    """Return what was measured in each stream; gold sets, which have no spaces, in the first."""
+) -> dict[Stream, TokenizerMetrics]:
+    """Compute a tokenizer's metrics for both streams; gold sets are scored only in the first."""
 
-    def tell(done: int, total: int) -> None:
+    def on_progress(done: int, total: int) -> None:
         run.reporter.progress(done, total, f"distinct words, {tokenizer.name}")
 
-    tokens = count_tokens(tokenizer, text, tell)
+    tokens = count_tokens(tokenizer, text, on_progress)
     if tokens.by_line:
-        run.note(f"{tokenizer.name} has tokens that span several words: every line was encoded")
-    found = {
-        stream: judge(
+        run.note(f"{tokenizer.name} has tokens that span several words, so every line was encoded")
+    metrics = {
+        stream: compute_tokenizer_metrics(
             tokenizer,
             text,
-            golds if stream == STREAMS[0] else (),
+            golds if stream == TOKEN_STREAMS[0] else (),
             stream=stream,
             alpha=alpha,
             tokens=tokens,
         )
-        for stream in STREAMS
+        for stream in TOKEN_STREAMS
     }
-    unknown = found["removed"].unknown
-    if unknown > MUCH_UNKNOWN:
+    unknown = metrics["removed"].unknown
+    if unknown > UNKNOWN_WARNING_FRACTION:
         run.note(
-            f"{tokenizer.name}: {significant(100 * unknown, 2)} % of the text's tokens stand for "
-            "what it does not know, which takes fewer tokens than knowing it"
+            f"{tokenizer.name}: {significant(100 * unknown, 2)}% of the text's tokens are "
+            "unknown, which makes its token count look lower than it would otherwise be"
         )
-    return found
+    return metrics
 
 
-def row_of(
+def build_tokenizer_row(
     tokenizer: Tokenizer,
-    found: dict[Stream, Measured],
-    reference: dict[Stream, Measured],
-) -> Row:
-    """Return a tokenizer's row, without its rates on gold sets.
-
-    Args:
-        tokenizer: What was measured.
-        found: In each stream.
-        reference: The same of the tokenizer that lengths are compared with.
-    """
-    first = found[STREAMS[0]]
+    metrics: dict[Stream, TokenizerMetrics],
+    reference: dict[Stream, TokenizerMetrics],
+) -> TokenizerRow:
+    """Build a tokenizer's result row without gold metrics; lengths are relative to `reference`."""
+    first = metrics[TOKEN_STREAMS[0]]
     return {
         "name": tokenizer.name,
         "path": str(tokenizer.path),
@@ -82,34 +108,37 @@ def row_of(
         "vocabulary_size": first.vocabulary_size,
         "redundancy": first.redundancy,
         "streams": {
-            stream: {name: getattr(one, name) for name in OF_TEXT}
-            | {"relative_length": one.relative_length(reference[STREAMS[0]])}
-            for stream, one in found.items()
+            stream: {name: getattr(values, name) for name in CORPUS_METRICS}
+            | {"relative_length": values.relative_length(reference[TOKEN_STREAMS[0]])}
+            for stream, values in metrics.items()
         },
         "golds": {},
     }
 
 
-def rate_words(
-    rows: Sequence[Row],
-    found: Sequence[dict[Stream, Measured]],
+def add_boundary_metrics(
+    rows: Sequence[TokenizerRow],
+    metrics: Sequence[dict[Stream, TokenizerMetrics]],
     gold: GoldSet,
     *,
     num_resamples: int,
     seed: int,
-) -> list[dict[str, Difference]]:
-    """Put the rates of tokenizers on a gold set into their rows, with intervals.
+) -> list[dict[str, MetricDifference]]:
+    """Add each tokenizer's boundary metrics and confidence intervals on a gold set to its row.
 
     Returns:
-        How the rates of each but the first differ from those of the first.
+        The paired differences from the first tokenizer, for each of the others.
     """
-    judged = [one[STREAMS[0]].golds[gold.name] for one in found]
-    drawn = resampled(judged, num_resamples=num_resamples, seed=seed)
-    for row, one, rates_B in zip(rows, judged, drawn, strict=True):
-        numbers = one.num_words()
+    all_counts = [by_stream[TOKEN_STREAMS[0]].golds[gold.name] for by_stream in metrics]
+    resamples = bootstrap_boundary_metrics(all_counts, num_resamples=num_resamples, seed=seed)
+    for row, counts, rates_B in zip(rows, all_counts, resamples, strict=True):
+        num_words = counts.num_words()
         row["golds"][gold.name] = {
-            name: {"value": value, "ci95": interval(rates_B[name]), "n": numbers[name]}
-            for name, value in one.values().items()
+            name: {"value": value, "ci95": percentile_interval(rates_B[name]), "n": num_words[name]}
+            for name, value in counts.values().items()
         }
-    others = zip(judged[1:], drawn[1:], strict=True)
-    return [differences_of(judged[0], one, drawn[0], rates_B) for one, rates_B in others]
+    others = zip(all_counts[1:], resamples[1:], strict=True)
+    return [
+        compute_paired_differences(all_counts[0], counts, resamples[0], rates_B)
+        for counts, rates_B in others
+    ]

@@ -1,11 +1,11 @@
-"""How often a tokenizer uses each piece in a text, from the text's distinct words.
+"""Fast exact token counts of a text, computed from its distinct words.
 
-Words repeat, so each is encoded once, with the whitespace before it, hundreds in one text, and its
-tokens count as often as it occurs. That is exact where no piece reaches across the space between
-two words. Whether it does is tried on a sample of whole lines; where one does, every line is
-encoded. Lines are texts of their own: what ends them is not counted.
+Each distinct word is encoded once with its preceding whitespace, hundreds per input string, and its
+tokens are weighted by the word's count. This is exact if no token spans the space between two
+words, which is checked on a sample of whole lines; otherwise every line is encoded. Each line is
+treated as a separate text, so line endings are not counted.
 
-Letters: C characters; T tokens; U stretches of text that count alike; V ids.
+Shape suffixes: C characters; T tokens; V token IDs.
 """
 
 from __future__ import annotations
@@ -28,78 +28,72 @@ if TYPE_CHECKING:
 
 _SPACED_WORDS = re.compile(r"\s*\S+|\s+")
 _LINE_ENDS = re.compile(r"\r?\n")
-SAMPLE_CHARS, SAMPLE_EVERY = 10_000, 1_000_000
-"""Characters kept as they are, out of how many."""
-Stretches: TypeAlias = list[tuple[str, int]]
-"""A text in parts, each with how often its tokens count."""
+SAMPLE_CHARS, SAMPLE_INTERVAL_CHARS = 10_000, 1_000_000
+"""The sample keeps `SAMPLE_CHARS` characters out of every `SAMPLE_INTERVAL_CHARS`."""
+WeightedSegments: TypeAlias = list[tuple[str, int]]
+"""Consecutive segments of a text, each with the weight of its tokens."""
 IntArray: TypeAlias = NDArray[np.int64]
 BoolArray: TypeAlias = NDArray[np.bool_]
-WORDS_A_TEXT = 500
-TEXTS_AT_ONCE = 2_000
-BEFORE = ("a", 0)
-"""A word that what follows is inside a line for; it does not count itself."""
+WORDS_PER_TEXT = 500
+TEXTS_PER_BATCH = 2_000
+DUMMY_FIRST_WORD = ("a", 0)
+"""Zero-weight word that makes the following segments line-internal."""
 
 
 class TextCounts:
-    """Words with the whitespace before them, by where in a line they are.
-
-    Args:
-        again: Gives the blocks of the text anew, for tokenizers that words alone do not tell
-            enough; None for a text that cannot be read again.
+    """Counts of words with their preceding whitespace, grouped by position in the line.
 
     Attributes:
-        sample: Some lines of each part of the text, as they are.
+        reread: Returns the text's blocks again, for tokenizers whose tokens span words; None if the
+            text cannot be reread.
+        sample: Whole lines sampled at regular intervals from the text.
     """
 
-    def __init__(self, again: Callable[[], Iterable[str]] | None = None) -> None:
-        self.again = again
+    def __init__(self, reread: Callable[[], Iterable[str]] | None = None) -> None:
+        self.reread = reread
         self.sample: list[str] = []
         self._seen: Counter[str] = Counter()
         self._until_sample = 0
 
     @classmethod
-    def of(cls, text: str) -> TextCounts:
-        """Return the counts of a text in memory."""
+    def from_text(cls, text: str) -> TextCounts:
+        """Count the words of an in-memory text."""
         counts = cls(lambda: [text])
         counts.add(text)
         return counts
 
     def add(self, block: str) -> None:
-        """Count whole lines, before anything is asked of the counts.
-
-        Args:
-            block: Any number of lines; the last may lack its end.
-        """
+        """Count a block of whole lines; all blocks must be added before reading the counts."""
         self._seen.update(_SPACED_WORDS.findall("\n" + block))
         if self._until_sample <= 0:
-            self.sample += lines_of(block[:SAMPLE_CHARS])
-            self._until_sample = SAMPLE_EVERY
+            self.sample += split_nonempty_lines(block[:SAMPLE_CHARS])
+            self._until_sample = SAMPLE_INTERVAL_CHARS
         self._until_sample -= len(block)
 
     @property
-    def firsts(self) -> Counter[str]:
-        """What begins a line: whitespace and a word, or whitespace alone."""
-        return self._by_place[0]
+    def line_starts(self) -> Counter[str]:
+        """Counts of line-initial segments: optional whitespace and a word, or only whitespace."""
+        return self._counts_by_position[0]
 
     @property
-    def inner(self) -> Counter[str]:
-        """What continues a line: whitespace and a word."""
-        return self._by_place[1]
+    def line_internal(self) -> Counter[str]:
+        """Counts of line-internal segments: whitespace followed by a word."""
+        return self._counts_by_position[1]
 
     @property
-    def ends(self) -> Counter[str]:
-        """Whitespace that ends a line after a word."""
-        return self._by_place[2]
+    def line_ends(self) -> Counter[str]:
+        """Counts of trailing whitespace after a line's last word."""
+        return self._counts_by_position[2]
 
     @cached_property
-    def _by_place(self) -> tuple[Counter[str], Counter[str], Counter[str]]:
+    def _counts_by_position(self) -> tuple[Counter[str], Counter[str], Counter[str]]:
         firsts: Counter[str] = Counter()
         inner: Counter[str] = Counter()
         ends: Counter[str] = Counter()
-        for seen, count in self._seen.items():
-            ended, newline, rest = seen.rpartition("\n")
+        for segment, count in self._seen.items():
+            ended, newline, rest = segment.rpartition("\n")
             if not newline:
-                (ends if seen.isspace() else inner)[seen] += count
+                (ends if segment.isspace() else inner)[segment] += count
                 continue
             end, *blank = ended.split("\n")
             ends[end.removesuffix("\r")] += count
@@ -111,33 +105,35 @@ class TextCounts:
 
     @cached_property
     def num_words(self) -> int:
-        """Words as whitespace tells them apart."""
-        blank = sum(count for first, count in self.firsts.items() if first.isspace())
-        return self.firsts.total() - blank + self.inner.total()
+        """Number of whitespace-delimited words."""
+        blank = sum(count for first, count in self.line_starts.items() if first.isspace())
+        return self.line_starts.total() - blank + self.line_internal.total()
 
     @cached_property
     def num_bytes(self) -> int:
-        """Bytes in UTF-8, line ends left out."""
+        """UTF-8 size of the text in bytes, excluding line endings."""
         return sum(
-            len(seen.encode()) * count for place in self._by_place for seen, count in place.items()
+            len(segment.encode()) * count
+            for counts in self._counts_by_position
+            for segment, count in counts.items()
         )
 
 
-def lines_of(text: str) -> list[str]:
-    """Return the lines of a text that are not empty, without their ends."""
+def split_nonempty_lines(text: str) -> list[str]:
+    """Return the non-empty lines of a text, without their line endings."""
     return [line for line in _LINE_ENDS.split(text) if line]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TokenCounts:
-    """What a tokenizer makes of a text.
+    """Token frequencies of one tokenizer on a text.
 
-    Args:
-        kept_V: (V,) how often each id occurs.
-        removed_V: (V,) the same without tokens that stand for whitespace.
-        num_letter_words: Runs of letters, marks, digits and connectors.
-        num_whole: Those of them that are one token.
-        by_line: Whether every line had to be encoded.
+    Attributes:
+        kept_V: (V,) count of each token ID.
+        removed_V: (V,) counts excluding whitespace tokens.
+        num_letter_words: Number of runs of letters, combining marks, digits and connectors.
+        num_whole: Number of those runs that are a single token.
+        by_line: Whether every line had to be encoded because tokens span words.
     """
 
     kept_V: IntArray
@@ -147,43 +143,49 @@ class TokenCounts:
     by_line: bool = False
 
     def stream(self, stream: Stream) -> IntArray:
-        """Return (V,) how often each id occurs in a stream."""
+        """Return the (V,) token counts with whitespace tokens kept or removed."""
         return self.kept_V if stream == "kept" else self.removed_V
 
 
 def count_tokens(
-    tokenizer: Tokenizer, text: TextCounts, tell: Callable[[int, int], None] = lambda *_: None
+    tokenizer: Tokenizer,
+    text: TextCounts,
+    on_progress: Callable[[int, int], None] = lambda *_: None,
 ) -> TokenCounts:
-    """Return how often a tokenizer uses each piece in a text.
+    """Count how often a tokenizer produces each token on a text.
 
-    Args:
-        tokenizer: Any.
-        text: What was counted.
-        tell: Called with how many of how many distinct words are encoded.
+    `on_progress` receives the number of distinct words encoded and the total.
     """
     sample = [[(line, 1)] for line in text.sample]
-    whole = _count(tokenizer, sample)
-    again = _count(tokenizer, _texts(TextCounts.of("\n".join(text.sample))))
-    if text.again is None or np.array_equal(whole.kept_V, again.kept_V):
-        return _count(tokenizer, _texts(text), tell, len(text.firsts) + len(text.inner))
-    lines = ([(line, 1)] for block in text.again() for line in lines_of(block))
-    return _count(tokenizer, lines, by_line=True)
+    from_lines = _count_weighted_tokens(tokenizer, sample)
+    from_words = _count_weighted_tokens(
+        tokenizer, _iter_weighted_texts(TextCounts.from_text("\n".join(text.sample)))
+    )
+    if text.reread is None or np.array_equal(from_lines.kept_V, from_words.kept_V):
+        return _count_weighted_tokens(
+            tokenizer,
+            _iter_weighted_texts(text),
+            on_progress,
+            len(text.line_starts) + len(text.line_internal),
+        )
+    lines = ([(line, 1)] for block in text.reread() for line in split_nonempty_lines(block))
+    return _count_weighted_tokens(tokenizer, lines, by_line=True)
 
 
-def _texts(text: TextCounts) -> Iterator[Stretches]:
-    """Yield texts that hold everything that was counted once."""
-    yield from ([first] for first in text.firsts.items())
-    yield from ([BEFORE, end] for end in text.ends.items())
-    inner = iter(text.inner.items())
-    while words := list(islice(inner, WORDS_A_TEXT)):
-        yield [BEFORE, *words]
+def _iter_weighted_texts(text: TextCounts) -> Iterator[WeightedSegments]:
+    """Yield synthetic texts that contain each counted segment exactly once."""
+    yield from ([first] for first in text.line_starts.items())
+    yield from ([DUMMY_FIRST_WORD, end] for end in text.line_ends.items())
+    inner = iter(text.line_internal.items())
+    while words := list(islice(inner, WORDS_PER_TEXT)):
+        yield [DUMMY_FIRST_WORD, *words]
 
 
-def _count(
+def _count_weighted_tokens(
     tokenizer: Tokenizer,
-    texts: Iterable[Stretches],
-    tell: Callable[[int, int], None] = lambda *_: None,
-    num_stretches: int = 0,
+    texts: Iterable[WeightedSegments],
+    on_progress: Callable[[int, int], None] = lambda *_: None,
+    num_segments: int = 0,
     *,
     by_line: bool = False,
 ) -> TokenCounts:
@@ -191,17 +193,17 @@ def _count(
     kept_V, removed_V = np.zeros(size, np.int64), np.zeros(size, np.int64)
     num_words = num_whole = done = 0
     source = iter(texts)
-    while batch := list(islice(source, TEXTS_AT_ONCE)):
+    while batch := list(islice(source, TEXTS_PER_BATCH)):
         strings = ["".join(part for part, _ in text) for text in batch]
-        chars, tokens = _characters(batch, strings), _tokens(tokenizer, strings)
-        others = tokens.select(~_are_spaces(tokenizer, tokens, chars))
-        kept_V += _weighed(tokens, chars, size)
-        removed_V += _weighed(others, chars, size)
-        whole = others.select(_are_words(tokenizer, others, chars))
+        chars, tokens = _classify_characters(batch, strings), _encode_strings(tokenizer, strings)
+        others = tokens.select(~_find_whitespace_tokens(tokenizer, tokens, chars))
+        kept_V += _weighted_bincount(tokens, chars, size)
+        removed_V += _weighted_bincount(others, chars, size)
+        whole = others.select(_find_whole_word_tokens(tokenizer, others, chars))
         num_whole += int(chars.weight_C[whole.begin_T].sum())
         num_words += int(chars.weight_C[chars.word_starts()].sum())
         done += sum(len(text) for text in batch)
-        tell(min(done, num_stretches), num_stretches)
+        on_progress(min(done, num_segments), num_segments)
     return TokenCounts(
         kept_V=kept_V,
         removed_V=removed_V,
@@ -212,37 +214,39 @@ def _count(
 
 
 class _Characters(NamedTuple):
-    """The characters of texts that lie one after the other, a newline after each."""
+    """Per-character classes and weights of concatenated texts, each followed by a newline."""
 
     white_C: BoolArray
     letter_C: BoolArray
     weight_C: IntArray
 
     def word_starts(self) -> BoolArray:
-        """Return (C,) whether a run of letters begins."""
+        """Return a (C,) mask of the characters that start a run of letters."""
         starts_C: BoolArray = self.letter_C & ~np.append(False, self.letter_C[:-1])
         return starts_C
 
 
 class _Tokens(NamedTuple):
-    """The tokens of the same texts; positions count characters from the first text on."""
+    """Token IDs and character offsets within the concatenated texts."""
 
     ids_T: IntArray
     begin_T: IntArray
     end_T: IntArray
 
-    def select(self, wanted_T: BoolArray) -> _Tokens:
-        """Return some of the tokens."""
-        return _Tokens(*(values_T[wanted_T] for values_T in self))
+    def select(self, mask_T: BoolArray) -> _Tokens:
+        """Return the tokens selected by a (T,) mask."""
+        return _Tokens(*(values_T[mask_T] for values_T in self))
 
 
-def _weighed(tokens: _Tokens, chars: _Characters, size: int) -> IntArray:
-    """Return (V,) how often each id occurs; exact up to 2^53."""
+def _weighted_bincount(tokens: _Tokens, chars: _Characters, size: int) -> IntArray:
+    """Return the (V,) weighted count of each token ID; exact up to 2^53."""
     return np.bincount(tokens.ids_T, chars.weight_C[tokens.begin_T], size).astype(np.int64)
 
 
-def _characters(texts: Sequence[Stretches], strings: Sequence[str]) -> _Characters:
-    codes_C = np.frombuffer("".join(f"{one}\n" for one in strings).encode("utf-32-le"), np.uint32)
+def _classify_characters(texts: Sequence[WeightedSegments], strings: Sequence[str]) -> _Characters:
+    codes_C = np.frombuffer(
+        "".join(f"{string}\n" for string in strings).encode("utf-32-le"), np.uint32
+    )
     distinct = np.flatnonzero(np.bincount(codes_C))
     is_white, is_letter = np.zeros((2, distinct[-1] + 1), bool)
     is_white[distinct] = [chr(code).isspace() for code in distinct]
@@ -254,52 +258,52 @@ def _characters(texts: Sequence[Stretches], strings: Sequence[str]) -> _Characte
     )
 
 
-def _is_letter(one: str) -> bool:
-    """Return whether a character is of a word: a letter, a mark, a digit or a connector."""
-    category = unicodedata.category(one)
+def _is_letter(char: str) -> bool:
+    """Return whether a character is a letter, combining mark, digit or connector."""
+    category = unicodedata.category(char)
     return category[0] in "LM" or category in ("Nd", "Nl", "Pc")
 
 
-def _tokens(tokenizer: Tokenizer, strings: Sequence[str]) -> _Tokens:
-    found = tokenizer.backend.encode_batch(list(strings), add_special_tokens=False)
-    ids = [one.ids for one in found]
-    flat = chain.from_iterable(chain.from_iterable(one.offsets for one in found))
+def _encode_strings(tokenizer: Tokenizer, strings: Sequence[str]) -> _Tokens:
+    encodings = tokenizer.backend.encode_batch(list(strings), add_special_tokens=False)
+    ids = [encoding.ids for encoding in encodings]
+    flat = chain.from_iterable(chain.from_iterable(encoding.offsets for encoding in encodings))
     offsets_T2 = np.fromiter(flat, np.int64).reshape(-1, 2)
-    first = np.cumsum([0, *(len(one) + 1 for one in strings[:-1])])
-    shift_T1 = np.repeat(first, [len(one) for one in ids])[:, None]
+    first = np.cumsum([0, *(len(string) + 1 for string in strings[:-1])])
+    shift_T1 = np.repeat(first, [len(text_ids) for text_ids in ids])[:, None]
     begin_T, end_T = (offsets_T2 + shift_T1).T
     return _Tokens(np.fromiter(chain.from_iterable(ids), np.int64), begin_T, end_T)
 
 
-def _are_spaces(tokenizer: Tokenizer, tokens: _Tokens, chars: _Characters) -> BoolArray:
-    """Return (T,) whether a token stands for whitespace: by the text under it, or as a piece."""
-    blank_T = (tokens.end_T > tokens.begin_T) & _all_are(
+def _find_whitespace_tokens(tokenizer: Tokenizer, tokens: _Tokens, chars: _Characters) -> BoolArray:
+    """Return a (T,) mask of whitespace tokens, identified by ID or by the text they cover."""
+    blank_T = (tokens.end_T > tokens.begin_T) & _all_in_class(
         chars.white_C, tokens.begin_T, tokens.end_T
     )
-    found: BoolArray = blank_T | np.isin(tokens.ids_T, sorted(tokenizer.space_ids))
-    return found
+    is_space_T: BoolArray = blank_T | np.isin(tokens.ids_T, sorted(tokenizer.space_ids))
+    return is_space_T
 
 
-def _are_words(tokenizer: Tokenizer, tokens: _Tokens, chars: _Characters) -> BoolArray:
-    """Return (T,) whether a token is all of a run of letters, perhaps with the space before it."""
+def _find_whole_word_tokens(tokenizer: Tokenizer, tokens: _Tokens, chars: _Characters) -> BoolArray:
+    """Return a (T,) mask of tokens that cover a whole letter run, plus any leading space."""
     begin_T = tokens.begin_T + chars.white_C[tokens.begin_T]
     begins_C = chars.word_starts()
     whole_T = (
         (tokens.end_T > begin_T)
         & begins_C[begin_T]
-        & _all_are(chars.letter_C, begin_T, tokens.end_T)
+        & _all_in_class(chars.letter_C, begin_T, tokens.end_T)
         & ~chars.letter_C[tokens.end_T]
     )
-    # Bytes of one character share its place: a letter cut into them is not whole.
+    # The byte tokens of one character share an offset; such a character is not a whole token.
     shares_T = np.diff(begin_T, prepend=-1) == 0
     shares_T |= np.append(shares_T[1:], False)
     unknown = -1 if tokenizer.unk_id is None else tokenizer.unk_id
-    found: BoolArray = whole_T & ~shares_T & (tokens.ids_T != unknown)
-    return found
+    is_word_T: BoolArray = whole_T & ~shares_T & (tokens.ids_T != unknown)
+    return is_word_T
 
 
-def _all_are(is_C: BoolArray, begin_T: IntArray, end_T: IntArray) -> BoolArray:
-    """Return (T,) whether all characters from one position to another are of a class."""
+def _all_in_class(is_C: BoolArray, begin_T: IntArray, end_T: IntArray) -> BoolArray:
+    """Return a (T,) mask of the offset ranges whose characters all belong to a class."""
     others_C = np.concatenate([[0], np.cumsum(~is_C)])
-    found: BoolArray = others_C[end_T] == others_C[begin_T]
-    return found
+    all_T: BoolArray = others_C[end_T] == others_C[begin_T]
+    return all_T

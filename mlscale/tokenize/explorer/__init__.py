@@ -1,1 +1,1 @@
-"""Type a word and see it cut: tokenizers packed into a page, and the script that runs them."""
+"""Interactive tokenizer explorer for HTML reports, which tokenizes text in the browser."""

@@ -1,12 +1,11 @@
-"""Type a word and see it cut: tokenizers as plain values small enough for a page.
+"""Compact serialization of tokenizers for the explorer widget, read by `segment.js`.
 
-A vocabulary that several use is there once. The page's script, `segment.js`, reads them back.
+A vocabulary shared by several tokenizers is stored once.
 """
 
 from __future__ import annotations
 
 import base64
-import importlib.resources
 import itertools
 import json
 import re
@@ -14,39 +13,40 @@ import zlib
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.files import to_json
+from mlscale.core.report.assets import read_asset
 from mlscale.core.report.blocks import Widget
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-FORMS = ("NFC", "NFKC")
-CHARACTER_MAPS = frozenset({"Precompiled", "Nmt"})
-BESIDE_THEM = frozenset({"NFKC", "Strip", "Prepend", "Replace"})
-"""With one of the maps, what SentencePiece does to text by default."""
+UNICODE_FORMS = ("NFC", "NFKC")
+CHARACTER_MAP_NORMALIZERS = frozenset({"Precompiled", "Nmt"})
+SENTENCEPIECE_NORMALIZERS = frozenset({"NFKC", "Strip", "Prepend", "Replace"})
+"""Normalizers that, together with a character map, form SentencePiece's default pipeline."""
 
-GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
-"""What ByteLevel takes for words by itself."""
-SAFE = re.compile(r"(?:\\[rnsS]|\\p\{[A-Z][a-z]?\}|\((?!\?)|\(\?[!:]|[^\\(])*")
-"""Patterns made of what means the same everywhere."""
-MODELS = ("bpe", "wordpiece", "unigram")
-MILLIONTHS = 1_000_000
+GPT2_PATTERN = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
+"""Built-in pre-tokenization regex of the ByteLevel pre-tokenizer."""
+PORTABLE_REGEX_PATTERN = re.compile(r"(?:\\[rnsS]|\\p\{[A-Z][a-z]?\}|\((?!\?)|\(\?[!:]|[^\\(])*")
+"""Matches regexes that use only syntax with the same meaning in JavaScript."""
+SUPPORTED_MODELS = ("bpe", "wordpiece", "unigram")
+SCORE_SCALE = 1_000_000
 UNKNOWN_PENALTY = 10.0
-"""How far below the rarest piece an unknown letter scores in `tokenizers`."""
-NAME = "explorer"
-SCRIPTS = ("segment.js", "page.js")
+"""Penalty of an unknown character relative to the rarest token, as in `tokenizers`."""
+WIDGET_NAME = "explorer"
+SCRIPT_FILES = ("segment.js", "page.js")
 
 
-class Steps(NamedTuple):
-    """Names that `segment.js` knows.
+class BrowserPipeline(NamedTuple):
+    """Normalizer and pre-tokenizer of a tokenizer, named as in `segment.js`.
 
-    Args:
-        form: What is done to characters, "" for nothing.
-        splitter: How text becomes words.
-        pattern: What a word is to the splitter "pattern", as JavaScript reads it.
+    Attributes:
+        form: Name of the normalizer, or "" for none.
+        splitter: Name of the pre-tokenizer.
+        pattern: JavaScript regex used by the "pattern" pre-tokenizer.
     """
 
     form: str
@@ -54,64 +54,69 @@ class Steps(NamedTuple):
     pattern: str = ""
 
 
-def steps_of(tokenizer: Tokenizer, document: dict[str, Any]) -> Steps | None:
-    """Return the steps of a tokenizer, None where the page has none like them.
+def find_browser_pipeline(tokenizer: Tokenizer, document: dict[str, Any]) -> BrowserPipeline | None:
+    """Map a tokenizer's pipeline to `segment.js`, or return None if it has no equivalent.
 
-    Args:
-        tokenizer: Ours or another's.
-        document: The same as `tokenizer.json` has it.
+    `document` is the tokenizer's parsed `tokenizer.json`.
     """
-    before = _flat(document["normalizer"], "normalizers")
-    splits = _flat(document["pre_tokenizer"], "pretokenizers")
+    normalizers = _flatten_sequence(document["normalizer"], "normalizers")
+    splits = _flatten_sequence(document["pre_tokenizer"], "pretokenizers")
     if tokenizer.spaces != "unknown":
-        form = next((step["type"] for step in before if step["type"] in FORMS), "")
-        return Steps(form, _own_splitter(tokenizer))
-    kinds, split_kinds = {step["type"] for step in before}, [step["type"] for step in splits]
-    if split_kinds[-1:] == ["ByteLevel"] and kinds <= {*FORMS}:
-        pattern = _pattern(splits)
-        return None if pattern is None else Steps("".join(kinds), "pattern", pattern)
+        form = next((step["type"] for step in normalizers if step["type"] in UNICODE_FORMS), "")
+        return BrowserPipeline(form, _get_mlscale_splitter(tokenizer))
+    kinds, split_kinds = {step["type"] for step in normalizers}, [step["type"] for step in splits]
+    if split_kinds[-1:] == ["ByteLevel"] and kinds <= {*UNICODE_FORMS}:
+        pattern = _get_byte_level_pattern(splits)
+        return None if pattern is None else BrowserPipeline("".join(kinds), "pattern", pattern)
     if split_kinds == ["BertPreTokenizer"] and kinds == {"BertNormalizer"}:
-        return _of_bert(before[0])
-    if (splitter := _by_markers(tokenizer, before, splits)) is not None:
-        return Steps("", splitter)
-    is_sentencepiece = kinds & CHARACTER_MAPS and kinds <= CHARACTER_MAPS | BESIDE_THEM
+        return _get_bert_pipeline(normalizers[0])
+    if (splitter := _get_marker_splitter(tokenizer, normalizers, splits)) is not None:
+        return BrowserPipeline("", splitter)
+    is_sentencepiece = (
+        kinds & CHARACTER_MAP_NORMALIZERS
+        and kinds <= CHARACTER_MAP_NORMALIZERS | SENTENCEPIECE_NORMALIZERS
+    )
     if is_sentencepiece and set(split_kinds) <= {"WhitespaceSplit", "Metaspace"}:
-        return Steps("sentencepiece", "metaspace")
+        return BrowserPipeline("sentencepiece", "metaspace")
     return None
 
 
-def _pattern(splits: list[dict[str, Any]]) -> str | None:
-    """Return what a word is to steps that end in ByteLevel, None where that is no pattern."""
+def _get_byte_level_pattern(splits: list[dict[str, Any]]) -> str | None:
+    """Return the regex of pre-tokenizers that end in ByteLevel, or None if unsupported."""
     *first, last = splits
     if not first:
-        return GPT2 if last["use_regex"] else None
+        return GPT2_PATTERN if last["use_regex"] else None
     if len(first) > 1 or last["use_regex"] or first[0]["type"] != "Split":
         return None
     isolates = first[0]["behavior"] == "Isolated" or first[0]["invert"]
-    pattern = without_flags(first[0]["pattern"].get("Regex", ""))
-    return pattern if pattern and isolates and SAFE.fullmatch(pattern) else None
+    pattern = expand_case_insensitive_groups(first[0]["pattern"].get("Regex", ""))
+    return pattern if pattern and isolates and PORTABLE_REGEX_PATTERN.fullmatch(pattern) else None
 
 
-def _by_markers(
-    tokenizer: Tokenizer, before: list[dict[str, Any]], splits: list[dict[str, Any]]
+def _get_marker_splitter(
+    tokenizer: Tokenizer, normalizers: list[dict[str, Any]], splits: list[dict[str, Any]]
 ) -> str | None:
-    """Return the splitter of SentencePiece without a character map, None where it is another.
+    """Return the pre-tokenizer name for SentencePiece without a character map, or None.
 
-    Llama 2, Mistral and Gemma are such: spaces become markers and text stays whole. It may be cut
-    in front of markers all the same, as long as no piece has one behind a letter.
+    Llama 2, Mistral and Gemma are of this type: spaces become markers and the text is not split. It
+    can still be split before markers, provided that no token has a marker after a letter.
     """
-    prepended = [{"type": "Prepend", "prepend": MARKER}]
-    replaced = [{"type": "Replace", "pattern": {"String": " "}, "content": MARKER}]
-    if before not in (replaced, prepended + replaced):
+    prepended = [{"type": "Prepend", "prepend": WORD_START_MARKER}]
+    replaced = [{"type": "Replace", "pattern": {"String": " "}, "content": WORD_START_MARKER}]
+    if normalizers not in (replaced, prepended + replaced):
         return None
-    at_spaces = all(one["type"] == "Split" and one["pattern"] == {"String": " "} for one in splits)
-    if not at_spaces or any(MARKER in piece.lstrip(MARKER) for piece in tokenizer.vocabulary):
+    at_spaces = all(
+        step["type"] == "Split" and step["pattern"] == {"String": " "} for step in splits
+    )
+    if not at_spaces or any(
+        WORD_START_MARKER in piece.lstrip(WORD_START_MARKER) for piece in tokenizer.vocabulary
+    ):
         return None
-    return "markers" if before == replaced else "leadingMarkers"
+    return "markers" if normalizers == replaced else "leadingMarkers"
 
 
-def without_flags(pattern: str) -> str:
-    """Return a pattern with both cases spelt out where a group ignores case."""
+def expand_case_insensitive_groups(pattern: str) -> str:
+    """Rewrite the `(?i:...)` groups of a regex with explicit character classes for both cases."""
     return re.sub(
         r"\(\?i:([^()]*)\)",
         lambda group: f"(?:{re.sub('[a-z]', _both_cases, group[1])})",
@@ -123,7 +128,7 @@ def _both_cases(letter: re.Match[str]) -> str:
     return f"[{letter[0]}{letter[0].upper()}]"
 
 
-def _own_splitter(tokenizer: Tokenizer) -> str:
+def _get_mlscale_splitter(tokenizer: Tokenizer) -> str:
     if not tokenizer.marker:
         return "kept"
     if tokenizer.marker == CONTINUATION:
@@ -131,41 +136,47 @@ def _own_splitter(tokenizer: Tokenizer) -> str:
     return "spaced" if tokenizer.byte_level else "marked"
 
 
-def _of_bert(step: dict[str, Any]) -> Steps | None:
+def _get_bert_pipeline(step: dict[str, Any]) -> BrowserPipeline | None:
     strips = step["lowercase"] if step["strip_accents"] is None else step["strip_accents"]
     if not (step["clean_text"] and step["handle_chinese_chars"]) or strips != step["lowercase"]:
         return None
-    return Steps("uncased" if step["lowercase"] else "cased", "bert")
+    return BrowserPipeline("uncased" if step["lowercase"] else "cased", "bert")
 
 
-def _flat(step: dict[str, Any] | None, inner: str) -> list[dict[str, Any]]:
-    """Return the steps that a step is made of."""
+def _flatten_sequence(step: dict[str, Any] | None, inner: str) -> list[dict[str, Any]]:
+    """Flatten a possibly nested sequence of normalizers or pre-tokenizers into a list."""
     if step is None:
         return []
-    return [one for part in step[inner] for one in _flat(part, inner)] if inner in step else [step]
+    return (
+        [leaf for part in step[inner] for leaf in _flatten_sequence(part, inner)]
+        if inner in step
+        else [step]
+    )
 
 
-def can_pack(tokenizer: Tokenizer) -> bool:
-    """Return whether the page's script can cut text as a tokenizer does."""
+def is_explorer_supported(tokenizer: Tokenizer) -> bool:
+    """Return whether the explorer's script can reproduce a tokenizer's segmentation."""
     document = json.loads(tokenizer.backend.to_str())
-    return tokenizer.kind in MODELS and steps_of(tokenizer, document) is not None
+    return (
+        tokenizer.kind in SUPPORTED_MODELS
+        and find_browser_pipeline(tokenizer, document) is not None
+    )
 
 
-def pack(tokenizers: Sequence[Tokenizer]) -> dict[str, Any]:
-    """Return tokenizers and their vocabularies.
+def serialize_tokenizers(tokenizers: Sequence[Tokenizer]) -> dict[str, Any]:
+    """Serialize supported tokenizers and their deduplicated vocabularies.
 
-    Args:
-        tokenizers: Those that `can_pack`. One without spaces is shown by the one with spaces that
-            has the same vocabulary, so only the latter is worth packing. Scores are rounded to
-            millionths, as ours are anyway; others' ties may then be settled otherwise.
+    A `removed` variant is represented by its `prime` counterpart, so it need not be included.
+    Scores are rounded to six decimals, as mlscale's already are; third-party tokenizers may then
+    break ties differently.
     """
     vocabularies: list[dict[str, Any]] = []
     packed = []
     for tokenizer in tokenizers:
         document = json.loads(tokenizer.backend.to_str())
-        steps = steps_of(tokenizer, document)
+        steps = find_browser_pipeline(tokenizer, document)
         if steps is None:
-            raise ValueError(f"{tokenizer.name} cannot be packed")
+            raise ValueError(f"the explorer does not support the pipeline of {tokenizer.name}")
         model = document["model"]
         packed.append(
             {
@@ -178,34 +189,36 @@ def pack(tokenizers: Sequence[Tokenizer]) -> dict[str, Any]:
                 "fallsBackToBytes": bool(model.get("byte_fallback")),
                 "takesWholeWords": bool(model.get("ignore_merges")),
                 "prefix": model.get("continuing_subword_prefix") or "",
-                "vocabulary": _place(_vocabulary(tokenizer.kind, model), vocabularies),
+                "vocabulary": _intern_vocabulary(
+                    _serialize_vocabulary(tokenizer.kind, model), vocabularies
+                ),
             }
         )
     return {"tokenizers": packed, "vocabularies": vocabularies}
 
 
-def _place(vocabulary: dict[str, Any], known: list[dict[str, Any]]) -> int:
-    """Return which of the known vocabularies has all that one needs, or add it.
+def _intern_vocabulary(vocabulary: dict[str, Any], known: list[dict[str, Any]]) -> int:
+    """Return the index of an equivalent known vocabulary, appending this one if there is none.
 
-    WordPiece without markers has the pieces of BPE, and needs no more than them.
+    WordPiece without markers can reuse the tokens of the BPE vocabulary.
     """
-    for place, other in enumerate(known):
-        if other == vocabulary or _is_in(vocabulary, other):
-            return place
+    for index, other in enumerate(known):
+        if other == vocabulary or _has_same_tokens(vocabulary, other):
+            return index
     known.append(vocabulary)
     return len(known) - 1
 
 
-def _is_in(pieces: dict[str, Any], merges: dict[str, Any]) -> bool:
+def _has_same_tokens(pieces: dict[str, Any], merges: dict[str, Any]) -> bool:
     if pieces.keys() != {"letters", "pieces"} or "cuts" not in merges:
         return False
     return set(pieces["pieces"]) == {*merges["letters"], *merges["pieces"]}
 
 
-def _vocabulary(kind: str, model: dict[str, Any]) -> dict[str, Any]:
+def _serialize_vocabulary(kind: str, model: dict[str, Any]) -> dict[str, Any]:
     if kind == "unigram":
-        return _scored(model["vocab"])
-    pieces = sorted(model["vocab"].keys() - set(SPECIALS))  # neighbors alike pack better
+        return _serialize_unigram(model["vocab"])
+    pieces = sorted(model["vocab"].keys() - set(SPECIAL_TOKENS))  # sorted tokens compress better
     if kind == "wordpiece":
         return {"letters": [], "pieces": pieces}
     joined = [left + right for left, right in model["merges"]]
@@ -217,10 +230,12 @@ def _vocabulary(kind: str, model: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _scored(vocabulary: list[tuple[str, float]]) -> dict[str, Any]:
-    """Return pieces, the likeliest first, and how many millionths each scores below the last."""
+def _serialize_unigram(vocabulary: list[tuple[str, float]]) -> dict[str, Any]:
+    """Serialize Unigram tokens by descending score, with delta-encoded scores in millionths."""
     costs = {
-        piece: round(-score * MILLIONTHS) for piece, score in vocabulary if piece not in SPECIALS
+        piece: round(-score * SCORE_SCALE)
+        for piece, score in vocabulary
+        if piece not in SPECIAL_TOKENS
     }
     pieces = sorted(costs, key=costs.__getitem__)
     ordered = [0, *(costs[piece] for piece in pieces)]
@@ -233,29 +248,19 @@ def _scored(vocabulary: list[tuple[str, float]]) -> dict[str, Any]:
 
 
 def _utf16_length(text: str) -> int:
-    """Return the length of a text as JavaScript counts it."""
+    """Return a text's length in UTF-16 code units, as JavaScript counts it."""
     return len(text.encode("utf-16-le")) // 2
 
 
-def explorer(tokenizers: Sequence[Tokenizer], examples: Sequence[str]) -> Widget:
-    """Return a box to type in, and what each tokenizer makes of the text.
-
-    Args:
-        tokenizers: As `pack` takes them.
-        examples: Texts to start with; the first is shown.
-    """
-    document = to_json(pack(tokenizers), indent=None).encode()
+def build_explorer_widget(tokenizers: Sequence[Tokenizer], examples: Sequence[str]) -> Widget:
+    """Build the widget that tokenizes typed text; the first example is shown initially."""
+    document = to_json(serialize_tokenizers(tokenizers), indent=None).encode()
     return Widget(
-        name=NAME,
+        name=WIDGET_NAME,
         data={
             "packed": base64.b64encode(zlib.compress(document, 9)).decode(),
             "examples": list(examples),
         },
-        script="\n".join(shipped(name) for name in SCRIPTS),
-        style=shipped("explorer.css"),
+        script="\n".join(read_asset("mlscale.tokenize.explorer", name) for name in SCRIPT_FILES),
+        style=read_asset("mlscale.tokenize.explorer", "explorer.css"),
     )
-
-
-def shipped(name: str) -> str:
-    """Return a file of this package."""
-    return (importlib.resources.files(__package__) / name).read_text("utf-8")

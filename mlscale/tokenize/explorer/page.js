@@ -1,11 +1,11 @@
-// Draws the explorer: a box to type in, and below it the text as each tokeniser cuts it.
+// Renders the explorer: a text input, and below it each tokenizer's segmentation of the text.
 
-const NAMES = { " ": "\u2423", "\n": "\u21b5", "\t": "\u21e5" }; // of whitespace, to be seen
-const place = document.getElementById("explorer");
-const given = JSON.parse(document.getElementById("explorer-data").textContent);
+const WHITESPACE_SYMBOLS = { " ": "\u2423", "\n": "\u21b5", "\t": "\u21e5" }; // visible symbols for whitespace
+const container = document.getElementById("explorer");
+const data = JSON.parse(document.getElementById("explorer-data").textContent);
 
 async function inflate(packed) {
-  const bytes = Uint8Array.from(atob(packed), (one) => one.charCodeAt(0));
+  const bytes = Uint8Array.from(atob(packed), (char) => char.charCodeAt(0));
   const stream = new Blob([bytes]).stream().pipeThrough(new DecompressionStream("deflate"));
   return new Response(stream).json();
 }
@@ -17,9 +17,9 @@ function make(tag, properties, ...children) {
 }
 
 function drawPiece({ text, mark, isSpace, isKnown }) {
-  if (isSpace) return make("span", { className: "piece space" }, NAMES[text] ?? "\u2423");
+  if (isSpace) return make("span", { className: "piece space" }, WHITESPACE_SYMBOLS[text] ?? "\u2423");
   const title = isKnown ? "" : "not in the vocabulary";
-  const shown = mark ? [make("i", {}, mark === " " ? NAMES[mark] : mark), text] : [text];
+  const shown = mark ? [make("i", {}, mark === " " ? WHITESPACE_SYMBOLS[mark] : mark), text] : [text];
   return make("span", { className: isKnown ? "piece" : "piece unknown", title }, ...shown);
 }
 
@@ -50,23 +50,23 @@ function draw(text, tokenizers, list) {
 }
 
 function start(tokenizers) {
-  const input = make("input", { type: "text", value: given.examples[0], autocomplete: "off", spellcheck: false });
+  const input = make("input", { type: "text", value: data.examples[0], autocomplete: "off", spellcheck: false });
   input.setAttribute("autocapitalize", "none");
   const list = make("ul", {});
   const update = () => draw(input.value, tokenizers, list);
-  const examples = given.examples.map((text) =>
+  const examples = data.examples.map((text) =>
     make("button", { type: "button", onclick: () => { input.value = text; update(); } }, text),
   );
   input.addEventListener("input", update);
-  place.replaceChildren(
+  container.replaceChildren(
     make("label", {}, "Type a word or a sentence", input),
-    make("p", { className: "examples" }, "or take ", ...examples),
+    make("p", { className: "examples" }, "or try ", ...examples),
     list,
   );
   update();
 }
 
-inflate(given.packed).then(
+inflate(data.packed).then(
   (packed) => start(unpack(packed)),
-  () => place.replaceChildren("This browser cannot unpack the vocabularies: a newer one can."),
+  () => container.replaceChildren("This browser cannot decompress the vocabularies. Please use a newer browser."),
 );

@@ -1,6 +1,6 @@
 "use strict";
-// Cuts text into pieces in the browser, as the tokenisers of this page do: first into words, then
-// each word by the vocabulary.
+// Tokenizes text in the browser exactly as the report's tokenizers do: normalization,
+// pre-tokenization, then the subword model.
 
 const MARKER = "\u2581";
 const WHITE = "\\t-\\r\\x1c- \\x85\\xa0\\u1680\\u2000-\\u200a\\u2028\\u2029\\u202f\\u205f\\u3000";
@@ -16,25 +16,25 @@ const BEFORE_MARKERS = new RegExp(`${MARKER}*[^${MARKER}]+|${MARKER}+`, "gu");
 const SPACE = new RegExp(`^[${WHITE}]`, "u");
 const BLANK = new RegExp(`^[${WHITE}${MARKER}]+$`, "u");
 
-// What BERT takes for words, and characters that it sets apart.
+// BERT's pre-tokenization pattern, and the CJK characters that it isolates.
 const PUNCTUATION = "!-/:-@\\[-`{-~\\p{P}";
 const BERT = new RegExp(`[${PUNCTUATION}]|[^\\s${PUNCTUATION}]+`, "gu");
 const HAN = /[\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff\u{20000}-\u{2ceaf}\u{2f800}-\u{2fa1f}]/gu;
 
-// What is done to characters before text is cut.
-const FORMS = {
+// Normalizers, applied before pre-tokenization.
+const NORMALIZERS = {
   "": (text) => text,
   NFC: (text) => text.normalize("NFC"),
   NFKC: (text) => text.normalize("NFKC"),
   cased: (text) => text.replace(/(?![\t\n\r])\p{C}|\ufffd/gu, "").replace(HAN, " $& "),
   uncased: (text) => {
-    const bare = FORMS.cased(text).normalize("NFD").replace(/\p{Mn}/gu, "");
+    const bare = NORMALIZERS.cased(text).normalize("NFD").replace(/\p{Mn}/gu, "");
     return Array.from(bare, (letter) => letter.toLowerCase()).join("");
   },
   sentencepiece: (text) => text.normalize("NFKC").replace(/\s+/gu, " ").trim(),
 };
 
-// How text becomes words: with spaces apart, without them, or with the space in front of a word.
+// Pre-tokenizers: spaces are kept as separate tokens, removed, or attached to the next word.
 const SPLITTERS = {
   kept: (text) => text.match(KEPT),
   removed: (text) => text.match(KEPT).filter((word) => !SPACE.test(word)),
@@ -47,67 +47,67 @@ const SPLITTERS = {
   metaspace: (text) => text.split(" ").map((word) => MARKER + word),
 };
 
-// The letters that stand for bytes, as GPT-2 chose them.
-const LETTER_OF = (() => {
+// GPT-2's byte-level alphabet.
+const BYTE_TO_CHAR = (() => {
   let free = 256;
   const isShown = (byte) => (byte > 32 && byte < 127) || (byte > 160 && byte !== 173);
   return Array.from({ length: 256 }, (_, byte) => String.fromCharCode(isShown(byte) ? byte : free++));
 })();
-const BYTE_OF = new Map(LETTER_OF.map((letter, byte) => [letter, byte]));
+const CHAR_TO_BYTE = new Map(BYTE_TO_CHAR.map((letter, byte) => [letter, byte]));
 
-function toLetters(text) {
-  return Array.from(new TextEncoder().encode(text), (byte) => LETTER_OF[byte]).join("");
+function toByteLevel(text) {
+  return Array.from(new TextEncoder().encode(text), (byte) => BYTE_TO_CHAR[byte]).join("");
 }
 
 const DECODER = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
-// Bytes that are no whole characters are shown by their numbers.
-function fromLetters(piece) {
-  const bytes = Uint8Array.from(piece, (letter) => BYTE_OF.get(letter));
+// Bytes that do not form complete characters are shown in hexadecimal.
+function fromByteLevel(piece) {
+  const bytes = Uint8Array.from(piece, (letter) => CHAR_TO_BYTE.get(letter));
   try {
     return DECODER.decode(bytes);
   } catch {
-    return Array.from(bytes, (byte) => (byte < 128 ? String.fromCharCode(byte) : nameOf(byte))).join("");
+    return Array.from(bytes, (byte) => (byte < 128 ? String.fromCharCode(byte) : formatByte(byte))).join("");
   }
 }
 
-function nameOf(byte) {
+function formatByte(byte) {
   return `<0x${byte.toString(16).toUpperCase().padStart(2, "0")}>`;
 }
 
-// Byte-pair encoding: joins the two neighbours that were joined first in training, again and again.
-function cutByPairs(word, { vocabulary: { pieces, ranks }, takesWholeWords }) {
+// BPE: repeatedly applies the highest-priority merge.
+function segmentBpe(word, { vocabulary: { pieces, ranks }, takesWholeWords }) {
   if (takesWholeWords && pieces.has(word)) return [{ piece: word, isKnown: true }];
   const parts = Array.from(word);
   for (;;) {
-    let [best, place] = [Infinity, -1];
+    let [best, position] = [Infinity, -1];
     for (let k = 0; k + 1 < parts.length; k++) {
       const rank = ranks.get(`${parts[k]}\0${parts[k + 1]}`);
-      if (rank < best) [best, place] = [rank, k];
+      if (rank < best) [best, position] = [rank, k];
     }
-    if (place < 0) return parts.map((piece) => ({ piece, isKnown: pieces.has(piece) }));
-    parts.splice(place, 2, parts[place] + parts[place + 1]);
+    if (position < 0) return parts.map((piece) => ({ piece, isKnown: pieces.has(piece) }));
+    parts.splice(position, 2, parts[position] + parts[position + 1]);
   }
 }
 
-// WordPiece: takes the longest piece from the left; a word with a rest is unknown as a whole.
-function cutByLongest(word, { vocabulary: { pieces, longest }, prefix }) {
+// WordPiece: greedy longest match from the left; a word that cannot be covered is unknown.
+function segmentWordPiece(word, { vocabulary: { pieces, longest }, prefix }) {
   const letters = Array.from(word);
-  const found = [];
+  const tokens = [];
   for (let start = 0; start < letters.length; ) {
     let end = Math.min(letters.length, start + longest);
     const lead = start > 0 ? prefix : "";
     const piece = () => lead + letters.slice(start, end).join("");
     while (end > start && !pieces.has(piece())) end--;
     if (end === start) return [{ piece: word, isKnown: false }];
-    found.push({ piece: piece(), isKnown: true });
+    tokens.push({ piece: piece(), isKnown: true });
     start = end;
   }
-  return found;
+  return tokens;
 }
 
-// Unigram: the most probable pieces (Viterbi); unknown letters side by side are one piece.
-function cutByScore(word, { vocabulary: { scores, longest, unknownScore } }) {
+// Unigram: Viterbi segmentation; adjacent unknown characters are fused into one token.
+function segmentUnigram(word, { vocabulary: { scores, longest, unknownScore } }) {
   const letters = Array.from(word);
   const best = [{ score: 0 }];
   const offer = (end, score, start, isKnown) => {
@@ -123,27 +123,27 @@ function cutByScore(word, { vocabulary: { scores, longest, unknownScore } }) {
       else if (end === start + 1) offer(end, unknownScore + before, start, false);
     }
   }
-  const found = [];
+  const tokens = [];
   for (let end = letters.length; end > 0; end = best[end].start) {
     const { start, isKnown } = best[end];
     const piece = letters.slice(start, end).join("");
-    if (!isKnown && found[0]?.isKnown === false) found[0].piece = piece + found[0].piece;
-    else found.unshift({ piece, isKnown });
+    if (!isKnown && tokens[0]?.isKnown === false) tokens[0].piece = piece + tokens[0].piece;
+    else tokens.unshift({ piece, isKnown });
   }
-  return found;
+  return tokens;
 }
 
 const MARKS = { marked: MARKER, metaspace: MARKER, markers: MARKER, leadingMarkers: MARKER, spaced: " ", pattern: " " };
-const CUTTERS = { bpe: cutByPairs, wordpiece: cutByLongest, unigram: cutByScore };
+const SEGMENTERS = { bpe: segmentBpe, wordpiece: segmentWordPiece, unigram: segmentUnigram };
 
-// Returns the tokens of a text: each its piece, whether the vocabulary has it, the number of its
-// word, its text without marks, the mark that was taken off, and whether it is whitespace alone.
+// Returns a text's tokens. Each has its vocabulary form, whether it is known, its word index, its
+// text without the marker, the removed marker, and whether it is only whitespace.
 function encode(text, tokenizer) {
   const { model, form, splitter, isOnBytes, fallsBackToBytes } = tokenizer;
-  const given = FORMS[form](text);
-  const words = given ? SPLITTERS[splitter](given, tokenizer.pattern) : [];
+  const normalized = NORMALIZERS[form](text);
+  const words = normalized ? SPLITTERS[splitter](normalized, tokenizer.pattern) : [];
   return words.flatMap((word, number) => {
-    const tokens = CUTTERS[model](isOnBytes ? toLetters(word) : word, tokenizer);
+    const tokens = SEGMENTERS[model](isOnBytes ? toByteLevel(word) : word, tokenizer);
     return (fallsBackToBytes ? tokens.flatMap(fallBack) : tokens).map((token, k) => ({
       ...token,
       word: number,
@@ -154,25 +154,25 @@ function encode(text, tokenizer) {
 
 function fallBack(token) {
   if (token.isKnown) return [token];
-  const names = Array.from(new TextEncoder().encode(token.piece), nameOf);
+  const names = Array.from(new TextEncoder().encode(token.piece), formatByte);
   return names.map((piece) => ({ piece, isKnown: true }));
 }
 
-function read({ piece, isKnown }, place, { splitter, isOnBytes, prefix }) {
-  const text = isOnBytes ? fromLetters(piece) : piece;
+function read({ piece, isKnown }, position, { splitter, isOnBytes, prefix }) {
+  const text = isOnBytes ? fromByteLevel(piece) : piece;
   if (BLANK.test(text)) return { text, mark: "", isSpace: true };
-  const ours = MARKS[splitter] ?? (place > 0 && isKnown ? prefix : "");
-  const mark = ours && text.startsWith(ours) ? ours : "";
+  const marker = MARKS[splitter] ?? (position > 0 && isKnown ? prefix : "");
+  const mark = marker && text.startsWith(marker) ? marker : "";
   return { text: text.slice(mark.length), mark, isSpace: false };
 }
 
-// Turns packed vocabularies into what the functions above look pieces up in.
+// Converts serialized vocabularies to the lookup structures used above.
 function unpack({ tokenizers, vocabularies }) {
   const ready = vocabularies.map(prepare);
-  return tokenizers.map((one) => ({
-    ...one,
-    pattern: new RegExp(one.pattern, "gu"),
-    vocabulary: ready[one.vocabulary],
+  return tokenizers.map((tokenizer) => ({
+    ...tokenizer,
+    pattern: new RegExp(tokenizer.pattern, "gu"),
+    vocabulary: ready[tokenizer.vocabulary],
   }));
 }
 

@@ -1,1 +1,1 @@
-"""Gold sets: words with the parts they are made of, as their makers publish them."""
+"""Readers for gold morphological segmentation datasets in their published formats."""

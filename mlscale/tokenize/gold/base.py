@@ -1,4 +1,4 @@
-"""What a gold set is: words, their parts, where that is from, and the rows of its table."""
+"""Data types and table readers shared by the gold segmentation datasets."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from pathlib import Path
 
-Affix = Literal["prefix", "suffix", ""]
-MOST_FIELDS = 12
-"""Of a table without a header, more than any form has."""
+AffixType = Literal["prefix", "suffix", ""]
+MAX_HEADERLESS_COLUMNS = 12
+"""Number of columns read from a headerless table; more than any supported format has."""
 
 
 @dataclass(frozen=True, slots=True)
 class GoldWord:
-    """One word and its parts.
+    """A word and its gold morphological segmentation.
 
-    Args:
-        word: As it is written.
-        parts: Together they are the word.
-        affix: What its parts are beside the stem; "" for both, neither, or not known.
+    Attributes:
+        word: Surface form of the word.
+        parts: Morphemes, which concatenate to the word.
+        affix: "prefix" or "suffix" if the word has only that kind of affix, otherwise "".
     """
 
     word: str
     parts: tuple[str, ...]
-    affix: Affix = ""
+    affix: AffixType = ""
 
 
 @dataclass(frozen=True, slots=True)
 class GoldSet:
-    """Words with their parts.
+    """Dataset of gold morphological segmentations.
 
-    Args:
-        name: As in "hunspell".
-        words: In the order of the source; one that is cut in two ways is there twice.
-        source: Where they are from.
-        notes: What was left out and what to bear in mind, in plain words.
+    Attributes:
+        name: Name of the format, e.g. "hunspell".
+        words: Entries in source order; a word with two segmentations appears twice.
+        source: Provenance and hash of the data.
+        notes: Messages about skipped entries and other caveats.
     """
 
     name: str
@@ -50,131 +50,135 @@ class GoldSet:
     notes: tuple[str, ...] = ()
 
 
-def around(word: str, stem: str) -> GoldWord | None:
-    """Return a word cut around its stem; None where it does not hold it, or is no more than it."""
-    before, found, after = word.partition(stem) if stem else ("", "", "")
-    if not found or not (before or after):
+def split_around_stem(word: str, stem: str) -> GoldWord | None:
+    """Split a word around its stem; return None if it lacks the stem or has no affix."""
+    before, match, after = word.partition(stem) if stem else ("", "", "")
+    if not match or not (before or after):
         return None
     parts = tuple(part for part in (before, stem, after) if part)
-    return GoldWord(word, parts, affix_of(bool(before), bool(after)))
+    return GoldWord(word, parts, classify_affix(bool(before), bool(after)))
 
 
-def affix_of(has_prefix: bool, has_suffix: bool) -> Affix:
-    """Return what a word has beside its stem, "" for both or neither."""
+def classify_affix(has_prefix: bool, has_suffix: bool) -> AffixType:
+    """Return "prefix" or "suffix" if a word has only that kind of affix, otherwise ""."""
     if has_prefix == has_suffix:
         return ""
     return "prefix" if has_prefix else "suffix"
 
 
-def make_set(
+def make_gold_set(
     name: str,
     words: Iterable[GoldWord | None],
     *,
     origin: str,
     notes: tuple[str, ...] = (),
 ) -> GoldSet:
-    """Return a set of words, without those that cannot be cut into their parts.
+    """Build a gold set, skipping duplicates and entries without a valid segmentation.
 
     Args:
-        name: Of the set.
-        words: Some perhaps given twice; None for what has no parts.
-        origin: The file.
-        notes: What to say of it.
+        name: Name of the format.
+        words: Parsed entries, with None for those that have no segmentation.
+        origin: Path of the source file.
+        notes: Messages to report with the set.
 
     Raises:
-        UserError: No word is left.
+        UserError: No valid entry remains.
     """
-    given = list(words)
-    kept = tuple(dict.fromkeys(one for one in given if one and _is_cut(one)))
-    if not kept:
-        raise UserError(f"{origin} has no word in parts", f"is it in the form of {name}?")
-    num_left_out = sum(not (one and _is_cut(one)) for one in given)
-    if num_left_out:
-        left_out = f"{name}: {num_left_out:,} entries without parts that make up the word"
-        notes = (*notes, f"{left_out} are left out")
+    entries = list(words)
+    valid = tuple(
+        dict.fromkeys(entry for entry in entries if entry and _is_valid_segmentation(entry))
+    )
+    if not valid:
+        raise UserError(
+            f"no valid morpheme segmentations in {origin}",
+            f"check that the file is in {name} format",
+        )
+    num_skipped = sum(not (entry and _is_valid_segmentation(entry)) for entry in entries)
+    if num_skipped:
+        skipped = f"{name}: skipped {num_skipped:,} entries"
+        notes = (*notes, f"{skipped} whose morphemes do not concatenate to the word")
     source = Source(
         name=name,
         origin=origin,
         version="",
         licence="",
-        sha256=hash_texts("\t".join((one.word, *one.parts)) for one in kept),
-        hashed="words and their parts, a line each, with tabs between",
+        sha256=hash_texts("\t".join((entry.word, *entry.parts)) for entry in valid),
+        hashed="one line per word, with the word and its morphemes separated by tabs",
     )
-    return GoldSet(name, kept, source, notes)
+    return GoldSet(name, valid, source, notes)
 
 
-def _is_cut(word: GoldWord) -> bool:
+def _is_valid_segmentation(word: GoldWord) -> bool:
     return len(word.parts) > 1 and all(word.parts) and "".join(word.parts) == word.word
 
 
-class Rows(NamedTuple):
-    """The cells of a table, as text without white space around, and what was assumed of it."""
+class TableRows(NamedTuple):
+    """Whitespace-stripped cells of a table, with the assumptions made while reading it."""
 
     cells: list[tuple[str, ...]]
     notes: tuple[str, ...]
 
 
-def named_rows(path: Path, columns: Sequence[str], form: str) -> Rows:
-    """Return columns of a table with a header.
+def read_named_columns(path: Path, columns: Sequence[str], format_name: str) -> TableRows:
+    """Read the given columns from a text, JSON, Parquet or Excel table that has a header.
 
-    Args:
-        path: Of the file: text, JSON, Parquet or a workbook.
-        columns: Their names, in any case and spacing.
-        form: What the file should be, for errors.
+    Column names match regardless of case and spacing. `format_name` is used in error messages.
 
     Raises:
-        UserError: It cannot be read, or a column is missing.
+        UserError: The file cannot be read, or a column is missing.
     """
     with open_table(path, known=columns) as table:
-        places = table.places({column: (column,) for column in columns})
-        check_columns([one for one in columns if one not in places], table.names, path, form)
-        cells = [tuple(text_of(row[places[one]]) for one in columns) for _, row in table.rows()]
-        return Rows(cells, table.notes)
+        indices = table.places({column: (column,) for column in columns})
+        check_columns(
+            [column for column in columns if column not in indices], table.names, path, format_name
+        )
+        cells = [
+            tuple(cell_to_text(row[indices[column]]) for column in columns)
+            for _, row in table.rows()
+        ]
+        return TableRows(cells, table.notes)
 
 
-def check_columns(missing: Sequence[str], names: Sequence[str], path: Path, form: str) -> None:
-    """Refuse a table that lacks columns.
-
-    Raises:
-        UserError: Some are missing.
-    """
+def check_columns(
+    missing: Sequence[str], names: Sequence[str], path: Path, format_name: str
+) -> None:
+    """Raise `UserError` if a table lacks any of the columns that its format requires."""
     if missing:
         raise UserError(
-            f"{path} has no column {missing[0]!r}, which {form} has",
-            f"its columns: {_few(names)}" if any(names) else "it is empty",
+            f"{path} has no column {missing[0]!r}, which {format_name} requires",
+            f"available columns: {_format_column_names(names)}"
+            if any(names)
+            else "the file is empty",
         )
 
 
-def plain_rows(path: Path, num_fields: int, form: str) -> Rows:
-    """Return the rows of a table without a header.
+def read_headerless_rows(path: Path, num_fields: int, format_name: str) -> TableRows:
+    """Read a headerless table in which every row has at least `num_fields` fields.
 
-    Args:
-        path: Of the file: text, JSON, Parquet or a workbook.
-        num_fields: That each row has at least.
-        form: What the file should be, for errors.
+    `format_name` is used in error messages.
 
     Raises:
-        UserError: It cannot be read, or a row has fewer fields.
+        UserError: The file cannot be read, or a row has too few fields.
     """
-    found = []
-    with open_table(path, names=[str(number) for number in range(MOST_FIELDS)]) as table:
+    rows = []
+    with open_table(path, names=[str(index) for index in range(MAX_HEADERLESS_COLUMNS)]) as table:
         for line, row in table.rows():
-            fields = tuple(text_of(cell) for cell in row if cell is not None)
+            fields = tuple(cell_to_text(cell) for cell in row if cell is not None)
             if len(fields) < num_fields:
                 raise table.error(
-                    f"{len(fields)} of the {num_fields} fields that {form} has",
-                    "fields are separated by tabs",
+                    f"expected at least {num_fields} fields for {format_name}, got {len(fields)}",
+                    "separate the fields with tabs",
                     line=line,
                 )
-            found.append(fields)
-        return Rows(found, table.notes)
+            rows.append(fields)
+        return TableRows(rows, table.notes)
 
 
-def text_of(cell: Any) -> str:
-    """Return a cell as text, "" for one that is empty."""
+def cell_to_text(cell: Any) -> str:
+    """Convert a table cell to stripped text, with "" for an empty cell."""
     return "" if cell is None else str(cell).strip()
 
 
-def _few(names: Iterable[str]) -> str:
+def _format_column_names(names: Iterable[str]) -> str:
     shown = [name for name in names if name]
     return ", ".join(shown[:10]) + (", ..." if len(shown) > 10 else "")

@@ -1,4 +1,4 @@
-"""DagoBERT's derivatives in sentences of Reddit (Hofmann et al. 2020)."""
+"""Reader for the DagoBERT dataset of derivatives in Reddit sentences (Hofmann et al. 2020)."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.data.text_files import read_text
 from mlscale.core.errors import UserError
-from mlscale.tokenize.gold.base import GoldSet, around, make_set
+from mlscale.tokenize.gold.base import GoldSet, make_gold_set, split_around_stem
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-SEPARATOR = "|||"
-NUM_FIELDS = 3
-"""At least: where it is from, derivative, base; the sentence follows."""
+FIELD_SEPARATOR = "|||"
+MIN_FIELDS = 3
+"""Required fields per line: source, derivative and base. The sentence follows them."""
 
 
 def read_dagobert(path: Path) -> GoldSet:
-    """Return each derivative that holds its base once, cut around it.
+    """Read each distinct derivative that contains its base, segmented around that base.
 
     Raises:
-        UserError: The file is of another form.
+        UserError: The file is not in DagoBERT format.
     """
     text, notes = read_text(path)
-    base_of = {}
-    for number, line in enumerate(text.split("\n"), 1):
-        fields = [field.strip() for field in line.split(SEPARATOR)]
-        if line.strip() and len(fields) < NUM_FIELDS:
+    bases = {}
+    for line_number, line in enumerate(text.split("\n"), 1):
+        fields = [field.strip() for field in line.split(FIELD_SEPARATOR)]
+        if line.strip() and len(fields) < MIN_FIELDS:
             raise UserError(
-                f"{path}, line {number:,}: {len(fields)} of the {NUM_FIELDS} fields that DagoBERT "
-                "has",
-                f"fields are separated by {SEPARATOR}",
+                f"{path}, line {line_number:,}: expected at least {MIN_FIELDS} fields for "
+                f"DagoBERT, got {len(fields)}",
+                f"separate the fields with {FIELD_SEPARATOR}",
             )
         if line.strip():
-            base_of[fields[1]] = fields[2]
-    words = (around(derivative, base) for derivative, base in base_of.items())
-    return make_set("dagobert", words, origin=str(path), notes=notes)
+            bases[fields[1]] = fields[2]
+    words = (split_around_stem(derivative, base) for derivative, base in bases.items())
+    return make_gold_set("dagobert", words, origin=str(path), notes=notes)

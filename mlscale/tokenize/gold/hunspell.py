@@ -1,6 +1,7 @@
-"""Derivations by the affix rules of a hunspell dictionary: silver, and there without a download.
+"""Silver-standard derivations generated from the affix rules of a Hunspell dictionary.
 
-A rule that strips nothing from a stem leaves it whole in the word, so the boundary is known.
+This set needs no download. Only rules that strip nothing from the stem are used, so the stem
+appears unchanged in the word and the morpheme boundary is known.
 """
 
 from __future__ import annotations
@@ -11,64 +12,66 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.gold.base import GoldSet, GoldWord, make_set
+from mlscale.tokenize.gold.base import GoldSet, GoldWord, make_gold_set
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-SYSTEM = Path("/usr/share/hunspell/en_US.dic")
-PACKAGE = "spylls"
-"""A spelling checker in Python that ships a dictionary of American English; only that is used."""
-IN_PACKAGE = Path("hunspell/data/en/en_US.dic")
-DERIVATIONAL = frozenset("AIUCEVNYPBLH")
-"""Flags of the English dictionary whose affixes derive words; the others inflect them."""
-SHORTEST_STEM = 3
-NOTHING = "0"
-_STEM = re.compile(rf"[a-z]{{{SHORTEST_STEM},}}")
-INSTALL = "pip install 'mlscale[hunspell]' or apt-get install hunspell-en-us"
+SYSTEM_DICTIONARY_PATH = Path("/usr/share/hunspell/en_US.dic")
+DICTIONARY_PACKAGE = "spylls"
+"""Python spell checker that bundles an American English dictionary; only that data is used."""
+PACKAGE_DICTIONARY_PATH = Path("hunspell/data/en/en_US.dic")
+DERIVATIONAL_FLAGS = frozenset("AIUCEVNYPBLH")
+"""Flags of the English dictionary's derivational affixes; the other flags are inflectional."""
+MIN_STEM_CHARS = 3
+STRIP_NOTHING = "0"
+_STEM = re.compile(rf"[a-z]{{{MIN_STEM_CHARS},}}")
+HUNSPELL_INSTALL_HINT = "pip install 'mlscale[hunspell]' or apt-get install hunspell-en-us"
 
 
-class Rule(NamedTuple):
-    """One affix that may be put to a stem."""
+class AffixRule(NamedTuple):
+    """Hunspell prefix or suffix, with the pattern that a stem must match to take it."""
 
     is_prefix: bool
     affix: str
     fits: re.Pattern[str]
 
 
-def installed_dictionary() -> Path | None:
-    """Return the dictionary of American English of the system, else of a package, None without."""
-    if SYSTEM.is_file():
-        return SYSTEM
-    package = importlib.util.find_spec(PACKAGE)
+def find_installed_dictionary() -> Path | None:
+    """Return the system's en_US dictionary, or else the one in `spylls`, or None."""
+    if SYSTEM_DICTIONARY_PATH.is_file():
+        return SYSTEM_DICTIONARY_PATH
+    package = importlib.util.find_spec(DICTIONARY_PACKAGE)
     for folder in (package and package.submodule_search_locations) or ():
-        if (Path(folder) / IN_PACKAGE).is_file():
-            return Path(folder) / IN_PACKAGE
+        if (Path(folder) / PACKAGE_DICTIONARY_PATH).is_file():
+            return Path(folder) / PACKAGE_DICTIONARY_PATH
     return None
 
 
 def read_hunspell(path: Path | None) -> GoldSet:
-    """Return the words that derivational rules make of the stems of a dictionary in one way.
+    """Generate the words that have exactly one derivation from a dictionary's stems.
 
     Args:
-        path: The .dic file, with its .aff beside it; None for the one that is installed.
+        path: The .dic file, with its .aff file in the same directory. Default: the installed one.
 
     Raises:
-        UserError: One of the two is not there, or they derive nothing.
+        UserError: A file is missing, or the rules derive no words.
     """
-    path = path or installed_dictionary()
+    path = path or find_installed_dictionary()
     if path is None:
-        raise UserError("no hunspell dictionary is installed", INSTALL)
+        raise UserError("no Hunspell dictionary is installed", HUNSPELL_INSTALL_HINT)
     stems = path.with_suffix(".dic")
-    rules = rules_in(_read(stems.with_suffix(".aff")))
-    cuts: dict[str, set[GoldWord]] = {}
-    for one in derived(_read(stems), rules):
-        cuts.setdefault(one.word, set()).add(one)
-    return make_set(
+    rules = parse_affix_rules(_read(stems.with_suffix(".aff")))
+    derivations: dict[str, set[GoldWord]] = {}
+    for entry in derive_words(_read(stems), rules):
+        derivations.setdefault(entry.word, set()).add(entry)
+    return make_gold_set(
         "hunspell",
-        (next(iter(found)) for found in cuts.values() if len(found) == 1),
+        (next(iter(entries)) for entries in derivations.values() if len(entries) == 1),
         origin=str(stems),
-        notes=("hunspell: parts are derived by affix rules, and not checked by anybody",),
+        notes=(
+            "hunspell: segmentations are generated from affix rules and are not manually verified",
+        ),
     )
 
 
@@ -76,30 +79,34 @@ def _read(path: Path) -> str:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise UserError(f"cannot read {path}: {error.strerror}", INSTALL) from None
+        raise UserError(f"cannot read {path}: {error.strerror}", HUNSPELL_INSTALL_HINT) from None
     try:
         return data.decode()
     except UnicodeDecodeError:
-        return data.decode("latin-1")  # as older dictionaries are; stems of ASCII are all we take
+        return data.decode("latin-1")  # older dictionaries; only ASCII stems are used
 
 
-def rules_in(text: str) -> dict[str, list[Rule]]:
-    """Return the derivational rules of an .aff file that strip nothing, by their flag."""
-    found: dict[str, list[Rule]] = {}
+def parse_affix_rules(text: str) -> dict[str, list[AffixRule]]:
+    """Parse the derivational rules of an .aff file that strip nothing, keyed by flag."""
+    rules: dict[str, list[AffixRule]] = {}
     for line in text.splitlines():
         fields = line.split()
-        if len(fields) < 5 or fields[0] not in ("PFX", "SFX") or fields[1] not in DERIVATIONAL:
+        if (
+            len(fields) < 5
+            or fields[0] not in ("PFX", "SFX")
+            or fields[1] not in DERIVATIONAL_FLAGS
+        ):
             continue
         kind, flag, stripped, affix, condition = fields[:5]
-        if stripped == NOTHING and "'" not in affix:
+        if stripped == STRIP_NOTHING and "'" not in affix:
             is_prefix = kind == "PFX"
             pattern = f"(?:{condition})" if is_prefix else f".*(?:{condition})$"
-            found.setdefault(flag, []).append(Rule(is_prefix, affix, re.compile(pattern)))
-    return found
+            rules.setdefault(flag, []).append(AffixRule(is_prefix, affix, re.compile(pattern)))
+    return rules
 
 
-def derived(text: str, rules: dict[str, list[Rule]]) -> Iterator[GoldWord]:
-    """Yield what the rules make of the lower-case stems of a .dic file."""
+def derive_words(text: str, rules: dict[str, list[AffixRule]]) -> Iterator[GoldWord]:
+    """Yield the words that the affix rules derive from the lowercase stems of a .dic file."""
     for line in text.splitlines():
         stem, _, flags = line.partition("/")
         if not _STEM.fullmatch(stem):

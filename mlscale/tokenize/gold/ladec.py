@@ -1,25 +1,25 @@
-"""LADEC: English compounds and the two words they are made of (Gagne et al. 2019)."""
+"""Reader for LADEC, a dataset of English two-word compounds (Gagne et al. 2019)."""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from mlscale.tokenize.gold.base import GoldSet, GoldWord, make_set, named_rows
+from mlscale.tokenize.gold.base import GoldSet, GoldWord, make_gold_set, read_named_columns
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-COLUMNS = ("c1", "c2", "stim")
+LADEC_COLUMNS = ("c1", "c2", "stim")
 
 
 def read_ladec(path: Path) -> GoldSet:
-    """Return the compounds that the table has once: the others are cut in two ways.
+    """Read the compounds that appear once; repeated ones have ambiguous segmentations.
 
     Raises:
-        UserError: The file is of another form.
+        UserError: The file is not in LADEC format.
     """
-    rows, notes = named_rows(path, COLUMNS, "LADEC")
-    times = Counter(stim for _, _, stim in rows)
-    words = (GoldWord(stim, (c1, c2)) for c1, c2, stim in rows if times[stim] == 1)
-    return make_set("ladec", words, origin=str(path), notes=notes)
+    rows, notes = read_named_columns(path, LADEC_COLUMNS, "LADEC")
+    counts = Counter(stim for _, _, stim in rows)
+    words = (GoldWord(stim, (c1, c2)) for c1, c2, stim in rows if counts[stim] == 1)
+    return make_gold_set("ladec", words, origin=str(path), notes=notes)

@@ -1,43 +1,40 @@
-"""MorphyNet's derivations, of many languages (Batsuren et al. 2021)."""
+"""Reader for MorphyNet's multilingual derivations (Batsuren et al. 2021)."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from mlscale.tokenize.gold.base import GoldSet, GoldWord, make_set, plain_rows
+from mlscale.tokenize.gold.base import GoldSet, GoldWord, make_gold_set, read_headerless_rows
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-NUM_FIELDS = 6
-"""Source word, derived word, a part of speech of each, affix, kind of affix."""
+MIN_FIELDS = 6
+"""Required fields: source word, derived word, their parts of speech, affix and affix type."""
 
 
 def read_morphynet(path: Path) -> GoldSet:
-    """Return derived words, cut beside the affix that the file names.
+    """Read derived words, segmented at the affix listed in the file.
 
-    The source word does not tell the boundary: route, router and `er` make rout|er.
+    The source word does not determine the boundary: route, router and `er` give rout|er.
 
     Raises:
-        UserError: The file is of another form.
+        UserError: The file is not in MorphyNet format.
     """
-    rows, notes = plain_rows(path, NUM_FIELDS, "MorphyNet")
-    words = (_beside(derived, affix, kind) for _, derived, _, _, affix, kind, *_ in rows)
-    return make_set("morphynet", words, origin=str(path), notes=notes)
+    rows, notes = read_headerless_rows(path, MIN_FIELDS, "MorphyNet")
+    words = (_split_at_affix(derived, affix, kind) for _, derived, _, _, affix, kind, *_ in rows)
+    return make_gold_set("morphynet", words, origin=str(path), notes=notes)
 
 
-def _beside(word: str, affix: str, kind: str) -> GoldWord | None:
-    """Return a word in two parts, None where it does not begin or end with its affix.
+def _split_at_affix(word: str, affix: str, kind: str) -> GoldWord | None:
+    """Split a word at its prefix or suffix, or return None if it does not have that affix.
 
-    Args:
-        word: The derived word, perhaps with a capital, as in Unglück.
-        affix: As in `un` or `-er`.
-        kind: "prefix" or "suffix".
+    Matching ignores case (e.g. Unglück) and hyphens in the affix (e.g. `-er`).
     """
     length = len(affix.strip("-"))
-    cut = length if kind == "prefix" else len(word) - length
-    first, rest = word[:cut], word[cut:]
-    found = first if kind == "prefix" else rest
-    if kind not in ("prefix", "suffix") or found.lower() != affix.strip("-").lower():
+    split = length if kind == "prefix" else len(word) - length
+    first, rest = word[:split], word[split:]
+    candidate = first if kind == "prefix" else rest
+    if kind not in ("prefix", "suffix") or candidate.lower() != affix.strip("-").lower():
         return None
     return GoldWord(word, (first, rest), "prefix" if kind == "prefix" else "suffix")

@@ -1,4 +1,4 @@
-"""Gold sets by name and file, as the command line names them."""
+"""Loading of gold segmentation datasets from `--gold` values, with format detection."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from mlscale.core.data.header import fold
 from mlscale.core.data.tables import open_table
 from mlscale.core.data.text_files import open_bytes
 from mlscale.core.errors import UserError, unknown_name
-from mlscale.tokenize.gold.hunspell import INSTALL, installed_dictionary
-from mlscale.tokenize.gold.morpholex import WORKBOOKS, is_morpholex
+from mlscale.tokenize.gold.hunspell import HUNSPELL_INSTALL_HINT, find_installed_dictionary
+from mlscale.tokenize.gold.morpholex import WORKBOOK_SUFFIXES, is_morpholex
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from mlscale.tokenize.gold.base import GoldSet
 
-READERS = {
+GOLD_READERS = {
     "hunspell": "hunspell:read_hunspell",
     "ladec": "ladec:read_ladec",
     "morpholex": "morpholex:read_morpholex",
@@ -27,101 +27,103 @@ READERS = {
     "morphscore": "morphscore:read_morphscore",
     "unimorph": "unimorph:read_unimorph",
 }
-"""Of each form the function that reads it, in this package."""
+"""Reader of each gold format, as `module:function` within this package."""
 
-HEADERS = {
+FORMAT_BY_COLUMN = {
     "stim": "ladec",
     "full_word": "morphscore",
     "following_part": "morphscore",
     "MorphoLexSegm": "morpholex",
 }
-"""Columns that tell a form."""
+"""Column names that identify a gold format."""
 
 NO_GOLD = "none"
-HINT = f"--gold NAME:FILE, or FILE alone; names: {', '.join(READERS)}"
+GOLD_USAGE_HINT = f"use --gold NAME:FILE or --gold FILE; formats: {', '.join(GOLD_READERS)}"
 
 
-def load_gold(spec: str) -> GoldSet:
-    """Return the gold set that a name stands for.
-
-    Args:
-        spec: `NAME` (hunspell alone is found by itself), `NAME:FILE`, or a file, whose first line
-            tells its form.
+def load_gold_set(spec: str) -> GoldSet:
+    """Load a gold set given as `NAME:FILE`, as a file (format detected), or as `hunspell`.
 
     Raises:
-        UserError: There is no such form or file, or the file is of another form.
+        UserError: The format is unknown, or the file is missing or in another format.
     """
     name, colon, rest = spec.partition(":")
-    if name in READERS and colon:
-        return _read(name, _checked(Path(rest)))
+    if name in GOLD_READERS and colon:
+        return _read(name, _require_file(Path(rest)))
     if name == "hunspell":
         return _read(name, None)
-    if name in READERS:
-        raise UserError(f"--gold {name} needs its file", f"as in --gold {name}:FILE")
+    if name in GOLD_READERS:
+        raise UserError(f"--gold {name} requires a file", f"use --gold {name}:FILE")
     if Path(spec).is_file() or "/" in spec or "." in spec:
-        path = _checked(Path(spec))
-        return _read(form_of(path), path)
-    raise unknown_name("gold set", name, READERS, listing=HINT)
+        path = _require_file(Path(spec))
+        return _read(detect_gold_format(path), path)
+    raise unknown_name("gold set", name, GOLD_READERS, listing=GOLD_USAGE_HINT)
 
 
-def load_golds(specs: Sequence[str], note: Callable[[str], None]) -> list[GoldSet]:
-    """Return the gold sets that were asked for; where none was, hunspell's if it is installed.
+def load_gold_sets(specs: Sequence[str], note: Callable[[str], None]) -> list[GoldSet]:
+    """Load the requested gold sets, defaulting to Hunspell if a dictionary is installed.
 
-    Args:
-        specs: As for `load_gold`, or "none" alone.
-        note: Called with what to bear in mind of each, and of a default that is missing.
+    The spec "none" disables gold sets. `note` receives each set's caveats, and a message if the
+    default is unavailable.
 
     Raises:
-        UserError: As `load_gold`, or two sets have one name.
+        UserError: A set cannot be loaded, or two sets have the same format name.
     """
-    if not specs and installed_dictionary() is None:
-        note(f"no words with known parts: {INSTALL}")
+    if not specs and find_installed_dictionary() is None:
+        note(
+            "no gold segmentations available, so morphology metrics are skipped: "
+            f"{HUNSPELL_INSTALL_HINT}"
+        )
         return []
-    golds = [load_gold(spec) for spec in specs or ("hunspell",) if spec != NO_GOLD]
+    golds = [load_gold_set(spec) for spec in specs or ("hunspell",) if spec != NO_GOLD]
     for gold in golds:
-        if [one.name for one in golds].count(gold.name) > 1:
-            raise UserError(f"--gold has {gold.name} twice", "measure them one after the other")
+        if [other.name for other in golds].count(gold.name) > 1:
+            raise UserError(
+                f"--gold lists {gold.name} twice", "evaluate each file in a separate run"
+            )
         for text in gold.notes:
             note(text)
     return golds
 
 
 def _read(name: str, path: Path | None) -> GoldSet:
-    module, _, function = READERS[name].partition(":")
+    module, _, function = GOLD_READERS[name].partition(":")
     read = getattr(importlib.import_module(f"mlscale.tokenize.gold.{module}"), function)
-    found: GoldSet = read(path)
-    return found
+    gold: GoldSet = read(path)
+    return gold
 
 
-def _checked(path: Path) -> Path:
+def _require_file(path: Path) -> Path:
     if not path.is_file():
-        raise UserError(f"{path}: no such file", HINT)
+        raise UserError(f"gold file not found: {path}: no such file", GOLD_USAGE_HINT)
     return path
 
 
-def form_of(path: Path) -> str:
-    """Return the form of a gold set's file, by its name, its columns or its first row.
+def detect_gold_format(path: Path) -> str:
+    """Detect a gold file's format from its suffix, its columns or its first row.
 
     Raises:
-        UserError: It is of texts with labels, or cannot be read.
+        UserError: The file contains labeled texts, or cannot be read.
     """
     if path.suffix.lower() in (".dic", ".aff"):
         return "hunspell"
-    is_workbook = path.suffix.lower() in WORKBOOKS
+    is_workbook = path.suffix.lower() in WORKBOOK_SUFFIXES
     if not is_workbook:
         with open_bytes(path) as stream:
-            first = stream.read(4096).replace(b"\0", b"").partition(b"\n")[0]  # of UTF-16 too
+            first = stream.read(4096).replace(b"\0", b"").partition(b"\n")[0]  # also handles UTF-16
         if b"|||" in first:
             return "dagobert"
-    with open_table(path, known=HEADERS) as table:
+    with open_table(path, known=FORMAT_BY_COLUMN) as table:
         names = [fold(name) for name in table.names]
-    for column, form in HEADERS.items():
+    for column, format_name in FORMAT_BY_COLUMN.items():
         if fold(column) in names:
-            return form
-    if is_workbook and is_morpholex(path):  # not on its first sheet
+            return format_name
+    if is_workbook and is_morpholex(path):  # the words may be on a later sheet
         return "morpholex"
     if {"prefix", "suffix"} & set(names[5:]):
         return "morphynet"
     if "label" in names:
-        raise UserError(f"{path} has labels, not words with their parts", f"--labelled {path}")
+        raise UserError(
+            f"{path} contains labeled texts, not morpheme segmentations", f"use --labeled {path}"
+        )
     return "unimorph"

@@ -1,7 +1,7 @@
-"""Segmentations as UniMorph 4 and SIGMORPHON 2022 write them, and the plainest form of one's own.
+"""Reader for UniMorph 4 and SIGMORPHON 2022 segmentations, and for simple custom files.
 
-UniMorph: `walk<tab>walked<tab>V;PST<tab>walk|ed`. SIGMORPHON: `walked<tab>walk @@ed`, where parts
-are morphemes and not always the letters of the word; such words are left out.
+UniMorph: `walk<tab>walked<tab>V;PST<tab>walk|ed`. SIGMORPHON: `walked<tab>walk @@ed`. SIGMORPHON
+lists canonical morphemes, which do not always spell the word; such words are skipped.
 """
 
 from __future__ import annotations
@@ -9,35 +9,43 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.core.data.tables import open_table
-from mlscale.tokenize.gold.base import GoldSet, GoldWord, make_set, named_rows, plain_rows
+from mlscale.tokenize.gold.base import (
+    GoldSet,
+    GoldWord,
+    make_gold_set,
+    read_headerless_rows,
+    read_named_columns,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-NUM_FIELDS = 2
+MIN_FIELDS = 2
 NUM_UNIMORPH_FIELDS = 4
-COLUMNS = ("word", "parts")
-"""Of files with a header, which UniMorph's lack."""
+CUSTOM_COLUMNS = ("word", "parts")
+"""Columns of custom files with a header; UniMorph files have no header."""
 
 
 def read_unimorph(path: Path) -> GoldSet:
-    """Return the words that are cut into letters of their own.
+    """Read the words whose morphemes concatenate to their surface form.
 
     Raises:
-        UserError: The file is of another form.
+        UserError: The file is not in a supported format.
     """
-    with open_table(path, known=COLUMNS) as table:
-        has_header = len(table.places({one: (one,) for one in COLUMNS})) == len(COLUMNS)
+    with open_table(path, known=CUSTOM_COLUMNS) as table:
+        has_header = len(table.places({column: (column,) for column in CUSTOM_COLUMNS})) == len(
+            CUSTOM_COLUMNS
+        )
     rows, notes = (
-        named_rows(path, COLUMNS, "UniMorph")
+        read_named_columns(path, CUSTOM_COLUMNS, "UniMorph")
         if has_header
-        else plain_rows(path, NUM_FIELDS, "UniMorph")
+        else read_headerless_rows(path, MIN_FIELDS, "UniMorph")
     )
-    return make_set("unimorph", map(_word, rows), origin=str(path), notes=notes)
+    return make_gold_set("unimorph", map(_parse_word, rows), origin=str(path), notes=notes)
 
 
-def _word(fields: tuple[str, ...]) -> GoldWord:
+def _parse_word(fields: tuple[str, ...]) -> GoldWord:
     is_unimorph = len(fields) >= NUM_UNIMORPH_FIELDS
-    word, cut = (fields[1], fields[3]) if is_unimorph else (fields[0], fields[1])
-    parts = cut.split("|") if "|" in cut else cut.split()
+    word, segmentation = (fields[1], fields[3]) if is_unimorph else (fields[0], fields[1])
+    parts = segmentation.split("|") if "|" in segmentation else segmentation.split()
     return GoldWord(word, tuple(part.removeprefix("@@") for part in parts))

@@ -1,1 +1,1 @@
-"""Tokenizers of all kinds, loaded, saved and exported."""
+"""Loading, saving and exporting of built-in and third-party tokenizers."""

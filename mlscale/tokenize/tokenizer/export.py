@@ -1,8 +1,8 @@
-"""`mlscale tokenize export`: our Unigram vocabularies as models of SentencePiece that cut alike.
+"""`mlscale tokenize export`: export a Unigram tokenizer as an equivalent SentencePiece model.
 
-SentencePiece looks for the best path through a whole line, ours through each word. These are one
-path, since no piece reaches from a word into punctuation, or into whitespace but for a mark that
-begins a word.
+SentencePiece runs Viterbi over a whole line, whereas mlscale runs it on each word. The results are
+the same, because no token spans a word and punctuation, or includes whitespace other than a leading
+word-boundary marker.
 """
 
 from __future__ import annotations
@@ -15,10 +15,15 @@ from mlscale.core.files import write_atomic
 from mlscale.core.results import Metric, Result
 from mlscale.tokenize.tokenizer.loading import load_tokenizer, variant_of, vocabulary_of
 from mlscale.tokenize.tokenizer.saving import JSON_NAME
-from mlscale.tokenize.tokenizer.sentencepiece_reading import CONTROL, NORMAL, UNIGRAM, new_model
-from mlscale.tokenize.tokenizer.sentencepiece_reading import UNKNOWN as UNKNOWN_TYPE
-from mlscale.tokenize.tokenizer.splitting import MARKER
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, UNKNOWN
+from mlscale.tokenize.tokenizer.sentencepiece_import import (
+    CONTROL_PIECE,
+    NORMAL_PIECE,
+    UNIGRAM_MODEL_TYPE,
+    create_model_proto,
+)
+from mlscale.tokenize.tokenizer.sentencepiece_import import UNKNOWN_PIECE as UNKNOWN_TYPE
+from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, UNK_TOKEN
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
@@ -26,36 +31,36 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.variants import Variant
     from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
 
-ROLES = ("pad", "unk", "bos", "eos")
-"""What SentencePiece calls the first special tokens."""
-BREAKING = {one: f"<0x{ord(one):02X}>" for one in "\t\n\r"}
+SPECIAL_TOKEN_ROLES = ("pad", "unk", "bos", "eos")
+"""SentencePiece's names for the first special tokens, in ID order."""
+VOCAB_FILE_ESCAPES = {char: f"<0x{ord(char):02X}>" for char in "\t\n\r"}
 
 
 def run(config: ExportConfig, run: Run) -> Result:
-    """Write the file.
+    """Write the tokenizer as a SentencePiece `.model` or `.vocab` file.
 
     Raises:
-        UserError: There is no tokenizer of ours, SentencePiece would split text differently, or
-            the file cannot be written.
+        UserError: The tokenizer was not trained by mlscale, SentencePiece would tokenize
+            differently, or the file cannot be written.
     """
     tokenizer = load_tokenizer(config.tokenizer)
     if not tokenizer.facts or tokenizer.path is None:
         raise UserError(
-            f"{config.tokenizer} is no folder of `mlscale tokenize train`",
-            "SentencePiece is known to split text the same way with its vocabularies alone",
+            f"{config.tokenizer} is not an output directory of `mlscale tokenize train`",
+            "only tokenizers trained by mlscale are known to behave the same in SentencePiece",
         )
     variant = variant_of(tokenizer.facts)
     document = json.loads((tokenizer.path / JSON_NAME).read_text(encoding="utf-8"))
     vocabulary = vocabulary_of(document["model"], variant)
-    content = model_bytes if config.file.suffix == ".model" else vocabulary_text
-    data = content(variant, vocabulary)
+    serialize = to_sentencepiece_model if config.file.suffix == ".model" else to_sentencepiece_vocab
+    data = serialize(variant, vocabulary)
     try:
         write_atomic(config.file, data)
     except UserError as error:
-        raise UserError(error.message, "name another file") from error
+        raise UserError(error.message, "choose another output file") from error
     run.note(
-        "where two ways to split a word score the same, SentencePiece may choose the other: it "
-        "adds in single precision"
+        "SentencePiece sums scores in single precision, so it may break ties between equally "
+        "likely segmentations differently"
     )
     return Result(
         study=run.study,
@@ -64,75 +69,81 @@ def run(config: ExportConfig, run: Run) -> Result:
     )
 
 
-def check_exact(variant: Variant) -> None:
-    """Refuse what SentencePiece would cut in another way.
+def check_exportable(variant: Variant) -> None:
+    """Check that SentencePiece would tokenize text exactly as this variant does.
 
     Raises:
-        UserError: With the reason.
+        UserError: It would not; the message gives the reason.
     """
     if variant.model == "bpe":
-        why = "it merges whatever makes a piece, not only the pairs that were trained"
+        reason = "its BPE merges any pair that forms a token, not only the trained merges"
     elif variant.model == "wordpiece":
-        why = "it has no WordPiece"
+        reason = "it does not support WordPiece"
     elif variant.byte_level:
-        why = "it splits characters, not bytes"
+        reason = "it operates on characters, not bytes"
     elif variant.normalise != "none":
-        why = f"its {variant.normalise} is another one"
+        reason = f"its {variant.normalise} normalization is different"
     elif variant.spaces == "removed":
-        why = "it cannot leave spaces out"
+        reason = "it cannot remove spaces"
     else:
         return
     hint = (
-        "export unigram-prime, which has the same pieces, and drop the ids of spaces"
+        "export unigram-prime, which has the same vocabulary, and drop the space token IDs"
         if variant.spaces == "removed" and variant.model == "unigram"
-        else "what can be exported: Unigram on characters, with spaces, without --normalise"
+        else (
+            "only character-level Unigram tokenizers that keep spaces and do not use --normalize "
+            "can be exported"
+        )
     )
-    raise UserError(f"SentencePiece would split text differently: {why}", hint)
+    raise UserError(f"SentencePiece would split text differently: {reason}", hint)
 
 
-def model_bytes(variant: Variant, vocabulary: Vocabulary) -> bytes:
-    """Return a SentencePiece model with the same ids.
+def to_sentencepiece_model(variant: Variant, vocabulary: Vocabulary) -> bytes:
+    """Serialize a vocabulary as a SentencePiece model with the same token IDs.
 
     Raises:
-        UserError: SentencePiece would cut in another way, or protobuf is not installed.
+        UserError: SentencePiece would tokenize differently, or protobuf is not installed.
     """
-    check_exact(variant)
-    model: Any = new_model()
-    for piece, score in rows_of(vocabulary):
-        kind = CONTROL if piece in SPECIALS else NORMAL
-        model.pieces.add(piece=piece, score=score, type=UNKNOWN_TYPE if piece == UNKNOWN else kind)
+    check_exportable(variant)
+    model: Any = create_model_proto()
+    for piece, score in get_scored_pieces(vocabulary):
+        kind = CONTROL_PIECE if piece in SPECIAL_TOKENS else NORMAL_PIECE
+        model.pieces.add(
+            piece=piece, score=score, type=UNKNOWN_TYPE if piece == UNK_TOKEN else kind
+        )
     spec = model.trainer_spec
-    spec.model_type = UNIGRAM
+    spec.model_type = UNIGRAM_MODEL_TYPE
     spec.vocab_size = len(vocabulary.pieces)
-    for number, role in enumerate(ROLES):
-        setattr(spec, f"{role}_id", number)
-        setattr(spec, f"{role}_piece", SPECIALS[number])
+    for token_id, role in enumerate(SPECIAL_TOKEN_ROLES):
+        setattr(spec, f"{role}_id", token_id)
+        setattr(spec, f"{role}_piece", SPECIAL_TOKENS[token_id])
     normalizer = model.normalizer_spec
     normalizer.name = "identity"
     normalizer.add_dummy_prefix = variant.marks_starts
     normalizer.remove_extra_whitespaces = False
     normalizer.escape_whitespaces = True
-    found: bytes = model.SerializeToString(deterministic=True)
-    return found
+    serialized: bytes = model.SerializeToString(deterministic=True)
+    return serialized
 
 
-def vocabulary_text(variant: Variant, vocabulary: Vocabulary) -> str:
-    """Return pieces and scores as SentencePiece's trainer lists them, a line each.
+def to_sentencepiece_vocab(variant: Variant, vocabulary: Vocabulary) -> str:
+    """Format a vocabulary as a SentencePiece `.vocab` file, with one token and score per line.
 
-    A tab and a line's end, which would break the list, are written as bytes are: <0x09>, <0x0A>.
+    Tabs and newlines would break the format, so they are escaped as bytes, e.g. <0x09> and <0x0A>.
 
     Raises:
-        UserError: SentencePiece would cut in another way.
+        UserError: SentencePiece would tokenize differently.
     """
-    check_exact(variant)
+    check_exportable(variant)
     return "".join(
-        f"{BREAKING.get(piece, piece)}\t{score:g}\n" for piece, score in rows_of(vocabulary)
+        f"{VOCAB_FILE_ESCAPES.get(piece, piece)}\t{score:g}\n"
+        for piece, score in get_scored_pieces(vocabulary)
     )
 
 
-def rows_of(vocabulary: Vocabulary) -> list[tuple[str, float]]:
-    """Return pieces and scores, the space as SentencePiece writes it."""
+def get_scored_pieces(vocabulary: Vocabulary) -> list[tuple[str, float]]:
+    """Return (piece, score) pairs, with spaces replaced by SentencePiece's marker."""
     return [
-        (piece.replace(" ", MARKER), score)
+        (piece.replace(" ", WORD_START_MARKER), score)
         for piece, score in zip(vocabulary.pieces, vocabulary.scores, strict=True)
     ]

@@ -1,4 +1,4 @@
-"""Settings of `mlscale tokenize export`. Standard library only: `--help` imports this."""
+"""Configuration of `mlscale tokenize export`. Imported by `--help`, so keep imports light."""
 
 from __future__ import annotations
 
@@ -8,25 +8,31 @@ from pathlib import Path
 from mlscale.core.config import Seeded, check_fields, opt
 from mlscale.core.errors import UserError
 
-SUFFIXES = (".model", ".vocab")
+EXPORT_SUFFIXES = (".model", ".vocab")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportConfig(Seeded):
-    """Settings of `mlscale tokenize export`."""
+    """Configuration of `mlscale tokenize export`."""
 
-    tokenizer: Path = opt(help="Folder of `tokenize train`.", argument=True, metavar="DIR")
-    file: Path = opt(help="FILE.model or FILE.vocab to write.", argument=True, metavar="FILE")
+    tokenizer: Path = opt(
+        help="Tokenizer directory written by `mlscale tokenize train`.",
+        argument=True,
+        metavar="DIR",
+    )
+    file: Path = opt(
+        help="SentencePiece file to write: FILE.model or FILE.vocab.", argument=True, metavar="FILE"
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings.
+        """Validate the output file's suffix.
 
         Raises:
-            UserError: The name does not say which of the two is wanted.
+            UserError: The suffix is neither `.model` nor `.vocab`.
         """
         check_fields(self)
-        if self.file.suffix not in SUFFIXES:
+        if self.file.suffix not in EXPORT_SUFFIXES:
             raise UserError(
-                f"{self.file} ends in neither {' nor '.join(SUFFIXES)}",
-                "FILE.model is what SentencePiece loads, FILE.vocab its pieces and scores as text",
+                f"output file {self.file} must end in {' or '.join(EXPORT_SUFFIXES)}",
+                "FILE.model is loaded by SentencePiece; FILE.vocab lists tokens and scores as text",
             )

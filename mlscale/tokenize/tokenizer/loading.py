@@ -1,4 +1,4 @@
-"""Tokenizers from disk or the hub: ours, those of transformers, and SentencePiece models."""
+"""Loading of mlscale, Transformers and SentencePiece tokenizers from disk or the Hub."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.hub_models import local_model
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.tokenizer_files import is_legacy_model
-from mlscale.tokenize.tokenizer.foreign import (
-    HINT,
+from mlscale.tokenize.tokenizer.saving import JSON_NAME, OURS, parse_metadata
+from mlscale.tokenize.tokenizer.sentencepiece_import import load_sentencepiece_model
+from mlscale.tokenize.tokenizer.third_party import (
     SENTENCEPIECE_NAMES,
+    TOKENIZER_FORMATS_HINT,
     compare_with_auto_tokenizer,
-    read_folder,
-    read_json,
-    read_legacy_folder,
+    load_from_directory,
+    load_from_json,
+    load_from_legacy_directory,
 )
-from mlscale.tokenize.tokenizer.saving import JSON_NAME, OURS, facts_in
-from mlscale.tokenize.tokenizer.sentencepiece_reading import read_model
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.variants import Variant, build
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.variants import Variant, build_backend
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
 
-OF_FOLDERS = (JSON_NAME, "vocab.txt", "vocab.json", "merges.txt")
-"""Files that are read with what lies beside them."""
+DIRECTORY_MEMBER_FILES = (JSON_NAME, "vocab.txt", "vocab.json", "merges.txt")
+"""Tokenizer files that are loaded together with the other files in their directory."""
 
 
 def load_tokenizer(
@@ -50,19 +50,23 @@ def load_tokenizer(
     """
     path = local_model(path_or_name, weights=False)
     if not path.exists():
-        raise UserError(f"{path}: no such file or folder", HINT)
-    folder = path.parent if path.name in OF_FOLDERS else path
+        raise UserError(
+            f"tokenizer not found: {path}: no such file or directory", TOKENIZER_FORMATS_HINT
+        )
+    folder = path.parent if path.name in DIRECTORY_MEMBER_FILES else path
     if (folder / OURS).is_file():
-        tokenizer = _ours(folder)
+        tokenizer = _load_mlscale_tokenizer(folder)
         if legacy or not _was_edited(tokenizer, folder / JSON_NAME):
             return tokenizer
     if not folder.is_dir():
-        tokenizer = read_model(path) if path.suffix == ".model" else read_json(path)
+        tokenizer = (
+            load_sentencepiece_model(path) if path.suffix == ".model" else load_from_json(path)
+        )
     elif legacy or (path.name != JSON_NAME and is_legacy_model(folder)):
-        tokenizer = read_legacy_folder(folder)
+        tokenizer = load_from_legacy_directory(folder)
     else:
-        tokenizer = read_folder(folder)
-    tokenizer.name = _name_of(path)
+        tokenizer = load_from_directory(folder)
+    tokenizer.name = _derive_name(path)
     should_compare = (legacy or path.name != JSON_NAME) and (folder / JSON_NAME).is_file()
     if note and should_compare and (message := compare_with_auto_tokenizer(tokenizer, folder)):
         note(f"{tokenizer.name}: {message}")
@@ -70,59 +74,60 @@ def load_tokenizer(
 
 
 def _was_edited(tokenizer: Tokenizer, file: Path) -> bool:
-    """Return whether a `tokenizer.json` of mlscale was changed since, e.g. by adding tokens."""
+    """Return whether an mlscale `tokenizer.json` was modified, e.g. by adding tokens."""
     document = json.loads(file.read_text(encoding="utf-8"))
-    placeholder = Vocabulary(
-        model="wordpiece", pieces=SPECIALS
-    )  # only the other steps are compared
-    expected = json.loads(build(variant_of(tokenizer.facts), placeholder).to_str())
+    # The model is not compared, so any vocabulary will do.
+    placeholder = Vocabulary(model="wordpiece", pieces=SPECIAL_TOKENS)
+    expected = json.loads(build_backend(variant_of(tokenizer.facts), placeholder).to_str())
     added = [token["content"] for token in document.get("added_tokens") or ()]
     steps = ("normalizer", "pre_tokenizer")
-    return added != list(SPECIALS) or any(document.get(step) != expected[step] for step in steps)
+    return added != list(SPECIAL_TOKENS) or any(
+        document.get(step) != expected[step] for step in steps
+    )
 
 
-def _name_of(path: Path) -> str:
-    """Return the name of a file, or of its folder where all such files have one name."""
-    is_told_by_folder = path.name in (*OF_FOLDERS, *SENTENCEPIECE_NAMES)
-    folder = path.absolute().parent if is_told_by_folder else path.absolute()
-    if folder.parent.name == "snapshots":  # of the hub's cache: models--OWNER--NAME/snapshots/HASH
+def _derive_name(path: Path) -> str:
+    """Name a tokenizer after its file, or after its directory if the file name is generic."""
+    is_generic_name = path.name in (*DIRECTORY_MEMBER_FILES, *SENTENCEPIECE_NAMES)
+    folder = path.absolute().parent if is_generic_name else path.absolute()
+    if folder.parent.name == "snapshots":  # Hub cache: models--OWNER--NAME/snapshots/HASH
         return folder.parent.parent.name.rpartition("--")[2]
-    return folder.name if path.is_dir() or is_told_by_folder else path.stem
+    return folder.name if path.is_dir() or is_generic_name else path.stem
 
 
-def _ours(folder: Path) -> Tokenizer:
-    """Return a tokenizer that was trained here."""
+def _load_mlscale_tokenizer(folder: Path) -> Tokenizer:
+    """Load a tokenizer from an output directory of `mlscale tokenize train`."""
     try:
-        facts = facts_in((folder / OURS).read_text(encoding="utf-8"))
+        metadata = parse_metadata((folder / OURS).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise UserError(
-            f"{folder / OURS} cannot be read: {one_line(error)}", "train it again"
+            f"cannot read {folder / OURS}: {one_line(error)}", "train the tokenizer again"
         ) from error
-    variant = variant_of(facts)
+    variant = variant_of(metadata)
     try:
         model = json.loads((folder / JSON_NAME).read_text(encoding="utf-8"))["model"]
         vocabulary, name = vocabulary_of(model, variant), folder.absolute().name
-        return tokenizer_from(variant, vocabulary, name=name, path=folder, facts=facts)
+        return tokenizer_from(variant, vocabulary, name=name, path=folder, facts=metadata)
     except OSError as error:
         raise UserError(f"cannot read {folder / JSON_NAME}: {error.strerror}") from error
-    except Exception as error:  # cut short, or edited
+    except Exception as error:  # truncated or edited
         raise UserError(
-            f"{folder / JSON_NAME} cannot be read: {one_line(error)}", "train it again"
+            f"cannot read {folder / JSON_NAME}: {one_line(error)}", "train the tokenizer again"
         ) from error
 
 
-def variant_of(facts: Mapping[str, Any]) -> Variant:
-    """Return the variant that a file of ours describes."""
+def variant_of(metadata: Mapping[str, Any]) -> Variant:
+    """Build the tokenizer variant described by the contents of `mlscale_tokenizer.json`."""
     return Variant(
-        model=facts["model"],
-        spaces=facts["spaces"],
-        byte_level=facts["byte_level"],
-        normalise=facts["normalise"],
+        model=metadata["model"],
+        spaces=metadata["spaces"],
+        byte_level=metadata["byte_level"],
+        normalise=metadata["normalise"],
     )
 
 
 def vocabulary_of(model: Mapping[str, Any], variant: Variant) -> Vocabulary:
-    """Return the vocabulary of a model as `tokenizer.json` has it."""
+    """Build a `Vocabulary` from the `model` section of a `tokenizer.json`."""
     if variant.model == "unigram":
         pieces, scores = zip(*model["vocab"], strict=True)
         return Vocabulary(model="unigram", pieces=pieces, scores=scores)
@@ -139,14 +144,14 @@ def tokenizer_from(
     path: Path | None = None,
     facts: dict[str, Any] | None = None,
 ) -> Tokenizer:
-    """Return the tokenizer of a vocabulary of ours, which keeps spaces where the form allows."""
-    keeping = replace(variant, spaces="prime") if variant.spaces == "removed" else variant
+    """Build a `Tokenizer` from a trained vocabulary; the backend keeps spaces if it can."""
+    with_spaces = replace(variant, spaces="prime") if variant.spaces == "removed" else variant
     return Tokenizer(
         name=name or f"{variant.model}-{variant.spaces}",
         kind=variant.model,
         spaces=variant.spaces,
         path=path,
-        backend=build(keeping, vocabulary),
+        backend=build_backend(with_spaces, vocabulary),
         marker=variant.marker,
         byte_level=variant.byte_level,
         punctuation_is_word=bool((facts or {}).get("punctuation_is_word", True)),

@@ -1,4 +1,4 @@
-"""A tokenizer's folder: `tokenizer.json`, what transformers asks for, and what ours needs."""
+"""Files of a tokenizer directory: `tokenizer.json`, the Transformers config and metadata."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.files import to_json
-from mlscale.tokenize.tokenizer.variants import build
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS
+from mlscale.tokenize.tokenizer.variants import build_backend
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 JSON_NAME = "tokenizer.json"
 OURS = "mlscale_tokenizer.json"
-SCHEMA = "mlscale.tokenizer/1"
+METADATA_SCHEMA = "mlscale.tokenizer/1"
 ROLES = ("pad_token", "unk_token", "cls_token", "sep_token", "mask_token")
-"""Of the special tokens, in order."""
+"""Transformers config keys of the special tokens, in ID order."""
 
 
 def files_of(
@@ -28,18 +28,18 @@ def files_of(
     *,
     corpus: dict[str, Any] | None = None,
 ) -> dict[str, str]:
-    """Return the content of the files of a tokenizer's folder, by name."""
+    """Return the contents of a tokenizer directory's files, keyed by file name."""
     settings = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "clean_up_tokenization_spaces": False,
-        **dict(zip(ROLES, SPECIALS, strict=True)),
+        **dict(zip(ROLES, SPECIAL_TOKENS, strict=True)),
     }
     return {
-        JSON_NAME: build(variant, vocabulary).to_str(pretty=True),
+        JSON_NAME: build_backend(variant, vocabulary).to_str(pretty=True),
         "tokenizer_config.json": to_json(settings) + "\n",
         OURS: to_json(
             {
-                "schema": SCHEMA,
+                "schema": METADATA_SCHEMA,
                 "model": variant.model,
                 "spaces": variant.spaces,
                 "byte_level": variant.byte_level,
@@ -55,22 +55,22 @@ def files_of(
     }
 
 
-def is_whole(folder: Path, vocabulary_sha256: str) -> bool:
-    """Return whether a folder holds a vocabulary; the file that tells is written last."""
+def is_saved_completely(folder: Path, vocabulary_sha256: str) -> bool:
+    """Return whether a directory contains the given vocabulary; the metadata is written last."""
     try:
-        facts = facts_in((folder / OURS).read_text(encoding="utf-8"))
+        metadata = parse_metadata((folder / OURS).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
-    return bool(facts.get("vocabulary_sha256") == vocabulary_sha256)
+    return bool(metadata.get("vocabulary_sha256") == vocabulary_sha256)
 
 
-def facts_in(text: str) -> dict[str, Any]:
-    """Return what a file of ours says.
+def parse_metadata(text: str) -> dict[str, Any]:
+    """Parse the contents of `mlscale_tokenizer.json`.
 
     Raises:
-        ValueError: It is not one.
+        ValueError: The text is not valid JSON or has another schema.
     """
-    facts = json.loads(text)
-    if not isinstance(facts, dict) or facts.get("schema") != SCHEMA:
-        raise ValueError(f"its schema is not {SCHEMA}")
-    return facts
+    metadata = json.loads(text)
+    if not isinstance(metadata, dict) or metadata.get("schema") != METADATA_SCHEMA:
+        raise ValueError(f"expected schema {METADATA_SCHEMA}")
+    return metadata

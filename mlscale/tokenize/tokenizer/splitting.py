@@ -1,9 +1,9 @@
-"""Where words end: the patterns that all variants share, for text and for one chunk of it.
+"""Pre-tokenization patterns shared by all tokenizer variants.
 
-A chunk is what lies between whitespace. A chunk is made of words (letters, marks, digits,
-connectors such as the underscore) and of runs of anything else, here called punctuation.
-Whitespace is what `str.split` splits at, spelt out, so that counting words in Python and cutting
-text in `tokenizers` agree.
+A chunk is a whitespace-delimited string. It consists of words (runs of letters, combining marks,
+digits and connectors such as the underscore) and punctuation (runs of anything else). Whitespace is
+the explicit set of characters at which `str.split` splits, so that word counting in Python and
+pre-tokenization in `tokenizers` agree.
 """
 
 from __future__ import annotations
@@ -21,81 +21,78 @@ if TYPE_CHECKING:
 
 Spaces = Literal["default", "prime", "removed"]
 
-MARKER = "\u2581"
-"""In front of a word of the default forms of BPE and Unigram."""
+WORD_START_MARKER = "\u2581"
+"""Prefix of word-initial tokens in the `default` variants of BPE and Unigram."""
 
 CONTINUATION = "##"
-"""In front of a piece that continues a word, in the default form of WordPiece."""
+"""Prefix of word-internal tokens in the `default` variant of WordPiece."""
 
-BYTE_SPACE = "\u0120"
-"""What the space is among the letters that stand for bytes."""
+BYTE_LEVEL_SPACE = "\u0120"
+"""The character that represents a space in the byte-level alphabet."""
 
 WHITESPACE = "".join(chr(code) for code in range(0x110000) if chr(code).isspace())
-_WHITE = "".join(f"\\x{{{ord(one):x}}}" for one in WHITESPACE)
+_WHITE = "".join(f"\\x{{{ord(char):x}}}" for char in WHITESPACE)
 
-# In brackets, since \w alone also takes the superscripts and fractions of Latin-1, as [^\w] does.
-WORDS = rf"[\w]+|[^\w{_WHITE}]+"
-KEPT = rf"{WORDS}|[{_WHITE}]"
-MARKED = rf"{MARKER}?[\w]+|{MARKER}?[^\w{_WHITE}{MARKER}]+|{MARKER}|[{_WHITE}]"
-SPACED = rf" ?[\w]+| ?[^\w{_WHITE}]+|[{_WHITE}]"
+# Use [\w]: a bare \w also matches Latin-1 superscripts and fractions, which [^\w] matches too.
+WORD_PATTERN = rf"[\w]+|[^\w{_WHITE}]+"
+KEEP_SPACES_PATTERN = rf"{WORD_PATTERN}|[{_WHITE}]"
+MARKER_PREFIX_PATTERN = (
+    rf"{WORD_START_MARKER}?[\w]+|{WORD_START_MARKER}?[^\w{_WHITE}{WORD_START_MARKER}]+"
+    rf"|{WORD_START_MARKER}|[{_WHITE}]"
+)
+SPACE_PREFIX_PATTERN = rf" ?[\w]+| ?[^\w{_WHITE}]+|[{_WHITE}]"
 
 _ASCII_WORDS = re.compile(r"\w+|[^\w\s]+", re.ASCII)
 _ASCII_SPACED = re.compile(r" ?\w+| ?[^\w\s]+", re.ASCII)
-AT_ONCE = 1_000
+CHUNKS_PER_BATCH = 1_000
 
 
-def kept() -> PreTokenizer:
-    """Return what cuts text into words, runs of punctuation and single whitespace characters."""
-    return pre_tokenizers.Split(Regex(KEPT), "isolated")
+def make_keep_spaces_pre_tokenizer() -> PreTokenizer:
+    """Build a pre-tokenizer that yields words, punctuation runs and whitespace characters."""
+    return pre_tokenizers.Split(Regex(KEEP_SPACES_PATTERN), "isolated")
 
 
-def removed() -> PreTokenizer:
-    """Return what cuts text into words and runs of punctuation and drops whitespace."""
+def make_remove_spaces_pre_tokenizer() -> PreTokenizer:
+    """Build a pre-tokenizer that yields words and punctuation runs, and drops whitespace."""
     return pre_tokenizers.Sequence(
         [
             pre_tokenizers.Split(Regex(rf"[{_WHITE}]+"), "removed"),
-            pre_tokenizers.Split(Regex(WORDS), "isolated"),
+            pre_tokenizers.Split(Regex(WORD_PATTERN), "isolated"),
         ]
     )
 
 
-def marked() -> PreTokenizer:
-    """Return what cuts text whose spaces are markers, a marker going with what follows it."""
-    return pre_tokenizers.Split(Regex(MARKED), "isolated")
+def make_marker_prefix_pre_tokenizer() -> PreTokenizer:
+    """Build a pre-tokenizer that attaches each word-start marker to the word that follows it."""
+    return pre_tokenizers.Split(Regex(MARKER_PREFIX_PATTERN), "isolated")
 
 
-def spaced() -> PreTokenizer:
-    """Return what cuts text as `marked` does where the mark is still a space."""
-    return pre_tokenizers.Split(Regex(SPACED), "isolated")
+def make_space_prefix_pre_tokenizer() -> PreTokenizer:
+    """Build a pre-tokenizer that attaches each space to the word that follows it."""
+    return pre_tokenizers.Split(Regex(SPACE_PREFIX_PATTERN), "isolated")
 
 
 @cache
-def _cutters() -> tuple[PreTokenizer, PreTokenizer]:
-    return kept(), spaced()
+def _get_chunk_pre_tokenizers() -> tuple[PreTokenizer, PreTokenizer]:
+    return make_keep_spaces_pre_tokenizer(), make_space_prefix_pre_tokenizer()
 
 
 def split_chunk(chunk: str) -> list[str]:
-    """Return the words and runs of punctuation of a chunk, as the tokenizers cut it.
-
-    Args:
-        chunk: Text without whitespace.
-    """
+    """Split a whitespace-free chunk into words and punctuation runs, as the tokenizers do."""
     return list(split_chunks([chunk], keep_space=False))
 
 
 def split_chunks(chunks: Iterable[str], *, keep_space: bool) -> Iterator[str]:
-    """Yield the same of many chunks, cut together.
+    """Split many whitespace-free chunks into words and punctuation runs in bulk.
 
-    Args:
-        chunks: Texts without whitespace, each taken to have a space in front.
-        keep_space: Whether the space stays with the first word of a chunk.
+    With `keep_space`, the first word of each chunk is prefixed with a space.
     """
     ascii_: list[str] = []
     others: list[str] = []
     for chunk in chunks:
         (ascii_ if chunk.isascii() else others).append(chunk)
     yield from (_ASCII_SPACED if keep_space else _ASCII_WORDS).findall(" " + " ".join(ascii_))
-    cutter = _cutters()[keep_space]
-    for first in range(0, len(others), AT_ONCE):
-        text = " " + " ".join(others[first : first + AT_ONCE])
-        yield from (word for word, _ in cutter.pre_tokenize_str(text) if word != " ")
+    pre_tokenizer = _get_chunk_pre_tokenizers()[keep_space]
+    for first in range(0, len(others), CHUNKS_PER_BATCH):
+        text = " " + " ".join(others[first : first + CHUNKS_PER_BATCH])
+        yield from (word for word, _ in pre_tokenizer.pre_tokenize_str(text) if word != " ")

@@ -1,6 +1,6 @@
-"""A loaded tokenizer, ours or another's, seen the same way: words, pieces and spaces.
+"""A uniform interface to built-in and third-party tokenizers, with word and space tracking.
 
-Letters: T tokens.
+Shape suffixes: T tokens; C characters.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 from tokenizers import Tokenizer as Backend
 
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, from_letters
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, from_byte_level
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -25,22 +25,21 @@ if TYPE_CHECKING:
     from tokenizers import Encoding
 
 Stream = Literal["kept", "removed"]
-"""With the tokens that stand for spaces, or without."""
+"""Whether whitespace tokens are kept in the output or removed from it."""
 
-Kind = Literal["bpe", "wordpiece", "unigram", "wordlevel"]
-AT_ONCE = 10_000
+SEGMENT_BATCH_SIZE = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Encoded:
-    """The tokens of a text and the words they are of.
+    """Token IDs of a text, with word indices and character offsets.
 
-    Args:
-        ids_T: (T,) ids.
-        word_T: (T,) number of the word, -1 for what stands for spaces and for special tokens.
-        in_word_T: (T,) how many tokens of the same word come before, -1 where there is no word.
-        start_T: (T,) whether a word begins.
-        offsets_T2: (T, 2) where in the text tokens begin and end, in characters.
+    Attributes:
+        ids_T: (T,) token IDs.
+        word_T: (T,) index of each token's word, or -1 for whitespace and special tokens.
+        in_word_T: (T,) position of each token within its word, or -1 if it is not in a word.
+        start_T: (T,) whether each token starts a word.
+        offsets_T2: (T, 2) start and end character offsets of each token.
     """
 
     ids_T: NDArray[np.int64]
@@ -49,23 +48,42 @@ class Encoded:
     start_T: NDArray[np.bool_]
     offsets_T2: NDArray[np.int64]
 
+    @property
+    def ids(self) -> list[int]:
+        """Token IDs as a list, as in `tokenizers.Encoding`."""
+        ids: list[int] = self.ids_T.tolist()
+        return ids
+
+    @property
+    def word_ids(self) -> list[int | None]:
+        """Index of each token's word, or None for whitespace and special tokens."""
+        return [None if word < 0 else word for word in self.word_T.tolist()]
+
+    @property
+    def offsets(self) -> list[tuple[int, int]]:
+        """Start and end character offsets of each token."""
+        return [(start, end) for start, end in self.offsets_T2.tolist()]
+
 
 @dataclass(kw_only=True)
 class Tokenizer:
-    """A tokenizer of any kind over `tokenizers`.
+    """Tokenizer backed by Hugging Face `tokenizers`, as returned by `load_tokenizer`.
 
-    Args:
-        name: What tables call it.
-        kind: How pieces are chosen.
-        spaces: "default", "prime" or "removed", "unknown" of others' tokenizers.
-        path: Where it was read from; None for one in memory.
-        backend: What does the work; it keeps spaces wherever the form allows.
-        marker: What marks boundaries inside pieces: a letter for the space, "##", or "".
-        end_marker: What marks pieces that end words, as "</w>" does, or "".
-        byte_level: Whether pieces are letters that stand for bytes.
-        punctuation_is_word: Whether a run of punctuation is a word of its own, or part of what it
-            touches.
-        facts: What `mlscale_tokenizer.json` says, {} without one.
+    `encode`, `encode_batch`, `decode`, `get_vocab`, `get_vocab_size`, `token_to_id` and
+    `id_to_token` follow the names in `tokenizers.Tokenizer`. Special tokens are never added.
+
+    Attributes:
+        name: Label of the tokenizer in result tables.
+        kind: Subword model: "bpe", "wordpiece", "unigram", "wordlevel" or "flota".
+        spaces: Space treatment: "default", "prime", "removed", or "unknown" if third-party.
+        path: Source file or directory, or None if the tokenizer exists only in memory.
+        backend: The underlying `tokenizers.Tokenizer`; it keeps spaces if the variant can.
+        marker: Word-boundary marker in tokens: a space symbol, "##", or "" for none.
+        end_marker: Suffix of word-final tokens, such as "</w>", or "" for none.
+        byte_level: Whether tokens are spelled in the byte-level alphabet.
+        punctuation_is_word: Whether a punctuation run is a separate word, instead of being part of
+            the adjacent word.
+        facts: Contents of `mlscale_tokenizer.json`, or {} for a third-party tokenizer.
     """
 
     name: str
@@ -80,125 +98,157 @@ class Tokenizer:
     facts: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        """Start with no word segmented."""
+        """Initialize the cache of word segmentations."""
         self._segments: dict[str, list[str]] = {}
 
     @cached_property
     def vocabulary(self) -> dict[str, int]:
-        """The id of every piece, special tokens included."""
-        found: dict[str, int] = self.backend.get_vocab(with_added_tokens=True)
-        return dict(sorted(found.items(), key=lambda item: item[1]))
+        """Mapping from token to ID, including special tokens, in ID order."""
+        vocab: dict[str, int] = self.backend.get_vocab(with_added_tokens=True)
+        return dict(sorted(vocab.items(), key=lambda item: item[1]))
 
     @cached_property
     def special_ids(self) -> frozenset[int]:
-        """Ids of special tokens."""
+        """IDs of the special tokens."""
         added = self.backend.get_added_tokens_decoder()
-        known = {self.vocabulary[one] for one in SPECIALS if one in self.vocabulary}
-        return frozenset(number for number, token in added.items() if token.special) | known
+        known = {
+            self.vocabulary[special] for special in SPECIAL_TOKENS if special in self.vocabulary
+        }
+        return frozenset(token_id for token_id, token in added.items() if token.special) | known
 
     @cached_property
     def unk_id(self) -> int | None:
-        """Id of what is not in the vocabulary, None without one."""
-        named = getattr(self.backend.model, "unk_token", None)
-        if named is not None:
-            return self.vocabulary.get(named)
-        number = json.loads(self.backend.to_str())["model"].get("unk_id")  # of Unigram
-        return None if number is None else int(number)
+        """ID of the unknown token, or None if the model has none."""
+        unk_token = getattr(self.backend.model, "unk_token", None)
+        if unk_token is not None:
+            return self.vocabulary.get(unk_token)
+        unk_id = json.loads(self.backend.to_str())["model"].get("unk_id")  # Unigram only
+        return None if unk_id is None else int(unk_id)
 
     @cached_property
     def space_ids(self) -> frozenset[int]:
-        """Ids of pieces that are whitespace and nothing else; a marker alone is one."""
-        found = {
-            number
-            for piece, number in self.vocabulary.items()
-            if self._text(piece).replace(MARKER, " ").isspace()
+        """IDs of tokens that consist only of whitespace or word-start markers."""
+        whitespace_ids = {
+            token_id
+            for piece, token_id in self.vocabulary.items()
+            if self._to_text(piece).replace(WORD_START_MARKER, " ").isspace()
         }
-        return frozenset(found - self.special_ids)
+        return frozenset(whitespace_ids - self.special_ids)
 
     @property
-    def own_stream(self) -> Stream:
-        """The stream that the tokenizer was trained for."""
+    def default_stream(self) -> Stream:
+        """Whether the tokenizer was trained to keep or to remove whitespace tokens."""
         return "removed" if self.spaces == "removed" else "kept"
 
-    def surface(self, number: int) -> str:
-        """Return the piece of an id as text, marks taken off; a space's piece stays as it is."""
-        piece = self._pieces.get(number, "")
-        if number in self.special_ids:
+    def get_vocab(self) -> dict[str, int]:
+        """Return a copy of the mapping from token to ID, including special tokens."""
+        return dict(self.vocabulary)
+
+    def get_vocab_size(self) -> int:
+        """Return the number of tokens in the vocabulary, including special tokens."""
+        return len(self.vocabulary)
+
+    def token_to_id(self, token: str) -> int | None:
+        """Return the ID of a token, or None if it is not in the vocabulary."""
+        return self.vocabulary.get(token)
+
+    def id_to_token(self, token_id: int) -> str | None:
+        """Return the token with the given ID, or None if there is none."""
+        return self._tokens_by_id.get(token_id)
+
+    def decode(self, ids: Iterable[int], *, skip_special_tokens: bool = True) -> str:
+        """Convert token IDs back to text."""
+        text: str = self.backend.decode(list(map(int, ids)), skip_special_tokens)
+        return text
+
+    def surface(self, token_id: int) -> str:
+        """Return a token's text without its word-boundary marker; whitespace is left as is."""
+        piece = self._tokens_by_id.get(token_id, "")
+        if token_id in self.special_ids:
             return piece
         if self.marker == CONTINUATION:
-            return self._text(piece.removeprefix(CONTINUATION))
+            return self._to_text(piece.removeprefix(CONTINUATION))
         text = (
-            self._text(piece).replace(MARKER, " ") if self.marker == MARKER else self._text(piece)
+            self._to_text(piece).replace(WORD_START_MARKER, " ")
+            if self.marker == WORD_START_MARKER
+            else self._to_text(piece)
         )
         bare = text.removeprefix(" ") if self.marker else text
         return bare or text
 
     @cached_property
-    def _pieces(self) -> dict[int, str]:
-        return {number: piece for piece, number in self.vocabulary.items()}
+    def _tokens_by_id(self) -> dict[int, str]:
+        return {token_id: piece for piece, token_id in self.vocabulary.items()}
 
-    def _text(self, piece: str) -> str:
-        return from_letters(piece) if self.byte_level else piece
+    def _to_text(self, piece: str) -> str:
+        return from_byte_level(piece) if self.byte_level else piece
 
     def segment(self, word: str) -> list[str]:
-        """Return the pieces of a word as it is cut inside text: together they are the word."""
+        """Split a word as it is tokenized in running text; the parts concatenate to the word."""
         if word not in self._segments:
             self.segment_all([word])
         return self._segments[word]
 
     def segment_all(self, words: Iterable[str]) -> list[list[str]]:
-        """Return the pieces of words, encoding those not seen before together."""
+        """Segment several words, encoding the uncached ones in batches."""
         words = list(words)
         new = list(dict.fromkeys(word for word in words if word not in self._segments))
-        for first in range(0, len(new), AT_ONCE):
-            self._cut(new[first : first + AT_ONCE])
+        for first in range(0, len(new), SEGMENT_BATCH_SIZE):
+            self._segment_uncached(new[first : first + SEGMENT_BATCH_SIZE])
         return [self._segments[word] for word in words]
 
-    def _cut(self, words: Sequence[str]) -> None:
-        lead = " " if self._wants_lead else ""
-        found = self.backend.encode_batch([lead + word for word in words], add_special_tokens=False)
-        for word, encoding in zip(words, found, strict=True):
-            starts = {max(0, start - len(lead)) for start, _ in encoding.offsets}
-            cuts = sorted({0, len(word), *(start for start in starts if start < len(word))})
+    def _segment_uncached(self, words: Sequence[str]) -> None:
+        prefix = " " if self._needs_leading_space else ""
+        encodings = self.backend.encode_batch(
+            [prefix + word for word in words], add_special_tokens=False
+        )
+        for word, encoding in zip(words, encodings, strict=True):
+            starts = {max(0, start - len(prefix)) for start, _ in encoding.offsets}
+            boundaries = sorted({0, len(word), *(start for start in starts if start < len(word))})
             self._segments[word] = [
-                word[start:end] for start, end in itertools.pairwise(cuts) if start < end
+                word[start:end] for start, end in itertools.pairwise(boundaries) if start < end
             ]
 
     @cached_property
-    def _wants_lead(self) -> bool:
-        """Whether a word alone lacks the mark that it has inside text."""
+    def _needs_leading_space(self) -> bool:
+        """Whether an isolated word needs a leading space to get its word-start marker."""
         if not self.marker or self.marker == CONTINUATION:
             return False
-        marked = (one for one in self.vocabulary if one.startswith(self.marker) and len(one) > 1)
-        known = self._text(next(marked)).lstrip(f" {MARKER}")
+        marked = (
+            token for token in self.vocabulary if token.startswith(self.marker) and len(token) > 1
+        )
+        known = self._to_text(next(marked)).lstrip(f" {WORD_START_MARKER}")
         tokens = self.backend.encode(known, add_special_tokens=False).tokens
         return not (tokens and tokens[0].startswith(self.marker))
 
     def encode(self, text: str, *, stream: Stream | None = None) -> Encoded:
-        """Return the tokens of a text, without special tokens around it.
+        """Encode a text without adding special tokens.
 
-        Args:
-            text: Any text.
-            stream: With the tokens of spaces or without; None for what it was trained for.
+        `stream` is "kept" or "removed" and controls whether whitespace tokens are included. The
+        default is what the tokenizer was trained for.
         """
-        return self.encode_all([text], stream=stream)[0]
+        return self.encode_batch([text], stream=stream)[0]
 
-    def encode_all(self, texts: Sequence[str], *, stream: Stream | None = None) -> list[Encoded]:
-        """Return the tokens of texts, encoded together."""
-        found = self.backend.encode_batch(list(texts), add_special_tokens=False)
-        wanted = stream or self.own_stream
+    def encode_batch(self, texts: Sequence[str], *, stream: Stream | None = None) -> list[Encoded]:
+        """Encode a batch of texts; see `encode`."""
+        encodings = self.backend.encode_batch(list(texts), add_special_tokens=False)
+        resolved_stream = stream or self.default_stream
         return [
-            self._encoded(text, encoding, wanted)
-            for text, encoding in zip(texts, found, strict=True)
+            self._convert_encoding(text, encoding, resolved_stream)
+            for text, encoding in zip(texts, encodings, strict=True)
         ]
 
-    def _encoded(self, text: str, encoding: Encoding, stream: Stream) -> Encoded:
+    encode_all = encode_batch  # Former name.
+
+    def _convert_encoding(self, text: str, encoding: Encoding, stream: Stream) -> Encoded:
         ids_T = np.array(encoding.ids, np.int64)
         offsets_T2 = np.array(encoding.offsets, np.int64).reshape(-1, 2)
-        white_C = np.array([one.isspace() for one in text], bool)
-        is_space_T = self._are_spaces(ids_T, offsets_T2, white_C)
+        white_C = np.array([char.isspace() for char in text], bool)
+        is_space_T = self._find_whitespace_tokens(ids_T, offsets_T2, white_C)
         has_word_T = ~is_space_T & ~np.isin(ids_T, self._special_array)
-        word_T, in_word_T = number_words(self._groups(encoding, offsets_T2, white_C), has_word_T)
+        word_T, in_word_T = compute_word_indices(
+            self._group_by_word(encoding, offsets_T2, white_C), has_word_T
+        )
         keep_T = ~is_space_T if stream == "removed" else np.ones(len(ids_T), bool)
         return Encoded(
             ids_T=ids_T[keep_T],
@@ -210,29 +260,31 @@ class Tokenizer:
 
     @cached_property
     def _special_array(self) -> NDArray[np.int64]:
-        """Special tokens but the unknown one, which stands for a word."""
+        """IDs of the special tokens except the unknown token, which counts as a word."""
         return np.array(sorted(self.special_ids - {self.unk_id}), np.int64)
 
     @cached_property
     def _space_array(self) -> NDArray[np.int64]:
         return np.array(sorted(self.space_ids), np.int64)
 
-    def _are_spaces(
+    def _find_whitespace_tokens(
         self, ids_T: NDArray[np.int64], offsets_T2: NDArray[np.int64], white_C: NDArray[np.bool_]
     ) -> NDArray[np.bool_]:
-        """Return which tokens stand for whitespace: by their piece, or by the text under them."""
+        """Return a (T,) mask of whitespace tokens, identified by ID or by the text they cover."""
         ends_C = np.concatenate([[0], np.cumsum(~white_C)])
         begin_T, end_T = offsets_T2.T
         blank_T = (end_T > begin_T) & (ends_C[end_T] == ends_C[begin_T])
-        found: NDArray[np.bool_] = blank_T | np.isin(ids_T, self._space_array)
-        return found
+        is_space_T: NDArray[np.bool_] = blank_T | np.isin(ids_T, self._space_array)
+        return is_space_T
 
-    def _groups(
+    def _group_by_word(
         self, encoding: Encoding, offsets_T2: NDArray[np.int64], white_C: NDArray[np.bool_]
     ) -> NDArray[np.int64]:
-        """Return a number that tokens of one word share and that neighbors of another have not."""
+        """Assign (T,) labels that are equal for adjacent tokens only if they share a word."""
         if self.punctuation_is_word:
-            return np.array([-1 if one is None else one for one in encoding.word_ids], np.int64)
+            return np.array(
+                [-1 if word_id is None else word_id for word_id in encoding.word_ids], np.int64
+            )
         if not len(white_C):
             return np.zeros(len(offsets_T2), np.int64)
         starts_C = np.diff(white_C.astype(np.int8), prepend=np.int8(1)) < 0
@@ -240,25 +292,25 @@ class Tokenizer:
         return chunk_C[np.maximum(offsets_T2[:, 1] - 1, 0)]
 
 
-def number_words(
+def compute_word_indices(
     group_T: NDArray[np.int64], has_word_T: NDArray[np.bool_]
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the number of each token's word, and its place in it.
+    """Compute each token's word index and its position within the word.
 
     Args:
-        group_T: (T,) equal for neighbors of one word.
-        has_word_T: (T,) whether a token is of a word.
+        group_T: (T,) labels that are equal for adjacent tokens of the same word.
+        has_word_T: (T,) whether each token belongs to a word.
 
     Returns:
-        (T,) numbers from 0 on without gaps and (T,) places from 0 on; -1 where there is no word.
+        (T,) consecutive word indices and (T,) positions, both zero-based and -1 outside of words.
     """
     word_T = np.full(len(group_T), -1, np.int64)
-    place_T = word_T.copy()
+    position_T = word_T.copy()
     group = group_T[has_word_T]
     if len(group):
         new = np.diff(group, prepend=group[0] - 1) != 0
         first = np.flatnonzero(new)
         word = np.cumsum(new) - 1
         word_T[has_word_T] = word
-        place_T[has_word_T] = np.arange(len(group)) - first[word]
-    return word_T, place_T
+        position_T[has_word_T] = np.arange(len(group)) - first[word]
+    return word_T, position_T

@@ -1,4 +1,4 @@
-"""The nine variants: three models by three treatments of spaces, on characters or on bytes."""
+"""The nine tokenizer variants: three models by three space treatments, on characters or bytes."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tokenizers import (
 from tokenizers import Tokenizer as Backend
 
 from mlscale.tokenize.tokenizer import splitting
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER, Spaces
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, UNKNOWN, Model
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER, Spaces
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, UNK_TOKEN, SubwordModel
 
 if TYPE_CHECKING:
     from tokenizers.decoders import Decoder
@@ -25,112 +25,121 @@ if TYPE_CHECKING:
 
     from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
 
-Normalise = Literal["none", "nfc", "nfkc"]
+UnicodeNormalization = Literal["none", "nfc", "nfkc"]
 
-LONGEST_WORD = 10_000
-"""Characters (bytes, on bytes) from which on WordPiece takes a word for unknown."""
+MAX_WORDPIECE_WORD_CHARS = 10_000
+"""WordPiece maps words with more characters (or bytes) than this to the unknown token."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Variant:
-    """How a vocabulary is trained and used.
+    """Subword model, space treatment and preprocessing of a tokenizer.
 
-    Args:
-        model: How pieces are chosen.
-        spaces: What becomes of them.
-        byte_level: Whether text is cut into bytes first, so that nothing is unknown.
-        normalise: Unicode form that text is brought into.
+    Attributes:
+        model: Subword algorithm.
+        spaces: "default" uses word-boundary markers, "prime" makes spaces separate tokens, and
+            "removed" drops them.
+        byte_level: Whether text is converted to bytes first, so that no input is unknown.
+        normalise: Unicode normalization form applied to the text.
     """
 
-    model: Model
+    model: SubwordModel
     spaces: Spaces
     byte_level: bool = False
-    normalise: Normalise = "none"
+    normalise: UnicodeNormalization = "none"
 
     @property
     def marks_starts(self) -> bool:
-        """Return whether pieces that begin a word carry the space in front of it."""
+        """Whether word-initial tokens include the preceding space as a marker."""
         return self.spaces == "default" and self.model != "wordpiece"
 
     @property
     def marks_continuations(self) -> bool:
-        """Return whether pieces that continue a word are marked."""
+        """Whether word-internal tokens have the "##" prefix."""
         return self.spaces == "default" and self.model == "wordpiece"
 
     @property
     def marker(self) -> str:
-        """Return the mark, "" in the forms without one."""
+        """The word-boundary marker, or "" for variants without one."""
         if self.marks_continuations:
             return CONTINUATION
         if not self.marks_starts:
             return ""
-        return splitting.BYTE_SPACE if self.byte_level else MARKER
+        return splitting.BYTE_LEVEL_SPACE if self.byte_level else WORD_START_MARKER
 
     @property
     def is_lossless(self) -> bool:
-        """Return whether decoding gives back any text that has no unknown characters."""
+        """Whether any text without unknown characters round-trips through encode and decode."""
         return self.normalise == "none" and (self.spaces == "prime" or self.marks_starts)
 
 
-def build(variant: Variant, vocabulary: Vocabulary) -> Backend:
-    """Return the tokenizer of a variant, which reads special tokens in text as plain text."""
-    backend = Backend(_model(variant, vocabulary))
-    backend.normalizer = _normalizer(variant)
-    backend.pre_tokenizer = _pre_tokenizer(variant)
-    backend.decoder = _decoder(variant)
-    backend.add_special_tokens([AddedToken(one, special=True) for one in SPECIALS])
+def build_backend(variant: Variant, vocabulary: Vocabulary) -> Backend:
+    """Build a variant's `tokenizers` backend, which treats special tokens in text as plain text."""
+    backend = Backend(_build_model(variant, vocabulary))
+    backend.normalizer = _build_normalizer(variant)
+    backend.pre_tokenizer = _build_pre_tokenizer(variant)
+    backend.decoder = _build_decoder(variant)
+    backend.add_special_tokens([AddedToken(token, special=True) for token in SPECIAL_TOKENS])
     backend.encode_special_tokens = True
     return backend
 
 
-def normalizer_of(normalise: Normalise) -> Normalizer | None:
-    """Return what brings text into a Unicode form, None for none."""
-    return {"none": None, "nfc": normalizers.NFC(), "nfkc": normalizers.NFKC()}[normalise]
+def make_unicode_normalizer(form: UnicodeNormalization) -> Normalizer | None:
+    """Build the normalizer for a Unicode normalization form, or None for "none"."""
+    return {"none": None, "nfc": normalizers.NFC(), "nfkc": normalizers.NFKC()}[form]
 
 
-def _model(variant: Variant, vocabulary: Vocabulary) -> Any:
+def _build_model(variant: Variant, vocabulary: Vocabulary) -> Any:
     if vocabulary.model == "bpe":
-        return models.BPE(vocab=vocabulary.ids(), merges=list(vocabulary.merges), unk_token=UNKNOWN)
+        return models.BPE(
+            vocab=vocabulary.ids(), merges=list(vocabulary.merges), unk_token=UNK_TOKEN
+        )
     if vocabulary.model == "wordpiece":
         return models.WordPiece(
             vocab=vocabulary.ids(),
-            unk_token=UNKNOWN,
-            max_input_chars_per_word=LONGEST_WORD,
+            unk_token=UNK_TOKEN,
+            max_input_chars_per_word=MAX_WORDPIECE_WORD_CHARS,
             continuing_subword_prefix=CONTINUATION if variant.marks_continuations else "",
         )
     scored = list(zip(vocabulary.pieces, vocabulary.scores, strict=True))
-    return models.Unigram(scored, unk_id=vocabulary.pieces.index(UNKNOWN), byte_fallback=False)
+    return models.Unigram(scored, unk_id=vocabulary.pieces.index(UNK_TOKEN), byte_fallback=False)
 
 
-def _normalizer(variant: Variant) -> Normalizer | None:
-    form = normalizer_of(variant.normalise)
+def _build_normalizer(variant: Variant) -> Normalizer | None:
+    form = make_unicode_normalizer(variant.normalise)
     steps = [form] if form else []
     if variant.marks_starts:
-        steps.append(normalizers.Prepend(" " if variant.byte_level else MARKER))
+        steps.append(normalizers.Prepend(" " if variant.byte_level else WORD_START_MARKER))
         if not variant.byte_level:
-            steps.append(normalizers.Replace(" ", MARKER))
+            steps.append(normalizers.Replace(" ", WORD_START_MARKER))
     return normalizers.Sequence(steps) if steps else None
 
 
-def _pre_tokenizer(variant: Variant) -> PreTokenizer:
+def _build_pre_tokenizer(variant: Variant) -> PreTokenizer:
     if variant.marks_starts:
-        cut = splitting.spaced() if variant.byte_level else splitting.marked()
+        splitter = (
+            splitting.make_space_prefix_pre_tokenizer()
+            if variant.byte_level
+            else splitting.make_marker_prefix_pre_tokenizer()
+        )
     elif variant.spaces == "prime":
-        cut = splitting.kept()
+        splitter = splitting.make_keep_spaces_pre_tokenizer()
     else:
-        cut = splitting.removed()
+        splitter = splitting.make_remove_spaces_pre_tokenizer()
     if not variant.byte_level:
-        return cut
+        return splitter
     to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
-    return pre_tokenizers.Sequence([cut, to_bytes])
+    return pre_tokenizers.Sequence([splitter, to_bytes])
 
 
-def _decoder(variant: Variant) -> Decoder:
+def _build_decoder(variant: Variant) -> Decoder:
     if variant.marks_continuations:
         joined = decoders.WordPiece(prefix=CONTINUATION, cleanup=False)
         if not variant.byte_level:
             return joined
-        spaces = decoders.Replace(" ", splitting.BYTE_SPACE)  # a bare space is no letter of a byte
+        spaces = decoders.Replace(
+            " ", splitting.BYTE_LEVEL_SPACE
+        )  # " " is not in the byte-level alphabet
         return decoders.Sequence([joined, spaces, decoders.ByteLevel()])
     if variant.byte_level:
         if not variant.marks_starts:
@@ -139,5 +148,5 @@ def _decoder(variant: Variant) -> Decoder:
     if not variant.marks_starts:
         return decoders.Fuse()
     return decoders.Sequence(
-        [decoders.Replace(MARKER, " "), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
+        [decoders.Replace(WORD_START_MARKER, " "), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
     )

@@ -1,6 +1,6 @@
-"""A trained vocabulary as plain values, and the letters that stand for bytes in it.
+"""Trained vocabularies as plain data, and the byte-level alphabet.
 
-How text is cut before pieces are looked up is in `variants`.
+The normalization and pre-tokenization pipeline is defined in `variants`.
 """
 
 from __future__ import annotations
@@ -10,32 +10,32 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Literal
 
-Model = Literal["bpe", "wordpiece", "unigram"]
+SubwordModel = Literal["bpe", "wordpiece", "unigram"]
 
-UNKNOWN = "[UNK]"
-SPECIALS = ("[PAD]", UNKNOWN, "[CLS]", "[SEP]", "[MASK]")
-"""The first ids of every vocabulary."""
+UNK_TOKEN = "[UNK]"  # noqa: S105 - not a password
+SPECIAL_TOKENS = ("[PAD]", UNK_TOKEN, "[CLS]", "[SEP]", "[MASK]")
+"""Special tokens, which take the first IDs of every vocabulary."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vocabulary:
-    """What training leaves.
+    """Trained subword vocabulary, with its BPE merges or Unigram scores.
 
-    Args:
-        model: How pieces are chosen.
-        pieces: By id, the special tokens first.
-        merges: Of BPE, in the order of training; else empty.
-        scores: Of Unigram, log-probabilities by id; else empty.
+    Attributes:
+        model: Subword algorithm.
+        pieces: Tokens in ID order, starting with the special tokens.
+        merges: BPE merges in training order; empty for other models.
+        scores: Unigram log-probabilities in ID order; empty for other models.
     """
 
-    model: Model
+    model: SubwordModel
     pieces: tuple[str, ...]
     merges: tuple[tuple[str, str], ...] = ()
     scores: tuple[float, ...] = ()
 
     def sha256(self) -> str:
-        """Return the hash of pieces in order, merges and scores; equal for equal vocabularies."""
-        digest = hashlib.sha256()  # each part ended by a character that none contains
+        """Hash the ordered tokens, merges and scores; equal vocabularies have equal hashes."""
+        digest = hashlib.sha256()  # fields end in NUL, which no token contains
         for piece in self.pieces:
             digest.update(f"{piece}\0".encode())
         for left, right in self.merges:
@@ -45,34 +45,34 @@ class Vocabulary:
         return digest.hexdigest()
 
     def ids(self) -> dict[str, int]:
-        """Return the id of every piece."""
-        return {piece: number for number, piece in enumerate(self.pieces)}
+        """Return the mapping from token to ID."""
+        return {piece: token_id for token_id, piece in enumerate(self.pieces)}
 
 
 @cache
-def letters() -> tuple[str, ...]:
-    """Return the letter of every byte: itself where Latin-1 prints it, else one from U+0100 on.
+def get_byte_alphabet() -> tuple[str, ...]:
+    """Return GPT-2's byte-to-character table: printable Latin-1 as is, the rest from U+0100.
 
     Source: Radford et al. 2019, whose released code defines the table.
     """
-    shown = {*range(33, 127), *range(161, 173), *range(174, 256)}
+    printable = {*range(33, 127), *range(161, 173), *range(174, 256)}
     free = iter(range(256, 512))
-    return tuple(chr(byte if byte in shown else next(free)) for byte in range(256))
+    return tuple(chr(byte if byte in printable else next(free)) for byte in range(256))
 
 
 @cache
-def _byte_of() -> dict[str, int]:
-    return {letter: byte for byte, letter in enumerate(letters())}
+def _get_char_to_byte() -> dict[str, int]:
+    return {letter: byte for byte, letter in enumerate(get_byte_alphabet())}
 
 
-def to_letters(text: str) -> str:
-    """Return the bytes of a text, as letters."""
-    return text.encode().decode("latin-1").translate(letters())
+def to_byte_level(text: str) -> str:
+    """Convert text to its UTF-8 bytes, spelled in the byte-level alphabet."""
+    return text.encode().decode("latin-1").translate(get_byte_alphabet())
 
 
-def from_letters(piece: str) -> str:
-    """Return the text of letters that stand for bytes; what is no whole character is U+FFFD."""
-    byte_of = _byte_of()
-    if not all(one in byte_of for one in piece):
+def from_byte_level(piece: str) -> str:
+    """Decode a byte-level token to text; incomplete characters become U+FFFD."""
+    char_to_byte = _get_char_to_byte()
+    if not all(char in char_to_byte for char in piece):
         return piece
-    return bytes(byte_of[one] for one in piece).decode(errors="replace")
+    return bytes(char_to_byte[char] for char in piece).decode(errors="replace")

@@ -1,1 +1,1 @@
-"""`mlscale tokenize train`: vocabularies with word boundary markers and without."""
+"""`mlscale tokenize train`: train subword tokenizers with or without word-boundary markers."""

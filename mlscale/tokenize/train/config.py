@@ -1,4 +1,4 @@
-"""Settings of commands that train vocabularies. Standard library only: `--help` imports this."""
+"""Configuration of tokenizer training. Imported by `--help`, so keep imports light."""
 
 from __future__ import annotations
 
@@ -8,58 +8,77 @@ from typing import Final, Literal
 from mlscale.core.config import opt
 from mlscale.tokenize.corpus.config import CorpusConfig
 
-MODELS = ("bpe", "wordpiece", "unigram")
-SPACES = ("default", "prime", "removed")
-ALL: Final = "all"
+SUBWORD_MODELS = ("bpe", "wordpiece", "unigram")
+SPACE_TREATMENTS = ("default", "prime", "removed")
+ALL_CHOICE: Final = "all"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VocabularyConfig(CorpusConfig):
-    """What of a corpus becomes pieces."""
+    """Preprocessing options shared by the commands that train tokenizers."""
 
-    byte_level: bool = opt(False, help="Cut text into bytes first: no input is unknown.")
-    normalise: Literal["none", "nfc", "nfkc"] = opt("none", help="Unicode form of all text.")
-    coverage: float = opt(
-        0.9995, help="Share of characters that become pieces; ASCII always does.", gt=0, le=1
+    byte_level: bool = opt(
+        False, help="Train a byte-level tokenizer, so that no input maps to the unknown token."
     )
-    max_word_chars: int = opt(1_000, help="Longer words are left out of training.", ge=1)
+    normalise: Literal["none", "nfc", "nfkc"] = opt(
+        "none", help="Unicode normalization form applied to all text.", cli_name="normalize"
+    )
+    coverage: float = opt(
+        0.9995,
+        help=(
+            "Character coverage: fraction of the corpus's characters that the vocabulary must "
+            "cover. ASCII is always included."
+        ),
+        gt=0,
+        le=1,
+    )
+    max_word_chars: int = opt(
+        1_000,
+        help="Maximum word length in characters; longer words are excluded from training.",
+        ge=1,
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainConfig(VocabularyConfig):
-    """Settings of `mlscale tokenize train`."""
+    """Configuration of `mlscale tokenize train`."""
 
     model: tuple[Literal["bpe", "wordpiece", "unigram", "all"], ...] = opt(
         ("bpe",),
-        help="How pieces are chosen: bpe, wordpiece, unigram, with commas, or all.",
+        help="Comma-separated subword models to train: bpe, wordpiece, unigram, or all.",
         metavar="NAMES",
     )
     spaces: tuple[Literal["default", "prime", "removed", "all"], ...] = opt(
         ("prime",),
-        help="default: marks in pieces; prime: spaces are tokens; removed: no spaces; or all.",
+        help=(
+            "Comma-separated space treatments: default (word-boundary markers in tokens), prime "
+            "(spaces are separate tokens), removed (spaces are dropped), or all."
+        ),
         metavar="NAMES",
     )
-    vocab_size: int = opt(32_000, help="Pieces wanted, special tokens among them.", ge=6)
+    vocab_size: int = opt(32_000, help="Target vocabulary size, including special tokens.", ge=6)
 
     @property
     def models(self) -> tuple[str, ...]:
-        """Return the models, each once."""
-        return MODELS if ALL in self.model else tuple(dict.fromkeys(self.model))
+        """The requested subword models, without duplicates."""
+        return SUBWORD_MODELS if ALL_CHOICE in self.model else tuple(dict.fromkeys(self.model))
 
     @property
     def treatments(self) -> tuple[str, ...]:
-        """Return the treatments of spaces, each once."""
-        return SPACES if ALL in self.spaces else tuple(dict.fromkeys(self.spaces))
+        """The requested space treatments, without duplicates."""
+        return SPACE_TREATMENTS if ALL_CHOICE in self.spaces else tuple(dict.fromkeys(self.spaces))
 
 
-def tiny() -> TrainConfig:
-    """Return settings for seconds: all nine on the standard library's docstrings."""
-    return TrainConfig(corpus=("docstrings:python",), model=(ALL,), spaces=(ALL,), vocab_size=4_000)
+def tiny_preset() -> TrainConfig:
+    """Return a preset that trains all nine variants on standard library docstrings in seconds."""
+    return TrainConfig(
+        corpus=("docstrings:python",), model=(ALL_CHOICE,), spaces=(ALL_CHOICE,), vocab_size=4_000
+    )
 
 
-def paper() -> TrainConfig:
-    """Return the vocabulary size of Gow-Smith et al. 2022 for all nine; name your own corpus."""
-    return TrainConfig(model=(ALL,), spaces=(ALL,), vocab_size=16_000)
+def paper_preset() -> TrainConfig:
+    """Return all nine variants at the vocabulary size of Gow-Smith et al. 2022; pass a corpus."""
+    return TrainConfig(model=(ALL_CHOICE,), spaces=(ALL_CHOICE,), vocab_size=16_000)
 
 
-PRESETS = {"tiny": tiny, "paper": paper}
+PRESETS = {"tiny": tiny_preset, "paper": paper_preset}

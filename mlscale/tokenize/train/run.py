@@ -1,4 +1,4 @@
-"""`mlscale tokenize train`: from a corpus to the folders of tokenizers."""
+"""`mlscale tokenize train`: train tokenizers on a corpus and save each as a directory."""
 
 from __future__ import annotations
 
@@ -8,50 +8,51 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
-from mlscale.tokenize.tokenizer.saving import OURS, files_of, is_whole
+from mlscale.tokenize.tokenizer.saving import OURS, files_of, is_saved_completely
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.train.training import train_all, trainings_of
-from mlscale.tokenize.train.words import common_alphabet, read_words
+from mlscale.tokenize.train.training import plan_training_jobs, run_training_jobs
+from mlscale.tokenize.train.words import read_words, select_alphabet
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from mlscale.core.runs import Run
     from mlscale.tokenize.train.config import TrainConfig, VocabularyConfig
-    from mlscale.tokenize.train.training import Trained
+    from mlscale.tokenize.train.training import TrainingOutput
 
-FILES = ("tokenizer.json", "tokenizer_config.json", OURS)
+TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", OURS)
 
 
 def run(config: TrainConfig, run: Run) -> Result:
-    """Train the vocabularies that are missing and write each as a folder.
+    """Train the vocabularies that are not finished yet and save each as a tokenizer directory.
 
     Raises:
-        UserError: The corpus cannot be read or is empty, or the vocabulary has no room.
-        WorkFailed: A trainer gave up, or the disk is full.
+        UserError: The corpus is unreadable or empty, or the vocabulary size is too small.
+        WorkFailed: A trainer failed, or the disk is full.
     """
-    # Read the corpus: all that trainers need is each word and its count.
+    # The trainers need only the word counts of the corpus.
     corpus, words = read_words(config, run)
     source = corpus.source().to_json()
 
-    # Leave out what an earlier process of this run finished, and train once what is the same.
-    variants = variants_of(config, config.models, config.treatments)
-    folders = {one: "." if len(variants) == 1 else name_of(one) for one in variants}
-    finished = _finished(run, folders, source["sha256"])
-    missing = [one for one in trainings_of(variants) if not finished.issuperset(one.variants)]
+    # Skip variants finished before a resume, and train equivalent variants only once.
+    variants = make_variants(config, config.models, config.treatments)
+    folders = {variant: "." if len(variants) == 1 else name_of(variant) for variant in variants}
+    finished = _find_finished_variants(run, folders, source["sha256"])
+    missing = [job for job in plan_training_jobs(variants) if not finished.issuperset(job.variants)]
 
-    def tell(done: int, seconds: float) -> None:
+    def on_progress(done: int, seconds: float) -> None:
         run.reporter.progress(done, len(missing), f"vocabularies trained in {seconds:.0f} s")
 
-    # Train, and write each vocabulary as soon as it is there.
-    alphabet = common_alphabet(config, run, words)
-    for found in train_all(missing, words, config.vocab_size, alphabet, tell):
-        _write(found, folders, source, run)
-        trained_as = name_of(found.training.source)
-        num_pieces = len(found.vocabularies[found.training.variants[-1]].pieces)
-        if num_pieces < config.vocab_size:
+    # Save each vocabulary as soon as it is trained.
+    alphabet = select_alphabet(config, run, words)
+    for output in run_training_jobs(missing, words, config.vocab_size, alphabet, on_progress):
+        _save_vocabularies(output, folders, source, run)
+        trained_as = name_of(output.training.source)
+        num_tokens = len(output.vocabularies[output.training.variants[-1]].pieces)
+        if num_tokens < config.vocab_size:
             run.note(
-                f"{trained_as}: the corpus gives {num_pieces:,} pieces, not {config.vocab_size:,}"
+                f"{trained_as}: the corpus yields only {num_tokens:,} tokens, fewer than "
+                f"--vocab-size {config.vocab_size:,}"
             )
 
     rows = {record["name"]: record for record in run.records}
@@ -62,14 +63,14 @@ def run(config: TrainConfig, run: Run) -> Result:
             "corpus_words": Metric(words.num_chunks(), "words between whitespace", 1),
         },
         protocol={"corpus": source},
-        tables={"vocabularies": [rows[name_of(one)] for one in variants]},
+        tables={"vocabularies": [rows[name_of(variant)] for variant in variants]},
     )
 
 
-def variants_of(
+def make_variants(
     config: VocabularyConfig, models: Iterable[str], treatments: Iterable[str]
 ) -> list[Variant]:
-    """Return each model with each treatment of spaces, on characters or bytes as settings say."""
+    """Build a tokenizer variant for every combination of model and space treatment."""
     return [
         Variant(
             model=model,  # type: ignore[arg-type]
@@ -82,42 +83,44 @@ def variants_of(
 
 
 def name_of(variant: Variant) -> str:
-    """Return what a variant's folder is called."""
+    """Return a variant's name, e.g. `unigram-prime`, which is also its directory name."""
     return f"{variant.model}-{variant.spaces}"
 
 
-def _finished(run: Run, folders: Mapping[Variant, str], corpus_sha256: str) -> set[Variant]:
-    """Return the variants that an earlier process of this run left whole.
+def _find_finished_variants(
+    run: Run, folders: Mapping[Variant, str], corpus_sha256: str
+) -> set[Variant]:
+    """Return the variants that were saved completely before this run was resumed.
 
     Raises:
-        UserError: They are of another corpus.
+        UserError: They were trained on a different corpus.
     """
     records = {record["name"]: record for record in run.records}
-    found = {
-        one: records[name_of(one)]
-        for one, folder in folders.items()
+    finished = {
+        variant: records[name_of(variant)]
+        for variant, folder in folders.items()
         if run.path is not None
-        and name_of(one) in records
-        and is_whole(run.path / folder, records[name_of(one)]["sha256"])
+        and name_of(variant) in records
+        and is_saved_completely(run.path / folder, records[name_of(variant)]["sha256"])
     }
-    if any(record["corpus_sha256"] != corpus_sha256 for record in found.values()):
+    if any(record["corpus_sha256"] != corpus_sha256 for record in finished.values()):
         raise UserError(
-            "the corpus has changed since this run began", "start another with --out DIR"
+            "the corpus has changed since this run started", "start a new run with --out DIR"
         )
-    for one in found:
-        run.artifacts += [_path_of(folders[one], file) for file in FILES]
-    if found:
-        run.note(f"finished already: {', '.join(map(name_of, found))}")
-    return set(found)
+    for variant in finished:
+        run.artifacts += [_get_relative_path(folders[variant], file) for file in TOKENIZER_FILES]
+    if finished:
+        run.note(f"already finished: {', '.join(map(name_of, finished))}")
+    return set(finished)
 
 
-def _write(
-    found: Trained, folders: Mapping[Variant, str], source: dict[str, Any], run: Run
+def _save_vocabularies(
+    output: TrainingOutput, folders: Mapping[Variant, str], source: dict[str, Any], run: Run
 ) -> None:
-    """Write the vocabularies of a training, and a record of each."""
-    for variant, vocabulary in found.vocabularies.items():
+    """Save the vocabularies of one training job and log a record for each."""
+    for variant, vocabulary in output.vocabularies.items():
         for file, content in files_of(variant, vocabulary, corpus=source).items():
-            run.write(_path_of(folders[variant], file), content)
+            run.write(_get_relative_path(folders[variant], file), content)
         run.log(
             {
                 "name": name_of(variant),
@@ -127,13 +130,13 @@ def _write(
                 "lossless": variant.is_lossless,
                 "sha256": vocabulary.sha256(),
                 "folder": folders[variant],
-                "training_s": round(found.took_s, 3),
-                "trained_as": name_of(found.training.source),
+                "training_s": round(output.elapsed_s, 3),
+                "trained_as": name_of(output.training.source),
                 "corpus_sha256": source["sha256"],
             }
         )
 
 
-def _path_of(folder: str, file: str) -> str:
-    """Return the path of a file, from the run's directory on."""
+def _get_relative_path(folder: str, file: str) -> str:
+    """Return a tokenizer file's path relative to the run directory."""
     return (PurePath(folder) / file).as_posix()

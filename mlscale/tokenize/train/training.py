@@ -1,10 +1,10 @@
-"""Several variants from one count of words, training once what is provably the same.
+"""Training of several variants from one set of word counts, sharing equivalent vocabularies.
 
-`prime` and `removed` have one vocabulary: spaces are words of their own, which no merge and no
-other piece touches. WordPiece without markers has that of BPE: one trainer makes both.
+`prime` and `removed` share a vocabulary, because spaces are separate words that no merge or token
+spans. WordPiece without markers has the same vocabulary as BPE, so one trainer produces both.
 
-`tokenizers` trains on its own threads for a part of the time only, so two trainings keep two cores
-busier than one after the other. A thread that waits can be interrupted, which a trainer cannot.
+`tokenizers` is multithreaded for only part of its training, so running two jobs concurrently uses
+two cores better. Worker threads also leave the main thread interruptible, which a trainer is not.
 """
 
 from __future__ import annotations
@@ -19,104 +19,105 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from mlscale.core.environment import usable_cpus
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.train.vocabularies import as_wordpiece, train_vocabulary
+from mlscale.tokenize.train.vocabularies import bpe_to_wordpiece, train_vocabulary
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from mlscale.tokenize.tokenizer.vocabulary import Vocabulary
-    from mlscale.tokenize.train.words import Alphabet, Words
+    from mlscale.tokenize.train.words import CharacterCoverage, Words
 
-AT_ONCE = 2
-"""Each piece of work has memory of its own."""
-TELL_EVERY_S = 1.0
+MAX_CONCURRENT_JOBS = 2
+"""Number of training jobs run at a time; each has its own memory footprint."""
+PROGRESS_INTERVAL_S = 1.0
 T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Training:
-    """One training and the variants that it serves.
+class TrainingJob:
+    """One vocabulary training run and the variants that share its result.
 
-    Args:
+    Attributes:
         source: The variant that is trained.
-        variants: Those that have its vocabulary.
+        variants: All variants that use the trained vocabulary.
     """
 
     source: Variant
     variants: tuple[Variant, ...]
 
 
-class Trained(NamedTuple):
-    """What came out of a training: vocabularies by variant, and the seconds it took."""
+class TrainingOutput(NamedTuple):
+    """Vocabularies produced by one training job, by variant, and the elapsed seconds."""
 
-    training: Training
+    training: TrainingJob
     vocabularies: dict[Variant, Vocabulary]
-    took_s: float
+    elapsed_s: float
 
 
-def trainings_of(variants: Iterable[Variant]) -> list[Training]:
-    """Return the fewest trainings that give all variants, in the order they are first needed."""
+def plan_training_jobs(variants: Iterable[Variant]) -> list[TrainingJob]:
+    """Group variants into the fewest training jobs, in order of first use."""
     groups: dict[Variant, list[Variant]] = {}
     for variant in variants:
-        groups.setdefault(source_of(variant), []).append(variant)
-    return [Training(source=one, variants=tuple(group)) for one, group in groups.items()]
+        groups.setdefault(get_source_variant(variant), []).append(variant)
+    return [TrainingJob(source=source, variants=tuple(group)) for source, group in groups.items()]
 
 
-def source_of(variant: Variant) -> Variant:
-    """Return the variant whose training also gives this one's vocabulary."""
+def get_source_variant(variant: Variant) -> Variant:
+    """Return the variant whose training also produces this variant's vocabulary."""
     if variant.spaces == "default":
         return variant
     model = "bpe" if variant.model == "wordpiece" else variant.model
     return dataclasses.replace(variant, model=model, spaces="prime")
 
 
-def train_all(
-    trainings: Sequence[Training],
+def run_training_jobs(
+    jobs: Sequence[TrainingJob],
     words: Words,
     size: int,
-    alphabet: Alphabet | None = None,
-    tell: Callable[[int, float], None] | None = None,
-) -> Iterator[Trained]:
-    """Yield what comes out of each training, as they finish.
+    alphabet: CharacterCoverage | None = None,
+    on_progress: Callable[[int, float], None] | None = None,
+) -> Iterator[TrainingOutput]:
+    """Run training jobs two at a time and yield their outputs in order of completion.
 
     Args:
-        trainings: What to train, two at a time.
-        words: What the corpus holds.
-        size: Pieces wanted, the special tokens among them.
-        alphabet: Characters that are pieces; None for all.
-        tell: Called every second with how many are finished, and the seconds since the start.
+        jobs: Training jobs to run.
+        words: Word counts of the corpus.
+        size: Target vocabulary size, including special tokens.
+        alphabet: Character coverage; None keeps all characters.
+        on_progress: Called every second with the number of finished jobs and the elapsed seconds.
 
     Raises:
-        UserError: The alphabet alone is larger than the vocabulary.
-        WorkFailed: A trainer gave up.
+        UserError: The alphabet is larger than the vocabulary size.
+        WorkFailed: A trainer failed.
     """
-    longest_first = sorted(trainings, key=lambda one: one.source.model != "unigram")
-    tasks = [partial(train, one, words, size, alphabet) for one in longest_first]
-    return side_by_side(tasks, tell)
+    longest_first = sorted(jobs, key=lambda job: job.source.model != "unigram")
+    tasks = [partial(run_training_job, job, words, size, alphabet) for job in longest_first]
+    return run_concurrently(tasks, on_progress)
 
 
-def train(training: Training, words: Words, size: int, alphabet: Alphabet | None = None) -> Trained:
-    """Return what comes out of one training; `train_all` says the rest."""
-    began_s = time.monotonic()
+def run_training_job(
+    training: TrainingJob, words: Words, size: int, alphabet: CharacterCoverage | None = None
+) -> TrainingOutput:
+    """Run one training job; see `run_training_jobs` for the arguments."""
+    start_s = time.monotonic()
     trained = train_vocabulary(training.source, words, size, alphabet)
-    return Trained(
+    return TrainingOutput(
         training=training,
         vocabularies={
-            one: trained if one.model == trained.model else as_wordpiece(trained)
-            for one in training.variants
+            variant: trained if variant.model == trained.model else bpe_to_wordpiece(trained)
+            for variant in training.variants
         },
-        took_s=time.monotonic() - began_s,
+        elapsed_s=time.monotonic() - start_s,
     )
 
 
-def side_by_side(
-    tasks: Sequence[Callable[[], T]], tell: Callable[[int, float], None] | None = None
+def run_concurrently(
+    tasks: Sequence[Callable[[], T]], on_progress: Callable[[int, float], None] | None = None
 ) -> Iterator[T]:
-    """Yield what tasks return, as they finish; the first error ends all that have not begun.
+    """Run tasks in threads and yield results as they finish; an error cancels pending tasks.
 
-    Args:
-        tasks: Begun in order.
-        tell: Called every second with how many are finished, and the seconds since the start.
+    Tasks start in order. `on_progress` is called every second with the number of finished tasks and
+    the elapsed seconds.
     """
     waiting = deque(tasks)
     done: SimpleQueue[tuple[T | None, BaseException | None]] = SimpleQueue()
@@ -129,23 +130,23 @@ def side_by_side(
                 return
             try:
                 done.put((task(), None))
-            except BaseException as error:  # noqa: BLE001 - raised where it is waited for
+            except BaseException as error:  # noqa: BLE001 - re-raised in the consuming thread
                 done.put((None, error))
 
-    for _ in range(min(AT_ONCE, usable_cpus(), len(tasks))):
+    for _ in range(min(MAX_CONCURRENT_JOBS, usable_cpus(), len(tasks))):
         threading.Thread(target=work, daemon=True).start()
-    began_s, finished = time.monotonic(), 0
+    start_s, finished = time.monotonic(), 0
     try:
         while finished < len(tasks):
-            if tell is not None:
-                tell(finished, time.monotonic() - began_s)
+            if on_progress is not None:
+                on_progress(finished, time.monotonic() - start_s)
             try:
-                found, error = done.get(timeout=TELL_EVERY_S)
+                result, error = done.get(timeout=PROGRESS_INTERVAL_S)
             except Empty:
                 continue
             if error is not None:
                 raise error
             finished += 1
-            yield found  # type: ignore[misc]
+            yield result  # type: ignore[misc]
     finally:
         waiting.clear()

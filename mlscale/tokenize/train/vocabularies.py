@@ -1,8 +1,8 @@
-"""From counted words to the vocabulary of any variant, by the trainers of `tokenizers`.
+"""Vocabulary training from word counts, using the trainers of Hugging Face `tokenizers`.
 
-A trainer takes text only, so each word is given as often as it occurs, behind a pre-tokenizer that
-does no more than cut at a character no word contains. That trains the same vocabulary as the text
-itself behind the variant's own pre-tokenizer.
+The trainers accept only text, so each word is repeated according to its count and separated by a
+delimiter that no word contains. This yields the same vocabulary as training on the original text
+with the variant's own pre-tokenizer.
 """
 
 from __future__ import annotations
@@ -20,171 +20,183 @@ from tokenizers import (
 )
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER, marked
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, UNKNOWN, Vocabulary, letters, to_letters
+from mlscale.tokenize.tokenizer.splitting import (
+    CONTINUATION,
+    WORD_START_MARKER,
+    make_marker_prefix_pre_tokenizer,
+)
+from mlscale.tokenize.tokenizer.vocabulary import (
+    SPECIAL_TOKENS,
+    UNK_TOKEN,
+    Vocabulary,
+    get_byte_alphabet,
+    to_byte_level,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from mlscale.tokenize.tokenizer.variants import Variant
-    from mlscale.tokenize.train.words import Alphabet, Words
+    from mlscale.tokenize.train.words import CharacterCoverage, Words
 
-ALWAYS = (" ", "\n", "\t")
-"""Whitespace that every vocabulary with spaces has, whether the corpus has it or not."""
+REQUIRED_WHITESPACE = (" ", "\n", "\t")
+"""Whitespace included in every vocabulary that keeps spaces, even if absent from the corpus."""
 
-ASCII = tuple(map(chr, range(0x21, 0x7F)))
-"""What else is on every keyboard, and no text's business to leave out."""
-END = "\0"
-AT_ONCE = 1_000
+PRINTABLE_ASCII = tuple(map(chr, range(0x21, 0x7F)))
+"""Printable ASCII characters, which are included even if absent from the corpus."""
+WORD_DELIMITER = "\0"
+MAX_REPEATS_PER_TEXT = 1_000
 SCORE_DECIMALS = 6
-"""Trainings of one text differ by less in all but the rarest piece."""
+"""Unigram scores are rounded to this; run-to-run noise is smaller for all but the rarest token."""
 
 
 def train_vocabulary(
-    variant: Variant, words: Words, size: int, alphabet: Alphabet | None = None
+    variant: Variant, words: Words, size: int, alphabet: CharacterCoverage | None = None
 ) -> Vocabulary:
-    """Return the vocabulary of one variant.
+    """Train the vocabulary of one tokenizer variant.
 
     Args:
-        variant: What it is for; `prime` and `removed` have the same.
-        words: What the corpus holds.
-        size: Pieces wanted, the special tokens among them.
-        alphabet: Characters that are pieces beside those of ASCII; None for all that the corpus has
-            and no others. Bytes take no notice of it.
+        variant: The variant to train; `prime` and `removed` give the same vocabulary.
+        words: Word counts of the corpus.
+        size: Target vocabulary size, including special tokens.
+        alphabet: Character coverage, in addition to ASCII; None uses exactly the corpus's
+            characters. Ignored for byte-level variants.
 
     Raises:
-        UserError: The alphabet alone is larger than the vocabulary.
-        WorkFailed: The trainer gave up.
+        UserError: The alphabet is larger than the vocabulary size.
+        WorkFailed: The trainer failed.
     """
-    counts = counts_for(variant, words, alphabet)
+    counts = count_pre_tokens(variant, words, alphabet)
     if variant.model != "unigram":
         counts = {word: count if len(word) > 1 else 1 for word, count in counts.items()}
-    always = always_in(variant, alphabet)
-    check_size(variant, counts, size, always)
+    initial_alphabet = get_initial_alphabet(variant, alphabet)
+    check_vocab_size(variant, counts, size, initial_alphabet)
     if variant.model == "unigram":
-        return train_unigram(counts, size, always)
+        return train_unigram(counts, size, initial_alphabet)
     if variant.marks_continuations:
-        return train_marked_wordpiece(counts, size, always)
-    bpe = train_bpe(counts, size, always)
-    return as_wordpiece(bpe) if variant.model == "wordpiece" else bpe
+        return train_marked_wordpiece(counts, size, initial_alphabet)
+    bpe = train_bpe(counts, size, initial_alphabet)
+    return bpe_to_wordpiece(bpe) if variant.model == "wordpiece" else bpe
 
 
-def counts_for(
-    variant: Variant, words: Words, alphabet: Alphabet | None = None
+def count_pre_tokens(
+    variant: Variant, words: Words, alphabet: CharacterCoverage | None = None
 ) -> Mapping[str, int]:
-    """Return the words that a variant's own pre-tokenizer would cut from the corpus, counted."""
-    counts = words.marked() if variant.marks_starts else words.plain()
+    """Count the pre-tokens that a variant's pre-tokenizer would produce from the corpus."""
+    counts = words.count_space_prefixed() if variant.marks_starts else words.count_plain()
     if variant.marks_continuations:
-        for one in words.whitespace:
-            del counts[one]
+        for char in words.whitespace:
+            del counts[char]
     else:
-        counts.update({one: 1 for one in ALWAYS if not counts[one]})
+        counts.update({char: 1 for char in REQUIRED_WHITESPACE if not counts[char]})
     if variant.byte_level:
-        return {to_letters(word): count for word, count in counts.items()}
+        return {to_byte_level(word): count for word, count in counts.items()}
     if alphabet is not None:
-        counts = _without(alphabet.left_out, counts)
-    return _with_markers(counts) if variant.marks_starts else counts
+        counts = _split_at_excluded_chars(alphabet.left_out, counts)
+    return _replace_spaces_with_markers(counts) if variant.marks_starts else counts
 
 
-def always_in(variant: Variant, alphabet: Alphabet | None) -> tuple[str, ...]:
-    """Return the characters that a vocabulary has whether the corpus has them or not."""
+def get_initial_alphabet(variant: Variant, alphabet: CharacterCoverage | None) -> tuple[str, ...]:
+    """Return the characters that the vocabulary includes even if the corpus lacks them."""
     if variant.byte_level:
-        return letters()
-    return ASCII if alphabet else ()
+        return get_byte_alphabet()
+    return PRINTABLE_ASCII if alphabet else ()
 
 
-def _without(left_out: frozenset[str], counts: Counter[str]) -> Counter[str]:
-    """Return words cut at characters that are left out, as unknown ones cut them later."""
-    if not left_out:
+def _split_at_excluded_chars(excluded: frozenset[str], counts: Counter[str]) -> Counter[str]:
+    """Split counted words at excluded characters, as unknown characters do during encoding."""
+    if not excluded:
         return counts
-    cut = re.compile(f"[{re.escape(''.join(sorted(left_out)))}]")
-    found: Counter[str] = Counter()
+    pattern = re.compile(f"[{re.escape(''.join(sorted(excluded)))}]")
+    split_counts: Counter[str] = Counter()
     for word, count in counts.items():
-        if not cut.search(word):
-            found[word] += count
+        if not pattern.search(word):
+            split_counts[word] += count
             continue
-        for part in filter(None, cut.split(word)):
-            found[part] += count
-    return found
+        for part in filter(None, pattern.split(word)):
+            split_counts[part] += count
+    return split_counts
 
 
-def _with_markers(counts: Counter[str]) -> Counter[str]:
-    """Return words with the marker for the space in front of them.
+def _replace_spaces_with_markers(counts: Counter[str]) -> Counter[str]:
+    """Replace each counted word's leading space with the word-start marker.
 
-    A marker that is in the text itself stands alone, as it mostly does when text is cut.
+    A literal marker in the text is split off, as it usually is during encoding.
     """
-    found: Counter[str] = Counter()
+    marked_counts: Counter[str] = Counter()
     for word, count in counts.items():
-        if MARKER in word:
-            for part, _ in marked().pre_tokenize_str(word.replace(" ", MARKER)):
-                found[part] += count
+        if WORD_START_MARKER in word:
+            for part, _ in make_marker_prefix_pre_tokenizer().pre_tokenize_str(
+                word.replace(" ", WORD_START_MARKER)
+            ):
+                marked_counts[part] += count
         else:
-            found[MARKER + word[1:] if word[0] == " " else word] += count
-    return found
+            marked_counts[WORD_START_MARKER + word[1:] if word[0] == " " else word] += count
+    return marked_counts
 
 
-def alphabet_of(variant: Variant, counts: Mapping[str, int], always: tuple[str, ...]) -> set[str]:
-    """Return the pieces that a vocabulary has at least: characters, marked ones too."""
-    found = {one for word in counts for one in word} | set(always)
+def get_base_tokens(
+    variant: Variant, counts: Mapping[str, int], initial_alphabet: tuple[str, ...]
+) -> set[str]:
+    """Return the single-character tokens that a vocabulary needs, including "##" forms."""
+    tokens = {char for word in counts for char in word} | set(initial_alphabet)
     if variant.marks_continuations:
-        going_on = {one for word in counts for one in word[1:]} | set(always)
-        found |= {CONTINUATION + one for one in going_on}
-    return found
+        inner_chars = {char for word in counts for char in word[1:]} | set(initial_alphabet)
+        tokens |= {CONTINUATION + char for char in inner_chars}
+    return tokens
 
 
-def check_size(
-    variant: Variant, counts: Mapping[str, int], size: int, always: tuple[str, ...]
+def check_vocab_size(
+    variant: Variant, counts: Mapping[str, int], size: int, initial_alphabet: tuple[str, ...]
 ) -> None:
-    """Refuse a vocabulary that has no room for the alphabet.
+    """Check that the vocabulary size can hold the special tokens and the alphabet.
 
     Raises:
-        UserError: It has none.
+        UserError: The vocabulary size is too small.
     """
-    fewest = len(alphabet_of(variant, counts, always)) + len(SPECIALS)
-    if size < fewest:
+    min_size = len(get_base_tokens(variant, counts, initial_alphabet)) + len(SPECIAL_TOKENS)
+    if size < min_size:
         kind = "bytes" if variant.byte_level else "characters"
         raise UserError(
-            f"--vocab-size {size:,} has no room for the {len(SPECIALS)} special tokens and "
-            f"{fewest - len(SPECIALS):,} {kind}",
-            f"give {fewest:,} or more" + ("" if variant.byte_level else ", or a lower --coverage"),
+            f"--vocab-size {size:,} is too small for the {len(SPECIAL_TOKENS)} special tokens and "
+            f"{min_size - len(SPECIAL_TOKENS):,} {kind}",
+            f"use at least {min_size:,}"
+            + ("" if variant.byte_level else ", or a lower --coverage"),
         )
 
 
 def train_bpe(words: Mapping[str, int], size: int, alphabet: Sequence[str]) -> Vocabulary:
-    """Return the vocabulary of byte-pair encoding.
+    """Train a byte-pair encoding (BPE) vocabulary of `size` tokens from word counts.
 
-    Args:
-        words: Count of each word.
-        size: Pieces wanted, the special tokens among them.
-        alphabet: Single characters that are pieces even where no word has them.
+    `alphabet` lists characters to include even if no word contains them.
     """
     trainer = trainers.BpeTrainer(
         vocab_size=size,
-        special_tokens=list(SPECIALS),
+        special_tokens=list(SPECIAL_TOKENS),
         initial_alphabet=list(alphabet),
         show_progress=False,
     )
-    model = _train(models.BPE(), trainer, words)
+    model = _run_trainer(models.BPE(), trainer, words)
     merges = tuple((left, right) for left, right in model["merges"])
-    return Vocabulary(model="bpe", pieces=_by_id(model["vocab"]), merges=merges)
+    return Vocabulary(model="bpe", pieces=_sort_by_id(model["vocab"]), merges=merges)
 
 
-def as_wordpiece(bpe: Vocabulary) -> Vocabulary:
-    """Return the vocabulary of WordPiece without markers, which is that of BPE: one trainer."""
+def bpe_to_wordpiece(bpe: Vocabulary) -> Vocabulary:
+    """Convert a BPE vocabulary to marker-free WordPiece, which uses the same trainer."""
     return Vocabulary(model="wordpiece", pieces=bpe.pieces)
 
 
 def train_marked_wordpiece(
     words: Mapping[str, int], size: int, alphabet: Sequence[str]
 ) -> Vocabulary:
-    """Return the vocabulary of WordPiece with "##" in front of pieces that continue a word.
+    """Train a WordPiece vocabulary with the "##" continuation prefix, deterministically.
 
-    The trainer numbers marked characters in the order in which a hash table gives words, and ties
-    between merges are broken by number, so trainings differ. Here marked characters are numbered
-    in order beforehand.
+    The trainer assigns IDs to prefixed characters in hash table order and breaks ties between
+    merges by ID, so its results vary between runs. Assigning those IDs in sorted order beforehand
+    fixes this.
     """
-    going_on = sorted({one for word in words for one in word[1:]} | set(alphabet))
-    fixed = [*SPECIALS, *(CONTINUATION + one for one in going_on)]
+    inner_chars = sorted({char for word in words for char in word[1:]} | set(alphabet))
+    fixed = [*SPECIAL_TOKENS, *(CONTINUATION + char for char in inner_chars)]
     trainer = trainers.WordPieceTrainer(
         vocab_size=size,
         special_tokens=fixed,
@@ -192,61 +204,65 @@ def train_marked_wordpiece(
         continuing_subword_prefix=CONTINUATION,
         show_progress=False,
     )
-    model = _train(models.WordPiece(unk_token=UNKNOWN), trainer, words)
-    return Vocabulary(model="wordpiece", pieces=_by_id(model["vocab"]))
+    model = _run_trainer(models.WordPiece(unk_token=UNK_TOKEN), trainer, words)
+    return Vocabulary(model="wordpiece", pieces=_sort_by_id(model["vocab"]))
 
 
 def train_unigram(words: Mapping[str, int], size: int, alphabet: Sequence[str]) -> Vocabulary:
-    """Return the vocabulary of a unigram language model, in an order that is always the same.
+    """Train a Unigram language model vocabulary, with tokens in a deterministic order.
 
     Raises:
-        WorkFailed: The likelihood of the corpus is no number.
+        WorkFailed: The corpus likelihood became NaN.
     """
     trainer = trainers.UnigramTrainer(
         vocab_size=size,
-        special_tokens=list(SPECIALS),
-        unk_token=UNKNOWN,
+        special_tokens=list(SPECIAL_TOKENS),
+        unk_token=UNK_TOKEN,
         initial_alphabet=list(alphabet),
         show_progress=False,
     )
-    model = _train(models.Unigram(), trainer, words)
-    found = {str(piece): round(float(score), SCORE_DECIMALS) for piece, score in model["vocab"]}
-    pieces = sorted(found.keys() - set(SPECIALS), key=lambda piece: (-found[piece], piece))
-    scores = (*(0.0 for _ in SPECIALS), *(found[piece] for piece in pieces))
-    return Vocabulary(model="unigram", pieces=(*SPECIALS, *pieces), scores=scores)
+    model = _run_trainer(models.Unigram(), trainer, words)
+    token_scores = {
+        str(piece): round(float(score), SCORE_DECIMALS) for piece, score in model["vocab"]
+    }
+    pieces = sorted(
+        token_scores.keys() - set(SPECIAL_TOKENS), key=lambda piece: (-token_scores[piece], piece)
+    )
+    scores = (*(0.0 for _ in SPECIAL_TOKENS), *(token_scores[piece] for piece in pieces))
+    return Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, *pieces), scores=scores)
 
 
-def repeated(words: Mapping[str, int]) -> Iterator[str]:
-    """Yield every word as often as it occurs, each with the end mark, in texts of one word each."""
+def iter_repeated_words(words: Mapping[str, int]) -> Iterator[str]:
+    """Yield training texts that repeat each delimiter-terminated word according to its count."""
     for word, count in words.items():
-        ended = word + END
-        many, rest = divmod(count, AT_ONCE)
-        for _ in range(many):
-            yield ended * AT_ONCE
+        ended = word + WORD_DELIMITER
+        num_full, rest = divmod(count, MAX_REPEATS_PER_TEXT)
+        for _ in range(num_full):
+            yield ended * MAX_REPEATS_PER_TEXT
         if rest:
             yield ended * rest
 
 
-def _train(model: Any, trainer: Any, words: Mapping[str, int]) -> dict[str, Any]:
-    """Return the trained model as JSON has it.
+def _run_trainer(model: Any, trainer: Any, words: Mapping[str, int]) -> dict[str, Any]:
+    """Run a `tokenizers` trainer on word counts and return the model's JSON representation.
 
     Raises:
-        WorkFailed: The trainer gave up.
+        WorkFailed: The trainer panicked.
     """
     backend = Backend(model)
-    backend.pre_tokenizer = pre_tokenizers.CharDelimiterSplit(END)
+    backend.pre_tokenizer = pre_tokenizers.CharDelimiterSplit(WORD_DELIMITER)
     try:
-        backend.train_from_iterator(repeated(words), trainer)
+        backend.train_from_iterator(iter_repeated_words(words), trainer)
     except BaseException as error:
-        if type(error).__name__ != "PanicException":  # the trainer's own, which has no other class
+        if type(error).__name__ != "PanicException":  # Rust panics have no importable class
             raise
         raise WorkFailed(
-            f"the trainer gave up: {str(error).splitlines()[0]}",
-            "very long words do this: lower --max-word-chars, or train --model bpe",
+            f"the tokenizer trainer failed: {str(error).splitlines()[0]}",
+            "this is usually caused by very long words: lower --max-word-chars, or use --model bpe",
         ) from None
     trained: dict[str, Any] = json.loads(backend.to_str())["model"]
     return trained
 
 
-def _by_id(vocabulary: Mapping[str, int]) -> tuple[str, ...]:
+def _sort_by_id(vocabulary: Mapping[str, int]) -> tuple[str, ...]:
     return tuple(sorted(vocabulary, key=vocabulary.__getitem__))

@@ -1,4 +1,4 @@
-"""From a corpus to all that any trainer looks at: its words, counted once, and its alphabet."""
+"""Word counts and character coverage of a corpus, which are all that the trainers need."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import significant
 from mlscale.tokenize.corpus.read import corpus_of
 from mlscale.tokenize.tokenizer.splitting import WHITESPACE, split_chunk, split_chunks
-from mlscale.tokenize.tokenizer.variants import normalizer_of
+from mlscale.tokenize.tokenizer.variants import make_unicode_normalizer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from mlscale.core.runs import Run
     from mlscale.tokenize.corpus.read import Corpus
-    from mlscale.tokenize.tokenizer.variants import Normalise
+    from mlscale.tokenize.tokenizer.variants import UnicodeNormalization
     from mlscale.tokenize.train.config import VocabularyConfig
 
 _RARE_WHITE = re.compile("[" + re.escape("".join(set(WHITESPACE) - {" ", "\n"})) + "]")
@@ -26,23 +26,21 @@ _CHUNKS = re.compile(f"[{re.escape(WHITESPACE)}]|[^{re.escape(WHITESPACE)}]+")
 
 
 class Words:
-    """The chunks of a text, by what stands in front of them, and its whitespace.
+    """Counts of a text's whitespace-delimited chunks and whitespace characters.
 
-    Lines are texts of their own: what ends them is not counted.
-
-    Args:
-        normalise: Unicode form that text is brought into first.
+    Each line is treated as a separate text, so line endings are not counted. The text is first
+    converted to the Unicode normalization form `normalization`.
 
     Attributes:
-        after_space: Occurrences of each chunk at the start of a line or after a space.
-        after_other: The same after other whitespace.
-        whitespace: Occurrences of each whitespace character.
-        num_lines: Lines that are not empty.
-        num_chars: Characters, line ends left out.
+        after_space: Count of each chunk at the start of a line or after a space.
+        after_other: Count of each chunk after any other whitespace.
+        whitespace: Count of each whitespace character.
+        num_lines: Number of non-empty lines.
+        num_chars: Number of characters, excluding line endings.
     """
 
-    def __init__(self, normalise: Normalise = "none") -> None:
-        self._form = normalizer_of(normalise)
+    def __init__(self, normalization: UnicodeNormalization = "none") -> None:
+        self._form = make_unicode_normalizer(normalization)
         self.after_space: Counter[str] = Counter()
         self.after_other: Counter[str] = Counter()
         self.whitespace: Counter[str] = Counter()
@@ -51,11 +49,7 @@ class Words:
         self._split: dict[str, Counter[str]] = {}
 
     def add(self, block: str) -> None:
-        """Count whole lines.
-
-        Args:
-            block: Any number of lines; the last may lack its end.
-        """
+        """Count a block of whole lines; the last line may lack its newline."""
         self._split.clear()
         if self._form is not None:
             block = self._form.normalize_str(block)
@@ -85,129 +79,127 @@ class Words:
             before = chunk
 
     def num_chunks(self) -> int:
-        """Return the number of chunks: words as whitespace tells them apart."""
+        """Return the number of whitespace-delimited words."""
         return self.after_space.total() + self.after_other.total()
 
-    def drop_longer(self, longest: int) -> int:
-        """Take out chunks with a word longer than that; return how many occurrences they had."""
+    def drop_long_words(self, max_chars: int) -> int:
+        """Remove chunks that contain a word longer than `max_chars`; return their total count."""
         self._split.clear()
         dropped = 0
         for chunks in (self.after_space, self.after_other):
-            long = [one for one in chunks if len(one) > longest]
+            long = [candidate for candidate in chunks if len(candidate) > max_chars]
             for chunk in long:
-                if max(map(len, split_chunk(chunk))) > longest:
+                if max(map(len, split_chunk(chunk))) > max_chars:
                     dropped += chunks.pop(chunk)
         return dropped
 
-    def plain(self) -> Counter[str]:
-        """Return words, runs of punctuation and whitespace characters with their counts."""
-        counts = self._words("")
+    def count_plain(self) -> Counter[str]:
+        """Count the words, punctuation runs and whitespace characters separately."""
+        counts = self._count_words("")
         counts.update(self.whitespace)
         return counts
 
-    def marked(self) -> Counter[str]:
-        """Return the same with the space in front of what follows one, or starts a line.
+    def count_space_prefixed(self) -> Counter[str]:
+        """Count pre-tokens with a leading space on each word that follows a space or starts a line.
 
-        Spaces that no word follows are words alone.
+        Spaces that are not followed by a word are counted as separate pre-tokens.
         """
-        counts = self._words(" ")
-        alone = self.num_lines + self.whitespace[" "] - self.after_space.total()
-        counts.update({" ": alone})
-        counts.update({one: count for one, count in self.whitespace.items() if one != " "})
+        counts = self._count_words(" ")
+        num_lone_spaces = self.num_lines + self.whitespace[" "] - self.after_space.total()
+        counts.update({" ": num_lone_spaces})
+        counts.update({char: count for char, count in self.whitespace.items() if char != " "})
         return counts
 
-    def _words(self, mark: str) -> Counter[str]:
-        """Return words with their counts, those after a space with a mark in front."""
-        if mark not in self._split:
+    def _count_words(self, prefix: str) -> Counter[str]:
+        """Count words, giving those after a space the prefix `prefix` (a space or "")."""
+        if prefix not in self._split:
             counts: Counter[str] = Counter()
-            for chunks, keep_space in ((self.after_space, bool(mark)), (self.after_other, False)):
-                for count, some in by_count(chunks):
-                    found = Counter(split_chunks(some, keep_space=keep_space))
-                    counts.update({word: count * times for word, times in found.items()})
-            self._split[mark] = counts
-        return self._split[mark].copy()
+            for chunks, keep_space in ((self.after_space, bool(prefix)), (self.after_other, False)):
+                for count, group in group_by_count(chunks):
+                    group_counts = Counter(split_chunks(group, keep_space=keep_space))
+                    counts.update({word: count * times for word, times in group_counts.items()})
+            self._split[prefix] = counts
+        return self._split[prefix].copy()
 
 
-def by_count(chunks: Mapping[str, int]) -> Iterator[tuple[int, list[str]]]:
-    """Yield each count with the chunks that have it, which can then be worked on together."""
-    together: defaultdict[int, list[str]] = defaultdict(list)
+def group_by_count(chunks: Mapping[str, int]) -> Iterator[tuple[int, list[str]]]:
+    """Group chunks by their count, so that each group can be processed in bulk."""
+    groups: defaultdict[int, list[str]] = defaultdict(list)
     for chunk, count in chunks.items():
-        together[count].append(chunk)
-    yield from together.items()
+        groups[count].append(chunk)
+    yield from groups.items()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Alphabet:
-    """The characters of a corpus, the rare ones left out.
+class CharacterCoverage:
+    """Rare characters of a corpus that are excluded from the vocabulary.
 
-    Args:
-        left_out: Those that become unknown.
-        left_out_frac: Share of the corpus's characters, whitespace apart, that they are.
+    Attributes:
+        left_out: Characters that map to the unknown token.
+        excluded_fraction: Their fraction of the corpus's non-whitespace characters.
     """
 
     left_out: frozenset[str]
-    left_out_frac: float
+    excluded_fraction: float
 
 
-def alphabet_of_corpus(words: Words, coverage: float) -> Alphabet:
-    """Return the fewest characters that make up a share of the corpus, and what it has of ASCII.
+def alphabet_of_corpus(words: Words, coverage: float) -> CharacterCoverage:
+    """Keep ASCII and the most frequent characters that cover a fraction `coverage` of the corpus.
 
-    Args:
-        words: What the corpus holds.
-        coverage: Share of characters, whitespace apart, to reach by the commonest. Ties go by code
-            point.
+    Whitespace is not counted, and ties are broken by code point.
     """
     counts: Counter[str] = Counter()
     for chunks in (words.after_space, words.after_other):
-        for count, some in by_count(chunks):
-            for one, times in Counter("".join(some)).items():
-                counts[one] += count * times
+        for count, group in group_by_count(chunks):
+            for char, times in Counter("".join(group)).items():
+                counts[char] += count * times
     total, covered = counts.total(), 0
-    kept = {one for one in counts if one.isascii()}
-    for one, count in sorted(counts.items(), key=lambda item: (-item[1], item[0])):
+    kept = {char for char in counts if char.isascii()}
+    for char, count in sorted(counts.items(), key=lambda item: (-item[1], item[0])):
         if covered >= coverage * total:
             break
-        kept.add(one)
+        kept.add(char)
         covered += count
-    left_out = counts.keys() - kept
-    return Alphabet(
-        left_out=frozenset(left_out),
-        left_out_frac=sum(counts[one] for one in left_out) / max(1, total),
+    excluded = counts.keys() - kept
+    return CharacterCoverage(
+        left_out=frozenset(excluded),
+        excluded_fraction=sum(counts[char] for char in excluded) / max(1, total),
     )
 
 
 def read_words(
-    config: VocabularyConfig, run: Run, also: Callable[[str], None] | None = None
+    config: VocabularyConfig, run: Run, on_block: Callable[[str], None] | None = None
 ) -> tuple[Corpus, Words]:
-    """Return a corpus and its words, counted; `also` takes every block of its text too.
+    """Open a corpus and count its words; `on_block` also receives every block of text.
 
     Raises:
-        UserError: The corpus cannot be read or has no words.
+        UserError: The corpus is unreadable or contains no words.
     """
     corpus = corpus_of(config, run)
     words = Words(config.normalise)
     for block in corpus.blocks(run.reporter.progress):
         words.add(block)
-        if also is not None:
-            also(block)
-    if dropped := words.drop_longer(config.max_word_chars):
-        run.note(
-            f"{dropped:,} words of more than {config.max_word_chars:,} characters are left out"
-        )
+        if on_block is not None:
+            on_block(block)
+    if dropped := words.drop_long_words(config.max_word_chars):
+        run.note(f"skipped {dropped:,} words longer than {config.max_word_chars:,} characters")
     if not words.num_chunks():
-        raise UserError(f"{', '.join(corpus.names)}: no words in it", "is the corpus empty?")
+        raise UserError(
+            f"corpus {', '.join(corpus.names)} contains no words",
+            "check that the corpus is not empty",
+        )
     return corpus, words
 
 
-def common_alphabet(config: VocabularyConfig, run: Run, words: Words) -> Alphabet | None:
-    """Return the characters that become pieces; None where bytes do."""
+def select_alphabet(config: VocabularyConfig, run: Run, words: Words) -> CharacterCoverage | None:
+    """Apply `--coverage` and note the excluded characters; return None if byte-level."""
     if config.byte_level:
         return None
     alphabet = alphabet_of_corpus(words, config.coverage)
     if alphabet.left_out:
         run.note(
-            f"characters that will be unknown: the rarest {len(alphabet.left_out):,}, "
-            f"{significant(100 * alphabet.left_out_frac, 2)} % of the text; --coverage 1 or "
-            "--byte-level keep them"
+            f"the {len(alphabet.left_out):,} rarest characters "
+            f"({significant(100 * alphabet.excluded_fraction, 2)}% of the text) will map to the "
+            "unknown token; use --coverage 1 or --byte-level to keep them"
         )
     return alphabet

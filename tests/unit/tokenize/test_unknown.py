@@ -9,7 +9,7 @@ import pytest
 
 from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,7 +29,7 @@ def test_others(model: dict[str, Any], number: int | None, tmp_path: Path) -> No
 
 
 def test_ours() -> None:
-    scored = Vocabulary(model="unigram", pieces=(*SPECIALS, "a"), scores=(0.0,) * 5 + (-1.0,))
-    for vocabulary in (scored, Vocabulary(model="bpe", pieces=(*SPECIALS, "a"))):
+    scored = Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, "a"), scores=(0.0,) * 5 + (-1.0,))
+    for vocabulary in (scored, Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, "a"))):
         variant = Variant(model=vocabulary.model, spaces="prime")
-        assert tokenizer_from(variant, vocabulary).unk_id == SPECIALS.index("[UNK]")
+        assert tokenizer_from(variant, vocabulary).unk_id == SPECIAL_TOKENS.index("[UNK]")

@@ -22,7 +22,7 @@ def row(*values):
 STEP = RewardInputs(
     body_frame=BodyFrameState(
         velocity_N3=row(0.4, 0.1, 0.2),
-        turning_N3=row(0.3, -0.4, 0.5),
+        angular_velocity_N3=row(0.3, -0.4, 0.5),
         gravity_N3=row(0.0, 0.0, -1.0),
         down_N3=row(0.1, 0.2, -0.9),
     ),

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mlscale.tokenize.compare.results import findings, rate_change
+from mlscale.tokenize.compare.results import format_metric_change, summarize_findings
 
 MINUS = "\N{MINUS SIGN}"
 
@@ -27,7 +27,11 @@ def change(value: float, ci95: tuple[float, float] | None) -> dict[str, Any]:
 def test_a_change_is_clear_where_its_interval_is_on_one_side(
     found: dict[str, Any], sentence: str
 ) -> None:
-    said = rate_change(0.3, 0.4, found).replace("\N{NO-BREAK SPACE}", " ").replace("30.0", "30")
+    said = (
+        format_metric_change(0.3, 0.4, found)
+        .replace("\N{NO-BREAK SPACE}", " ")
+        .replace("30.0", "30")
+    )
     assert sentence in said.replace("40.0", "40")
 
 
@@ -44,7 +48,7 @@ def test_only_one_size_is_told_of() -> None:
     changes = [
         {"model": "bpe", "size": size, "golds": {"g": {"f1": change(0.1, None)}}} for size in (9, 5)
     ]
-    (found,) = findings(rows, changes, 9)
+    (found,) = summarize_findings(rows, changes, 9)
     assert found["size"] == 9
     said = {k: v.replace("\N{NO-BREAK SPACE}", " ") for k, v in found["sentences"].items()}
     assert said["tokens"] == "5.0 % fewer without those of spaces, 50 % more with them"

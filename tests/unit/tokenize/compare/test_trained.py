@@ -9,18 +9,23 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
-from mlscale.tokenize.compare import trained
+from mlscale.tokenize.compare import training as trained
 from mlscale.tokenize.compare.config import CompareConfig
-from mlscale.tokenize.compare.trained import KEPT, PairTrainer, folder_of, jobs_of
+from mlscale.tokenize.compare.training import (
+    COMPARED_SPACE_TREATMENTS,
+    PairTrainer,
+    get_tokenizer_directory,
+    plan_multi_size_jobs,
+)
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.train.run import name_of, variants_of
+from mlscale.tokenize.train.run import make_variants, name_of
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words, alphabet_of_corpus
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.tokenize.train.training import Training
+    from mlscale.tokenize.train.training import TrainingJob
 
 SOURCE = {"sha256": "abc"}
 CONFIG = CompareConfig(models=("bpe", "wordpiece"), vocab_size=(45, 60, 45))
@@ -34,8 +39,8 @@ def words() -> Words:
 
 
 def test_only_unigram_is_trained_anew_for_each_size() -> None:
-    variants = variants_of(CompareConfig(), CompareConfig().models, KEPT)
-    jobs = jobs_of(variants, (60, 45))
+    variants = make_variants(CompareConfig(), CompareConfig().models, COMPARED_SPACE_TREATMENTS)
+    jobs = plan_multi_size_jobs(variants, (60, 45))
     assert [(name_of(job.training.source), job.sizes) for job in jobs] == [
         ("bpe-default", (60, 45)),
         ("bpe-prime", (60, 45)),
@@ -48,7 +53,7 @@ def test_only_unigram_is_trained_anew_for_each_size() -> None:
 
 
 def test_pairs_are_what_training_each_by_itself_gives(words: Words) -> None:
-    pairs = PairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).pairs(words, None)
+    pairs = PairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).train_pairs(words, None)
     assert [(pair.model, pair.size) for pair in pairs] == [
         ("bpe", 60),
         ("bpe", 45),
@@ -68,21 +73,23 @@ def test_what_was_written_whole_is_not_trained_again(
     def train(sha256: str) -> list[dict[str, int]]:
         run = open_run("tokenize.compare", CONFIG, out=tmp_path / "run")
         try:
-            pairs = PairTrainer(CONFIG, run, {"sha256": sha256}).pairs(words, None)
+            pairs = PairTrainer(CONFIG, run, {"sha256": sha256}).train_pairs(words, None)
         finally:
             run.finish(Result(study="tokenize.compare", status="interrupted"))
         return [one.tokenizer.vocabulary for pair in pairs for one in (pair.default, pair.prime)]
 
     first = train("abc")
-    lost = tmp_path / "run" / folder_of(Variant(model="wordpiece", spaces="default"), 45)
+    lost = (
+        tmp_path / "run" / get_tokenizer_directory(Variant(model="wordpiece", spaces="default"), 45)
+    )
     (lost / "mlscale_tokenizer.json").unlink()
-    trainings, train_one = [], trained.train
+    trainings, train_one = [], trained.run_training_job
 
-    def train_again(training: Training, *rest: Any) -> Any:
+    def train_again(training: TrainingJob, *rest: Any) -> Any:
         trainings.append(name_of(training.source))
         return train_one(training, *rest)
 
-    monkeypatch.setattr(trained, "train", train_again)
+    monkeypatch.setattr(trained, "run_training_job", train_again)
     assert train("abc") == first
     assert trainings == ["wordpiece-default"]
     with pytest.raises(UserError, match="the corpus has changed"):
@@ -101,8 +108,8 @@ def test_a_size_without_room_is_refused_before_any_training(
     words: Words,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(trained, "train", None)
+    monkeypatch.setattr(trained, "run_training_job", None)
     config = CompareConfig(models=("bpe",), vocab_size=(size, 400), byte_level=byte_level)
     alphabet = None if coverage is None else alphabet_of_corpus(words, coverage)
     with pytest.raises(UserError, match=f"--vocab-size {size} has no room"):
-        PairTrainer(config, Run("tokenize.compare", config), SOURCE).pairs(words, alphabet)
+        PairTrainer(config, Run("tokenize.compare", config), SOURCE).train_pairs(words, alphabet)

@@ -6,7 +6,11 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.tokenize.corpus import docstrings
-from mlscale.tokenize.corpus.docstrings import Packages, cached_docstrings, find_packages
+from mlscale.tokenize.corpus.docstrings import (
+    PackageSelection,
+    find_packages,
+    get_docstring_corpus_file,
+)
 from mlscale.tokenize.corpus.read import open_corpus
 
 SOURCES = {
@@ -20,7 +24,7 @@ SOURCES = {
 
 
 @pytest.fixture
-def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Packages:
+def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PackageSelection:
     """Return a package of its own in a cache of its own."""
     for name, source in {"__init__.py": "", **SOURCES}.items():
         path = tmp_path / "packages" / "mlscale_made_up" / name
@@ -28,38 +32,40 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Packages:
         path.write_text(source)
     monkeypatch.syspath_prepend(tmp_path / "packages")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return Packages(versions={"mlscale_made_up": "1.0"}, missing=())
+    return PackageSelection(versions={"mlscale_made_up": "1.0"}, missing=())
 
 
-def test_strings_come_once_in_the_order_of_files_and_are_kept(package: Packages) -> None:
+def test_strings_come_once_in_the_order_of_files_and_are_kept(package: PackageSelection) -> None:
     told: list[tuple[int, int]] = []
-    path = cached_docstrings(package, lambda done, total: told.append((done, total)))
+    path = get_docstring_corpus_file(package, lambda done, total: told.append((done, total)))
     text = path.read_text()
     assert text == "Of a.\n\nIndented.\n\nTwice.\n\nOf b.\n\nOf c.\n\n"
     assert told[-1] == (6, 6)
     told.clear()
-    assert cached_docstrings(package, lambda done, total: told.append((done, total))) == path
+    assert (
+        get_docstring_corpus_file(package, lambda done, total: told.append((done, total))) == path
+    )
     assert told == []
-    other = Packages(versions={"mlscale_made_up": "1.1"}, missing=())
-    assert cached_docstrings(other, lambda done, total: None) != path
+    other = PackageSelection(versions={"mlscale_made_up": "1.1"}, missing=())
+    assert get_docstring_corpus_file(other, lambda done, total: None) != path
 
 
 def test_packages_that_are_not_there_are_said(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(docstrings, "version_of", lambda name: None if name == "torch" else "1.0")
     found = find_packages("docstrings")
     assert found.missing == ("torch",)
-    assert list(found.versions) == [one for one in docstrings.PACKAGES if one != "torch"]
+    assert list(found.versions) == [one for one in docstrings.DOCSTRING_PACKAGES if one != "torch"]
     with pytest.raises(UserError, match="torch is not installed"):
         find_packages("docstrings:numpy,torch")
 
 
 def test_a_cache_that_cannot_be_written_is_one_line(
-    package: Packages, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    package: PackageSelection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
     with pytest.raises(UserError, match="cannot write") as caught:
-        cached_docstrings(package, lambda done, total: None)
+        get_docstring_corpus_file(package, lambda done, total: None)
     assert "XDG_CACHE_HOME" in str(caught.value.hint)
 
 
@@ -68,7 +74,7 @@ def test_a_corpus_of_packages_says_their_versions(
 ) -> None:
     (tmp_path / "kept.txt").write_text("Some text.\n")
     monkeypatch.setattr(
-        "mlscale.tokenize.corpus.read.cached_docstrings", lambda *_: tmp_path / "kept.txt"
+        "mlscale.tokenize.corpus.read.get_docstring_corpus_file", lambda *_: tmp_path / "kept.txt"
     )
     corpus = open_corpus(["docstrings:numpy"])
     assert list(corpus.blocks(lambda done, total, text: None)) == ["Some text.\n"]

@@ -8,15 +8,15 @@ from hypothesis import strategies as st
 
 from mlscale.core.data.text_files import TextFile
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import Rules
-from mlscale.tokenize.corpus.records import chunks_of, whole_lines
+from mlscale.tokenize.corpus.config import TextReadOptions
+from mlscale.tokenize.corpus.records import iter_line_blocks, iter_utf8_chunks
 
-CUT = Rules(long_lines="cut", max_line_bytes=10)
+CUT = TextReadOptions(long_lines="cut", max_line_bytes=10)
 
 
-def read(data: bytes, at_once: int = 4, rules: Rules | None = None) -> list[str]:
+def read(data: bytes, at_once: int = 4, rules: TextReadOptions | None = None) -> list[str]:
     chunks = [data[first : first + at_once] for first in range(0, len(data), at_once)]
-    return list(whole_lines(chunks, rules or Rules(), "a.txt"))
+    return list(iter_line_blocks(chunks, rules or TextReadOptions(), "a.txt"))
 
 
 @given(
@@ -33,9 +33,11 @@ def test_all_text_comes_out_in_blocks_of_whole_lines(text: str, at_once: int) ->
 def test_lines_of_old_macs_end_in_a_carriage_return(encoding: str, tmp_path: Path) -> None:
     path = tmp_path / "t.txt"
     path.write_bytes("one\rtwo\r".encode(encoding))
-    assert b"".join(chunks_of(TextFile(path, "t", encoding), lambda _: None)) == b"one\ntwo\n"
+    assert (
+        b"".join(iter_utf8_chunks(TextFile(path, "t", encoding), lambda _: None)) == b"one\ntwo\n"
+    )
     path.write_bytes("50 %\r100 %\ndone\n".encode(encoding))
-    chunks = chunks_of(TextFile(path, "t", encoding), lambda _: None)
+    chunks = iter_utf8_chunks(TextFile(path, "t", encoding), lambda _: None)
     assert b"".join(chunks) == b"50 %\r100 %\ndone\n"
 
 
@@ -49,13 +51,13 @@ def test_the_first_byte_that_is_no_text_is_named_from_the_start_of_the_file() ->
     with pytest.raises(UserError, match=r"a\.txt is not UTF-8: byte 9 is 0xe9") as caught:
         read("ab\ncd\nef\xe9\n".encode("latin-1").replace(b"ef", b"efg"))
     assert "--errors replace" in str(caught.value.hint)
-    assert read(b"caf\xe9\n", rules=Rules(errors="replace")) == ["caf\ufffd\n"]
+    assert read(b"caf\xe9\n", rules=TextReadOptions(errors="replace")) == ["caf\ufffd\n"]
     with pytest.raises(UserError, match=r"a\.txt is a binary file: byte 7 is 0"):
         read(b"ab\ncdef\0")
 
 
 def test_a_line_too_long_is_refused_by_its_number() -> None:
-    rules = Rules(max_line_bytes=10)
+    rules = TextReadOptions(max_line_bytes=10)
     assert "".join(read(b"a\n" + b"b" * 10 + b"\nc\n", rules=rules)) == "a\nbbbbbbbbbb\nc\n"
     for at_once in (3, 100):
         with pytest.raises(UserError, match="line 2 is longer than 10 bytes"):

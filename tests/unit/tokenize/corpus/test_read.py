@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import Rules
+from mlscale.tokenize.corpus.config import TextReadOptions
 from mlscale.tokenize.corpus.docstrings import find_packages
 from mlscale.tokenize.corpus.read import open_corpus
 
@@ -161,7 +161,7 @@ def test_records_without_text_are_left_out_and_halves_of_letters_replaced(tmp_pa
 def test_records_may_be_longer_than_lines_of_text(tmp_path: Path) -> None:
     long = "a" * 3_000_000
     (tmp_path / "a.jsonl").write_text(json.dumps({"text": long}) + "\n" + '{"text": "b"}\n')
-    assert read(tmp_path / "a.jsonl", rules=Rules(max_line_bytes=1_000)) == f"{long}\nb\n"
+    assert read(tmp_path / "a.jsonl", rules=TextReadOptions(max_line_bytes=1_000)) == f"{long}\nb\n"
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "one.jsonl", "a.json", "a.csv", "a.parquet"])
@@ -195,7 +195,7 @@ def test_rules_hold_for_files(tmp_path: Path) -> None:
         "a.jsonl": b'{"text": "caf\xe9"}\n',
     }.items():
         (tmp_path / name).write_bytes(content)
-        assert read(tmp_path / name, rules=Rules(errors="replace")) == "caf\ufffd\n"
+        assert read(tmp_path / name, rules=TextReadOptions(errors="replace")) == "caf\ufffd\n"
         assert read(tmp_path / name) == "caf\xe9\n"
 
 

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.tokenize.encoding.choose import TextCoder, coder_for
+from mlscale.tokenize.encoding.choose import WholeTextEncoder, coder_for
 from mlscale.tokenize.encoding.cutting import START
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
-from mlscale.tokenize.tokenizer.variants import Normalise, Variant
+from mlscale.tokenize.tokenizer.variants import UnicodeNormalization, Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 
@@ -36,7 +36,7 @@ TEXTS = st.lists(
 
 @cache
 def trained(
-    model: str, spaces: str, *, byte_level: bool = False, normalise: Normalise = "none"
+    model: str, spaces: str, *, byte_level: bool = False, normalise: UnicodeNormalization = "none"
 ) -> Tokenizer:
     words = Words()
     words.add(TEXT)
@@ -53,10 +53,10 @@ def check_equal(tokenizer: Tokenizer, texts: list[str]) -> None:
     data = b"".join(START + text.encode() for text in texts)
     for stream in STREAMS:
         coded = coder_for(tokenizer, stream).code(data)
-        whole = tokenizer.encode_all(texts, stream=stream)
+        whole = tokenizer.encode_batch(texts, stream=stream)
         assert coded.ids().tolist() == [one for text in whole for one in text.ids_T]
         assert coded.word_starts().tolist() == [one for text in whole for one in text.start_T]
-        assert coded.of_words().tolist() == [one >= 0 for text in whole for one in text.word_T]
+        assert coded.in_word_mask().tolist() == [one >= 0 for text in whole for one in text.word_T]
         assert (
             coded.starts_S.tolist() == np.cumsum([0, *(len(t.ids_T) for t in whole)])[:-1].tolist()
         )
@@ -75,7 +75,7 @@ def test_any_text(model: str, spaces: str, byte_level: bool, texts: list[str]) -
 @pytest.mark.parametrize("normalise", ["nfc", "nfkc"])
 @pytest.mark.parametrize("spaces", SPACES)
 @given(texts=TEXTS)
-def test_unicode_forms(spaces: str, normalise: Normalise, texts: list[str]) -> None:
+def test_unicode_forms(spaces: str, normalise: UnicodeNormalization, texts: list[str]) -> None:
     check_equal(trained("bpe", spaces, normalise=normalise), texts)
 
 
@@ -105,7 +105,7 @@ def test_texts_go_on() -> None:
 def test_all_is_forgotten_when_there_is_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
     coder = coder_for(trained("unigram", "prime"), "kept")
     first = coder.code(START + b"the bandit in the rein").ids().tolist()
-    monkeypatch.setattr("mlscale.tokenize.encoding.bulk.MOST_UNITS", 10)
+    monkeypatch.setattr("mlscale.tokenize.encoding.bulk.MAX_CACHED_UNITS", 10)
     coder.code(START + b"another")
     assert coder.code(START + b"the bandit in the rein").ids().tolist() == first
 
@@ -113,6 +113,8 @@ def test_all_is_forgotten_when_there_is_too_much(monkeypatch: pytest.MonkeyPatch
 def test_whole_texts_give_the_same() -> None:
     tokenizer = trained("unigram", "default")
     data = START + b"the rein, there" + START + b"dune"
-    by_units, by_texts = (kind(tokenizer, "kept").code(data) for kind in (coder_for, TextCoder))
+    by_units, by_texts = (
+        kind(tokenizer, "kept").code(data) for kind in (coder_for, WholeTextEncoder)
+    )
     assert by_texts.codes_T.tolist() == by_units.codes_T.tolist()
     assert by_texts.starts_S.tolist() == by_units.starts_S.tolist()

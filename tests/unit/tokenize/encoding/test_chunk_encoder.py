@@ -20,10 +20,10 @@ from tokenizers import (
 )
 from tokenizers import Tokenizer as Backend
 
-from mlscale.tokenize.encoding.bulk import UnitCoder
-from mlscale.tokenize.encoding.choose import TextCoder, coder_for
+from mlscale.tokenize.encoding.bulk import CachedBulkEncoder
+from mlscale.tokenize.encoding.choose import WholeTextEncoder, coder_for
 from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.tokenizer.foreign import foreign
+from mlscale.tokenize.tokenizer.third_party import wrap_third_party_backend
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 TEXT = (
@@ -75,11 +75,11 @@ def trained(name: str) -> Tokenizer:
             special_tokens=special,
         )
     backend.train_from_iterator(TEXT.splitlines(), trainer)
-    return foreign(backend, name=name, path=None)
+    return wrap_third_party_backend(backend, name=name, path=None)
 
 
 @cache
-def unused_coder(name: str, stream: str) -> UnitCoder | TextCoder:
+def unused_coder(name: str, stream: str) -> CachedBulkEncoder | WholeTextEncoder:
     """Return a coder to copy: `coder_for` runs a self-check that is too slow for every example."""
     return coder_for(trained(name), stream)
 
@@ -90,9 +90,9 @@ def unused_coder(name: str, stream: str) -> UnitCoder | TextCoder:
 def test_any_text(name: str, stream: str, texts: list[str]) -> None:
     tokenizer = trained(name)
     coder = copy.deepcopy(unused_coder(name, stream), {id(tokenizer): tokenizer})
-    assert isinstance(coder, UnitCoder)
+    assert isinstance(coder, CachedBulkEncoder)
     data = b"".join(START + text.encode() for text in texts)
-    found, whole = coder.code(data), TextCoder(tokenizer, stream).code(data)
+    found, whole = coder.code(data), WholeTextEncoder(tokenizer, stream).code(data)
     assert found.codes_T.tolist() == whole.codes_T.tolist()
     assert found.starts_S.tolist() == whole.starts_S.tolist()
 
@@ -100,14 +100,16 @@ def test_any_text(name: str, stream: str, texts: list[str]) -> None:
 def test_pieces_across_spaces_are_found_out() -> None:
     tokenizer = trained("across spaces")
     assert any("e\u0120t" in piece for piece in tokenizer.vocabulary)
-    assert isinstance(coder_for(tokenizer, "kept"), TextCoder)
+    assert isinstance(coder_for(tokenizer, "kept"), WholeTextEncoder)
 
 
 def test_tokens_that_take_the_space_behind_them_are_found_out() -> None:
     tokenizer = dataclasses.replace(trained("gpt2"))
     backend = Backend.from_str(tokenizer.backend.to_str())
     backend.add_special_tokens([AddedToken("<mask>", rstrip=True)])
-    assert isinstance(coder_for(foreign(backend, path=None), "kept"), TextCoder)
+    assert isinstance(
+        coder_for(wrap_third_party_backend(backend, path=None), "kept"), WholeTextEncoder
+    )
 
 
 def test_each_chunk_is_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:

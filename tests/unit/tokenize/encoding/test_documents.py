@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.corpus.config import Rules
+from mlscale.tokenize.corpus.config import TextReadOptions
 from mlscale.tokenize.corpus.read import open_corpus
-from mlscale.tokenize.encoding.config import Documents, LineEnds
+from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
 from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.encoding.shards import Shard, divide, shared_out
-from mlscale.tokenize.encoding.work import documents_in, documents_of_records, read_shard
+from mlscale.tokenize.encoding.shards import Shard, assign_shards_to_workers, split_into_shards
+from mlscale.tokenize.encoding.worker import iter_record_documents, iter_text_documents, read_shard
 
 LINES = st.lists(st.sampled_from(["a b", "  cd", "e  ", "", " \t", "f"]))
 
@@ -39,31 +39,33 @@ def documents_of(data: bytes) -> list[str]:
 @pytest.mark.parametrize("line_ends", ["space", "keep"])
 @pytest.mark.parametrize("documents", ["lines", "blank-lines"])
 @given(blocks=st.lists(LINES))
-def test_blocks(documents: Documents, line_ends: LineEnds, blocks: list[list[str]]) -> None:
+def test_blocks(
+    documents: DocumentBoundary, line_ends: NewlineMode, blocks: list[list[str]]
+) -> None:
     texts = ["".join(f"{line}\n" for line in lines) for lines in blocks]
-    found = b"".join(documents_in(texts, documents, line_ends))
+    found = b"".join(iter_text_documents(texts, documents, line_ends))
     assert documents_of(found) == slow("".join(texts), documents, line_ends)
 
 
 def test_a_file_is_one_document() -> None:
-    found = b"".join(documents_in(["\n", "a\n\n", " b \r\n", "\n"], "files", "keep"))
+    found = b"".join(iter_text_documents(["\n", "a\n\n", " b \r\n", "\n"], "files", "keep"))
     assert documents_of(found) == ["\na\n\n b "]
-    assert not list(documents_in(["\n", "  \n"], "files", "space"))
+    assert not list(iter_text_documents(["\n", "  \n"], "files", "space"))
 
 
 def test_records() -> None:
-    found = b"".join(documents_of_records(["a\nb\n", "", "\n", "c"], "space"))
+    found = b"".join(iter_record_documents(["a\nb\n", "", "\n", "c"], "space"))
     assert documents_of(found) == ["a b", "c"]
 
 
-def read(shard: Shard, documents: Documents) -> list[str]:
+def read(shard: Shard, documents: DocumentBoundary) -> list[str]:
     parts = read_shard(
         shard,
-        rules=Rules(),
+        rules=TextReadOptions(),
         column="text",
         documents=documents,
         line_ends="space",
-        tell=lambda _: None,
+        on_progress=lambda _: None,
     )
     return documents_of(b"".join(parts))
 
@@ -71,26 +73,26 @@ def read(shard: Shard, documents: Documents) -> list[str]:
 @pytest.mark.parametrize("documents", ["lines", "blank-lines", "files"])
 @pytest.mark.parametrize("window_bytes", [3, 1 << 16])
 def test_shards_hold_whole_documents(
-    tmp_path: Path, documents: Documents, window_bytes: int, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, documents: DocumentBoundary, window_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.tokenize.encoding.shards.WINDOW_BYTES", window_bytes)
+    monkeypatch.setattr("mlscale.tokenize.encoding.shards.SCAN_WINDOW_BYTES", window_bytes)
     text = "".join(f"line {n}\n" + "\n" * (n % 3) + " \r\n" * (n % 2) for n in range(60))
     (tmp_path / "a.txt").write_text(text, encoding="utf-8", newline="")
     corpus = open_corpus([str(tmp_path)])
     for size in (1, 7, 50, 10_000):
-        shards = divide(corpus, documents, size)
+        shards = split_into_shards(corpus, documents, size)
         assert sum(one["size"] for one in shards) == len(text)
         found = [one for shard in shards for one in read(shard, documents)]
-        whole = read(divide(corpus, documents, 10_000)[0], documents)
+        whole = read(split_into_shards(corpus, documents, 10_000)[0], documents)
         assert found == whole
         assert re.findall(r"\d+", " ".join(found)) == [str(n) for n in range(60)]
-    assert (len(divide(corpus, documents, 50)) == 1) == (documents == "files")
+    assert (len(split_into_shards(corpus, documents, 50)) == 1) == (documents == "files")
 
 
 def test_files_of_windows_are_divided_too(tmp_path: Path) -> None:
     file = tmp_path / "a.txt"
     file.write_bytes(b"good\n" * 20 + b"b\xe9d\n")
-    shards = divide(open_corpus([str(file)]), "lines", 50)
+    shards = split_into_shards(open_corpus([str(file)]), "lines", 50)
     assert read(shards[-1], "lines")[-1] == "b\xe9d"
 
 
@@ -98,7 +100,7 @@ def test_small_files_are_encoded_together(tmp_path: Path) -> None:
     for number in range(5):
         (tmp_path / f"{number}.txt").write_text(f"a{number}\n\nb{number}")
     corpus = open_corpus([str(tmp_path)])
-    shards = divide(corpus, "blank-lines", 14)  # each file has six bytes
+    shards = split_into_shards(corpus, "blank-lines", 14)  # each file has six bytes
     assert [len(one["spans"]) for one in shards] == [2, 2, 1]
     found = [one for shard in shards for one in read(shard, "blank-lines")]
     assert found == [f"{letter}{number}" for number in range(5) for letter in "ab"]
@@ -107,7 +109,7 @@ def test_small_files_are_encoded_together(tmp_path: Path) -> None:
 def test_json_lines_are_counted_from_the_beginning_of_the_file(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
     file.write_text('{"text": "a"}\n' * 10 + '{"text": 1}\n', encoding="utf-8")
-    shards = divide(open_corpus([str(file)]), "files", 50)
+    shards = split_into_shards(open_corpus([str(file)]), "files", 50)
     assert len(shards) > 1
     with pytest.raises(UserError, match=r"a\.jsonl, line 11 has no text"):
         read(shards[-1], "files")
@@ -116,6 +118,6 @@ def test_json_lines_are_counted_from_the_beginning_of_the_file(tmp_path: Path) -
 def test_shares_are_of_one_size_and_of_neighbors() -> None:
     sizes = [50, 10, 10, 10, 10, 10, 0]
     shards: list[Shard] = [{"pieces": [], "size": size} for size in sizes]
-    assert shared_out(range(7), shards, 2) == [[0], [1, 2, 3, 4, 5, 6]]
-    assert shared_out([1, 3, 5], shards, 3) == [[1], [3], [5]]
-    assert shared_out([4], shards, 8) == [[4]]
+    assert assign_shards_to_workers(range(7), shards, 2) == [[0], [1, 2, 3, 4, 5, 6]]
+    assert assign_shards_to_workers([1, 3, 5], shards, 3) == [[1], [3], [5]]
+    assert assign_shards_to_workers([4], shards, 8) == [[4]]

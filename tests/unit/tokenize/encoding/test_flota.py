@@ -13,11 +13,11 @@ from mlscale.tokenize.encoding.flota import Flota
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 
 def made(*pieces: str, spaces: str = "prime") -> Tokenizer:
-    vocabulary = Vocabulary(model="wordpiece", pieces=(*SPECIALS, " ", *pieces))
+    vocabulary = Vocabulary(model="wordpiece", pieces=(*SPECIAL_TOKENS, " ", *pieces))
     return tokenizer_from(Variant(model="wordpiece", spaces=spaces), vocabulary)  # type: ignore[arg-type]
 
 
@@ -81,7 +81,7 @@ def test_texts_are_encoded_with_their_spaces() -> None:
     tokens = [by_id[number] for number in coded.ids().tolist()]
     assert tokens == ["desir", "able", ",", " ", " ", "[UNK]", " ", "un"]
     assert coded.word_starts().tolist() == [True, False, True, False, False, True, False, True]
-    assert coded.of_words().tolist() == [True, True, True, False, False, True, False, True]
+    assert coded.in_word_mask().tolist() == [True, True, True, False, False, True, False, True]
 
 
 def test_others_are_refused() -> None:

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from mlscale.tokenize.encoding.choose import coder_for
 from mlscale.tokenize.encoding.cutting import START
-from mlscale.tokenize.encoding.flota import all_with_flota, with_flota
-from mlscale.tokenize.evaluation.judge import judge
+from mlscale.tokenize.encoding.flota import make_flota_tokenizer, make_flota_tokenizers
+from mlscale.tokenize.evaluation.metrics import compute_tokenizer_metrics
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
 from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 from mlscale.tokenize.tokenizer.variants import Variant
@@ -44,28 +44,35 @@ def test_texts_have_the_ids_that_encoding_in_bulk_gives(
     tokenizer: Tokenizer, stream: Stream, text: str, max_pieces: int
 ) -> None:
     coded = coder_for(tokenizer, stream, max_pieces=max_pieces).code(START + text.encode())
-    found = with_flota(tokenizer, max_pieces).encode(text, stream=stream)
+    found = make_flota_tokenizer(tokenizer, max_pieces).encode(text, stream=stream)
     assert found.ids_T.tolist() == coded.ids().tolist()
     assert found.start_T.tolist() == coded.word_starts().tolist()
 
 
 def test_words_and_lengths_by_hand() -> None:
-    tokenizer = with_flota(trained("bpe", "prime"), 1)
+    tokenizer = make_flota_tokenizer(trained("bpe", "prime"), 1)
     assert tokenizer.name == "bpe-prime+flota1"
     longest = max((piece for piece in tokenizer.vocabulary if piece in "unkindest"), key=len)
     before, after = "unkindest".split(longest)
     assert tokenizer.segment("unkindest") == [one for one in (before, longest, after) if one]
-    measured = judge(tokenizer, "unkindest the  unkindest", [], stream="removed")
+    measured = compute_tokenizer_metrics(
+        tokenizer, "unkindest the  unkindest", [], stream="removed"
+    )
     assert measured.num_tokens == measured.num_words == 3
-    assert judge(tokenizer, "unkindest the  unkindest", [], stream="kept").num_tokens == 6
+    assert (
+        compute_tokenizer_metrics(
+            tokenizer, "unkindest the  unkindest", [], stream="kept"
+        ).num_tokens
+        == 6
+    )
 
 
 def test_others_are_left_out_and_named() -> None:
     ours = trained("bpe", "prime")
     other = dataclasses.replace(ours, name="other", spaces="unknown")
     notes: list[str] = []
-    assert [one.name for one in all_with_flota([ours, other], 4, notes.append)] == [
+    assert [one.name for one in make_flota_tokenizers([ours, other], 4, notes.append)] == [
         "bpe-prime+flota4"
     ]
     assert notes == ["other may split text in other places than FLOTA needs"]
-    assert all_with_flota([ours], None, notes.append) == []
+    assert make_flota_tokenizers([ours], None, notes.append) == []

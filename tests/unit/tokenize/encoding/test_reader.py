@@ -9,15 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.encoding.coded import NO_WORD, SHIFT, STARTS, Coded
+from mlscale.tokenize.encoding.coded import NON_WORD_BIT, TOKEN_ID_SHIFT, WORD_START_BIT, Coded
 from mlscale.tokenize.encoding.reader import open_ids
-from mlscale.tokenize.encoding.writing import number_in_documents, write_ids, write_table
+from mlscale.tokenize.encoding.writing import number_in_documents, write_ids, write_parquet
 
-FIRST, MORE, SPACE = STARTS, 0, NO_WORD
+FIRST, MORE, SPACE = WORD_START_BIT, 0, NON_WORD_BIT
 
 
 def coded(bits: list[int], starts: list[int], first_id: int = 0) -> Coded:
-    codes = [first_id + number << SHIFT | one for number, one in enumerate(bits)]
+    codes = [first_id + number << TOKEN_ID_SHIFT | one for number, one in enumerate(bits)]
     return Coded(np.array(codes, np.uint32), np.array(starts, np.int64))
 
 
@@ -83,7 +83,7 @@ def test_numbers_start_again_in_each_document(words: list[list[int]]) -> None:
 
 def test_parquet_has_a_row_for_each_document(tmp_path: Path) -> None:
     parts = [PARTS[0], PARTS[3]]
-    write_table(tmp_path / "ids", parts, facts(100))
+    write_parquet(tmp_path / "ids", parts, facts(100))
     rows = pq.read_table(tmp_path / "ids.parquet").to_pylist()
     assert [row["input_ids"] for row in rows] == [[0, 1, 2], [3, 4], [7, 8, 9, 10], [], [11, 12]]
     assert [row["word_ids"] for row in rows] == [[0, 0, None], [0, 1], [0, 0, 0, None], [], [0, 0]]

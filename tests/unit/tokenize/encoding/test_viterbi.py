@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from tokenizers.models import Unigram
 
-from mlscale.tokenize.encoding.viterbi import LONGEST, Viterbi
+from mlscale.tokenize.encoding.viterbi import MAX_WORD_BYTES, ViterbiSegmenter
 
 KNOWN = "ab\0é▁😀"
 
@@ -23,8 +23,10 @@ def test_the_pieces_are_those_of_tokenizers_also_where_scores_tie(seed):
     pieces = [("[UNK]", 0.0), *((text, -rng.randint(1, 6) / 10) for text in texts)]
     model, words = Unigram(pieces, 0), [word(22) for _ in range(500)]
 
-    ids, word_of, left = Viterbi(pieces).cut("".join(f"\n{one}" for one in words).encode())
-    is_left = [len(one.encode()) > LONGEST or "x" in one for one in words]
+    ids, word_of, left = ViterbiSegmenter(pieces).segment(
+        "".join(f"\n{one}" for one in words).encode()
+    )
+    is_left = [len(one.encode()) > MAX_WORD_BYTES or "x" in one for one in words]
     assert left.tolist() == np.flatnonzero(is_left).tolist()
     assert list(zip(word_of.tolist(), ids.tolist(), strict=True)) == [
         (number, token.id)

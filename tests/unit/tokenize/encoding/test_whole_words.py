@@ -14,7 +14,7 @@ from mlscale.tokenize.encoding.reader import open_ids
 from mlscale.tokenize.encoding.writing import write_ids
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 TEXT = "the unkind cat, there"
 WORDS = [[0], [2, 3], [5], [6], [8, 9]]
@@ -22,7 +22,7 @@ WORDS = [[0], [2, 3], [5], [6], [8, 9]]
 
 
 def test_whole_words_with_spaces_kept(tmp_path: Path) -> None:
-    pieces = (*SPECIALS, " ", "the", "un", "kind", "cat", ",", "re")
+    pieces = (*SPECIAL_TOKENS, " ", "the", "un", "kind", "cat", ",", "re")
     vocabulary = Vocabulary(model="wordpiece", pieces=pieces)
     tokenizer = tokenizer_from(Variant(model="wordpiece", spaces="prime"), vocabulary)
     coded = coder_for(tokenizer, "kept").code(START + TEXT.encode())

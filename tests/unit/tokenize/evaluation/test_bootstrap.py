@@ -5,13 +5,17 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from mlscale.tokenize.evaluation.bootstrap import interval, note_small_samples, resampled_sums
+from mlscale.tokenize.evaluation.bootstrap import (
+    bootstrap_sums,
+    note_small_samples,
+    percentile_interval,
+)
 
 
 def test_sums_are_distributed_as_those_of_drawn_words() -> None:
     rng = np.random.default_rng(5)
     counts_WK = rng.integers(0, 3, (60, 2))
-    sums_BK = resampled_sums(counts_WK, num_resamples=20_000, seed=1)
+    sums_BK = bootstrap_sums(counts_WK, num_resamples=20_000, seed=1)
     drawn_BK = counts_WK[rng.integers(0, 60, (20_000, 60))].sum(1)
     assert sums_BK.shape == (20_000, 2)
     assert sums_BK.mean(0) == pytest.approx(drawn_BK.mean(0), rel=0.01)
@@ -20,14 +24,14 @@ def test_sums_are_distributed_as_those_of_drawn_words() -> None:
 
 def test_a_seed_gives_the_same_sums() -> None:
     counts_WK = np.arange(20).reshape(10, 2)
-    first, again, other = (resampled_sums(counts_WK, num_resamples=9, seed=s) for s in (1, 1, 2))
+    first, again, other = (bootstrap_sums(counts_WK, num_resamples=9, seed=s) for s in (1, 1, 2))
     assert (first == again).all()
     assert (first != other).any()
 
 
 def test_an_interval_is_the_middle_95_percent() -> None:
-    assert interval(np.arange(1001.0)) == pytest.approx((25, 975))
-    assert interval(np.array([1.0, np.nan])) is None
+    assert percentile_interval(np.arange(1001.0)) == pytest.approx((25, 975))
+    assert percentile_interval(np.array([1.0, np.nan])) is None
 
 
 def test_note_small_samples_names_only_small_samples() -> None:

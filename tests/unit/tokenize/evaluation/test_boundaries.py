@@ -5,27 +5,27 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from mlscale.tokenize.evaluation.judged_words import (
-    COUNTS,
-    RATES,
-    boundaries,
-    count_word,
+from mlscale.tokenize.evaluation.boundaries import (
+    BOUNDARY_METRICS,
+    WORD_COUNT_FIELDS,
+    compare_boundaries,
+    compute_boundary_metrics,
+    count_word_matches,
     f1,
-    hits,
+    get_boundaries,
     precision,
-    rates,
     recall,
 )
 
 
 def test_boundaries_are_where_parts_meet() -> None:
-    assert boundaries(["un", "break", "able"]) == {2, 7}
-    assert boundaries(["whole"]) == frozenset()
+    assert get_boundaries(["un", "break", "able"]) == {2, 7}
+    assert get_boundaries(["whole"]) == frozenset()
 
 
 def test_hits_of_one_word() -> None:
     # unbreakable: gold 2, 7; cut at 2, 4, 8
-    assert hits(["un", "br", "eaka", "ble"], ["un", "break", "able"]) == (1, 2, 1)
+    assert compare_boundaries(["un", "br", "eaka", "ble"], ["un", "break", "able"]) == (1, 2, 1)
 
 
 def test_rates_sum_over_words_first() -> None:
@@ -46,8 +46,8 @@ def test_rates_of_four_words() -> None:
         (["redo"], ["re", "do"]),  # left whole: missed, no matter to MorphScore
         (["ac", "tive"], ["act", "ive"]),  # made up and missed
     ]
-    counts = np.array([count_word(pieces, parts) for pieces, parts in words])
-    sums = dict(zip(COUNTS, counts.sum(0).tolist(), strict=True))
+    counts = np.array([count_word_matches(pieces, parts) for pieces, parts in words])
+    sums = dict(zip(WORD_COUNT_FIELDS, counts.sum(0).tolist(), strict=True))
     assert sums == {
         "words": 4,
         "found": 2,
@@ -57,13 +57,22 @@ def test_rates_of_four_words() -> None:
         "scored": 3,
         "score": 2,
     }
-    found = {name: float(value) for name, (value,) in rates(counts.sum(0, keepdims=True)).items()}
+    found = {
+        name: float(value)
+        for name, (value,) in compute_boundary_metrics(counts.sum(0, keepdims=True)).items()
+    }
     assert found == pytest.approx(
         {"f1": 0.5, "precision": 0.5, "recall": 0.5, "exact": 0.25, "morph_score": 2 / 3}
     )
-    assert tuple(found) == RATES
+    assert tuple(found) == BOUNDARY_METRICS
 
 
 def test_morph_score_leaves_out_words_of_three_parts() -> None:
-    counts = dict(zip(COUNTS, count_word(["un", "kindly"], ["un", "kind", "ly"]), strict=True))
+    counts = dict(
+        zip(
+            WORD_COUNT_FIELDS,
+            count_word_matches(["un", "kindly"], ["un", "kind", "ly"]),
+            strict=True,
+        )
+    )
     assert (counts["scored"], counts["score"]) == (0, 0)

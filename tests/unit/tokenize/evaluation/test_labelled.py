@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.evaluation.labelled import (
-    compare_labelled,
-    count_classes,
+from mlscale.tokenize.evaluation.classification import (
+    compare_classification_f1,
+    count_class_matches,
     macro_f1,
-    read_labelled,
+    read_labeled_texts,
 )
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,12 +29,12 @@ def test_macro_f1_is_that_of_scikit_learn() -> None:
 
     rng = np.random.default_rng(2)
     label, predicted = rng.integers(0, 4, (2, 50))
-    sums = count_classes(label, predicted, 4).sum(0, keepdims=True).astype(float)
+    sums = count_class_matches(label, predicted, 4).sum(0, keepdims=True).astype(float)
     assert macro_f1(sums) == pytest.approx([f1_score(label, predicted, average="macro")])
 
 
 def tokenizer(*pieces: str) -> Tokenizer:
-    known = (*SPECIALS, " ", *pieces, *"abcdefghijklmnopqrstuvwxyz")
+    known = (*SPECIAL_TOKENS, " ", *pieces, *"abcdefghijklmnopqrstuvwxyz")
     variant = Variant(model="wordpiece", spaces="prime")
     return tokenizer_from(variant, Vocabulary(model="wordpiece", pieces=known))
 
@@ -44,9 +44,9 @@ def test_pieces_that_mean_something_tell_labels(tmp_path: Path) -> None:
     path = tmp_path / "words.csv"
     words = [f"{prefix}{rest},{prefix}" for rest in "abcdefghij" for prefix in ("sub", "bus")]
     path.write_text("\n".join(["derivative,label", *words]), encoding="utf-8")
-    labelled = read_labelled(str(path))
+    labelled = read_labeled_texts(str(path))
     assert (labelled.name, labelled.labels, len(labelled.texts)) == ("words", ("bus", "sub"), 20)
-    letters, prefixes = compare_labelled(
+    letters, prefixes = compare_classification_f1(
         [tokenizer(), tokenizer("sub", "bus")], labelled, num_resamples=100
     )
     assert prefixes["macro_f1"] == {"value": 1, "ci95": (1, 1), "n": 20}
@@ -58,7 +58,7 @@ def test_pieces_that_mean_something_tell_labels(tmp_path: Path) -> None:
 def test_quotes_between_tabs_are_letters(tmp_path: Path) -> None:
     rows = [f'"Good{n}, says he\t1\n"Bad" film{n}\t0' for n in range(9)]
     (tmp_path / "x.tsv").write_text("\n".join(["text\tlabel", *rows]), encoding="utf-8")
-    labelled = read_labelled(str(tmp_path / "x.tsv"))
+    labelled = read_labeled_texts(str(tmp_path / "x.tsv"))
     assert len(labelled.texts) == 18
     assert labelled.texts[:2] == ('"Good0, says he', '"Bad" film0')
 
@@ -75,4 +75,4 @@ def test_quotes_between_tabs_are_letters(tmp_path: Path) -> None:
 def test_other_tables_are_refused(text: str, message: str, tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text(text, encoding="utf-8")
     with pytest.raises(UserError, match=message):
-        read_labelled(str(tmp_path / "x.csv"))
+        read_labeled_texts(str(tmp_path / "x.csv"))

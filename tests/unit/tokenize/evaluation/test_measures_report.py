@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mlscale.tokenize.evaluation.report import rates_table
+from mlscale.tokenize.evaluation.report import build_boundary_table
 
 
 def test_f1_has_half_its_interval_and_other_rates_are_shown_where_there_are_any() -> None:
@@ -13,6 +13,6 @@ def test_f1_has_half_its_interval_and_other_rates_are_shown_where_there_are_any(
         {"f1": {"value": 0.5, "ci95": (0.25, 0.625)}, "exact": {"value": 0.125, "ci95": None}},
         {"f1": {"value": None, "ci95": None}, "exact": {"value": 0.0, "ci95": None}},
     ]
-    table = rates_table(rows, rates)
+    table = build_boundary_table(rows, rates)
     assert [column.short for column in table.columns] == ["tokeniser", "", "F1", "±", "exact"]
     assert table.rows == (("bpe", 200, 0.5, 0.1875, 0.125), ("unigram", 200, None, None, 0.0))

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.evaluation.parallel import count_languages, read_parallel
+from mlscale.tokenize.evaluation.parallel import compute_language_costs, read_parallel_text
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 def letters() -> Tokenizer:
     """Return a tokenizer whose pieces are single letters, and the space."""
-    pieces = (*SPECIALS, " ", *"abcdefghijklmnopqrstuvwxyz")
+    pieces = (*SPECIAL_TOKENS, " ", *"abcdefghijklmnopqrstuvwxyz")
     vocabulary = Vocabulary(model="bpe", pieces=pieces)
     return tokenizer_from(Variant(model="bpe", spaces="prime"), vocabulary)
 
@@ -32,10 +32,12 @@ def write(folder: Path, **texts: str) -> list[str]:
 
 
 def test_costs_of_two_languages(tmp_path: Path) -> None:
-    text = read_parallel(write(tmp_path, en="a cat\r\n\r\nsat\r\n", de="ein tier\nfehlt\nsitzt\n"))
+    text = read_parallel_text(
+        write(tmp_path, en="a cat\r\n\r\nsat\r\n", de="ein tier\nfehlt\nsitzt\n")
+    )
     assert text.languages == ("en", "de")
     assert text.lines == (("a cat", "sat"), ("ein tier", "sitzt"))
-    kept = count_languages(letters(), text, stream="kept", num_resamples=200)
+    kept = compute_language_costs(letters(), text, stream="kept", num_resamples=200)
     assert kept.num_tokens == {"en": 8, "de": 13}
     assert kept.parity == {"en": 1, "de": 13 / 8}
     assert kept.bytes_per_token == {"en": 1, "de": 1}
@@ -43,17 +45,17 @@ def test_costs_of_two_languages(tmp_path: Path) -> None:
     assert kept.gini == pytest.approx(5 / 2 / 21)
     # Two lines: each resample has one or the other twice, or both.
     assert kept.parity_ci95["de"] == pytest.approx((8 / 5, 5 / 3))
-    removed = count_languages(letters(), text, stream="removed", num_resamples=200)
+    removed = compute_language_costs(letters(), text, stream="removed", num_resamples=200)
     assert removed.num_tokens == {"en": 7, "de": 12}
 
 
 def test_files_that_are_not_parallel_are_refused(tmp_path: Path) -> None:
     specs = write(tmp_path, en="a\nb\n", de="a\nb\nc\n", fr="\n\n")
     with pytest.raises(UserError, match="different numbers of lines: en 2, de 3"):
-        read_parallel(specs[:2])
+        read_parallel_text(specs[:2])
     with pytest.raises(UserError, match="needs two languages"):
-        read_parallel(specs[:1])
+        read_parallel_text(specs[:1])
     with pytest.raises(UserError, match="no line has text in all"):
-        read_parallel([specs[0], specs[2]])
+        read_parallel_text([specs[0], specs[2]])
     with pytest.raises(UserError, match="expected LANGUAGE=FILE"):
-        read_parallel(["en.txt"])
+        read_parallel_text(["en.txt"])

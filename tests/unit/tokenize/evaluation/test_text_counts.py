@@ -7,27 +7,27 @@ import re
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.tokenize.evaluation.token_counts import TextCounts, lines_of
+from mlscale.tokenize.evaluation.token_counts import TextCounts, split_nonempty_lines
 
 TEXTS = st.text(st.sampled_from(" \t\r\n\x0b\u2028ab.é"), max_size=40)
 
 
 def test_places_in_lines() -> None:
-    counts = TextCounts.of("a b  c\n  b b \n\n   \r\na b")
-    assert counts.firsts == {"a": 2, "  b": 1, "   ": 1}
-    assert counts.inner == {" b": 3, "  c": 1}
-    assert counts.ends == {" ": 1}
+    counts = TextCounts.from_text("a b  c\n  b b \n\n   \r\na b")
+    assert counts.line_starts == {"a": 2, "  b": 1, "   ": 1}
+    assert counts.line_internal == {" b": 3, "  c": 1}
+    assert counts.line_ends == {" ": 1}
     assert (counts.num_words, counts.num_bytes) == (7, 6 + 6 + 3 + 3)
 
 
 @given(TEXTS)
 def test_every_character_of_every_line_is_counted(text: str) -> None:
-    counts = TextCounts.of(text)
-    lines = lines_of(text)
+    counts = TextCounts.from_text(text)
+    lines = split_nonempty_lines(text)
     assert counts.num_words == len(text.split())
     assert counts.num_bytes == sum(len(line.encode()) for line in lines)
     firsts = [re.match(r"\s*\S*", line) for line in lines]
-    assert sorted(counts.firsts.elements()) == sorted(one.group() for one in firsts if one)
+    assert sorted(counts.line_starts.elements()) == sorted(one.group() for one in firsts if one)
 
 
 def test_a_sample_of_lines_is_kept_from_time_to_time() -> None:
@@ -42,7 +42,11 @@ def test_a_sample_of_lines_is_kept_from_time_to_time() -> None:
 
 
 def test_blocks_are_one_text() -> None:
-    whole, parts = TextCounts.of("a b\nc d\n\ne f"), TextCounts()
+    whole, parts = TextCounts.from_text("a b\nc d\n\ne f"), TextCounts()
     for block in ("a b\n", "c d\n\n", "e f"):
         parts.add(block)
-    assert (whole.firsts, whole.inner, whole.ends) == (parts.firsts, parts.inner, parts.ends)
+    assert (whole.line_starts, whole.line_internal, whole.line_ends) == (
+        parts.line_starts,
+        parts.line_internal,
+        parts.line_ends,
+    )

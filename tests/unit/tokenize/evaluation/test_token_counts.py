@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer as Backend
 from tokenizers import models
 
-from mlscale.tokenize.evaluation.token_counts import TextCounts, count_tokens, lines_of
-from mlscale.tokenize.tokenizer.foreign import foreign
+from mlscale.tokenize.evaluation.token_counts import TextCounts, count_tokens, split_nonempty_lines
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
+from mlscale.tokenize.tokenizer.third_party import wrap_third_party_backend
 from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
@@ -53,7 +53,7 @@ TOKENIZERS = {
 def by_line(tokenizer: Tokenizer, text: str, stream: Stream) -> Counter[int]:
     return Counter(
         int(number)
-        for encoded in tokenizer.encode_all(lines_of(text), stream=stream)
+        for encoded in tokenizer.encode_batch(split_nonempty_lines(text), stream=stream)
         for number in encoded.ids_T
     )
 
@@ -62,7 +62,7 @@ def by_line(tokenizer: Tokenizer, text: str, stream: Stream) -> Counter[int]:
 @given(text=st.text(st.sampled_from("that  .,\t\nécsX\u3000"), max_size=60))
 def test_distinct_words_give_the_tokens_of_all_lines(name: str, text: str) -> None:
     tokenizer = TOKENIZERS[name]
-    tokens = count_tokens(tokenizer, TextCounts.of(text))
+    tokens = count_tokens(tokenizer, TextCounts.from_text(text))
     for stream in ("kept", "removed"):
         ids_V = tokens.stream(stream)
         assert Counter({n: int(ids_V[n]) for n in ids_V.nonzero()[0]}) == by_line(
@@ -74,7 +74,7 @@ def test_distinct_words_give_the_tokens_of_all_lines(name: str, text: str) -> No
 @pytest.mark.parametrize("name", TOKENIZERS)
 def test_words_that_are_one_token(name: str) -> None:
     tokenizer = TOKENIZERS[name]
-    tokens = count_tokens(tokenizer, TextCounts.of("the cat, the cats Xyz\n  thecat là"))
+    tokens = count_tokens(tokenizer, TextCounts.from_text("the cat, the cats Xyz\n  thecat là"))
     words = ["the", "cat", "the", "cats", "Xyz", "thecat", "là"]
     cut = tokenizer.segment_all(words)
     unknown = set() if tokenizer.byte_level else {"Xyz"}
@@ -86,7 +86,7 @@ def test_words_that_are_one_token(name: str) -> None:
 
 
 def test_a_letter_cut_into_its_bytes_is_not_whole() -> None:
-    tokens = count_tokens(TOKENIZERS["bytes"], TextCounts.of("\u00df the"))
+    tokens = count_tokens(TOKENIZERS["bytes"], TextCounts.from_text("\u00df the"))
     assert tokens.removed_V.sum() == 3
     assert (tokens.num_letter_words, tokens.num_whole) == (2, 1)
 
@@ -94,7 +94,7 @@ def test_a_letter_cut_into_its_bytes_is_not_whole() -> None:
 def test_pieces_that_reach_across_words_are_found_out(tmp_path: Path) -> None:
     pieces = {piece: number for number, piece in enumerate(("t", "o", " ", "b", "e", "to", "to "))}
     backend = Backend(models.BPE(vocab=pieces, merges=[("t", "o"), ("to", " ")]))
-    tokenizer = foreign(backend, name="joined", path=tmp_path)
-    tokens = count_tokens(tokenizer, TextCounts.of("to be to\nto to"))
+    tokenizer = wrap_third_party_backend(backend, name="joined", path=tmp_path)
+    tokens = count_tokens(tokenizer, TextCounts.from_text("to be to\nto to"))
     assert tokens.by_line
     assert tokens.kept_V.tolist() == [0, 0, 1, 1, 1, 2, 2]

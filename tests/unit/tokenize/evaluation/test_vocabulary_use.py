@@ -7,8 +7,12 @@ import math
 import numpy as np
 import pytest
 
-from mlscale.tokenize.evaluation.judge import efficiency, redundancy, renyi_entropy
-from mlscale.tokenize.evaluation.parallel import gini, parity
+from mlscale.tokenize.evaluation.metrics import (
+    compute_marker_redundancy,
+    renyi_efficiency,
+    renyi_entropy,
+)
+from mlscale.tokenize.evaluation.parallel import compute_gini, compute_parity
 
 
 def test_shannon_entropy_of_a_half_and_two_quarters() -> None:
@@ -25,28 +29,32 @@ def test_renyi_entropy_tends_to_shannons() -> None:
 
 
 def test_a_vocabulary_used_evenly_is_fully_efficient() -> None:
-    assert efficiency(np.full(8, 3), 8) == pytest.approx(1)
-    assert efficiency(np.array([4, 4, 0, 0]), 4) == pytest.approx(0.5)
-    assert math.isnan(efficiency(np.zeros(4, int), 4))
+    assert renyi_efficiency(np.full(8, 3), 8) == pytest.approx(1)
+    assert renyi_efficiency(np.array([4, 4, 0, 0]), 4) == pytest.approx(0.5)
+    assert math.isnan(renyi_efficiency(np.zeros(4, int), 4))
 
 
 def test_redundancy_counts_pieces_that_differ_by_the_mark_alone() -> None:
     pieces = ["▁", "▁the", "the", "▁a", "n", "▁▁"]
-    assert redundancy(pieces, "▁") == pytest.approx(2 / 6)  # the; a bare mark twice over
-    assert redundancy(["a", "##a", "##b"], "##") == pytest.approx(1 / 3)
-    assert redundancy(["a", "##a"], "") == 0
+    assert compute_marker_redundancy(pieces, "▁") == pytest.approx(
+        2 / 6
+    )  # the; a bare mark twice over
+    assert compute_marker_redundancy(["a", "##a", "##b"], "##") == pytest.approx(1 / 3)
+    assert compute_marker_redundancy(["a", "##a"], "") == 0
 
 
 def test_gini_of_equal_and_of_unequal_costs() -> None:
     # All pairs: 2 * (1 + 3 + 2) = 12, over 2 * 9 * (7 / 3).
-    assert gini(np.array([[7.0, 7.0, 7.0], [4.0, 1.0, 2.0]])) == pytest.approx([0, 12 / 42])
+    assert compute_gini(np.array([[7.0, 7.0, 7.0], [4.0, 1.0, 2.0]])) == pytest.approx([0, 12 / 42])
 
 
 def test_gini_is_the_mean_difference_of_pairs() -> None:
     costs = np.random.default_rng(3).random((1, 9))
     pairs = np.abs(costs[0][:, None] - costs[0]).mean()
-    assert gini(costs) == pytest.approx([pairs / (2 * costs.mean())])
+    assert compute_gini(costs) == pytest.approx([pairs / (2 * costs.mean())])
 
 
 def test_parity_is_against_the_first_language() -> None:
-    assert parity(np.array([[20.0, 30.0, 10.0]])) == pytest.approx(np.array([[1, 1.5, 0.5]]))
+    assert compute_parity(np.array([[20.0, 30.0, 10.0]])) == pytest.approx(
+        np.array([[1, 1.5, 0.5]])
+    )

@@ -8,26 +8,28 @@ import zlib
 from itertools import accumulate
 from typing import Any
 
-from mlscale.tokenize.explorer.pack import explorer, pack
+from mlscale.tokenize.explorer.pack import build_explorer_widget, serialize_tokenizers
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
-from mlscale.tokenize.tokenizer.splitting import CONTINUATION, MARKER
+from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 EMOJI = "\U0001f600"  # two units of UTF-16
 LETTERS = ("a", "b", "c", EMOJI, " ")
 MERGES = (("a", "b"), (EMOJI, "c"), ("ab", "c"), ("a", "bc"), (f"{EMOJI}c", "a"))
 MADE = ("ab", f"{EMOJI}c", "abc", f"{EMOJI}ca")  # two merges make "abc"
-PAIRS = Vocabulary(model="bpe", pieces=(*SPECIALS, *LETTERS, "bc", *MADE), merges=MERGES)
+PAIRS = Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, *LETTERS, "bc", *MADE), merges=MERGES)
 LONGEST = Vocabulary(model="wordpiece", pieces=PAIRS.pieces)
 SCORES = (-1.5, -2.000001, -2.000001, -13.25)
 SCORED = Vocabulary(
-    model="unigram", pieces=(*SPECIALS, "a", "ab", "b", "c"), scores=(*(0.0,) * 5, *SCORES)
+    model="unigram", pieces=(*SPECIAL_TOKENS, "a", "ab", "b", "c"), scores=(*(0.0,) * 5, *SCORES)
 )
 
 
 def packed(*variants: tuple[Variant, Vocabulary]) -> dict[str, Any]:
-    return pack([tokenizer_from(variant, vocabulary) for variant, vocabulary in variants])
+    return serialize_tokenizers(
+        [tokenizer_from(variant, vocabulary) for variant, vocabulary in variants]
+    )
 
 
 def test_merges_are_pieces_and_where_to_cut_them() -> None:
@@ -38,7 +40,7 @@ def test_merges_are_pieces_and_where_to_cut_them() -> None:
         for piece, cut in zip(utf16, found["cuts"], strict=True)
     ]
     assert tuple(pairs) == MERGES
-    assert {*found["letters"], *found["pieces"]} == {*PAIRS.pieces} - {*SPECIALS}
+    assert {*found["letters"], *found["pieces"]} == {*PAIRS.pieces} - {*SPECIAL_TOKENS}
 
 
 def test_wordpiece_without_marks_has_the_vocabulary_of_bpe() -> None:
@@ -60,8 +62,8 @@ def test_scores_add_up_to_millionths() -> None:
 
 
 def test_each_treatment_of_spaces_names_its_splitter() -> None:
-    marked = Vocabulary(model="wordpiece", pieces=(*SPECIALS, "a", f"{CONTINUATION}b"))
-    starts = Vocabulary(model="bpe", pieces=(*SPECIALS, MARKER, "a"))
+    marked = Vocabulary(model="wordpiece", pieces=(*SPECIAL_TOKENS, "a", f"{CONTINUATION}b"))
+    starts = Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, WORD_START_MARKER, "a"))
     document = packed(
         (Variant(model="wordpiece", spaces="default"), marked),
         (Variant(model="bpe", spaces="default"), starts),
@@ -76,7 +78,7 @@ def test_each_treatment_of_spaces_names_its_splitter() -> None:
 
 def test_the_widget_holds_the_same_packed() -> None:
     tokenizer = tokenizer_from(Variant(model="bpe", spaces="prime"), PAIRS)
-    widget = explorer([tokenizer], ["abc"])
+    widget = build_explorer_widget([tokenizer], ["abc"])
     unpacked = zlib.decompress(base64.b64decode(widget.data["packed"]))
-    assert json.loads(unpacked) == pack([tokenizer])
+    assert json.loads(unpacked) == serialize_tokenizers([tokenizer])
     assert widget.data["examples"] == ["abc"]

@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from mlscale.tokenize.explorer.pack import GPT2, Steps, can_pack, pack, steps_of
+from mlscale.tokenize.explorer.pack import (
+    GPT2_PATTERN,
+    BrowserPipeline,
+    find_browser_pipeline,
+    is_explorer_supported,
+    serialize_tokenizers,
+)
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 if TYPE_CHECKING:
@@ -42,55 +48,55 @@ def tokenizer(folder: Path, normalizer: Any, pre_tokenizer: Any) -> Tokenizer:
 @pytest.mark.parametrize(
     ("normalizer", "pre_tokenizer", "steps"),
     [
-        (None, BYTES | {"use_regex": True}, Steps("", "pattern", GPT2)),
+        (None, BYTES | {"use_regex": True}, BrowserPipeline("", "pattern", GPT2_PATTERN)),
         (None, PLAIN_BYTES, None),
         ({"type": "Lowercase"}, BYTES | {"use_regex": True}, None),
         (
             {"type": "NFC"},
             {"type": "Sequence", "pretokenizers": [LLAMA, PLAIN_BYTES]},
-            Steps("NFC", "pattern", r"(?:'[sS]|'[lL][lL])|\p{N}{1,3}|\s+(?!\S)"),
+            BrowserPipeline("NFC", "pattern", r"(?:'[sS]|'[lL][lL])|\p{N}{1,3}|\s+(?!\S)"),
         ),
         (None, {"type": "Sequence", "pretokenizers": [LOOKS_BACK, PLAIN_BYTES]}, None),
         (
             BERT | {"strip_accents": None, "lowercase": True},
             {"type": "BertPreTokenizer"},
-            Steps("uncased", "bert"),
+            BrowserPipeline("uncased", "bert"),
         ),
         (
             BERT | {"strip_accents": False, "lowercase": False},
             {"type": "BertPreTokenizer"},
-            Steps("cased", "bert"),
+            BrowserPipeline("cased", "bert"),
         ),
         (
             BERT | {"strip_accents": False, "lowercase": True},
             {"type": "BertPreTokenizer"},
             None,
         ),
-        ({"type": "Nmt"}, METASPACE, Steps("sentencepiece", "metaspace")),
+        ({"type": "Nmt"}, METASPACE, BrowserPipeline("sentencepiece", "metaspace")),
         ({"type": "Lowercase"}, METASPACE, None),
         (
             {"type": "Sequence", "normalizers": [PREPEND, REPLACE]},
             None,
-            Steps("", "leadingMarkers"),
+            BrowserPipeline("", "leadingMarkers"),
         ),
-        (REPLACE, AT_SPACES, Steps("", "markers")),
+        (REPLACE, AT_SPACES, BrowserPipeline("", "markers")),
         (REPLACE, LLAMA, None),
         (REPLACE | {"content": "_"}, None, None),
         (None, {"type": "WhitespaceSplit"}, None),
     ],
 )
 def test_steps_are_known_or_refused(
-    normalizer: Any, pre_tokenizer: Any, steps: Steps | None, tmp_path: Path
+    normalizer: Any, pre_tokenizer: Any, steps: BrowserPipeline | None, tmp_path: Path
 ) -> None:
     found = tokenizer(tmp_path, normalizer, pre_tokenizer)
-    assert steps_of(found, json.loads(found.backend.to_str())) == steps
-    assert can_pack(found) == (steps is not None)
+    assert find_browser_pipeline(found, json.loads(found.backend.to_str())) == steps
+    assert is_explorer_supported(found) == (steps is not None)
     if steps is None:
         with pytest.raises(ValueError, match="cannot be packed"):
-            pack([found])
+            serialize_tokenizers([found])
 
 
 def test_pieces_that_reach_across_words_are_refused(tmp_path: Path) -> None:
     found = tokenizer(tmp_path, REPLACE, None)
     found.backend.add_tokens(["a\u2581b"])
-    assert not can_pack(found)
+    assert not is_explorer_supported(found)

@@ -9,7 +9,7 @@ import pytest
 
 from mlscale.core.errors import UserError
 from mlscale.tokenize.gold import hunspell
-from mlscale.tokenize.gold.hunspell import installed_dictionary, read_hunspell
+from mlscale.tokenize.gold.hunspell import find_installed_dictionary, read_hunspell
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -73,24 +73,24 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 def test_the_dictionary_of_the_system_comes_before_that_of_a_package(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hunspell, "SYSTEM", tmp_path / "en_US.dic")
-    monkeypatch.setattr(hunspell, "PACKAGE", "no_such_package")
-    assert installed_dictionary() is None
+    monkeypatch.setattr(hunspell, "SYSTEM_DICTIONARY_PATH", tmp_path / "en_US.dic")
+    monkeypatch.setattr(hunspell, "DICTIONARY_PACKAGE", "no_such_package")
+    assert find_installed_dictionary() is None
     with pytest.raises(UserError) as caught:
         read_hunspell(None)
     assert str(caught.value.hint).startswith("pip install 'mlscale[hunspell]'")
-    shipped = tmp_path / "checker" / hunspell.IN_PACKAGE
+    shipped = tmp_path / "checker" / hunspell.PACKAGE_DICTIONARY_PATH
     shipped.parent.mkdir(parents=True)
     for path in (shipped, shipped.with_suffix(".aff"), tmp_path / "checker" / "__init__.py"):
         path.touch()
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(hunspell, "PACKAGE", "checker")
-    assert installed_dictionary() == shipped
+    monkeypatch.setattr(hunspell, "DICTIONARY_PACKAGE", "checker")
+    assert find_installed_dictionary() == shipped
     (tmp_path / "en_US.dic").touch()
-    assert installed_dictionary() == tmp_path / "en_US.dic"
+    assert find_installed_dictionary() == tmp_path / "en_US.dic"
 
 
-@pytest.mark.skipif(installed_dictionary() is None, reason="no dictionary is installed")
+@pytest.mark.skipif(find_installed_dictionary() is None, reason="no dictionary is installed")
 def test_the_english_dictionary_derives_thousands() -> None:
     counts = Counter(word.affix for word in read_hunspell(None).words)
     assert counts["suffix"] > counts["prefix"] > 1_000

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.gold.registry import form_of, load_gold
+from mlscale.tokenize.gold.registry import detect_gold_format, load_gold_set
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -65,12 +65,12 @@ def test_a_form_gives_words_and_parts(form: str, tmp_path: Path) -> None:
     name, text, expected = FORMS[form]
     path = tmp_path / name
     path.write_text(text, encoding="utf-8")
-    gold = load_gold(f"{form}:{path}")
+    gold = load_gold_set(f"{form}:{path}")
     assert gold.name == form
     assert [(word.parts, word.affix) for word in gold.words] == expected
     assert all("".join(word.parts) == word.word for word in gold.words)
-    assert form_of(path) == form
-    assert load_gold(str(path)) == gold
+    assert detect_gold_format(path) == form
+    assert load_gold_set(str(path)) == gold
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_a_form_gives_words_and_parts(form: str, tmp_path: Path) -> None:
 def test_a_set_of_ones_own_may_have_a_header(text: str, tmp_path: Path) -> None:
     path = tmp_path / "words"
     path.write_text(text)
-    gold = load_gold(str(path))
+    gold = load_gold_set(str(path))
     assert [word.parts for word in gold.words] == [("un", "happi", "ly"), ("read", "er", "s")]
     assert not gold.notes
 
@@ -98,7 +98,7 @@ def test_words_that_are_not_their_parts_are_left_out_aloud(tmp_path: Path) -> No
         "epiphanies\tepiphany @@s\t100\n",
         encoding="utf-8",
     )
-    gold = load_gold(str(path))
+    gold = load_gold_set(str(path))
     assert [word.parts for word in gold.words] == [("stride", "s"), ("vary", "ing")]
     assert gold.notes == ("unimorph: 2 entries without parts that make up the word are left out",)
 
@@ -115,7 +115,7 @@ def test_a_workbook_is_read_sheet_by_sheet(tmp_path: Path) -> None:
         for row in (["Word", "Nmorph", "PRS_signature", "MorphoLexSegm"], *rows):
             sheet.append(row)
     book.save(tmp_path / "MorphoLEX_en.xlsx")
-    gold = load_gold(str(tmp_path / "MorphoLEX_en.xlsx"))
+    gold = load_gold_set(str(tmp_path / "MorphoLEX_en.xlsx"))
     assert [word.parts for word in gold.words] == [("kind", "ly"), ("re", "bind")]
 
 
@@ -123,7 +123,7 @@ def test_a_workbook_needs_its_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setitem(sys.modules, "openpyxl", None)
     (tmp_path / "x.xlsx").touch()
     with pytest.raises(UserError) as caught:
-        load_gold(f"morpholex:{tmp_path / 'x.xlsx'}")
+        load_gold_set(f"morpholex:{tmp_path / 'x.xlsx'}")
     assert caught.value.hint == "pip install 'mlscale[excel]'"
 
 
@@ -146,7 +146,7 @@ def test_another_form_is_one_clear_line(spec: str, message: str, tmp_path: Path)
     if spec == "FILE":
         path.write_text("light\tlight\n", encoding="utf-8")
     with pytest.raises(UserError) as caught:
-        load_gold(spec.replace("FILE", str(path)))
+        load_gold_set(spec.replace("FILE", str(path)))
     assert caught.value.message == message.replace("FILE", str(path))
     assert caught.value.hint
 
@@ -157,7 +157,7 @@ def test_newer_sets_of_morphscore_have_up_to_three_parts(tmp_path: Path) -> None
         "wordform,lemma,stem,preceding_part,following_part,pos\nwalking,walk,walk,,ing,VERB\n"
         "unhappy,happy,happy,un,,ADJ\nunfairly,fair,fair,un,ly,ADV\nran,run,run,,,VERB\n"
     )
-    gold = load_gold(str(path))
+    gold = load_gold_set(str(path))
     assert [(word.parts, word.affix) for word in gold.words] == [
         (("walk", "ing"), "suffix"),
         (("un", "happy"), "prefix"),
@@ -178,6 +178,6 @@ def test_newer_sets_of_morphscore_have_up_to_three_parts(tmp_path: Path) -> None
 def test_files_are_read_as_spreadsheets_save_them(content: bytes, tmp_path: Path) -> None:
     path = tmp_path / "words.tsv"
     path.write_bytes(content)
-    gold = load_gold(str(path))
+    gold = load_gold_set(str(path))
     assert [word.parts for word in gold.words] == [("Größ", "e"), ("light", "ed")]
     assert any("Windows-1252" in note for note in gold.notes) == (b"\xf6" in content[:4])

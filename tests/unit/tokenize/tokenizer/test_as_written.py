@@ -10,11 +10,11 @@ from tokenizers import Tokenizer, normalizers
 from mlscale.core.runs import open_run
 from mlscale.tokenize.encoding import run as encoding
 from mlscale.tokenize.encoding.config import EncodeConfig
-from mlscale.tokenize.encoding.work import encode_shards
+from mlscale.tokenize.encoding.worker import encode_shards
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.saving import files_of
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 
 @pytest.mark.parametrize(
@@ -24,14 +24,14 @@ from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
 def test_load_tokenizer_follows_file(name, split_digits, num_notes, tmp_path):
     oracle, notes = write_tokenizer(tmp_path, split_digits=split_digits), []
     tokenizer = load_tokenizer(tmp_path / name, note=notes.append)
-    ids = [encoded.ids_T.tolist() for encoded in tokenizer.encode_all(TEXTS)]
+    ids = [encoded.ids_T.tolist() for encoded in tokenizer.encode_batch(TEXTS)]
     assert ids == encode(oracle, add_special_tokens=False)
     assert len(notes) == num_notes
 
 
 @pytest.mark.parametrize("edit", ["add_token", "lowercase"])
 def test_load_tokenizer_follows_edits_to_mlscale_tokenizer(edit, tmp_path):
-    vocabulary = Vocabulary(model="bpe", pieces=(*SPECIALS, "a", "b"))
+    vocabulary = Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, "a", "b"))
     for name, content in files_of(Variant(model="bpe", spaces="prime"), vocabulary).items():
         (tmp_path / name).write_text(content, encoding="utf-8")
     assert load_tokenizer(tmp_path).facts
@@ -67,10 +67,10 @@ def test_encode_does_not_reuse_auto_tokenizer_ids(is_finished, tmp_path, monkeyp
     # Earlier versions had a plan without the suffix, and gave workers AutoTokenizer's backend.
     write_tokenizer(tmp_path / "auto", split_digits=False)
     with monkeypatch.context() as patch:
-        patch.setattr(encoding.Encoding, "_reads_tokenizer_json", lambda _: False)
-        patch.setattr(encoding.Encoding, "_handed_over", lambda _: tmp_path / "auto")
+        patch.setattr(encoding.CorpusEncodingRun, "_reads_tokenizer_json", lambda _: False)
+        patch.setattr(encoding.CorpusEncodingRun, "_handed_over", lambda _: tmp_path / "auto")
         if not is_finished:
-            patch.setattr(encoding.Encoding, "write", lambda *_: None)
+            patch.setattr(encoding.CorpusEncodingRun, "write", lambda *_: None)
         run_encode()
     assert any("encoding again" in note for note in run_encode())
     ids = np.fromfile(tmp_path / "run" / "ids.bin", "<u2").tolist()

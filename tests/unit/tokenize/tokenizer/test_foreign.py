@@ -40,10 +40,10 @@ def test_ids_are_those_of_transformers(
     found = load_tokenizer(write(tmp_path, files))
     theirs = AutoTokenizer.from_pretrained(tmp_path)
     expected = [theirs.encode(line, add_special_tokens=False) for line in LINES]
-    assert [one.ids_T.tolist() for one in found.encode_all(LINES)] == expected
+    assert [one.ids_T.tolist() for one in found.encode_batch(LINES)] == expected
     assert (found.name, found.kind, found.marker) == (tmp_path.name, kind, marker)
     theirs.save_pretrained(tmp_path)  # the same as a tokenizer.json, which then comes first
-    assert [one.ids_T.tolist() for one in load_tokenizer(tmp_path).encode_all(LINES)] == expected
+    assert [one.ids_T.tolist() for one in load_tokenizer(tmp_path).encode_batch(LINES)] == expected
 
 
 def test_old_folders_without_settings_are_told_by_their_files(tmp_path: Path) -> None:

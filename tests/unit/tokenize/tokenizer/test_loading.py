@@ -14,12 +14,12 @@ from tokenizers import (
 )
 
 from mlscale.core.errors import UserError
-from mlscale.tokenize.evaluation.judge import redundancy
-from mlscale.tokenize.tokenizer.export import model_bytes
+from mlscale.tokenize.evaluation.metrics import compute_marker_redundancy
+from mlscale.tokenize.tokenizer.export import to_sentencepiece_model
 from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
 from mlscale.tokenize.tokenizer.saving import files_of
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 
@@ -57,7 +57,7 @@ def test_transformers_loads_what_is_written(variant: Variant, tmp_path: Path) ->
         theirs = kind.from_pretrained(folder)
         ids = theirs.encode(LINE, add_special_tokens=False)
         assert ids == expected
-        assert theirs.mask_token_id == SPECIALS.index("[MASK]")
+        assert theirs.mask_token_id == SPECIAL_TOKENS.index("[MASK]")
         assert theirs.pad_token == "[PAD]"
         if variant.is_lossless:
             assert theirs.decode(ids) == LINE
@@ -136,7 +136,9 @@ def test_marks_at_the_end_of_words_are_known(tmp_path: Path) -> None:
     backend.save(str(tmp_path / "tokenizer.json"))
     found = load_tokenizer(tmp_path)
     assert found.end_marker == "</w>"
-    assert redundancy(found.vocabulary, found.marker, found.end_marker) == pytest.approx(2 / 5)
+    assert compute_marker_redundancy(
+        found.vocabulary, found.marker, found.end_marker
+    ) == pytest.approx(2 / 5)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +164,7 @@ def test_names_are_those_of_files_unless_all_have_one(tmp_path: Path) -> None:
     words = Words()
     words.add(TEXT)
     variant = Variant(model="unigram", spaces="prime")
-    model = model_bytes(variant, train_vocabulary(variant, words, 70))
+    model = to_sentencepiece_model(variant, train_vocabulary(variant, words, 70))
     (tmp_path / "llama").mkdir()
     for file in (tmp_path / "llama" / "tokenizer.model", tmp_path / "own.model"):
         file.write_bytes(model)

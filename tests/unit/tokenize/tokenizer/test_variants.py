@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.tokenize.tokenizer.loading import tokenizer_from
-from mlscale.tokenize.tokenizer.splitting import MARKER
+from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words, alphabet_of_corpus
 
@@ -58,7 +58,7 @@ def test_known_characters_come_back(model: str, spaces: str, text: str) -> None:
 
 
 @pytest.mark.parametrize(("model", "spaces"), [*LOSSLESS, ("wordpiece", "default")])
-@pytest.mark.parametrize("special", SPECIALS)
+@pytest.mark.parametrize("special", SPECIAL_TOKENS)
 def test_special_tokens_in_text_are_text(model: str, spaces: str, special: str) -> None:
     tokenizer = trained(model, spaces, byte_level=True)
     ids = set(tokenizer.encode(f"the {special} and").ids_T.tolist())
@@ -70,9 +70,9 @@ def test_special_tokens_in_text_are_text(model: str, spaces: str, special: str) 
 def test_both_streams_are_one_and_spaces_are_tokens_of_their_own(model: str, text: str) -> None:
     prime, removed = trained(model, "prime"), trained(model, "removed")
     assert prime.vocabulary == removed.vocabulary
-    pieces = [piece for piece in prime.vocabulary if piece not in SPECIALS]
+    pieces = [piece for piece in prime.vocabulary if piece not in SPECIAL_TOKENS]
     assert all(piece.isspace() == any(one.isspace() for one in piece) for piece in pieces)
-    assert MARKER not in "".join(pieces)
+    assert WORD_START_MARKER not in "".join(pieces)
     without = prime.encode(text, stream="removed").ids_T.tolist()
     assert without == removed.encode(text).ids_T.tolist()
     bare = [number for number in prime.encode(text).ids_T if number not in prime.space_ids]
@@ -85,8 +85,8 @@ def test_both_streams_are_one_and_spaces_are_tokens_of_their_own(model: str, tex
 def test_marks_are_where_the_default_forms_have_them(model: str) -> None:
     tokenizer = trained(model, "default")
     tokens = tokenizer.backend.encode("the xthe").tokens
-    assert tokenizer.marker == ("##" if model == "wordpiece" else MARKER)
-    assert tokens[0] == ("the" if model == "wordpiece" else f"{MARKER}the")
+    assert tokenizer.marker == ("##" if model == "wordpiece" else WORD_START_MARKER)
+    assert tokens[0] == ("the" if model == "wordpiece" else f"{WORD_START_MARKER}the")
 
 
 def test_marked_bytes_decode_to_whole_characters_after_a_space() -> None:

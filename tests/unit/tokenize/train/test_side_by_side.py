@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from mlscale.tokenize.train import training as module
-from mlscale.tokenize.train.training import side_by_side
+from mlscale.tokenize.train.training import run_concurrently
 
 
 def test_every_result_comes_and_two_tasks_run_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -17,8 +17,8 @@ def test_every_result_comes_and_two_tasks_run_at_a_time(monkeypatch: pytest.Monk
         both.wait()  # passes only where another task runs too
         return number
 
-    assert sorted(side_by_side([partial(task, number) for number in range(6)])) == [*range(6)]
-    assert list(side_by_side([])) == []
+    assert sorted(run_concurrently([partial(task, number) for number in range(6)])) == [*range(6)]
+    assert list(run_concurrently([])) == []
 
 
 def test_an_error_is_raised_and_what_waits_is_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,7 +33,7 @@ def test_an_error_is_raised_and_what_waits_is_not_begun(monkeypatch: pytest.Monk
             may_go_on.wait(20)
         return number
 
-    results = side_by_side([partial(task, number) for number in range(9)])
+    results = run_concurrently([partial(task, number) for number in range(9)])
     assert next(results) == 0
     with pytest.raises(ValueError, match="no"):
         next(results)
@@ -44,7 +44,7 @@ def test_an_error_is_raised_and_what_waits_is_not_begun(monkeypatch: pytest.Monk
 
 
 def test_who_waits_is_told_how_far_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TELL_EVERY_S", 0.01)
+    monkeypatch.setattr(module, "PROGRESS_INTERVAL_S", 0.01)
     told, waited = [], threading.Event()
 
     def tell(done: int, seconds: float) -> None:
@@ -53,5 +53,5 @@ def test_who_waits_is_told_how_far_it_is(monkeypatch: pytest.MonkeyPatch) -> Non
             waited.set()
 
     tasks = [lambda: waited.wait(20), lambda: waited.wait(20)]
-    assert list(side_by_side(tasks, tell)) == [True, True]
+    assert list(run_concurrently(tasks, tell)) == [True, True]
     assert told[:4] == [0, 0, 0, 0]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from mlscale.tokenize.compare.trained import smaller
+from mlscale.tokenize.compare.training import truncate_vocabulary
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 
@@ -23,12 +23,12 @@ def test_it_is_what_training_for_that_size_gives(model: str, spaces: str) -> Non
     variant = Variant(model=model, spaces=spaces)  # type: ignore[arg-type]
     large = train_vocabulary(variant, words, 90)
     for size in range(55, 92):
-        trained, cut = train_vocabulary(variant, words, size), smaller(large, size)
+        trained, cut = train_vocabulary(variant, words, size), truncate_vocabulary(large, size)
         assert cut.pieces == trained.pieces, size
         assert cut.merges == trained.merges, size
 
 
 def test_unigram_is_refused() -> None:
-    vocabulary = Vocabulary(model="unigram", pieces=(*SPECIALS, "a"), scores=(0.0,) * 6)
+    vocabulary = Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, "a"), scores=(0.0,) * 6)
     with pytest.raises(ValueError, match="by itself"):
-        smaller(vocabulary, 5)
+        truncate_vocabulary(vocabulary, 5)

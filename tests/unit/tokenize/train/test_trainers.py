@@ -5,12 +5,16 @@ from tokenizers import Tokenizer as Backend
 from tokenizers import models, trainers
 
 from mlscale.core.errors import UserError, WorkFailed
-from mlscale.tokenize.tokenizer.splitting import kept
+from mlscale.tokenize.tokenizer.splitting import make_keep_spaces_pre_tokenizer
 from mlscale.tokenize.tokenizer.variants import Variant
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
 from mlscale.tokenize.train import vocabularies as ours
-from mlscale.tokenize.train.training import source_of, train_all, trainings_of
-from mlscale.tokenize.train.vocabularies import ALWAYS, train_vocabulary
+from mlscale.tokenize.train.training import (
+    get_source_variant,
+    plan_training_jobs,
+    run_training_jobs,
+)
+from mlscale.tokenize.train.vocabularies import REQUIRED_WHITESPACE, train_vocabulary
 from mlscale.tokenize.train.words import Words
 
 NOUNS = [
@@ -41,15 +45,15 @@ def words() -> Words:
 def plainly(model: object, trainer: object) -> dict[str, int]:
     """Return the vocabulary that the library trains on the lines by itself."""
     backend = Backend(model)
-    backend.pre_tokenizer = kept()
-    backend.train_from_iterator([*LINES, *ALWAYS], trainer)
+    backend.pre_tokenizer = make_keep_spaces_pre_tokenizer()
+    backend.train_from_iterator([*LINES, *REQUIRED_WHITESPACE], trainer)
     found: dict[str, int] = backend.get_vocab()
     return found
 
 
 def test_bpe_of_words_is_bpe_of_the_text(words: Words) -> None:
     trainer = trainers.BpeTrainer(
-        vocab_size=SIZE, special_tokens=list(SPECIALS), show_progress=False
+        vocab_size=SIZE, special_tokens=list(SPECIAL_TOKENS), show_progress=False
     )
     found = train_vocabulary(Variant(model="bpe", spaces="prime"), words, SIZE)
     assert found.ids() == plainly(models.BPE(), trainer)
@@ -58,11 +62,11 @@ def test_bpe_of_words_is_bpe_of_the_text(words: Words) -> None:
 
 def test_unigram_of_words_is_unigram_of_the_text(words: Words) -> None:
     trainer = trainers.UnigramTrainer(
-        vocab_size=SIZE, special_tokens=list(SPECIALS), unk_token="[UNK]", show_progress=False
+        vocab_size=SIZE, special_tokens=list(SPECIAL_TOKENS), unk_token="[UNK]", show_progress=False
     )
     found = train_vocabulary(Variant(model="unigram", spaces="prime"), words, SIZE)
     assert set(found.pieces) == set(plainly(models.Unigram(), trainer))
-    scores = found.scores[len(SPECIALS) :]
+    scores = found.scores[len(SPECIAL_TOKENS) :]
     assert list(scores) == sorted(scores, reverse=True)
 
 
@@ -75,24 +79,24 @@ def test_three_trainings_give_one_vocabulary(variant: Variant, words: Words) -> 
 def test_nine_vocabularies_take_five_trainings_and_are_what_each_gives_alone(
     words: Words,
 ) -> None:
-    trainings = trainings_of(NINE)
+    trainings = plan_training_jobs(NINE)
     assert len(trainings) == 5
     found = {
         variant: vocabulary
-        for one in train_all(trainings, words, SIZE)
+        for one in run_training_jobs(trainings, words, SIZE)
         for variant, vocabulary in one.vocabularies.items()
     }
     assert found.keys() == set(NINE)
     for variant, vocabulary in found.items():
         assert vocabulary == train_vocabulary(variant, words, SIZE)
-        assert source_of(variant).spaces != "removed"
+        assert get_source_variant(variant).spaces != "removed"
 
 
 def test_every_word_is_given_as_often_as_it_occurs() -> None:
     counts = {"a": 2, "bc": 2_501}
-    texts = list(ours.repeated(counts))
+    texts = list(ours.iter_repeated_words(counts))
     assert "".join(texts) == "a\0" * 2 + "bc\0" * 2_501
-    assert max(map(len, texts)) == 3 * ours.AT_ONCE
+    assert max(map(len, texts)) == 3 * ours.MAX_REPEATS_PER_TEXT
 
 
 def test_a_vocabulary_without_room_for_the_alphabet_is_refused(words: Words) -> None:
@@ -107,7 +111,7 @@ def test_a_vocabulary_without_room_for_the_alphabet_is_refused(words: Words) -> 
 
 def test_an_error_in_a_training_is_raised_where_it_is_waited_for(words: Words) -> None:
     with pytest.raises(UserError, match="no room"):
-        list(train_all(trainings_of(NINE), words, 20))
+        list(run_training_jobs(plan_training_jobs(NINE), words, 20))
 
 
 class PanicException(BaseException):

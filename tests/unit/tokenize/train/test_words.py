@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.tokenize.tokenizer.splitting import MARKER, split_chunk, split_chunks
-from mlscale.tokenize.tokenizer.variants import Variant, build
-from mlscale.tokenize.tokenizer.vocabulary import SPECIALS, Vocabulary, to_letters
-from mlscale.tokenize.train.vocabularies import ALWAYS, counts_for
+from mlscale.tokenize.tokenizer.splitting import WORD_START_MARKER, split_chunk, split_chunks
+from mlscale.tokenize.tokenizer.variants import Variant, build_backend
+from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary, to_byte_level
+from mlscale.tokenize.train.vocabularies import REQUIRED_WHITESPACE, count_pre_tokens
 from mlscale.tokenize.train.words import Words, alphabet_of_corpus
 
 ODD = "ab_9\u00e9e\u0301\u4e2d\u0e33\U0001f642\u200d\u00aa\u2160\u00b2\u00bd'-.,!#\u0120"
@@ -28,8 +28,8 @@ def count(text: str) -> Words:
 def cut(variant: Variant, text: str) -> Counter[str]:
     """Cut every line as the variant's tokenizer does."""
     model = variant.model
-    scores = (0.0,) * len(SPECIALS) if model == "unigram" else ()
-    backend = build(variant, Vocabulary(model=model, pieces=SPECIALS, scores=scores))
+    scores = (0.0,) * len(SPECIAL_TOKENS) if model == "unigram" else ()
+    backend = build_backend(variant, Vocabulary(model=model, pieces=SPECIAL_TOKENS, scores=scores))
     found: Counter[str] = Counter()
     for line in text.replace("\r\n", "\n").split("\n"):
         shown = backend.normalizer.normalize_str(line) if backend.normalizer else line
@@ -49,9 +49,12 @@ def test_counts_are_those_of_the_variants_own_cutting(
     model: str, spaces: str, byte_level: bool, text: str
 ) -> None:
     variant = Variant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
-    counted, expected = Counter(counts_for(variant, count(text))), cut(variant, text)
+    counted, expected = Counter(count_pre_tokens(variant, count(text))), cut(variant, text)
     assert not expected - counted
-    always = {to_letters(one) if byte_level else one for one in (*ALWAYS, MARKER)}
+    always = {
+        to_byte_level(one) if byte_level else one
+        for one in (*REQUIRED_WHITESPACE, WORD_START_MARKER)
+    }
     extra = counted - expected  # what every vocabulary with spaces has, seen or not
     assert extra.keys() <= (always if model != "wordpiece" else set())
     assert set(extra.values()) <= {1}
@@ -63,8 +66,8 @@ def test_numbers_of_a_text_by_hand() -> None:
     assert words.after_other == {"one,": 1}
     assert words.whitespace == {" ": 4, "\t": 1}
     assert (words.num_lines, words.num_chars, words.num_chunks()) == (2, 26, 6)
-    assert words.plain() == {"one": 2, "two": 3, "three": 1, ",": 1, " ": 4, "\t": 1}
-    assert words.marked() == {
+    assert words.count_plain() == {"one": 2, "two": 3, "three": 1, ",": 1, " ": 4, "\t": 1}
+    assert words.count_space_prefixed() == {
         " one": 1,
         " two": 3,
         " three": 1,
@@ -81,7 +84,7 @@ def test_blocks_are_one_text(blocks: list[str]) -> None:
     for block in blocks:
         parts.add(block + "\n")
     whole = count("".join(f"{block}\n" for block in blocks))
-    assert parts.marked() == whole.marked()
+    assert parts.count_space_prefixed() == whole.count_space_prefixed()
     assert (parts.num_lines, parts.num_chars) == (whole.num_lines, whole.num_chars)
 
 
@@ -96,21 +99,21 @@ def test_chunks_cut_together_are_cut_as_alone(chunks: list[str]) -> None:
 
 def test_chunks_with_a_word_too_long_are_left_out_and_long_chunks_of_short_words_are_not() -> None:
     words = count("abcdef abc,def,ghi ab abcdef\tabcdef")
-    assert words.plain()["abcdef"] == 3
-    assert words.drop_longer(5) == 3
-    assert words.plain() == {"abc": 1, "def": 1, "ghi": 1, ",": 2, "ab": 1, " ": 3, "\t": 1}
+    assert words.count_plain()["abcdef"] == 3
+    assert words.drop_long_words(5) == 3
+    assert words.count_plain() == {"abc": 1, "def": 1, "ghi": 1, ",": 2, "ab": 1, " ": 3, "\t": 1}
 
 
 def test_the_rarest_characters_are_left_out_of_the_alphabet_but_never_ascii() -> None:
     words = count("\u00e4\u00e4\u00e4\u00e4 \u00f6\u00f6\u00f6\t\u00fc d")
     alphabet = alphabet_of_corpus(words, coverage=0.7)
     assert alphabet.left_out == {"\u00fc"}
-    assert alphabet.left_out_frac == pytest.approx(1 / 9)
+    assert alphabet.excluded_fraction == pytest.approx(1 / 9)
     assert alphabet_of_corpus(words, coverage=1).left_out == frozenset()
     variant = Variant(model="unigram", spaces="prime")
-    counts = counts_for(variant, count("d\u00fc\u00fcd d\u00f6"), alphabet)
-    assert counts == {"d": 2, "d\u00f6": 1, **dict.fromkeys(ALWAYS, 1)}
-    assert MARKER not in counts
+    counts = count_pre_tokens(variant, count("d\u00fc\u00fcd d\u00f6"), alphabet)
+    assert counts == {"d": 2, "d\u00f6": 1, **dict.fromkeys(REQUIRED_WHITESPACE, 1)}
+    assert WORD_START_MARKER not in counts
 
 
 def test_superscripts_and_fractions_are_punctuation_wherever_they_stand() -> None:

@@ -1,0 +1,261 @@
+"""Encoding worker: reads, encodes and writes shards one at a time.
+
+Before encoding, each document is prefixed with the text start byte and its newlines are handled.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.config import from_dict
+from mlscale.core.data.text_files import TextFile
+from mlscale.core.engine.jobs import Progress
+from mlscale.core.errors import UserError
+from mlscale.tokenize.corpus.records import (
+    READ_CHUNK_BYTES,
+    iter_hub_texts,
+    iter_jsonl_texts,
+    iter_line_blocks,
+    iter_table_texts,
+    iter_utf8_chunks,
+)
+from mlscale.tokenize.encoding.choose import coder_for
+from mlscale.tokenize.encoding.config import EncodeConfig
+from mlscale.tokenize.encoding.cutting import START
+from mlscale.tokenize.encoding.word_encoder import has_known_pre_tokenization
+from mlscale.tokenize.encoding.writing import ShardWriter
+from mlscale.tokenize.tokenizer.loading import load_tokenizer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from mlscale.core.engine.jobs import Record
+    from mlscale.tokenize.corpus.config import TextReadOptions
+    from mlscale.tokenize.encoding.coded import BulkEncoder
+    from mlscale.tokenize.encoding.config import DocumentBoundary, NewlineMode
+    from mlscale.tokenize.encoding.shards import Shard, SourceSpan
+
+DOCUMENT_SEPARATORS = {
+    "lines": re.compile(rb"\n(?:[ \t]*\n)*"),
+    "blank-lines": re.compile(rb"\n(?:[ \t]*\n)+"),
+    "files": None,
+}
+"""Pattern that separates two documents in a text file, for each `--documents` mode."""
+INITIAL_SEPARATORS = {"lines": b"\n", "blank-lines": b"\n\n", "files": START}
+"""Separator prepended to a file so that its first document is treated like the others."""
+
+
+def encode_shards(
+    payload: Mapping[str, Any], finished: Sequence[Record]
+) -> Iterator[Record | Progress]:
+    """Encode a job's unfinished shards.
+
+    Yields:
+        Periodic progress in bytes read, and one record per written shard.
+    """
+    config = from_dict(EncodeConfig, payload["config"], where="the job")
+    tokenizer = load_tokenizer(config.tokenizer)
+    coder = coder_for(tokenizer, payload["stream"], max_pieces=config.flota)
+    done = {record["stretch"] for record in finished}
+    for index, shard in payload["shards"]:
+        if index in done:
+            continue
+        texts = _ShardReader(config, index, shard)
+        parts = texts if has_known_pre_tokenization(tokenizer) else _align_to_documents(texts)
+        writer = ShardWriter(Path(payload["folder"]), index)
+        yield from _encode(coder, parts, writer, texts, tokenizer.unk_id)
+
+
+class _ShardReader:
+    """Iterator over a shard's documents that counts and hashes their text.
+
+    Attributes:
+        index: Index of the shard.
+        num_bytes: Bytes of text yielded so far.
+        num_read: Bytes read from the shard's files so far.
+        digest: Running SHA-256 hash of the text.
+    """
+
+    def __init__(self, config: EncodeConfig, index: int, shard: Shard) -> None:
+        self._config, self._shard = config, shard
+        self.index = index
+        self.num_bytes, self.num_read = 0, 0
+        self.digest = hashlib.sha256()
+
+    def __iter__(self) -> Iterator[bytes]:
+        config = self._config
+        for data in read_shard(
+            self._shard,
+            rules=config.rules,
+            column=config.column,
+            documents=config.documents,
+            line_ends=config.line_ends,
+            on_progress=self._on_progress,
+        ):
+            self.num_bytes += len(data) - data.count(START)
+            self.digest.update(data)
+            yield data
+
+    def _on_progress(self, num_read: int) -> None:
+        self.num_read = num_read
+
+
+def _align_to_documents(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Regroup blocks of text so that no document spans two blocks."""
+    buffer = b""
+    for part in parts:
+        buffer += part
+        split = buffer.rfind(START)
+        if split > 0:
+            yield buffer[:split]
+            buffer = buffer[split:]
+    if buffer:
+        yield buffer
+
+
+def _encode(
+    coder: BulkEncoder,
+    parts: Iterable[bytes],
+    writer: ShardWriter,
+    texts: _ShardReader,
+    unk_id: int | None,
+) -> Iterator[Record | Progress]:
+    documents = tokens = words = unknown = 0
+    for part in parts:
+        codes = coder.code(part)
+        writer.add(codes)
+        documents += len(codes.starts_S)
+        tokens += len(codes.codes_T)
+        words += int(codes.word_starts().sum())
+        unknown += 0 if unk_id is None else int((codes.ids() == unk_id).sum())
+        yield Progress({"stretch": texts.index, "bytes_read": texts.num_read})
+    writer.close()
+    yield {
+        "stretch": texts.index,
+        "files": writer.num_files,
+        "documents": documents,
+        "tokens": tokens,
+        "words": words,
+        "unknown_tokens": unknown,
+        "text_bytes": texts.num_bytes,
+        "text_sha256": texts.digest.hexdigest(),
+    }
+
+
+def iter_text_documents(
+    blocks: Iterable[str], documents: DocumentBoundary, line_ends: NewlineMode
+) -> Iterator[bytes]:
+    """Yield a text file's documents in blocks; a document may span several blocks.
+
+    Blank lines never form a document. Newlines within a document are handled according to
+    `line_ends`, and trailing ones are dropped.
+    """
+    separator = DOCUMENT_SEPARATORS[documents]
+    pending = INITIAL_SEPARATORS[documents]
+    for block in blocks:
+        data = pending + block.encode().replace(b"\r\n", b"\n")
+        text = data.rstrip(b" \t\n")
+        if text in (b"", START):
+            pending = data
+            continue
+        pending = data[len(text) :]
+        yield _mark_documents(text, separator, line_ends)
+    last = pending.partition(b"\n")[0]  # trailing whitespace of the last non-blank line
+    if last and not last.startswith(START):
+        yield last
+
+
+def _mark_documents(
+    text: bytes, separator: re.Pattern[bytes] | None, line_ends: NewlineMode
+) -> bytes:
+    if separator is not None:
+        text = separator.sub(START, text)
+    return text.replace(b"\n", b" ") if line_ends == "space" else text
+
+
+def iter_record_documents(texts: Iterable[str], line_ends: NewlineMode) -> Iterator[bytes]:
+    """Yield the texts of records as blocks of documents, skipping empty ones."""
+    buffer: list[bytes] = []
+    size = 0
+    for text in texts:
+        data = text.encode(errors="replace").replace(b"\r\n", b"\n").rstrip(b"\n")
+        if data:
+            buffer.append(START + (data.replace(b"\n", b" ") if line_ends == "space" else data))
+            size += len(data)
+        if size >= READ_CHUNK_BYTES:
+            yield b"".join(buffer)
+            buffer, size = [], 0
+    if buffer:
+        yield b"".join(buffer)
+
+
+def read_shard(
+    shard: Shard,
+    *,
+    rules: TextReadOptions,
+    column: str,
+    documents: DocumentBoundary,
+    line_ends: NewlineMode,
+    on_progress: Callable[[int], None],
+) -> Iterator[bytes]:
+    """Yield a shard's documents in blocks, reporting the bytes read to `on_progress`.
+
+    Raises:
+        UserError: A source is unreadable or is not text.
+    """
+    offset, buffer = 0, b""
+    for span in shard["spans"]:
+
+        def on_span_progress(done: int, offset: int = offset) -> None:
+            on_progress(offset + done)
+
+        for part in _read_span(span, rules, column, documents, line_ends, on_span_progress):
+            buffer += part
+            if len(buffer) >= READ_CHUNK_BYTES:  # batch small files to amortize overhead
+                yield buffer
+                buffer = b""
+        offset += span["size"]
+    if buffer:
+        yield buffer
+
+
+def _read_span(
+    span: SourceSpan,
+    rules: TextReadOptions,
+    column: str,
+    documents: DocumentBoundary,
+    line_ends: NewlineMode,
+    on_progress: Callable[[int], None],
+) -> Iterator[bytes]:
+    source, kind = span["source"], span["kind"]
+    if kind == "hub":
+        yield from iter_record_documents(iter_hub_texts(source, column), line_ends)
+        return
+    path = Path(source)
+    if kind == "table":
+        texts = iter_table_texts(path, column, rules.errors, on_progress)
+        yield from iter_record_documents(texts, line_ends)
+        return
+
+    def read(file: TextFile) -> Iterator[bytes]:
+        if kind == "records":
+            return iter_record_documents(iter_jsonl_texts(file, column, on_progress), line_ends)
+        return iter_text_documents(
+            iter_line_blocks(iter_utf8_chunks(file, on_progress), rules, source),
+            documents,
+            line_ends,
+        )
+
+    begin, end = span["begin"], span["end"]
+    part = TextFile(path, source, span["encoding"], errors=rules.errors, begin=begin, end=end)
+    try:
+        yield from read(part)
+    except UserError:
+        if begin:  # reread from the start, so that the error has absolute positions
+            for _ in read(replace(part, begin=0, end=None)):
+                pass
+        raise

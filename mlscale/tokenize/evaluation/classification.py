@@ -1,0 +1,178 @@
+"""Text classification probe: how well naive Bayes predicts labels from a tokenizer's tokens.
+
+Suitable datasets include FLOTA's arXiv titles and Superbizarre's derivatives. Their authors
+fine-tune BERT, whereas this probe fits naive Bayes on token counts. It takes about a second and
+measures the information in the tokens themselves, not what a model can learn from them.
+
+Shape suffixes: N texts; C classes; B resamples; T tokens of all texts.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mlscale.core.data.source import Source, hash_texts
+from mlscale.core.data.tables import open_table
+from mlscale.core.errors import UserError
+from mlscale.tokenize.evaluation.bootstrap import NUM_RESAMPLES, bootstrap_sums, percentile_interval
+from mlscale.tokenize.gold.base import read_named_columns
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
+
+NUM_FOLDS = 5
+LABEL_COLUMN = "label"
+TEXT_COLUMNS = ("text", "derivative")
+"""Names of the text column in the FLOTA and Superbizarre datasets."""
+
+
+@dataclass(frozen=True, slots=True)
+class LabeledTexts:
+    """Text classification dataset.
+
+    Attributes:
+        name: File name without its suffix.
+        texts: The N texts.
+        label_N: (N,) zero-based class index of each text.
+        labels: Class names.
+        source: Provenance and hash of the data.
+        notes: Assumptions made while reading the file.
+    """
+
+    name: str
+    texts: tuple[str, ...]
+    label_N: NDArray[np.int64]
+    labels: tuple[str, ...]
+    source: Source
+    notes: tuple[str, ...] = ()
+
+
+def read_labeled_texts(file: str) -> LabeledTexts:
+    """Read a table with a `label` column and a `text` or `derivative` column.
+
+    Raises:
+        UserError: A column is missing, or there are too few classes or texts per class.
+    """
+    path = Path(file)
+    with open_table(path, known=(*TEXT_COLUMNS, LABEL_COLUMN)) as table:
+        present = table.places({name: (name,) for name in TEXT_COLUMNS})
+    column = next(iter(present), TEXT_COLUMNS[0])
+    rows, notes = read_named_columns(path, (column, LABEL_COLUMN), "a labeled text dataset")
+    labels, label_N, class_sizes = np.unique(
+        [label for _, label in rows], return_inverse=True, return_counts=True
+    )
+    if len(labels) < 2 or class_sizes.min() < NUM_FOLDS:
+        raise UserError(
+            f"{path} has {len(labels)} classes, and the smallest has "
+            f"{min(class_sizes, default=0)} texts",
+            f"provide at least two classes with at least {NUM_FOLDS} texts each",
+        )
+    texts = tuple(text for text, _ in rows)
+    return LabeledTexts(
+        name=path.stem,
+        texts=texts,
+        label_N=label_N.astype(np.int64),
+        labels=tuple(labels.tolist()),
+        source=Source(
+            name=path.stem,
+            origin=file,
+            version="",
+            licence="",
+            sha256=hash_texts(f"{label}\t{text}" for text, label in rows),
+            hashed="one line per text, with the label and the text separated by a tab",
+        ),
+        notes=notes,
+    )
+
+
+def compare_classification_f1(
+    tokenizers: Sequence[Tokenizer],
+    dataset: LabeledTexts,
+    *,
+    num_resamples: int = NUM_RESAMPLES,
+    seed: int = 0,
+) -> list[dict[str, Any]]:
+    """Compute each tokenizer's macro-F1 and its paired difference from the first tokenizer's."""
+    counts = [cross_validate_naive_bayes(tokenizer, dataset, seed=seed) for tokenizer in tokenizers]
+    values = [
+        float(macro_f1(class_counts.sum(0, keepdims=True).astype(np.float64))[0])
+        for class_counts in counts
+    ]
+    sums_BJ = bootstrap_sums(np.hstack(counts), num_resamples=num_resamples, seed=seed)
+    resampled = [macro_f1(part) for part in np.hsplit(sums_BJ, len(counts))]
+    return [
+        {
+            "macro_f1": {
+                "value": value,
+                "ci95": percentile_interval(value_B),
+                "n": len(dataset.texts),
+            },
+            "to_first": {
+                "value": value - values[0],
+                "ci95": percentile_interval(value_B - resampled[0]),
+            },
+        }
+        for value, value_B in zip(values, resampled, strict=True)
+    ]
+
+
+def cross_validate_naive_bayes(
+    tokenizer: Tokenizer, dataset: LabeledTexts, *, seed: int = 0
+) -> NDArray[np.int64]:
+    """Run 5-fold naive Bayes on token counts; return the (N, 2 * C) counts for `macro_f1`."""
+    from sklearn.model_selection import StratifiedKFold, cross_val_predict
+    from sklearn.naive_bayes import ComplementNB
+
+    folds = StratifiedKFold(NUM_FOLDS, shuffle=True, random_state=seed)
+    predicted_N = cross_val_predict(
+        ComplementNB(),
+        _build_token_count_matrix(tokenizer, dataset.texts),
+        dataset.label_N,
+        cv=folds,
+    )
+    return count_class_matches(dataset.label_N, predicted_N, len(dataset.labels))
+
+
+def _build_token_count_matrix(tokenizer: Tokenizer, texts: Sequence[str]) -> Any:
+    """Build the sparse (N, V) matrix of token counts per text, excluding whitespace tokens."""
+    from scipy.sparse import csr_array
+
+    ids = [encoding.ids_T for encoding in tokenizer.encode_batch(texts, stream="removed")]
+    ids_T = np.concatenate(ids)
+    ends_N = np.cumsum([0, *map(len, ids)])
+    size = max(tokenizer.vocabulary.values()) + 1
+    counts = csr_array((np.ones(len(ids_T)), ids_T, ends_N), shape=(len(texts), size))
+    counts.sum_duplicates()
+    return counts
+
+
+def count_class_matches(
+    label_N: NDArray[np.int64], predicted_N: NDArray[np.int64], num_classes: int
+) -> NDArray[np.int64]:
+    """Return each text's (N, 2 * C) contributions to the per-class F1 numerator and denominator.
+
+    The first C columns are twice the true positives; the last C are true plus predicted counts.
+    """
+    classes = np.arange(num_classes)
+    label_NC, predicted_NC = label_N[:, None] == classes, predicted_N[:, None] == classes
+    return np.hstack(
+        [2 * (label_NC & predicted_NC), label_NC.astype(np.int64) + predicted_NC]
+    ).astype(np.int64)
+
+
+def macro_f1(sums_BJ: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Compute (B,) macro-F1 from (B, 2 * C) sums of `count_class_matches`.
+
+    A class that is neither present nor predicted has an F1 of 0.
+    """
+    hits_BC, all_BC = np.hsplit(sums_BJ, 2)
+    f1_BC = np.divide(hits_BC, all_BC, out=np.zeros_like(hits_BC), where=all_BC > 0)
+    mean_B: NDArray[np.float64] = f1_BC.mean(1)
+    return mean_B
