@@ -241,7 +241,7 @@ GRADIENT_TOKEN_BUDGET = 512
 
 def parts_of(examples: Examples) -> list[Inputs]:
     """Return the truncated single-example batches (1, ...) used for the backward pass."""
-    return examples.parts(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
+    return examples.select_single_batches(MAX_GRADIENT_SEQ_LEN, GRADIENT_TOKEN_BUDGET)
 
 
 class SensitivityEstimator:
@@ -290,7 +290,7 @@ class SensitivityEstimator:
         for (name, _), changes_R in self._changes.items():
             self._sums[name] += float(changes_R.square().sum())
 
-    def predicted(self) -> dict[str, float]:
+    def compute_scores(self) -> dict[str, float]:
         """Return the predicted end-to-end error of quantizing each layer on its own.
 
         Returns:

@@ -54,7 +54,7 @@ class InputStatistics:
     Attributes:
         maxima_I: (I,) maximum magnitude of each feature over all rows.
         outliers_I: (I,) number of sampled rows in which a feature reaches the LLM.int8() threshold.
-        most_rows: Maximum number of rows sampled per call; None to use all rows.
+        max_rows: Maximum number of rows sampled per call; None to use all rows.
         num_rows: Number of rows seen.
         num_sampled: Number of rows sampled.
         num_calls: Number of calls seen.
@@ -67,7 +67,7 @@ class InputStatistics:
 
     maxima_I: Tensor
     outliers_I: Tensor
-    most_rows: int | None = MAX_INPUT_SAMPLE_ROWS
+    max_rows: int | None = MAX_INPUT_SAMPLE_ROWS
     num_rows: int = 0
     num_sampled: int = 0
     num_calls: int = 0
@@ -81,8 +81,8 @@ class InputStatistics:
         """Update the statistics with input rows and return the sampled rows (S, I)."""
         self.maxima_I = torch.maximum(self.maxima_I, magnitude(x_RI, dim=0))
         x_SI = x_RI
-        if self.most_rows is not None:
-            x_SI = x_RI[sample_row_indices(len(x_RI), self.most_rows, self.num_calls)]
+        if self.max_rows is not None:
+            x_SI = x_RI[sample_row_indices(len(x_RI), self.max_rows, self.num_calls)]
         self.num_rows += len(x_RI)
         self.num_sampled += len(x_SI)
         self.num_calls += 1

@@ -204,9 +204,9 @@ class Prober:
         for inputs in parts_of(self.examples):
             sensitivity.add(inputs)
             self._on_progress("gradients")
-        return sensitivity.predicted()
+        return sensitivity.compute_scores()
 
-    def excerpts(self, names: Collection[str]) -> dict[str, dict[str, Any]]:
+    def record_heatmaps(self, names: Collection[str]) -> dict[str, dict[str, Any]]:
         """Return heatmaps of the given layers' input magnitudes on the first example."""
         recorder = HeatmapRecorder(names)
         with torch.inference_mode(), intercepted(self.model, self.coverage.linears, recorder):

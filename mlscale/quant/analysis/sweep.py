@@ -91,8 +91,8 @@ class Sweep:
         batch: Batch to run.
 
     Attributes:
-        exact: Output of the unquantized model.
-        reuses: Whether the outputs of earlier blocks are replayed instead of recomputed.
+        reference_output: Output of the unquantized model.
+        replays_blocks: Whether the outputs of earlier blocks are replayed instead of recomputed.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class Sweep:
         self._blocks = list(blocks)
         self._modules = [model.get_submodule(name) for name in blocks]
         self._block_outputs: list[Any] = []
-        self.exact = self._run_and_cache()
+        self.reference_output = self._run_and_cache()
         self.replays_blocks = self._verify_replay()
 
     def accumulate_error(
@@ -121,7 +121,7 @@ class Sweep:
             intercepted(self._model, linears, handler),
         ):
             quantized = self._forward(self._batch.inputs)
-        accumulator.add(self._batch, self.exact, quantized)
+        accumulator.add(self._batch, self.reference_output, quantized)
 
     def _run_and_cache(self) -> Output:
         def store_output(module: nn.Module, inputs: Any, output: Any) -> None:
@@ -145,7 +145,7 @@ class Sweep:
             return False
         with torch.inference_mode(), self._skip_blocks(len(self._modules) // 2):
             replayed = self._forward(self._batch.inputs)
-        return torch.equal(replayed.values, self.exact.values)
+        return torch.equal(replayed.values, self.reference_output.values)
 
     def _find_block_index(self, name: str) -> int:
         """Return the index of the block that contains a layer, or 0 if none does."""

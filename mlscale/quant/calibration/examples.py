@@ -86,7 +86,7 @@ class Examples:
         """Split the data into the first `num_first` examples and the rest."""
         return self._select(slice(num_first)), self._select(slice(num_first, None))
 
-    def parts(self, max_seq_len: int, token_budget: int) -> list[Inputs]:
+    def select_single_batches(self, max_seq_len: int, token_budget: int) -> list[Inputs]:
         """Return truncated single-example batches (1, ...) until they reach `token_budget`."""
         parts: list[Inputs] = []
         for example in self.inputs:

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.quant.calibration.answers import gives_answers, with_answers
+from mlscale.quant.calibration.audio import load_calibration_audio
 from mlscale.quant.calibration.examples import INPUT_IDS_KEY
 from mlscale.quant.calibration.images import load_calibration_images
 from mlscale.quant.calibration.pairs import pairs_of
 from mlscale.quant.calibration.sequences import sequences_of
-from mlscale.quant.calibration.sounds import load_calibration_audio
 
 if TYPE_CHECKING:
     from mlscale.core.reporter import Reporter

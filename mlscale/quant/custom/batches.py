@@ -88,7 +88,7 @@ class UserBatches(Examples):
             yield Batch(tuple(range(start, start + size)), inputs)
             start += size
 
-    def parts(self, max_seq_len: int, token_budget: int) -> list[Inputs]:
+    def select_single_batches(self, max_seq_len: int, token_budget: int) -> list[Inputs]:
         """Return the batches on which gradients are computed."""
         return list(self.inputs[:MAX_GRADIENT_BATCHES])
 

@@ -86,7 +86,7 @@ def load_with_adapter(
     if not tokenizer and has_tokenizer(source.folder):
         tokenizer = str(source.folder)
     method = "given by --base-model" if overrides.like else "named by the adapter"
-    checkpoint = checkpoint.identified(base_model=name, base_model_method=method)
+    checkpoint = checkpoint.with_identification(base_model=name, base_model_method=method)
     checkpoint = merge_adapter(checkpoint, adapter)
     return PreprocessorResolver(HubFiles(run.note), contents, tokenizer, "", None).attach(
         checkpoint

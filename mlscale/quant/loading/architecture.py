@@ -55,10 +55,10 @@ class Architecture:
         family: Transformers model type, if known.
         tensors: Weights, renamed to the Transformers convention where possible.
         source: Description of where the config came from.
-        is_deduced: Whether the config was inferred from names and shapes. If so, every tensor must
+        is_inferred: Whether the config was inferred from names and shapes. If so, every tensor must
             match.
         spare: Pattern of tensor names that the model may leave unused.
-        why_not: Why there is no config; "" if there is one.
+        failure_reason: Why there is no config; "" if there is one.
         notes: Assumptions to report to the user.
     """
 
@@ -66,9 +66,9 @@ class Architecture:
     family: str | None
     tensors: Mapping[str, Tensor]
     source: str
-    is_deduced: bool = False
+    is_inferred: bool = False
     spare: str = ""
-    why_not: str = ""
+    failure_reason: str = ""
     notes: tuple[str, ...] = ()
 
 
@@ -78,7 +78,7 @@ def find_architecture(
     """Determine the architecture of a checkpoint's tensors, preferring its config if it has one."""
     hints = _drop_unknown_activation(parse_architecture_hints(config_info.settings, heads))
     notes = [*config_info.notes]
-    if config_info.was_quantised:
+    if config_info.declares_quantization:
         notes.append(
             f"{config_info.source} declares quantized weights, but they are floating point"
         )
@@ -123,7 +123,7 @@ def _convert_layout(
     if not deduced.layout:
         return weights
     unused = {name: weights[name] for name in match.unused}
-    return {**deduced.convert(match.named()), **unused}
+    return {**deduced.convert(match.get_named_tensors()), **unused}
 
 
 def _infer_architecture(
@@ -135,7 +135,7 @@ def _infer_architecture(
 ) -> Architecture:
     try:
         deduced = match.family.deduce(match.parts)
-        tensors = deduced.convert(match.named())
+        tensors = deduced.convert(match.get_named_tensors())
     except ConfigInferenceError as error:
         return _make_unknown_architecture(match.family.name, weights, str(error), notes)
     explicit = {
@@ -158,7 +158,7 @@ def _infer_architecture(
             "assumed defaults for values that the checkpoint does not store: "
             f"{', '.join(deduced.assumed)}"
         )
-    if not match.has_output and config["architectures"][0].endswith(LM_HEAD_CLASS_SUFFIXES):
+    if not match.has_lm_head and config["architectures"][0].endswith(LM_HEAD_CLASS_SUFFIXES):
         notes.append("the checkpoint has no LM head weight, so it is tied to the input embeddings")
     if match.unused:
         unused = printable(listed(match.unused), 400)
@@ -168,7 +168,7 @@ def _infer_architecture(
         family=config["model_type"],
         tensors=tensors,
         source=config_info.source if explicit else source,
-        is_deduced=not explicit,
+        is_inferred=not explicit,
         spare=match.family.spare,
         notes=tuple(notes),
     )
@@ -182,7 +182,7 @@ def _make_unknown_architecture(
         family=family,
         tensors=weights,
         source="",
-        why_not=why_not,
+        failure_reason=why_not,
         notes=tuple(notes),
     )
 
@@ -213,11 +213,11 @@ class FamilyMatch:
     unused: tuple[str, ...]
 
     @property
-    def has_output(self) -> bool:
+    def has_lm_head(self) -> bool:
         """Whether the checkpoint contains an LM head weight."""
         return any(name in {**self.parts.state, **self.parts.heads} for name in self.family.outputs)
 
-    def named(self) -> dict[str, Tensor]:
+    def get_named_tensors(self) -> dict[str, Tensor]:
         """Return the backbone and head tensors under their Transformers names."""
         base = "" if self.parts.is_bare else self.family.base
         return {

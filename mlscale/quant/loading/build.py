@@ -42,13 +42,13 @@ class BuildResult:
 
     Args:
         model: The model in float32 and evaluation mode, or None.
-        why_not: Why there is no model; "" if there is one.
+        failure_reason: Why there is no model; "" if there is one.
         notes: Notes on unused tensors and fallback classes.
         has_foreign_config: Whether the config next to the weights belongs to another model.
     """
 
     model: PreTrainedModel | None
-    why_not: str = ""
+    failure_reason: str = ""
     notes: tuple[str, ...] = ()
     has_foreign_config: bool = False
 
@@ -60,17 +60,17 @@ def build_model(architecture: Architecture, path: Path) -> BuildResult:
         UserError: An explicit config contradicts the tensors.
     """
     if architecture.config is None:
-        return BuildResult(model=None, why_not=architecture.why_not)
+        return BuildResult(model=None, failure_reason=architecture.failure_reason)
     try:
         with quiet_transformers():
             return _build_first_matching_class(architecture)
     except NoClassError as error:
-        return BuildResult(model=None, why_not=str(error))
+        return BuildResult(model=None, failure_reason=str(error))
     except ConfigMismatchError as error:
-        if architecture.is_deduced:
+        if architecture.is_inferred:
             return BuildResult(
                 model=None,
-                why_not=(
+                failure_reason=(
                     f"the tensor names resemble {architecture.family}, but {error}; pass the base "
                     "model to --base-model"
                 ),
@@ -80,7 +80,7 @@ def build_model(architecture: Architecture, path: Path) -> BuildResult:
         ):  # it may belong to another file
             return BuildResult(
                 model=None,
-                why_not=(
+                failure_reason=(
                     f"the {architecture.source} next to the checkpoint belongs to another model "
                     f"({error})"
                 ),
@@ -96,7 +96,7 @@ def _build_first_matching_class(architecture: Architecture) -> BuildResult:
     config = make_config(architecture.config or {})
     first_error: ConfigMismatchError | None = None
     classes = list_candidate_classes(config)
-    for index, cls in enumerate(classes[:1] if architecture.is_deduced else classes):
+    for index, cls in enumerate(classes[:1] if architecture.is_inferred else classes):
         try:
             model, unused = load_model_as_class(cls, config, architecture)
         except ConfigMismatchError as error:
@@ -134,7 +134,7 @@ def load_model_as_class(
         raise ConfigMismatchError(
             f"{cls.__name__} needs tensors that the checkpoint lacks: {listed(missing, 3)}"
         )
-    if architecture.is_deduced:
+    if architecture.is_inferred:
         disallowed = [name for name in unexpected if not re.fullmatch(architecture.spare, name)]
     else:
         disallowed = _find_extra_layers(unexpected, expected)

@@ -93,7 +93,7 @@ class Checkpoint:
         """Return a copy with additional notes."""
         return replace(self, notes=(*self.notes, *notes))
 
-    def identified(self, **fields: Any) -> Checkpoint:
+    def with_identification(self, **fields: Any) -> Checkpoint:
         """Return a copy with the given fields of `identification` updated."""
         return replace(self, identification=replace(self.identification, **fields))
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from mlscale.core.errors import UserError
 from mlscale.core.report.numbers import counted
-from mlscale.quant.loading import refusals
+from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def partition_tensors(state: Mapping[str, Tensor], path: Path) -> PartitionedTen
     if not tensors:
         raise UserError(f"{path} contains no tensors", "pass the file with the model weights")
     if any(LORA_WEIGHT_PATTERN.fullmatch(name) for name in tensors):
-        raise refusals.ADAPTER_CHECKPOINT.error(path)
+        raise unsupported_formats.ADAPTER_CHECKPOINT.error(path)
     _reject_quantized(tensors, path)
     buffers = {name: tensor for name, tensor in tensors.items() if _is_buffer(name, tensor)}
     weights = {name: tensor for name, tensor in tensors.items() if name not in buffers}

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, one_line
-from mlscale.quant.loading.kinds import get_regular_file_size, make_read_error
+from mlscale.quant.loading.file_formats import get_regular_file_size, make_read_error
 from mlscale.quant.loading.words import amount
 
 if TYPE_CHECKING:
@@ -57,14 +57,14 @@ class ConfigInfo:
         settings: Config values; empty if none were found.
         source: Description of the origin, e.g. "config.json".
         is_config: Whether the values are a pure model config, without training arguments.
-        was_quantised: Whether the config declares quantized weights.
+        declares_quantization: Whether the config declares quantized weights.
         notes: Messages for the user.
     """
 
     settings: Mapping[str, Any]
     source: str
     is_config: bool
-    was_quantised: bool = False
+    declares_quantization: bool = False
     notes: tuple[str, ...] = ()
 
     @property
@@ -176,7 +176,7 @@ def _make_config_info(settings: Mapping[str, Any], source: str, *, is_config: bo
         settings=drop_ignored_keys(settings),
         source=source,
         is_config=is_config,
-        was_quantised=bool(settings.get("quantization_config")),
+        declares_quantization=bool(settings.get("quantization_config")),
         notes=tuple(notes),
     )
 

@@ -18,8 +18,8 @@ from mlscale.quant.loading.checks import (
     without_tied,
 )
 from mlscale.quant.loading.dequantize import dequantised, is_compressed_tensors
-from mlscale.quant.loading.folders import resolve_run_model_dir, select_weights_file
-from mlscale.quant.loading.kinds import FileFormat, detect_file_format
+from mlscale.quant.loading.directories import resolve_run_model_dir, select_weights_file
+from mlscale.quant.loading.file_formats import FileFormat, detect_file_format
 from mlscale.quant.loading.pickled import read_pickled
 from mlscale.quant.loading.shards import read_index, read_safetensors
 from mlscale.quant.loading.unwrap import extract_state_dict, strip_wrapper_names
@@ -159,10 +159,12 @@ def build_checkpoint(
     Raises:
         UserError: A config that the user gave contradicts the tensors.
     """
-    config = replace(config, was_quantised=config.was_quantised and not contents.weights_note)
+    config = replace(
+        config, declares_quantization=config.declares_quantization and not contents.weights_note
+    )
     architecture = find_architecture(config, contents.tensors, heads)
     if skip_reason:
-        built, model_notes = BuildResult(model=None, why_not=skip_reason), list[str]()
+        built, model_notes = BuildResult(model=None, failure_reason=skip_reason), list[str]()
     else:
         built = build_model(architecture, contents.path)
         model_notes = [*architecture.notes, *built.notes]
@@ -176,7 +178,7 @@ def build_checkpoint(
         state=state,
         config=settings or config.settings or None,
         tokenizer=None,
-        why_no_model=built.why_not,
+        why_no_model=built.failure_reason,
         weights_note=contents.weights_note,
         notes=tuple(dict.fromkeys([*contents.notes, *model_notes, *tied_notes])),
         identification=Identification(config_source=architecture.source if built.model else None),

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.kinds import make_read_error
+from mlscale.quant.loading.file_formats import make_read_error
 from mlscale.quant.loading.words import printable
 
 if TYPE_CHECKING:

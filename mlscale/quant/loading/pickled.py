@@ -20,7 +20,7 @@ import torch
 from torch.serialization import get_unsafe_globals_in_checkpoint
 
 from mlscale.core.errors import UserError, one_line
-from mlscale.quant.loading.kinds import has_compressed_records, read_zip_directory
+from mlscale.quant.loading.file_formats import has_compressed_records, read_zip_directory
 from mlscale.quant.loading.placeholders import Placeholder, make_placeholders
 from mlscale.quant.loading.words import listed, printable
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from mlscale.quant.loading.kinds import FileFormat
+    from mlscale.quant.loading.file_formats import FileFormat
 
 
 UNPICKLER_ERROR_PATTERN = re.compile(r"WeightsUnpickler error: (.*)")

@@ -14,7 +14,7 @@ from safetensors import safe_open
 from mlscale.core.errors import UserError, one_line
 from mlscale.core.report.numbers import counted
 from mlscale.quant.loading.checkpoint import RawWeights
-from mlscale.quant.loading.kinds import detect_file_format
+from mlscale.quant.loading.file_formats import detect_file_format
 from mlscale.quant.loading.pickled import read_pickled
 from mlscale.quant.loading.unwrap import extract_state_dict
 from mlscale.quant.loading.words import listed, printable

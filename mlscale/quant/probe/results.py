@@ -14,10 +14,8 @@ from mlscale.quant.analysis.damage import (
     MAX_GRADIENT_SEQ_LEN,
     parts_of,
 )
-from mlscale.quant.analysis.inputs import LARGEST_ROWS_FRACTION
-from mlscale.quant.analysis.inputs import MAX_INPUT_SAMPLE_ROWS as MOST_INPUT_ROWS
-from mlscale.quant.analysis.outputs import BITSANDBYTES
-from mlscale.quant.analysis.outputs import MAX_OUTPUT_SAMPLE_ROWS as MOST_OUTPUT_ROWS
+from mlscale.quant.analysis.inputs import LARGEST_ROWS_FRACTION, MAX_INPUT_SAMPLE_ROWS
+from mlscale.quant.analysis.outputs import BITSANDBYTES, MAX_OUTPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.prober import JUDGED
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, estimate_num_tokens
 from mlscale.quant.metrics.outputs import none_if_lossless
@@ -223,12 +221,13 @@ def build_probe_protocol(
         "ranked_on": f"{ranked_on}, w8a8 errors",
         "sqnr": "10 log10(sum y^2 / sum (y - y')^2) of outputs without bias",
         "sqnr_rows": (
-            f"at most {MOST_OUTPUT_ROWS} rows per call: {LARGEST_ROWS_FRACTION:.0%} are the "
+            f"at most {MAX_OUTPUT_SAMPLE_ROWS} rows per call: {LARGEST_ROWS_FRACTION:.0%} are the "
             "largest rows, "
             "and the rest are a weighted random sample"
         ),
         "input_rows": (
-            f"means over at most {MOST_INPUT_ROWS} sampled rows per call; maxima over all rows"
+            f"means over at most {MAX_INPUT_SAMPLE_ROWS} sampled rows per call; maxima over all "
+            "rows"
         ),
         "kurtosis": KURTOSIS_DEFINITION,
         "outlier_rule": (

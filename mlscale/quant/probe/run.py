@@ -127,7 +127,7 @@ def probe_model(
         prober, calibration, rows, run, target=config.target_kl, floor_db=config.floor_db
     )
     worst = select_heatmap_rows(rows, prober.wiring.groups(), JUDGED, examples.num_examples)
-    heatmaps = prober.excerpts([row["name"] for row in worst])
+    heatmaps = prober.record_heatmaps([row["name"] for row in worst])
 
     coverage = build_coverage_table(prober.coverage, rows)
     if unseen := coverage["unseen"]:

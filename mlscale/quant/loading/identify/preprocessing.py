@@ -148,7 +148,9 @@ class PreprocessorResolver:
 
 
 def _with_folder(checkpoint: Checkpoint, folder: Path, source: str) -> Checkpoint:
-    return replace(checkpoint, preprocessing_folder=folder).identified(tokenizer_source=source)
+    return replace(checkpoint, preprocessing_folder=folder).with_identification(
+        tokenizer_source=source
+    )
 
 
 def _with_tokenizer(
@@ -161,4 +163,4 @@ def _with_tokenizer(
         )
     checkpoint = checkpoint.with_notes(*get_tokenizer_notes(tokenizer))
     checkpoint = _with_folder(replace(checkpoint, tokenizer=tokenizer), folder, source)
-    return checkpoint.identified(confirmed_by=evidence.confirmed_by, loss=evidence.loss)
+    return checkpoint.with_identification(confirmed_by=evidence.confirmed_by, loss=evidence.loss)

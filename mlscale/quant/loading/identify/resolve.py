@@ -136,7 +136,7 @@ class _Resolver:
             raise UserError(
                 f"--base-model {name} does not fit {self._contents.path}: {error}", hint
             ) from None
-        checkpoint = checkpoint.identified(
+        checkpoint = checkpoint.with_identification(
             base_model=name, base_model_method="given by --base-model"
         )
         checkpoint = self._preprocessing.attach(checkpoint)
@@ -234,7 +234,7 @@ class _Resolver:
             config = read_config(folder / "config.json", f"the config of {base.repo}")
             with contextlib.suppress(ConfigMismatchError):
                 checkpoint = build_from_base_config(self._contents, config)
-        checkpoint = checkpoint.identified(
+        checkpoint = checkpoint.with_identification(
             base_model=base.repo, base_model_method="matched by tensor names and shapes"
         )
         return self._preprocessing.attach(checkpoint, base)
@@ -274,7 +274,7 @@ class _Resolver:
             if num_heads != head_counts[0]:
                 checkpoint = build_checkpoint(self._contents, config, num_heads)
                 checkpoint = self._preprocessing.attach(checkpoint)
-        return checkpoint.identified(num_heads=num_heads, heads_method=method)
+        return checkpoint.with_identification(num_heads=num_heads, heads_method=method)
 
     def _list_possible_head_counts(self, config: ConfigInfo) -> list[int]:
         """Return the head counts that fit the shapes, most typical first; none if not needed."""

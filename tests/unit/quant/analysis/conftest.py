@@ -1,4 +1,4 @@
-"""Small models with random weights, and sequences of random tokens to run them on."""
+"""Fixtures: small randomly initialized models and random token sequences."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 
     from mlscale.quant.calibration.examples import Examples
 
-VOCABULARY = 64
+VOCAB_SIZE = 64
 SIZES: dict[str, Any] = {
-    "vocab_size": VOCABULARY,
+    "vocab_size": VOCAB_SIZE,
     "hidden_size": 32,
     "intermediate_size": 48,
     "num_hidden_layers": 3,
@@ -38,11 +38,11 @@ SIZES: dict[str, Any] = {
 }
 
 
-def _make(name: str) -> nn.Module:
+def _build_model(name: str) -> nn.Module:
     if name == "llama":
         return LlamaForCausalLM(LlamaConfig(**SIZES, num_key_value_heads=2))
     if name == "gpt2":
-        config = GPT2Config(vocab_size=VOCABULARY, n_embd=32, n_layer=3, n_head=4, n_positions=64)
+        config = GPT2Config(vocab_size=VOCAB_SIZE, n_embd=32, n_layer=3, n_head=4, n_positions=64)
         return GPT2LMHeadModel(config)
     if name == "albert":
         return AlbertModel(AlbertConfig(**SIZES, embedding_size=16))
@@ -56,11 +56,11 @@ def _make(name: str) -> nn.Module:
 
 @pytest.fixture
 def make_model() -> Callable[[str], nn.Module]:
-    """Return a function from a name to a model whose matrices and gains are large enough to do."""
+    """Return a factory of small models whose weights are large enough to give measurable error."""
 
     def make(name: str) -> nn.Module:
         torch.manual_seed(0)
-        model = _make(name).eval()
+        model = _build_model(name).eval()
         for parameter in model.parameters():
             if parameter.dim() > 1:
                 nn.init.normal_(parameter, std=0.3)
@@ -71,11 +71,11 @@ def make_model() -> Callable[[str], nn.Module]:
 
 @pytest.fixture
 def make_sequences() -> Callable[..., Examples]:
-    """Return a function from a number and a length to sequences of random tokens."""
+    """Return a factory of random token sequences."""
 
-    def make(number: int, length: int) -> Examples:
+    def make(num_sequences: int, length: int) -> Examples:
         return load_sequences(
-            "", tokenizer=None, vocabulary=VOCABULARY, length=length, num_sequences=number
+            "", tokenizer=None, vocabulary=VOCAB_SIZE, length=length, num_sequences=num_sequences
         )
 
     return make

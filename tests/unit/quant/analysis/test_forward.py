@@ -1,4 +1,4 @@
-"""Models of images and sounds, with random weights: what they give is judged by its kind."""
+"""Tests for probing randomly initialized image and audio models."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from mlscale.quant.analysis.prober import Prober
 from mlscale.quant.calibration.examples import Examples
 
 SOURCE = Source(name="noise", origin="", version="", licence="", sha256="", hashed="")
-VIT: dict[str, Any] = {
+VIT_SIZES: dict[str, Any] = {
     "hidden_size": 32,
     "num_hidden_layers": 2,
     "num_attention_heads": 4,
     "image_size": 32,
     "patch_size": 8,
 }
-RESNET = ResNetConfig(
+RESNET_CONFIG = ResNetConfig(
     embedding_size=8,
     hidden_sizes=[8, 24],
     depths=[1, 1],
@@ -46,7 +46,7 @@ RESNET = ResNetConfig(
 )
 
 
-WIDTHS = {
+OUTPUT_WIDTHS = {
     "vit": 5,
     "dinov2": 32,
     "resnet": 5,
@@ -55,17 +55,17 @@ WIDTHS = {
     "whisper": 60,
     "wav2vec2": 20,
 }
-"""Classes, words or features of each position."""
+"""Size of each model's last output dimension."""
 
 
-def make(name: str) -> Any:
+def build_model(name: str) -> Any:
     torch.manual_seed(0)
     if name == "detr":
         config = DetrConfig(
             use_timm_backbone=False,
             use_pretrained_backbone=False,
             backbone=None,
-            backbone_config=RESNET,
+            backbone_config=RESNET_CONFIG,
             d_model=32,
             encoder_layers=1,
             decoder_layers=1,
@@ -101,10 +101,10 @@ def make(name: str) -> Any:
         waves = {"conv_dim": [8] * 7, "num_conv_pos_embeddings": 16}
         return Wav2Vec2ForCTC(Wav2Vec2Config(**sizes, **waves, intermediate_size=32, vocab_size=20))
     makers: dict[str, Any] = {
-        "vit": lambda: ViTForImageClassification(ViTConfig(**VIT, num_labels=5)),
-        "dinov2": lambda: Dinov2Model(Dinov2Config(**VIT)),
-        "resnet": lambda: ResNetForImageClassification(RESNET),
-        "resnet without a head": lambda: ResNetModel(RESNET),
+        "vit": lambda: ViTForImageClassification(ViTConfig(**VIT_SIZES, num_labels=5)),
+        "dinov2": lambda: Dinov2Model(Dinov2Config(**VIT_SIZES)),
+        "resnet": lambda: ResNetForImageClassification(RESNET_CONFIG),
+        "resnet without a head": lambda: ResNetModel(RESNET_CONFIG),
     }
     return makers[name]()
 
@@ -121,7 +121,7 @@ def make(name: str) -> Any:
         ("wav2vec2", "classes", "kl"),
     ],
 )
-def test_each_kind_is_probed_as_a_whole(name: str, kind: str, measure: str) -> None:
+def test_prober_measures_image_and_audio_models(name: str, kind: str, measure: str) -> None:
     rng = torch.Generator().manual_seed(0)
     inputs: dict[str, torch.Tensor] = {"pixel_values": torch.randn(3, 32, 32, generator=rng)}
     targets: tuple[torch.Tensor, ...] = ()
@@ -132,25 +132,25 @@ def test_each_kind_is_probed_as_a_whole(name: str, kind: str, measure: str) -> N
     if name == "wav2vec2":
         inputs = {"input_values": torch.randn(4000, generator=rng)}
     examples = Examples(inputs=(inputs,), targets=targets, source=SOURCE, kind="images")
-    prober = Prober(make(name).eval(), examples)
+    prober = Prober(build_model(name).eval(), examples)
     assert prober.kind == kind
     with torch.inference_mode():
-        values = prober.forward({key: one[None] for key, one in inputs.items()}).values
-    assert values.shape[-1] == WIDTHS[name]
+        values = prober.forward({key: tensor[None] for key, tensor in inputs.items()}).values
+    assert values.shape[-1] == OUTPUT_WIDTHS[name]
     assert prober.coverage.share > 0.5
     calibration = prober.calibrate()
     outputs, whole = prober.measure(calibration, schemes=("w8a8",), whole=("w8a8",))
     row = whole["w8a8"].row()
     assert row[measure] is not None
     assert row["damage"] > 0
-    measured = [one.db()["w8a8"] for one in outputs.by_name.values() if one.noise]
+    measured = [stats.db()["w8a8"] for stats in outputs.by_name.values() if stats.noise]
     assert len(measured) > 0.5 * len(prober.linears)
     predicted = prober.predict()
     assert any(value > 0 for value in predicted.values())
 
 
 @pytest.mark.parametrize(("cap", "width"), [(None, 16), (0.1, 99)])
-def test_logits_wait_for_their_example_unless_the_model_changes_them(cap, width):
+def test_lean_forward_defers_logits_unless_model_caps_them(cap, width):
     torch.manual_seed(0)
     config = Gemma2Config(
         vocab_size=99,
@@ -161,7 +161,9 @@ def test_logits_wait_for_their_example_unless_the_model_changes_them(cap, width)
         final_logit_softcapping=cap,
     )
     model, ids = Gemma2ForCausalLM(config).eval(), torch.randint(3, 99, (3, 7))
-    examples = Examples(inputs=tuple({"input_ids": one} for one in ids), source=SOURCE, kind="ids")
+    examples = Examples(
+        inputs=tuple({"input_ids": ids_N} for ids_N in ids), source=SOURCE, kind="ids"
+    )
     with torch.inference_mode():
         lean = Prober(model, examples).lean_forward({"input_ids": ids})
         expected = model(ids).logits

@@ -1,4 +1,4 @@
-"""What matrices are fed, against the same numbers computed at once; massive activations.
+"""Tests for streaming input statistics, row sampling and massive activations.
 
 Shape letters: R rows; B sequences; N positions; I features.
 """
@@ -31,19 +31,19 @@ MakeModel = Callable[[str], nn.Module]
 IDS = torch.randint(64, (4, 16), generator=torch.Generator().manual_seed(1))
 
 
-def statistics(num_features: int) -> InputStatistics:
+def make_statistics(num_features: int) -> InputStatistics:
     return InputStatistics(torch.zeros(num_features), torch.zeros(num_features))
 
 
-def test_measures_are_those_of_all_rows_that_came() -> None:
+def test_input_statistics_match_batch_computation() -> None:
     torch.manual_seed(0)
     parts = [torch.randn(40, 12), 2 * torch.randn(24, 12)]
     parts[1][:, 5] += 8
-    found = statistics(12)
+    stats = make_statistics(12)
     for x_RI in parts:
-        found.add(x_RI)
+        stats.add(x_RI)
     x_RI = torch.cat(parts)
-    row = found.row()
+    row = stats.row()
     error = x_RI - round_trip_rows(x_RI)
     crest = float(crest_rows(x_RI).mean())
     assert row["crest"] == pytest.approx(crest, rel=1e-5)
@@ -54,94 +54,96 @@ def test_measures_are_those_of_all_rows_that_came() -> None:
     assert row["kurtosis"] == pytest.approx(float(kurtosis_rows(x_RI).nanmean()), rel=1e-5)
     assert row["max_abs"] == float(x_RI.abs().max())
     assert row["num_outlier_features"] == 1
-    assert torch.equal(found.maxima_I, x_RI.abs().amax(dim=0))
-    assert (found.num_rows, found.num_sampled, found.num_calls) == (64, 64, 2)
+    assert torch.equal(stats.maxima_I, x_RI.abs().amax(dim=0))
+    assert (stats.num_rows, stats.num_sampled, stats.num_calls) == (64, 64, 2)
 
 
-def test_maxima_miss_no_row_and_means_are_of_a_draw() -> None:
+def test_input_statistics_use_all_rows_for_maxima_and_sample_for_means() -> None:
     x_RI = torch.ones(MAX_INPUT_SAMPLE_ROWS * 4, 3)
     x_RI[:, 0] = torch.arange(len(x_RI))
-    found = statistics(3)
-    found.add(x_RI)
-    assert found.maxima_I.tolist() == [len(x_RI) - 1, 1, 1]
-    assert (found.num_rows, found.num_sampled) == (len(x_RI), MAX_INPUT_SAMPLE_ROWS)
+    stats = make_statistics(3)
+    stats.add(x_RI)
+    assert stats.maxima_I.tolist() == [len(x_RI) - 1, 1, 1]
+    assert (stats.num_rows, stats.num_sampled) == (len(x_RI), MAX_INPUT_SAMPLE_ROWS)
 
 
-def test_without_a_row_nothing_is_known() -> None:
-    assert statistics(3).row() == dict.fromkeys(INPUT_METRIC_NAMES)
+def test_input_statistics_are_none_without_rows() -> None:
+    assert make_statistics(3).row() == dict.fromkeys(INPUT_METRIC_NAMES)
 
 
-def test_tokens_without_spread_have_no_kurtosis() -> None:
-    found = statistics(4)
-    found.add(torch.cat((torch.ones(2, 4), torch.tensor([[1.0, -1.0, 1.0, -1.0]]))))
-    assert found.row()["kurtosis"] == pytest.approx(1.0)
+def test_input_statistics_exclude_constant_tokens_from_kurtosis() -> None:
+    stats = make_statistics(4)
+    stats.add(torch.cat((torch.ones(2, 4), torch.tensor([[1.0, -1.0, 1.0, -1.0]]))))
+    assert stats.row()["kurtosis"] == pytest.approx(1.0)
 
 
-def probe(model: nn.Module, ids_BN: Tensor = IDS) -> tuple[InputPass, dict[str, list[Tensor]]]:
-    """Return what the pass found, and all that each matrix was fed."""
+def run_input_pass(
+    model: nn.Module, ids_BN: Tensor = IDS
+) -> tuple[InputPass, dict[str, list[Tensor]]]:
+    """Run the input pass; return it and every input that each layer received."""
     linears = find_linears(model).linears
     wiring = find_wiring(model, linears, lambda: model(ids_BN))
-    inputs = InputPass(wiring, {one.name: one.weight.shape[1] for one in linears})
-    fed: dict[str, list[Tensor]] = {}
+    inputs = InputPass(wiring, {linear.name: linear.weight.shape[1] for linear in linears})
+    received: dict[str, list[Tensor]] = {}
 
     def handler(product: Product) -> Tensor:
-        fed.setdefault(product.linear.name, []).append(product.rows.clone())
+        received.setdefault(product.linear.name, []).append(product.rows.clone())
         return inputs(product)
 
     for ids in ids_BN.split(2):
         inputs.begin()
         with torch.no_grad(), intercepted(model, linears, handler):
             model(input_ids=ids)
-    return inputs, fed
+    return inputs, received
 
 
 @pytest.mark.parametrize("name", ["llama", "gpt2", "bert", "albert"])
-def test_every_matrix_has_the_statistics_of_what_it_was_fed(
+def test_input_pass_records_statistics_of_each_layers_input(
     make_model: MakeModel, name: str
 ) -> None:
-    inputs, fed = probe(make_model(name))
-    assert set(inputs.by_name) == set(fed)
-    for linear, parts in fed.items():
+    inputs, received = run_input_pass(make_model(name))
+    assert set(inputs.by_name) == set(received)
+    for linear, parts in received.items():
         x_RI = torch.cat(parts)
-        found = inputs.by_name[linear]
-        assert torch.equal(found.maxima_I, x_RI.abs().amax(dim=0))
-        assert found.row()["crest"] == pytest.approx(float(crest_rows(x_RI).mean()), rel=1e-5)
-        assert found.num_rows == len(x_RI)
+        stats = inputs.by_name[linear]
+        assert torch.equal(stats.maxima_I, x_RI.abs().amax(dim=0))
+        assert stats.row()["crest"] == pytest.approx(float(crest_rows(x_RI).mean()), rel=1e-5)
+        assert stats.num_rows == len(x_RI)
 
 
-def outliers(inputs: InputPass, rule: str) -> list[int]:
-    return [one.feature for one in inputs.outliers[rule].pooled()]
+def get_outlier_features(inputs: InputPass, rule: str) -> list[int]:
+    return [entry.feature for entry in inputs.outliers[rule].pooled()]
 
 
-def test_outlier_features_are_looked_for_where_norms_feed_layers(make_model: MakeModel) -> None:
+def test_input_pass_finds_outlier_features_after_norms(make_model: MakeModel) -> None:
     model: Any = make_model("llama")
-    inputs, _ = probe(model)
+    inputs, _ = run_input_pass(model)
     assert inputs.sites == tuple(
         f"model.layers.{n}.{name}"
         for n in range(3)
         for name in ("self_attn.q_proj", "mlp.gate_proj")
     )
-    assert outliers(inputs, "6.0") == []
+    assert get_outlier_features(inputs, "6.0") == []
     for layer in model.model.layers[1:]:
         layer.input_layernorm.weight.data[9] = 100.0
-    assert outliers(probe(model)[0], "6.0") == [9]  # two of six sites
+    assert get_outlier_features(run_input_pass(model)[0], "6.0") == [9]  # two of six sites
 
 
-def test_one_site_of_six_is_too_few(make_model: MakeModel) -> None:
+def test_input_pass_ignores_outlier_at_one_of_six_sites(make_model: MakeModel) -> None:
     model: Any = make_model("llama")
     model.model.layers[1].input_layernorm.weight.data[9] = 100.0
-    assert outliers(probe(model)[0], "6.0") == []
+    assert get_outlier_features(run_input_pass(model)[0], "6.0") == []
 
 
-def test_each_call_of_a_shared_layer_is_a_site(make_model: MakeModel) -> None:
-    inputs, _ = probe(make_model("albert"))
+def test_input_pass_counts_each_call_of_shared_layer_as_site(make_model: MakeModel) -> None:
+    inputs, _ = run_input_pass(make_model("albert"))
     layer = "encoder.albert_layer_groups.0.albert_layers.0"
     assert inputs.sites == (f"{layer}.attention.query", f"{layer}.ffn")
     assert len(inputs.outliers["6.0"].outlier_fractions()) == 2 * 3
 
 
-class Layer(nn.Module):
-    """Adds a number to one cell of what it is handed."""
+class OffsetLayer(nn.Module):
+    """Adds a constant to one element of its input."""
 
     def __init__(self, value: float) -> None:
         super().__init__()
@@ -153,10 +155,10 @@ class Layer(nn.Module):
         return y_BNI, None
 
 
-class Model(nn.Module):
+class MassiveActivationModel(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.layers = nn.ModuleList([Layer(0.0), Layer(-5000.0), Layer(0.0)])
+        self.layers = nn.ModuleList([OffsetLayer(0.0), OffsetLayer(-5000.0), OffsetLayer(0.0)])
 
     def forward(self, x_BNI: Tensor) -> Tensor:
         for layer in self.layers:
@@ -164,10 +166,10 @@ class Model(nn.Module):
         return x_BNI
 
 
-def test_a_massive_activation_is_found_in_every_layer_that_hands_it_on() -> None:
+def test_residual_monitor_finds_massive_activation_in_later_blocks() -> None:
     torch.manual_seed(0)
-    model = Model()
-    residual = Residual(model, [f"layers.{number}" for number in range(3)])
+    model = MassiveActivationModel()
+    residual = Residual(model, [f"layers.{index}" for index in range(3)])
     for sequences in ((0, 1), (2,)):
         with residual.watching(sequences):
             model(torch.ones(len(sequences), 8, 16))
@@ -187,8 +189,8 @@ def test_a_massive_activation_is_found_in_every_layer_that_hands_it_on() -> None
     assert not any(module._forward_hooks for module in model.modules())
 
 
-def test_the_largest_of_its_hits_is_the_value_of_a_feature() -> None:
-    model = Model()
+def test_residual_monitor_reports_largest_value_per_feature() -> None:
+    model = MassiveActivationModel()
     residual = Residual(model, ["layers.1"])
     for sequence, more in enumerate((0.0, -1000.0, 1000.0)):
         x_BNI = torch.ones(1, 8, 16)
@@ -199,7 +201,7 @@ def test_the_largest_of_its_hits_is_the_value_of_a_feature() -> None:
     assert (row["hits"], row["value"], row["times_median"]) == (3, -5999.0, 5999.0)
 
 
-def test_calls_of_a_shared_layer_are_told_apart(make_model: MakeModel) -> None:
+def test_residual_monitor_separates_calls_of_shared_block(make_model: MakeModel) -> None:
     model: Any = make_model("albert")
     ids_BN = torch.arange(20)[None]
     residual = Residual(model, find_wiring(model, [], lambda: model(ids_BN)).blocks)
@@ -210,27 +212,25 @@ def test_calls_of_a_shared_layer_are_told_apart(make_model: MakeModel) -> None:
 
 
 @pytest.mark.parametrize("name", ["llama", "gpt2", "bert"])
-def test_what_layers_hand_on_is_seen_in_models_of_all_kinds(
-    make_model: MakeModel, name: str
-) -> None:
+def test_residual_monitor_maxima_match_hidden_states(make_model: MakeModel, name: str) -> None:
     model = make_model(name)
     ids_BN = torch.arange(20)[None]
     residual = Residual(model, find_wiring(model, [], lambda: model(ids_BN)).blocks)
     with residual.watching((0,)), torch.no_grad():
         states = model(ids_BN, output_hidden_states=True).hidden_states
     largest = [row["max_abs"] for row in residual.largest()]
-    # The last hidden state of a model with a last norm is that norm's output.
+    # If the model has a final norm, its last hidden state is that norm's output.
     assert largest[:2] == [float(state.abs().max()) for state in states[1:3]]
 
 
-def test_few_rows_are_all_taken() -> None:
+def test_row_sampling_keeps_all_rows_below_limit() -> None:
     assert sample_row_indices(5, 8, seed=0).tolist() == [0, 1, 2, 3, 4]
     sample = sample_rows_stratified(torch.randn(5, 3), 8, seed=0)
     assert sample.index_S.tolist() == [0, 1, 2, 3, 4]
     assert sample.weight_S.tolist() == [1.0] * 5
 
 
-def test_a_draw_repeats_and_depends_on_its_seed() -> None:
+def test_sample_row_indices_is_deterministic_for_a_seed() -> None:
     first = sample_row_indices(1000, 50, seed=3)
     assert torch.equal(first, sample_row_indices(1000, 50, seed=3))
     assert not torch.equal(first, sample_row_indices(1000, 50, seed=4))
@@ -238,7 +238,7 @@ def test_a_draw_repeats_and_depends_on_its_seed() -> None:
     assert torch.equal(first, first.sort().values)
 
 
-def test_each_row_is_as_likely() -> None:
+def test_sample_row_indices_is_uniform() -> None:
     counts_R = torch.zeros(20)
     for seed in range(2000):
         counts_R[sample_row_indices(20, 5, seed)] += 1
@@ -246,7 +246,7 @@ def test_each_row_is_as_likely() -> None:
     assert (counts_R - 500).abs().max() < 97
 
 
-def test_the_largest_rows_are_there_for_themselves() -> None:
+def test_stratified_sample_includes_largest_rows_with_unit_weight() -> None:
     x_RI = torch.ones(100, 2)
     x_RI[[7, 42, 99]] = 50.0
     sample = sample_rows_stratified(x_RI, 12, seed=0)
@@ -257,18 +257,18 @@ def test_the_largest_rows_are_there_for_themselves() -> None:
     assert sum(weights.values()) == pytest.approx(100)
 
 
-def test_weighted_sums_are_right_on_average() -> None:
+def test_stratified_sample_sums_are_unbiased() -> None:
     torch.manual_seed(0)
     x_RI = torch.randn(300, 4) * torch.rand(300, 1) ** 3
     squares_R = x_RI.square().sum(dim=1)
     samples = [sample_rows_stratified(x_RI, 40, seed) for seed in range(400)]
-    estimates = torch.stack([one.weight_S @ squares_R[one.index_S] for one in samples])
+    estimates = torch.stack([sample.weight_S @ squares_R[sample.index_S] for sample in samples])
     standard_error = float(estimates.std()) / 400**0.5
     assert standard_error < 0.02 * float(squares_R.sum())
     assert abs(float(estimates.mean() - squares_R.sum())) < 3 * standard_error
 
 
-def test_rows_that_are_not_finite_are_looked_at() -> None:
+def test_stratified_sample_includes_non_finite_rows() -> None:
     x_RI = torch.ones(100, 2)
     x_RI[50, 1] = float("nan")
     assert 50 in sample_rows_stratified(x_RI, 8, seed=0).index_S.tolist()

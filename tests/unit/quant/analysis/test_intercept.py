@@ -1,4 +1,4 @@
-"""Every kind of matrix is seen, by whichever code it is multiplied.
+"""Tests that every kind of linear layer is intercepted, however it is multiplied.
 
 Shape letters: B batch; T tokens; I, O features; E experts.
 """
@@ -30,30 +30,30 @@ from mlscale.quant.linears import find_linears
 
 
 class Recorder:
-    """Lets the model go on as it would, or with a product of its own."""
+    """Records intercepted calls, and either recomputes each matmul or runs the original."""
 
-    def __init__(self, *, own: bool) -> None:
-        self.own = own
+    def __init__(self, *, recompute: bool) -> None:
+        self.recompute = recompute
         self.calls: dict[str, list[tuple[int, ...]]] = {}
 
     def __call__(self, product: Product) -> Tensor:
         name = product.linear.name
         self.calls.setdefault(name, []).append(tuple(product.rows.shape))
         assert product.rows.shape[1] == product.linear.weight.shape[1]
-        if self.own:
+        if self.recompute:
             return product.shaped(product.rows @ product.linear.weight.T)
         return product.exact()
 
 
-def check_every_matrix_is_seen(
+def assert_all_layers_intercepted(
     model: nn.Module, *inputs: Any, output: Any = lambda y: y, **kwargs: Any
 ) -> Recorder:
-    """Check that watching changes nothing, and that own products go where the model's did."""
+    """Assert that interception sees every layer and does not change the model's output."""
     coverage = find_linears(model)
     with torch.no_grad():
         plain = output(model(*inputs, **kwargs))
-        for own in (False, True):
-            recorder = Recorder(own=own)
+        for recompute in (False, True):
+            recorder = Recorder(recompute=recompute)
             with intercepted(model, coverage.linears, recorder):
                 watched = output(model(*inputs, **kwargs))
             torch.testing.assert_close(watched, plain, rtol=1e-4, atol=1e-5)
@@ -62,40 +62,40 @@ def check_every_matrix_is_seen(
 
 
 @pytest.fixture(autouse=True)
-def seeded() -> None:
+def seed_torch() -> None:
     torch.manual_seed(0)
 
 
 IDS = torch.arange(24).view(2, 12)
-SMALL: dict[str, Any] = {"vocab_size": 32, "hidden_size": 16, "num_hidden_layers": 2}
+SMALL_SIZES: dict[str, Any] = {"vocab_size": 32, "hidden_size": 16, "num_hidden_layers": 2}
 
 
-def logits(output: Any) -> Tensor:
-    found: Tensor = output.logits
-    return found
+def get_logits(output: Any) -> Tensor:
+    values: Tensor = output.logits
+    return values
 
 
-def test_plain_linears_with_and_without_bias() -> None:
+def test_intercept_linear_layers_with_and_without_bias() -> None:
     model = nn.Sequential(nn.Linear(5, 7), nn.ReLU(), nn.Linear(7, 3, bias=False))
-    recorder = check_every_matrix_is_seen(model, torch.randn(2, 4, 5))
+    recorder = assert_all_layers_intercepted(model, torch.randn(2, 4, 5))
     assert recorder.calls == {"0": [(8, 5)], "2": [(8, 7)]}
 
 
-def test_conv1d_of_gpt2() -> None:
+def test_intercept_gpt2_conv1d_layers() -> None:
     config = GPT2Config(vocab_size=32, n_embd=16, n_layer=2, n_head=2, n_positions=16)
-    recorder = check_every_matrix_is_seen(GPT2LMHeadModel(config).eval(), IDS, output=logits)
+    recorder = assert_all_layers_intercepted(GPT2LMHeadModel(config).eval(), IDS, output=get_logits)
     assert len(recorder.calls) == 8
     assert recorder.calls["transformer.h.0.mlp.c_proj"] == [(24, 64)]
 
 
 @pytest.mark.parametrize("needs_weights", [False, True])
-def test_attention_of_torch(needs_weights: bool) -> None:
+def test_intercept_multihead_attention_projections(needs_weights: bool) -> None:
     model = nn.MultiheadAttention(8, 2, batch_first=True).eval()
     x = torch.randn(3, 5, 8)
     padding = torch.zeros(3, 5, dtype=torch.bool)
     padding[1, 3:] = True
     hidden = torch.ones(5, 5).triu(1).bool()
-    recorder = check_every_matrix_is_seen(
+    recorder = assert_all_layers_intercepted(
         model,
         x,
         x,
@@ -110,41 +110,41 @@ def test_attention_of_torch(needs_weights: bool) -> None:
     )
 
 
-def test_attention_of_torch_across_sizes_and_without_a_batch() -> None:
+def test_intercept_unbatched_attention_with_separate_kv_sizes() -> None:
     model = nn.MultiheadAttention(8, 4, kdim=6, vdim=10, bias=False).eval()
-    recorder = check_every_matrix_is_seen(
+    recorder = assert_all_layers_intercepted(
         model, torch.randn(3, 8), torch.randn(4, 6), torch.randn(4, 10)
     )
     assert recorder.calls["v"] == [(4, 10)]
 
 
-def test_heads_have_their_own_masks_and_weights_where_asked() -> None:
+def test_intercept_attention_with_per_head_masks_and_weights() -> None:
     model = nn.MultiheadAttention(8, 2).eval()
     x = torch.randn(5, 3, 8)
-    check_every_matrix_is_seen(
+    assert_all_layers_intercepted(
         model, x, x, x, attn_mask=torch.randn(6, 5, 5), average_attn_weights=False
     )
 
 
-def test_attention_with_extra_keys_runs_unseen() -> None:
+def test_intercept_skips_attention_with_bias_kv() -> None:
     model = nn.MultiheadAttention(8, 2, add_bias_kv=True).eval()
     x = torch.randn(5, 3, 8)
-    recorder = Recorder(own=True)
+    recorder = Recorder(recompute=True)
     with torch.no_grad(), intercepted(model, find_linears(model).linears, recorder):
         watched = model(x, x, x)[0]
     assert recorder.calls == {}
     torch.testing.assert_close(watched, model(x, x, x)[0])
 
 
-def test_encoder_layers_of_torch_leave_their_fast_path() -> None:
+def test_intercept_disables_transformer_encoder_fast_path() -> None:
     layer = nn.TransformerEncoderLayer(8, 2, dim_feedforward=16, batch_first=True)
     model = nn.TransformerEncoder(layer, 2).eval()
-    assert len(check_every_matrix_is_seen(model, torch.randn(2, 5, 8)).calls) == 12
+    assert len(assert_all_layers_intercepted(model, torch.randn(2, 5, 8)).calls) == 12
 
 
-def test_fused_experts() -> None:
+def test_intercept_fused_mixtral_experts() -> None:
     config = MixtralConfig(
-        **SMALL,
+        **SMALL_SIZES,
         intermediate_size=24,
         num_attention_heads=2,
         num_key_value_heads=1,
@@ -153,7 +153,7 @@ def test_fused_experts() -> None:
     )
     model = MixtralForCausalLM(config).eval()
     before = model.config._experts_implementation
-    recorder = check_every_matrix_is_seen(model, IDS, output=logits)
+    recorder = assert_all_layers_intercepted(model, IDS, output=get_logits)
     assert model.config._experts_implementation == before
     tokens = [
         recorder.calls[f"model.layers.0.mlp.experts.gate_up_proj.{expert}"][0][0]
@@ -162,9 +162,9 @@ def test_fused_experts() -> None:
     assert sum(tokens) == 2 * IDS.numel()
 
 
-def test_fused_experts_that_are_stored_input_by_output() -> None:
+def test_intercept_transposed_fused_experts() -> None:
     config = GptOssConfig(
-        **SMALL,
+        **SMALL_SIZES,
         intermediate_size=24,
         num_attention_heads=2,
         num_key_value_heads=1,
@@ -174,62 +174,62 @@ def test_fused_experts_that_are_stored_input_by_output() -> None:
         pad_token_id=0,
     )
     model = GptOssForCausalLM(config).eval()
-    for one in model.parameters():
-        nn.init.normal_(one, std=0.05)
-    recorder = check_every_matrix_is_seen(model, IDS, output=logits)
+    for param in model.parameters():
+        nn.init.normal_(param, std=0.05)
+    recorder = assert_all_layers_intercepted(model, IDS, output=get_logits)
     assert recorder.calls["model.layers.1.mlp.experts.down_proj.1"] == [(24, 24)]
 
 
-def test_all_experts_at_once() -> None:
+def test_intercept_experts_in_batched_matmul() -> None:
     config = Llama4TextConfig(
         vocab_size=32, hidden_size=8, intermediate_size=12, num_local_experts=3
     )
     model = Llama4TextExperts(config)
-    for one in model.parameters():
-        nn.init.normal_(one)
-    recorder = check_every_matrix_is_seen(model, torch.randn(12, 8))
+    for param in model.parameters():
+        nn.init.normal_(param)
+    recorder = assert_all_layers_intercepted(model, torch.randn(12, 8))
     assert recorder.calls["gate_up_proj.2"] == [(4, 8)]
 
 
 @pytest.mark.parametrize("bias", [False, True])
-def test_convolutions_as_patches(bias: bool) -> None:
+def test_intercept_conv2d_as_patches(bias: bool) -> None:
     model = nn.Sequential(
         nn.Conv2d(3, 6, (3, 2), stride=(2, 1), padding=1, bias=bias),
         nn.Conv2d(6, 4, 3, dilation=2, padding=2),
     )
-    recorder = check_every_matrix_is_seen(model, torch.randn(2, 3, 9, 7))
+    recorder = assert_all_layers_intercepted(model, torch.randn(2, 3, 9, 7))
     assert recorder.calls["0"] == [(2 * 5 * 8, 18)]
-    check_every_matrix_is_seen(model, torch.randn(3, 9, 7))
+    assert_all_layers_intercepted(model, torch.randn(3, 9, 7))
 
 
-def test_convolutions_over_time_as_patches() -> None:
+def test_intercept_conv1d_as_patches() -> None:
     model = nn.Sequential(nn.Conv1d(3, 6, 4, stride=2, padding=1), nn.Conv1d(6, 4, 3, dilation=2))
-    recorder = check_every_matrix_is_seen(model, torch.randn(2, 3, 20))
+    recorder = assert_all_layers_intercepted(model, torch.randn(2, 3, 20))
     assert recorder.calls == {"0": [(2 * 10, 12)], "1": [(2 * 6, 18)]}
-    check_every_matrix_is_seen(model, torch.randn(3, 20))
+    assert_all_layers_intercepted(model, torch.randn(3, 20))
 
 
-def test_a_shared_module_is_seen_at_every_call() -> None:
+def test_intercept_sees_every_call_of_shared_module() -> None:
     config = AlbertConfig(
-        **(SMALL | {"num_hidden_layers": 3}),
+        **(SMALL_SIZES | {"num_hidden_layers": 3}),
         embedding_size=8,
         intermediate_size=24,
         num_attention_heads=2,
     )
-    recorder = check_every_matrix_is_seen(
+    recorder = assert_all_layers_intercepted(
         AlbertModel(config).eval(), IDS, output=lambda y: y.last_hidden_state
     )
     name = "encoder.albert_layer_groups.0.albert_layers.0.ffn"
     assert recorder.calls[name] == [(24, 16)] * 3
 
 
-def test_a_tied_weight_is_seen_from_both_modules() -> None:
+def test_intercept_sees_tied_weight_from_both_modules() -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[1].weight = model[0].weight
-    assert check_every_matrix_is_seen(model, torch.randn(3, 4)).calls == {"0": [(3, 4)] * 2}
+    assert assert_all_layers_intercepted(model, torch.randn(3, 4)).calls == {"0": [(3, 4)] * 2}
 
 
-def test_what_a_handler_computes_is_not_intercepted() -> None:
+def test_intercept_ignores_matmuls_inside_handler() -> None:
     model = nn.Sequential(nn.Linear(4, 4))
     (linear,) = find_linears(model).linears
     calls = []
@@ -243,19 +243,19 @@ def test_what_a_handler_computes_is_not_intercepted() -> None:
     assert len(calls) == 1
 
 
-def test_gradients_go_through_watched_products() -> None:
+def test_intercept_preserves_gradients() -> None:
     model = nn.Sequential(nn.Linear(4, 5), nn.Linear(5, 2))
     x = torch.randn(3, 4)
     model(x).sum().backward()
-    plain = [one.grad.clone() for one in model.parameters() if one.grad is not None]
+    plain = [param.grad.clone() for param in model.parameters() if param.grad is not None]
     model.zero_grad()
-    with intercepted(model, find_linears(model).linears, Recorder(own=False)):
+    with intercepted(model, find_linears(model).linears, Recorder(recompute=False)):
         model(x).sum().backward()
-    watched = [one.grad for one in model.parameters()]
+    watched = [param.grad for param in model.parameters()]
     torch.testing.assert_close(watched, plain)
 
 
-class ReadsWeight(nn.Module):
+class DirectWeightModel(nn.Module):
     """Multiplies by the weight of a square layer without calling the layer."""
 
     def __init__(self, compute: Any) -> None:
@@ -272,8 +272,8 @@ class ReadsWeight(nn.Module):
     [lambda x, w: x @ w.T, lambda x, w: w @ x.mT, lambda x, w: x[0].mm(w.t())],
     ids=["falcon", "mamba", "mm"],
 )
-def test_intercepted_sees_products_with_a_directly_read_weight(compute: Any) -> None:
-    check_every_matrix_is_seen(ReadsWeight(compute), torch.randn(2, 5, 6))
+def test_intercept_sees_matmul_with_directly_accessed_weight(compute: Any) -> None:
+    assert_all_layers_intercepted(DirectWeightModel(compute), torch.randn(2, 5, 6))
 
 
 @pytest.mark.parametrize(
@@ -286,8 +286,12 @@ def test_intercepted_sees_products_with_a_directly_read_weight(compute: Any) -> 
     ],
     ids=["transposed", "transposed linear", "reshaped", "scaled"],
 )
-def test_intercepted_leaves_other_uses_of_a_weight_alone(compute: Any) -> None:
-    model, x_BTI, recorder = ReadsWeight(compute), torch.randn(2, 5, 6), Recorder(own=True)
+def test_intercept_ignores_other_uses_of_a_weight(compute: Any) -> None:
+    model, x_BTI, recorder = (
+        DirectWeightModel(compute),
+        torch.randn(2, 5, 6),
+        Recorder(recompute=True),
+    )
     with intercepted(model, find_linears(model).linears, recorder):
         actual = model(x_BTI)
     assert torch.equal(actual, model(x_BTI))

@@ -1,4 +1,4 @@
-"""Outliers put into a model are found by name, whatever it calls its arguments and outputs.
+"""Tests for `Prober`: injected outliers, model output kinds and activation heatmaps.
 
 Shape letters: B sequences; N positions; I features.
 """
@@ -30,9 +30,9 @@ from mlscale.quant.probe.results import build_layer_rows, ranked
 
 MakeModel = Callable[[str], nn.Module]
 MakeSequences = Callable[..., Examples]
-FEATURES = [3, 17, 30]
-WHOLE = ("w8a8", "llm-int8", "smoothquant")
-LLAMA = {
+OUTLIER_FEATURES = [3, 17, 30]
+END_TO_END_SCHEMES = ("w8a8", "llm-int8", "smoothquant")
+LLAMA_INJECTION_SITES = {
     "model.layers.1.input_layernorm": [
         f"model.layers.1.self_attn.{part}_proj" for part in ("q", "k", "v")
     ],
@@ -40,32 +40,34 @@ LLAMA = {
         f"model.layers.2.mlp.{part}_proj" for part in ("gate", "up")
     ],
 }
-GPT2 = {
+GPT2_INJECTION_SITES = {
     "transformer.h.1.ln_1": ["transformer.h.1.attn.c_attn"],
     "transformer.h.2.ln_2": ["transformer.h.2.mlp.c_fc"],
 }
 
 
-def inject(model: nn.Module, fed: dict[str, list[str]], factor: float) -> None:
-    """Make some features larger behind norms, and the weights that they meet smaller."""
+def inject_outliers(model: nn.Module, fed: dict[str, list[str]], factor: float) -> None:
+    """Scale up some norm outputs and scale down the matching weights, preserving the function."""
     with torch.no_grad():
         for norm, matrices in fed.items():
             for parameter in model.get_submodule(norm).parameters():
-                parameter[FEATURES] *= factor
+                parameter[OUTLIER_FEATURES] *= factor
             for name in matrices:
                 module: Any = model.get_submodule(name)
                 weight_OI = module.weight.T if type(module).__name__ == "Conv1D" else module.weight
-                weight_OI[:, FEATURES] /= factor
+                weight_OI[:, OUTLIER_FEATURES] /= factor
 
 
-def logits(model: Any, sequences: Examples) -> Tensor:
+def compute_logits(model: Any, sequences: Examples) -> Tensor:
     with torch.no_grad():
-        found: Tensor = model(torch.stack(sequences.ids)).logits
-    return found
+        values: Tensor = model(torch.stack(sequences.ids)).logits
+    return values
 
 
-@pytest.mark.parametrize(("name", "fed"), [("llama", LLAMA), ("gpt2", GPT2)])
-def test_injected_outliers_break_w8a8_alone_and_are_named(
+@pytest.mark.parametrize(
+    ("name", "fed"), [("llama", LLAMA_INJECTION_SITES), ("gpt2", GPT2_INJECTION_SITES)]
+)
+def test_prober_locates_injected_outliers_that_break_only_w8a8(
     make_model: MakeModel, make_sequences: MakeSequences, name: str, fed: dict[str, list[str]]
 ) -> None:
     model, sequences = make_model(name), make_sequences(4, 32)
@@ -73,17 +75,19 @@ def test_injected_outliers_break_w8a8_alone_and_are_named(
         if parameter.dim() > 1:
             parameter.data.mul_(0.5)
     before = Prober(model, sequences)
-    harmless = before.damage(before.calibrate())
-    exact = logits(model, sequences)
-    inject(model, fed, 100.0)
-    torch.testing.assert_close(logits(model, sequences), exact, rtol=1e-3, atol=1e-4)
+    baseline_error = before.damage(before.calibrate())
+    reference = compute_logits(model, sequences)
+    inject_outliers(model, fed, 100.0)
+    torch.testing.assert_close(compute_logits(model, sequences), reference, rtol=1e-3, atol=1e-4)
 
     prober = Prober(model, sequences)
     calibration = prober.calibrate()
-    outputs, whole = prober.measure(calibration, schemes=WHOLE, whole=WHOLE)
-    assert whole["w8a8"].damage > 20 * harmless
-    assert whole["llm-int8"].damage < 2 * harmless
-    assert whole["smoothquant"].damage < 2 * harmless
+    outputs, whole = prober.measure(
+        calibration, schemes=END_TO_END_SCHEMES, whole=END_TO_END_SCHEMES
+    )
+    assert whole["w8a8"].damage > 20 * baseline_error
+    assert whole["llm-int8"].damage < 2 * baseline_error
+    assert whole["smoothquant"].damage < 2 * baseline_error
 
     injected = {matrix for matrices in fed.values() for matrix in matrices}
     scores = prober.predict()
@@ -94,50 +98,50 @@ def test_injected_outliers_break_w8a8_alone_and_are_named(
         if row["name"] in injected:
             assert row["fed_by"] in fed
             assert row["remedy"] == "smoothquant"
-            assert row["num_outlier_features"] == len(FEATURES)
+            assert row["num_outlier_features"] == len(OUTLIER_FEATURES)
             assert row["sqnr_db"]["w8a8"] < 20 < row["sqnr_db"]["llm-int8"]
             assert row["gain_std"] > 10
 
 
-def test_streams_of_any_batch_size_agree(
+def test_prober_results_are_independent_of_batch_size(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> None:
     model, sequences = make_model("llama"), make_sequences(4, 32)
-    found = []
+    measurements = []
     for batch_tokens in (32, 128):
         prober = Prober(model, sequences, batch_tokens=batch_tokens)
         calibration = prober.calibrate()
         outputs, whole = prober.measure(calibration, schemes=("w8a8",), whole=("w8a8",))
-        ratios = {name: one.db()["w8a8"] for name, one in outputs.by_name.items()}
-        crests = {n: one.row()["crest"] for n, one in calibration.inputs.by_name.items()}
-        found.append((ratios, crests, {"kl": whole["w8a8"].damage}))
-    for first, second in zip(*found, strict=True):
+        ratios = {name: stats.db()["w8a8"] for name, stats in outputs.by_name.items()}
+        crests = {n: stats.row()["crest"] for n, stats in calibration.inputs.by_name.items()}
+        measurements.append((ratios, crests, {"kl": whole["w8a8"].damage}))
+    for first, second in zip(*measurements, strict=True):
         assert first == pytest.approx(second, rel=1e-4)
 
 
-def test_progress_is_told_batch_by_batch(
+def test_prober_reports_progress_per_batch(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> None:
-    told: list[str] = []
+    reported: list[str] = []
     sequences = make_sequences(4, 32)
-    prober = Prober(make_model("llama"), sequences, batch_tokens=64, tell=told.append)
+    prober = Prober(make_model("llama"), sequences, batch_tokens=64, tell=reported.append)
     prober.measure(prober.calibrate(), schemes=("w8",), whole=("w8a8",))
     prober.predict()
     assert prober.num_batches() == 2
-    assert len(told) == 2 + 2 * 2 + 4
+    assert len(reported) == 2 + 2 * 2 + 4
 
 
-def test_maps_of_what_matrices_are_fed(
+def test_prober_records_input_heatmap_of_selected_layer(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> None:
     prober = Prober(make_model("llama"), make_sequences(2, 32))
     name = "model.layers.0.mlp.down_proj"
-    maps = prober.excerpts([name])
+    maps = prober.record_heatmaps([name])
     assert list(maps) == [name]
     assert torch.tensor(maps[name]["values"]).shape == (32, 48)
 
 
-def test_a_model_that_is_broken_before_it_is_rounded(
+def test_calibrate_fails_on_non_finite_activations(
     make_model: MakeModel, make_sequences: MakeSequences
 ) -> None:
     model: Any = make_model("llama")
@@ -146,8 +150,8 @@ def test_a_model_that_is_broken_before_it_is_rounded(
         Prober(model, make_sequences(2, 16)).calibrate()
 
 
-def test_a_model_of_something_else(make_sequences: MakeSequences) -> None:
-    with pytest.raises(UserError, match="does not run on input_ids alone"):
+def test_prober_rejects_model_without_token_input(make_sequences: MakeSequences) -> None:
+    with pytest.raises(UserError, match="cannot run with only input_ids"):
         Prober(nn.Sequential(nn.Linear(4, 4)), make_sequences(2, 16))
 
 
@@ -165,7 +169,7 @@ IDS = torch.arange(12).view(2, 6)
         ("albert", "hidden states", (2, 6, 32), 12),
     ],
 )
-def test_outputs_of_all_kinds(
+def test_make_forward_detects_output_kind(
     make_model: MakeModel, name: str, kind: str, shape: tuple[int, ...], num_rows: int
 ) -> None:
     model = make_model(name)
@@ -176,22 +180,22 @@ def test_outputs_of_all_kinds(
     torch.testing.assert_close(output.values, plain[0])
 
 
-def test_labels_and_places_of_tokens_are_no_words() -> None:
+def test_make_forward_treats_token_labels_and_spans_as_classes() -> None:
     settings = {"vocab_size": 64, "hidden_size": 24, "num_hidden_layers": 1}
-    tags, places = (BertConfig(**settings, num_labels=number) for number in (9, 2))
+    tags, spans = (BertConfig(**settings, num_labels=index) for index in (9, 2))
     with torch.inference_mode():
         output = make_forward(BertForTokenClassification(tags).eval())({"input_ids": IDS})
-        answer = make_forward(BertForQuestionAnswering(places).eval())({"input_ids": IDS})
+        answer = make_forward(BertForQuestionAnswering(spans).eval())({"input_ids": IDS})
     assert (output.kind, tuple(output.values.shape)) == ("classes", (2, 6, 9))
-    assert (answer.kind, tuple(answer.values.shape)) == ("classes", (2, 2, 6))  # of places
+    assert (answer.kind, tuple(answer.values.shape)) == ("classes", (2, 2, 6))  # over positions
 
 
 @pytest.mark.parametrize(
     "settings",
     [{"num_labels": 1}, {"num_labels": 3, "problem_type": "multi_label_classification"}],
-    ids=["one number", "tags that may hold together"],
+    ids=["regression", "multi-label"],
 )
-def test_outputs_that_do_not_compete_are_scores(settings: dict[str, Any]) -> None:
+def test_make_forward_treats_independent_outputs_as_scores(settings: dict[str, Any]) -> None:
     config = GPT2Config(vocab_size=64, n_embd=8, n_layer=1, n_head=2, **settings)
     with torch.inference_mode():
         model = GPT2ForSequenceClassification(config).eval()
@@ -202,7 +206,7 @@ def test_outputs_that_do_not_compete_are_scores(settings: dict[str, Any]) -> Non
     assert config.pad_token_id is None
 
 
-def test_a_decoder_beside_an_encoder_is_given_the_same_ids() -> None:
+def test_make_forward_feeds_input_ids_to_decoder() -> None:
     config = T5Config(
         vocab_size=64,
         d_model=16,
@@ -217,8 +221,8 @@ def test_a_decoder_beside_an_encoder_is_given_the_same_ids() -> None:
         assert make_forward(model)({"input_ids": IDS}).values.shape == (2, 6, 64)
 
 
-class Spy(nn.Module):
-    """Takes what it is given down and gives back what it was made with."""
+class StubModel(nn.Module):
+    """Records its arguments and returns or raises a fixed result."""
 
     def __init__(self, result: Any) -> None:
         super().__init__()
@@ -231,8 +235,8 @@ class Spy(nn.Module):
         return self.result
 
 
-def test_keys_and_values_are_not_kept() -> None:
-    model = Spy(SimpleNamespace(logits=torch.zeros(2, 6, 3)))
+def test_make_forward_disables_kv_cache() -> None:
+    model = StubModel(SimpleNamespace(logits=torch.zeros(2, 6, 3)))
     make_forward(model)({"input_ids": IDS})
     assert model.given == {"use_cache": False}
 
@@ -240,27 +244,27 @@ def test_keys_and_values_are_not_kept() -> None:
 @pytest.mark.parametrize(
     "result", [SimpleNamespace(), ValueError("wants pixels\nand more"), IndexError("too long")]
 )
-def test_models_of_other_things_are_refused(result: Any) -> None:
-    with pytest.raises(UserError, match=r"does not run on input_ids alone: [^\n]*$"):
-        make_forward(Spy(result))({"input_ids": IDS})
+def test_make_forward_reports_failure_in_one_line(result: Any) -> None:
+    with pytest.raises(UserError, match=r"cannot run with only input_ids as input: [^\n]*$"):
+        make_forward(StubModel(result))({"input_ids": IDS})
 
 
-def test_a_small_input_is_shown_as_it_is() -> None:
-    found = pool_activation_heatmap(torch.tensor([[1.0, -2.0], [0.5, 3.14159]]))
-    assert found == {
+def test_activation_heatmap_keeps_small_input_unpooled() -> None:
+    heatmap = pool_activation_heatmap(torch.tensor([[1.0, -2.0], [0.5, 3.14159]]))
+    assert heatmap == {
         "tokens_per_cell": 1,
         "channels_per_cell": 1,
         "values": [[1.0, 2.0], [0.5, 3.142]],
     }
 
 
-def test_a_large_input_is_pooled_by_its_maxima() -> None:
+def test_activation_heatmap_max_pools_large_input() -> None:
     x_NI = torch.full((130, 600), 0.5)
     x_NI[129, 599] = -70.0
     x_NI[4, 7] = 3.0
-    found = pool_activation_heatmap(x_NI)
-    assert (found["tokens_per_cell"], found["channels_per_cell"]) == (3, 3)
-    values = torch.tensor(found["values"])
+    heatmap = pool_activation_heatmap(x_NI)
+    assert (heatmap["tokens_per_cell"], heatmap["channels_per_cell"]) == (3, 3)
+    values = torch.tensor(heatmap["values"])
     assert values.shape == (44, 200)
     assert values[43, 199] == 70
     assert values[1, 2] == 3

@@ -1,4 +1,4 @@
-"""Leaving out layers that do not change gives the very same numbers."""
+"""Tests for the per-layer sensitivity sweep and its replay of cached block outputs."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ MakeModel = Callable[[str], nn.Module]
 MakeSequences = Callable[..., Examples]
 
 
-def damage(one: Sweep, prober: Prober, name: str, handler: Any) -> float:
+def measure_layer_error(runner: Sweep, prober: Prober, name: str, handler: Any) -> float:
     comparison = compare(prober.kind)
-    one.accumulate_error(comparison, [prober.linears[name]], handler)
+    runner.accumulate_error(comparison, [prober.linears[name]], handler)
     return comparison.damage
 
 
@@ -30,37 +30,41 @@ def damage(one: Sweep, prober: Prober, name: str, handler: Any) -> float:
     ("name", "reuses"),
     [("llama", True), ("gpt2", True), ("bert for masks", True), ("albert", False)],
 )
-def test_damage_is_that_of_the_whole_model_run(
+def test_sweep_error_equals_full_forward_pass(
     make_model: MakeModel, make_sequences: MakeSequences, name: str, reuses: bool
 ) -> None:
     prober = Prober(make_model(name), make_sequences(2, 16))
     calibration = prober.calibrate()
     (batch,) = prober.examples.batches(1000)
-    one = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
-    assert one.replays_blocks == reuses
+    runner = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
+    assert runner.replays_blocks == reuses
     handler = prober.swap(calibration, "w8a8")
     for linear in list(prober.linears)[::3]:
         kept = set(prober.linears) - {linear}
         expected = prober.damage(calibration, kept=kept)
-        assert damage(one, prober, linear, handler) == expected
+        assert measure_layer_error(runner, prober, linear, handler) == expected
 
 
-def test_layers_are_left_out(make_model: MakeModel, make_sequences: MakeSequences) -> None:
+def test_sweep_skips_blocks_before_quantized_layer(
+    make_model: MakeModel, make_sequences: MakeSequences
+) -> None:
     prober = Prober(make_model("llama"), make_sequences(2, 16))
     calibration = prober.calibrate()
     (batch,) = prober.examples.batches(1000)
-    one = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
+    runner = Sweep(prober.model, prober.wiring.blocks, prober.forward, batch)
     runs: list[str] = []
     for name in ("model.layers.0", "model.layers.2"):
         norm = prober.model.get_submodule(f"{name}.input_layernorm")
         norm.register_forward_hook(lambda *_, name=name: runs.append(name))
-    damage(one, prober, "model.layers.2.mlp.up_proj", prober.swap(calibration, "w8a8"))
+    measure_layer_error(
+        runner, prober, "model.layers.2.mlp.up_proj", prober.swap(calibration, "w8a8")
+    )
     assert runs == ["model.layers.2"]
     assert "forward" not in vars(prober.model.get_submodule("model.layers.0"))
 
 
-class Skips(nn.Module):
-    """Layers whose order of calls is not that of their list."""
+class ReversedBlocksModel(nn.Module):
+    """A model that calls its blocks in reverse order."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,13 +78,13 @@ class Skips(nn.Module):
         return type("Result", (), {"last_hidden_state": x})
 
 
-def test_layers_out_of_order_are_all_run(make_sequences: MakeSequences) -> None:
-    prober = Prober(Skips(), make_sequences(2, 16))
+def test_sweep_does_not_replay_out_of_order_blocks(make_sequences: MakeSequences) -> None:
+    prober = Prober(ReversedBlocksModel(), make_sequences(2, 16))
     (batch,) = prober.examples.batches(1000)
     assert not Sweep(prober.model, prober.wiring.blocks, prober.forward, batch).replays_blocks
 
 
-def rows_of(prober: Prober) -> list[dict[str, Any]]:
+def make_layer_rows(prober: Prober) -> list[dict[str, Any]]:
     scores = prober.predict()
     return [
         {"name": name, "kl": None, "rank_score": scores[name], "calls": 1}
@@ -88,29 +92,31 @@ def rows_of(prober: Prober) -> list[dict[str, Any]]:
     ]
 
 
-def test_a_sweep_measures_each_matrix_once_and_says_how_additive_it_is(
+def test_sweep_measures_each_layer_once_and_reports_additivity(
     make_model: MakeModel, make_sequences: MakeSequences, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prober = Prober(make_model("gpt2"), make_sequences(3, 16))
     calibration = prober.calibrate()
-    rows, run = rows_of(prober), Run("quant.probe", Seeded())
-    found = run_sensitivity_sweep(prober, calibration, rows, run, 2)
-    assert found["sequences"] == 2
-    assert found["sum_alone"] == pytest.approx(sum(row["kl"] for row in rows))
-    assert found["rank_correlation"] == spearman(
+    rows, run = make_layer_rows(prober), Run("quant.probe", Seeded())
+    additivity = run_sensitivity_sweep(prober, calibration, rows, run, 2)
+    assert additivity["sequences"] == 2
+    assert additivity["sum_alone"] == pytest.approx(sum(row["kl"] for row in rows))
+    assert additivity["rank_correlation"] == spearman(
         [row["rank_score"] for row in rows], [row["kl"] for row in rows]
     )
     part = Prober(prober.model, prober.examples.split(2)[0])
-    assert found["together"] == pytest.approx(part.damage(calibration), rel=1e-6)
+    assert additivity["together"] == pytest.approx(part.damage(calibration), rel=1e-6)
     assert [record["linear"] for record in run.records] == list(prober.linears)
 
     again, measured = Run("quant.probe", Seeded()), []
     again.records = run.records[:-2]
-    add_to = Sweep.accumulate_error
+    accumulate_error = Sweep.accumulate_error
     monkeypatch.setattr(
-        Sweep, "add_to", lambda self, *args: (measured.append(args[1]), add_to(self, *args))
+        Sweep,
+        "accumulate_error",
+        lambda self, *args: (measured.append(args[1]), accumulate_error(self, *args)),
     )
-    resumed = rows_of(prober)
-    assert run_sensitivity_sweep(prober, calibration, resumed, again, 2) == found
+    resumed = make_layer_rows(prober)
+    assert run_sensitivity_sweep(prober, calibration, resumed, again, 2) == additivity
     assert [row["kl"] for row in resumed] == [row["kl"] for row in rows]
     assert [len(linears) for linears in measured] == [1, 1, len(rows)]

@@ -1,4 +1,4 @@
-"""Which norm feeds which matrix is seen, not guessed from names."""
+"""Tests for tracing which normalization layer precedes each linear layer."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ MakeModel = Callable[[str], nn.Module]
 IDS = torch.arange(40).view(2, 20)
 
 
-def wiring(model: nn.Module) -> LayerConnectivity:
+def trace_model(model: nn.Module) -> LayerConnectivity:
     return find_wiring(model, find_linears(model).linears, lambda: model(IDS))
 
 
-def test_a_norm_before_each_half_of_a_llama_layer(make_model: MakeModel) -> None:
-    found = wiring(make_model("llama"))
+def test_trace_finds_pre_norms_of_llama_block(make_model: MakeModel) -> None:
+    connectivity = trace_model(make_model("llama"))
     layer = "model.layers.1"
     for name in ("q_proj", "k_proj", "v_proj"):
-        assert found.fed_by[f"{layer}.self_attn.{name}"] == f"{layer}.input_layernorm"
+        assert connectivity.fed_by[f"{layer}.self_attn.{name}"] == f"{layer}.input_layernorm"
     for name in ("gate_proj", "up_proj"):
-        assert found.fed_by[f"{layer}.mlp.{name}"] == f"{layer}.post_attention_layernorm"
-    assert found.fed_by[f"{layer}.self_attn.o_proj"] == ""
-    assert found.fed_by[f"{layer}.mlp.down_proj"] == ""
-    assert found.blocks == ("model.layers.0", "model.layers.1", "model.layers.2")
-    assert set(found.calls.values()) == {1}
+        assert connectivity.fed_by[f"{layer}.mlp.{name}"] == f"{layer}.post_attention_layernorm"
+    assert connectivity.fed_by[f"{layer}.self_attn.o_proj"] == ""
+    assert connectivity.fed_by[f"{layer}.mlp.down_proj"] == ""
+    assert connectivity.blocks == ("model.layers.0", "model.layers.1", "model.layers.2")
+    assert set(connectivity.calls.values()) == {1}
 
 
-def test_matrices_that_a_norm_feeds_are_a_group(make_model: MakeModel) -> None:
-    groups = wiring(make_model("llama")).groups()
+def test_trace_groups_layers_that_share_a_norm(make_model: MakeModel) -> None:
+    groups = trace_model(make_model("llama")).groups()
     layer = "model.layers.0"
     assert [f"{layer}.self_attn.{name}" for name in ("q_proj", "k_proj", "v_proj")] in groups
     assert [f"{layer}.mlp.{name}" for name in ("gate_proj", "up_proj")] in groups
@@ -41,38 +41,41 @@ def test_matrices_that_a_norm_feeds_are_a_group(make_model: MakeModel) -> None:
     assert len(groups) == 3 * 4
 
 
-def test_gains_are_those_of_norms_that_feed(make_model: MakeModel) -> None:
+def test_trace_collects_gains_of_norms_before_linear_layers(make_model: MakeModel) -> None:
     model = make_model("gpt2")
-    found = wiring(model)
-    assert set(found.gains) == {
+    connectivity = trace_model(model)
+    assert set(connectivity.gains) == {
         f"transformer.h.{n}.{norm}" for n in range(3) for norm in ("ln_1", "ln_2")
     }
     gains = model.get_submodule("transformer.h.1.ln_2").weight
-    assert torch.equal(found.gains["transformer.h.1.ln_2"], gains)
+    assert torch.equal(connectivity.gains["transformer.h.1.ln_2"], gains)
 
 
-def test_a_norm_after_each_half_feeds_the_next(make_model: MakeModel) -> None:
-    found = wiring(make_model("bert"))
-    assert found.fed_by["encoder.layer.0.attention.self.key"] == "embeddings.LayerNorm"
-    assert found.fed_by["encoder.layer.2.attention.self.key"] == "encoder.layer.1.output.LayerNorm"
+def test_trace_links_post_norm_to_next_sublayer(make_model: MakeModel) -> None:
+    connectivity = trace_model(make_model("bert"))
+    assert connectivity.fed_by["encoder.layer.0.attention.self.key"] == "embeddings.LayerNorm"
     assert (
-        found.fed_by["encoder.layer.2.intermediate.dense"]
+        connectivity.fed_by["encoder.layer.2.attention.self.key"]
+        == "encoder.layer.1.output.LayerNorm"
+    )
+    assert (
+        connectivity.fed_by["encoder.layer.2.intermediate.dense"]
         == "encoder.layer.2.attention.output.LayerNorm"
     )
-    assert found.fed_by["pooler.dense"] == ""  # a part of what the norm wrote
+    assert connectivity.fed_by["pooler.dense"] == ""  # reads only a slice of the norm's output
 
 
-def test_shared_layers_are_called_often_and_are_one_block(make_model: MakeModel) -> None:
-    found = wiring(make_model("albert"))
+def test_trace_counts_calls_of_shared_block(make_model: MakeModel) -> None:
+    connectivity = trace_model(make_model("albert"))
     layer = "encoder.albert_layer_groups.0.albert_layers.0"
-    assert found.calls[f"{layer}.ffn"] == 3
-    assert found.calls["encoder.embedding_hidden_mapping_in"] == 1
-    assert found.fed_by[f"{layer}.ffn"] == f"{layer}.attention.LayerNorm"
-    assert found.blocks == ("encoder.albert_layer_groups.0",)
+    assert connectivity.calls[f"{layer}.ffn"] == 3
+    assert connectivity.calls["encoder.embedding_hidden_mapping_in"] == 1
+    assert connectivity.fed_by[f"{layer}.ffn"] == f"{layer}.attention.LayerNorm"
+    assert connectivity.blocks == ("encoder.albert_layer_groups.0",)
 
 
-class Reused(nn.Module):
-    """A norm whose output is dropped before other memory of its size is written."""
+class ReusedMemoryModel(nn.Module):
+    """Frees a norm's output and then allocates another tensor of the same size."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -86,20 +89,20 @@ class Reused(nn.Module):
         return y
 
 
-def test_memory_that_is_written_again_is_no_norms_output() -> None:
-    found = wiring(Reused())
-    assert found.fed_by == {"linear": ""}
-    assert found.blocks == ()
+def test_trace_is_not_confused_by_reused_memory() -> None:
+    connectivity = trace_model(ReusedMemoryModel())
+    assert connectivity.fed_by == {"linear": ""}
+    assert connectivity.blocks == ()
 
 
 @pytest.mark.parametrize("name", ["llama", "albert"])
-def test_looking_leaves_no_hook(make_model: MakeModel, name: str) -> None:
+def test_trace_removes_its_hooks(make_model: MakeModel, name: str) -> None:
     model = make_model(name)
-    wiring(model)
+    trace_model(model)
     assert not any(module._forward_hooks for module in model.modules())
 
 
-def test_matrices_that_one_norm_feeds_more_or_less_often_are_not_fed_the_same() -> None:
+def test_layer_groups_separate_layers_with_different_call_counts() -> None:
     fed_by = {"q": "norm", "k": "norm", "shared": "norm", "out": "", "head": ""}
     calls = {"q": 1, "k": 1, "shared": 2, "out": 1, "head": 1}
     groups = LayerConnectivity(fed_by, calls, {}, (), ()).groups()
@@ -109,9 +112,9 @@ def test_matrices_that_one_norm_feeds_more_or_less_often_are_not_fed_the_same() 
 @pytest.mark.parametrize(
     ("transform", "norm"), [(lambda x: x * 1, "1"), (lambda x: x * 2, ""), (lambda x: x.mT, "")]
 )
-def test_find_wiring_accepts_an_equal_copy_but_not_a_transposed_view(
+def test_trace_accepts_equal_copy_but_not_transposed_view(
     transform: Callable[[Tensor], Tensor], norm: str
 ) -> None:
     model = nn.Sequential(nn.Embedding(40, 20), nn.LayerNorm(20), nn.Linear(20, 8))
     model[2].register_forward_pre_hook(lambda _, args: transform(args[0]))
-    assert wiring(model).fed_by == {"2": norm}
+    assert trace_model(model).fed_by == {"2": norm}

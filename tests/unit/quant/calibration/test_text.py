@@ -1,4 +1,4 @@
-"""The default text is prose, and the same every time."""
+"""Tests for the default calibration text."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mlscale.quant.calibration.text import extract_prose_paragraphs, prose
 SENTENCES = 'The *first* word of this "paragraph" is followed by many others. ' * 4
 
 
-def test_paragraphs_lose_their_marks_and_line_ends() -> None:
+def test_extract_prose_strips_markup_and_line_breaks() -> None:
     page = f"Title\n*****\n\n   {SENTENCES.replace(' many', chr(10) + '   many')}\n"
     clean = ("The first word of this paragraph is followed by many others. " * 4).strip()
     assert extract_prose_paragraphs(page) == [clean]
@@ -29,25 +29,25 @@ def test_paragraphs_lose_their_marks_and_line_ends() -> None:
         "",
     ],
 )
-def test_what_is_no_prose_is_left_out(text: str) -> None:
+def test_extract_prose_skips_non_prose_paragraphs(text: str) -> None:
     assert extract_prose_paragraphs(text) == []
 
 
-def test_the_text_is_long_and_mostly_words() -> None:
+def test_default_text_is_long_deterministic_prose() -> None:
     text, source = prose()
     assert len(text.split()) > 10_000
-    assert sum(one.isalpha() or one.isspace() for one in text) / len(text) > 0.93
+    assert sum(char.isalpha() or char.isspace() for char in text) / len(text) > 0.93
     assert source.sha256 == hashlib.sha256(text.encode()).hexdigest()
     assert (text, source) == prose()
 
 
-def test_no_paragraph_comes_twice() -> None:
+def test_default_text_has_no_duplicate_paragraphs() -> None:
     text, _ = prose()
-    found = text.split("\n\n")
-    assert len(found) == len(set(found)) > 200
+    paragraphs = text.split("\n\n")
+    assert len(paragraphs) == len(set(paragraphs)) > 200
 
 
-def test_a_python_without_its_reference_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_text_fails_without_pydoc_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pydoc_data.topics", None)
-    with pytest.raises(UserError, match="came without pydoc_data"):
+    with pytest.raises(UserError, match="pydoc_data"):
         prose()

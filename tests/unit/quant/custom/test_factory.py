@@ -83,7 +83,7 @@ def stateful(): return Stateful(), [IMAGES]
 
 
 @pytest.fixture(autouse=True)
-def user(tmp_path, monkeypatch):
+def user_module(tmp_path, monkeypatch):
     """Write the user's file and a ConvNet checkpoint; return the file's globals."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
@@ -97,7 +97,7 @@ def user(tmp_path, monkeypatch):
     return names
 
 
-def probe(capsys, function, *arguments):
+def run_probe(capsys, function, *arguments):
     capsys.readouterr()
     command = ["quant", "probe", "--ckpt", "model.pt", "--config", "quick.json", "--json"]
     code = run_command([*command, "--model-factory", f"nets.py:{function}", *arguments])
@@ -111,44 +111,46 @@ def probe(capsys, function, *arguments):
 @torch.no_grad()
 def compute_weight_rounding_kl(model, images):
     """Round all weights to int8 per output channel, and return the mean KL divergence."""
-    exact = model(images.clone()).log_softmax(dim=1)
+    reference = model(images.clone()).log_softmax(dim=1)
     for layer in (model.features[0], model.features[3], model.fc):
         scale = layer.weight.flatten(1).abs().amax(dim=1, keepdim=True) / 127
         layer.weight.copy_(
             ((layer.weight.flatten(1) / scale).round() * scale).view_as(layer.weight)
         )
-    rounded = model(images.clone()).double().log_softmax(dim=1)
-    exact = exact.double().log_softmax(dim=1)
-    return F.kl_div(rounded, exact, log_target=True, reduction="batchmean").item()
+    quantized = model(images.clone()).double().log_softmax(dim=1)
+    reference = reference.double().log_softmax(dim=1)
+    return F.kl_div(quantized, reference, log_target=True, reduction="batchmean").item()
 
 
-def test_factory_probe_matches_reference_quantization(capsys, user):
-    user["model"].fc.weight.data *= 30  # confident predictions, so that the KL exceeds rounding
-    state = {f"model.{name}": tensor for name, tensor in user["model"].state_dict().items()}
+def test_factory_probe_matches_reference_quantization(capsys, user_module):
+    user_module[
+        "model"
+    ].fc.weight.data *= 30  # confident predictions, so that the KL exceeds rounding
+    state = {f"model.{name}": tensor for name, tensor in user_module["model"].state_dict().items()}
     torch.save({"state_dict": state | {"criterion.weight": torch.ones(5)}}, "model.pt")
-    result = probe(capsys, "conv", "--full", "--sweep")
+    result = run_probe(capsys, "conv", "--full", "--sweep")
     assert [row["name"] for row in result["tables"]["layers"]] == ["features.0", "features.3", "fc"]
     assert result["protocol"]["tokens"]["sequences"] == result["metrics"]["kl"]["n"] == 10
     assert result["protocol"]["ranking"] == result["protocol"]["ranking_predicted"]
     (row,) = [row for row in result["tables"]["model"] if row["scheme"] == "w8"]
-    expected = compute_weight_rounding_kl(user["model"], user["IMAGES"])
+    expected = compute_weight_rounding_kl(user_module["model"], user_module["IMAGES"])
     assert row["kl"] == pytest.approx(expected, rel=0.05)
 
 
-def test_factory_probe_finds_planted_outlier(capsys, user):
-    model = user["Encoder"]()
+def test_factory_probe_finds_planted_outlier(capsys, user_module):
+    model = user_module["Encoder"]()
     for block in model.blocks:
         block.norm.bias.data[7] = 20
     torch.save(model.state_dict(), "model.pt")
-    result = probe(capsys, "encoder")
+    result = run_probe(capsys, "encoder")
     assert [feature["feature"] for feature in result["tables"]["outliers"][0]["pooled"]] == [7]
     assert [row["site"] for row in result["tables"]["residual"]] == ["blocks.0", "blocks.1"]
     assert "hidden_sqnr" in result["metrics"]
-    assert "score_error" in probe(capsys, "encoder", "--model-output", "scores")["metrics"]
+    assert "score_error" in run_probe(capsys, "encoder", "--model-output", "scores")["metrics"]
 
 
 def test_factory_random_batches_follow_seed(capsys):
-    hashes = [probe(capsys, "noisy", "--seed", seed)["protocol"]["text"] for seed in "001"]
+    hashes = [run_probe(capsys, "noisy", "--seed", seed)["protocol"]["text"] for seed in "001"]
     assert hashes[0] == hashes[1] != hashes[2]
 
 
@@ -164,12 +166,12 @@ def test_factory_random_batches_follow_seed(capsys):
         ("text_batches", "no tensor"),
         ("failing_batches", "ZeroDivisionError"),
         ("wrong_batches", "forward pass of ConvNet"),
-        ("other_module", "lacks embed.weight"),
+        ("other_module", "missing keys: embed.weight"),
         ("stateful", "different outputs"),
     ],
 )
-def test_factory_failure_is_one_error(capsys, function, cause):
-    assert cause in probe(capsys, function)
+def test_factory_failure_prints_one_error_line(capsys, function, cause):
+    assert cause in run_probe(capsys, function)
 
 
 @pytest.mark.parametrize(
@@ -182,22 +184,22 @@ def test_factory_failure_is_one_error(capsys, function, cause):
         ("features.1.running_mean", None),
     ],
 )
-def test_factory_rejects_mismatched_checkpoint(capsys, user, name, tensor):
-    state = user["model"].state_dict() | {name: tensor}
+def test_factory_rejects_mismatched_checkpoint(capsys, user_module, name, tensor):
+    state = user_module["model"].state_dict() | {name: tensor}
     torch.save({key: value for key, value in state.items() if value is not None}, "model.pt")
-    assert name in probe(capsys, "conv")
+    assert name in run_probe(capsys, "conv")
 
 
 def test_factory_rejects_broken_file_and_text_options(capsys):
-    assert "--text cannot be combined" in probe(capsys, "conv", "--text", "notes.txt")
+    assert "--text cannot be combined" in run_probe(capsys, "conv", "--text", "notes.txt")
     Path("nets.py").write_text("def conv(:")
-    assert "SyntaxError" in probe(capsys, "conv")
+    assert "SyntaxError" in run_probe(capsys, "conv")
     Path("nets.py").unlink()
-    assert "nets.py does not exist" in probe(capsys, "conv")
+    assert "nets.py does not exist" in run_probe(capsys, "conv")
 
 
 def test_factory_in_stored_run_requires_trust(capsys):
-    probe(capsys, "conv", "--out", "run")
+    run_probe(capsys, "conv", "--out", "run")
     result = json.loads(Path("run/result.json").read_text()) | {"status": "interrupted"}
     Path("run/result.json").write_text(json.dumps(result))
     assert run_command(["runs", "resume", "run"]) == 2

@@ -1,4 +1,4 @@
-"""Small checkpoints, and a wall around the tests: no network."""
+"""Fixtures for small checkpoints. Network access is blocked in these tests."""
 
 import os
 import socket
@@ -15,20 +15,20 @@ os.environ["HF_HUB_OFFLINE"] = "1"
 
 @pytest.fixture(autouse=True)
 def no_network(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: object) -> None:
-        raise AssertionError("a checkpoint was looked for on the network")
+    def fail_on_connect(*_: object) -> None:
+        raise AssertionError("a test tried to open a network connection")
 
-    monkeypatch.setattr(socket.socket, "connect", refuse)
+    monkeypatch.setattr(socket.socket, "connect", fail_on_connect)
 
 
 @pytest.fixture
 def state() -> dict[str, torch.Tensor]:
-    """Weights of no known architecture."""
+    """Return a state dict that matches no known architecture."""
     return {"first.weight": torch.arange(6.0).reshape(2, 3), "first.bias": torch.ones(2)}
 
 
 @pytest.fixture
-def saved(tmp_path: Path) -> Callable[..., Path]:
+def save_checkpoint(tmp_path: Path) -> Callable[..., Path]:
     """Return a function that saves an object with torch.save and returns the file."""
 
     def save(content: object, name: str = "model.pt", **options: object) -> Path:
@@ -40,8 +40,8 @@ def saved(tmp_path: Path) -> Callable[..., Path]:
     return save
 
 
-class Payload:
-    """A pickle of it runs a shell command when it is read."""
+class MaliciousPayload:
+    """An object whose pickle runs a shell command when it is loaded."""
 
     def __init__(self, marker: Path) -> None:
         self.marker = marker
@@ -51,26 +51,26 @@ class Payload:
 
 
 @pytest.fixture
-def payload(tmp_path: Path) -> Payload:
-    """An object that leaves `payload.marker` behind if its pickle is ever run."""
-    return Payload(tmp_path / "it-ran")
+def payload(tmp_path: Path) -> MaliciousPayload:
+    """Return an object whose pickle creates `payload.marker` if it is executed."""
+    return MaliciousPayload(tmp_path / "it-ran")
 
 
 @pytest.fixture(autouse=True)
 def one_thread() -> Iterator[None]:
-    """Models this small run faster on one thread."""
+    """Use a single thread, which is faster for tiny models."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(before)
 
 
-Build = Callable[..., torch.nn.Module]
+ModelBuilder = Callable[..., torch.nn.Module]
 
 
 @pytest.fixture
-def build() -> Build:
-    """Return a function that makes a small transformers model with random weights."""
+def build_model() -> ModelBuilder:
+    """Return a function that builds a small Transformers model with random weights."""
 
     def make(cls: type, config: object) -> torch.nn.Module:
         with quiet_transformers():
@@ -85,8 +85,8 @@ def build() -> Build:
 
 
 @pytest.fixture
-def same_output() -> Callable[[torch.nn.Module, torch.nn.Module], bool]:
-    """Return a function that says whether two models give the same numbers, bit by bit."""
+def outputs_equal() -> Callable[[torch.nn.Module, torch.nn.Module], bool]:
+    """Return a function that checks whether two models give bitwise identical outputs."""
 
     def compare(first: torch.nn.Module, second: torch.nn.Module) -> bool:
         ids = torch.tensor([[5, 9, 2, 33, 17, 40, 8], [11, 3, 3, 28, 6, 30, 21]])

@@ -1,4 +1,4 @@
-"""Models from configs: everything is accounted for, nothing is random, and no code is run."""
+"""Tests for building models from configs without random weights or custom code."""
 
 import dataclasses
 import json
@@ -73,59 +73,59 @@ def write_config(folder: Path, **changes: Any) -> None:
     ],
 )
 @pytest.mark.parametrize("shard", ["1GB", "10KB"])
-def test_a_folder_of_transformers_is_read(
+def test_load_checkpoint_reads_transformers_directory(
     cls: type,
     config: Any,
     shard: str,
     folder: Path,
-    build: Callable[..., Any],
-    same_output: Callable[..., bool],
+    build_model: Callable[..., Any],
+    outputs_equal: Callable[..., bool],
 ) -> None:
-    model = build(cls, config)
+    model = build_model(cls, config)
     model.save_pretrained(folder, max_shard_size=shard)
     assert (folder / "model.safetensors").exists() is (shard == "1GB")
-    found = load_checkpoint(folder)
-    assert found.kind == "huggingface folder"
-    assert type(found.model) is cls
-    assert found.family == config.model_type
-    assert same_output(model, found.model)
-    assert vocabulary_size(found) == 67
-    assert "architecture from config.json" in found.notes
+    checkpoint = load_checkpoint(folder)
+    assert checkpoint.kind == "huggingface folder"
+    assert type(checkpoint.model) is cls
+    assert checkpoint.family == config.model_type
+    assert outputs_equal(model, checkpoint.model)
+    assert vocabulary_size(checkpoint) == 67
+    assert "architecture from config.json" in checkpoint.notes
 
 
-def test_experts_saved_as_they_are_in_memory_are_read_with_a_config(
-    saved: Callable[..., Path],
+def test_load_checkpoint_reads_fused_experts_with_config(
+    save_checkpoint: Callable[..., Path],
     folder: Path,
-    build: Callable[..., Any],
-    same_output: Callable[..., bool],
+    build_model: Callable[..., Any],
+    outputs_equal: Callable[..., bool],
 ) -> None:
-    model = build(transformers.MixtralForCausalLM, MIXTRAL)
+    model = build_model(transformers.MixtralForCausalLM, MIXTRAL)
     MIXTRAL.save_pretrained(folder)
-    assert any(each.ndim == 3 for each in model.state_dict().values())
-    found = load_checkpoint(saved(model.state_dict()), config=folder)
-    assert same_output(model, found.model)
+    assert any(tensor.ndim == 3 for tensor in model.state_dict().values())
+    checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), config=folder)
+    assert outputs_equal(model, checkpoint.model)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
-def test_the_model_is_in_float32_whatever_the_file_has(
-    dtype: torch.dtype, folder: Path, build: Callable[..., Any]
+def test_load_checkpoint_builds_float32_model_from_any_dtype(
+    dtype: torch.dtype, folder: Path, build_model: Callable[..., Any]
 ) -> None:
-    build(transformers.LlamaForCausalLM, LLAMA).to(dtype).save_pretrained(folder)
-    found = load_checkpoint(folder)
-    assert {each.dtype for each in found.model.parameters()} == {torch.float32}
-    assert {each.dtype for each in found.state.values()} == {dtype}
+    build_model(transformers.LlamaForCausalLM, LLAMA).to(dtype).save_pretrained(folder)
+    checkpoint = load_checkpoint(folder)
+    assert {tensor.dtype for tensor in checkpoint.model.parameters()} == {torch.float32}
+    assert {tensor.dtype for tensor in checkpoint.state.values()} == {dtype}
 
 
 @pytest.mark.parametrize("form", ["pt", "safetensors"])
-def test_weights_in_float32_are_not_copied(
-    form: str, saved: Callable[..., Path], folder: Path, build: Callable[..., Any]
+def test_load_checkpoint_does_not_copy_float32_weights(
+    form: str, save_checkpoint: Callable[..., Path], folder: Path, build_model: Callable[..., Any]
 ) -> None:
-    model = build(transformers.LlamaForCausalLM, LLAMA)
+    model = build_model(transformers.LlamaForCausalLM, LLAMA)
     model.save_pretrained(folder)
-    path = folder if form == "safetensors" else saved(model.state_dict())
-    found = load_checkpoint(path, config=folder)
-    places = {each.data_ptr() for each in found.state.values()}
-    assert all(each.data_ptr() in places for each in found.model.parameters())
+    path = folder if form == "safetensors" else save_checkpoint(model.state_dict())
+    checkpoint = load_checkpoint(path, config=folder)
+    addresses = {tensor.data_ptr() for tensor in checkpoint.state.values()}
+    assert all(tensor.data_ptr() in addresses for tensor in checkpoint.model.parameters())
 
 
 @pytest.mark.parametrize(
@@ -133,19 +133,19 @@ def test_weights_in_float32_are_not_copied(
     [
         (
             {"hidden_size": 64, "num_attention_heads": 8},
-            r"has the shape \[67, 32\] in the file and \[67, 64\]",
+            r"has shape \[67, 32\] .* expects \[67, 64\]",
         ),
-        ({"intermediate_size": 50}, r"mlp\.\w+\.weight has the shape .*48.* and .*50"),
-        ({"num_hidden_layers": 3}, r"needs model\.layers\.2\..*, not in the file"),
-        ({"num_hidden_layers": 1}, r"has no model\.layers\.1\."),
-        ({"vocab_size": 10**9}, r"\[67, 32\] in the file and \[1000000000, 32\]"),
-        ({"num_hidden_layers": 10**9}, r"says num_hidden_layers 1,000,000,000"),
+        ({"intermediate_size": 50}, r"mlp\.\w+\.weight has shape .*48.* expects .*50"),
+        ({"num_hidden_layers": 3}, r"lacks: model\.layers\.2\."),
+        ({"num_hidden_layers": 1}, r"does not expect the tensors model\.layers\.1\."),
+        ({"vocab_size": 10**9}, r"\[67, 32\] .* expects \[1000000000, 32\]"),
+        ({"num_hidden_layers": 10**9}, r"num_hidden_layers of 1,000,000,000"),
     ],
 )
-def test_a_config_that_contradicts_the_weights_is_one_line(
-    changes: dict[str, Any], tensor: str, folder: Path, build: Callable[..., Any]
+def test_load_checkpoint_reports_config_mismatch_in_one_line(
+    changes: dict[str, Any], tensor: str, folder: Path, build_model: Callable[..., Any]
 ) -> None:
-    build(transformers.LlamaForCausalLM, LLAMA).save_pretrained(folder)
+    build_model(transformers.LlamaForCausalLM, LLAMA).save_pretrained(folder)
     write_config(folder, **changes)
     with pytest.raises(UserError, match=rf"^config\.json contradicts .*{tensor}") as caught:
         load_checkpoint(folder)
@@ -153,134 +153,137 @@ def test_a_config_that_contradicts_the_weights_is_one_line(
     assert "--model-config" in (caught.value.hint or "")
 
 
-def test_weights_beside_the_config_of_another_model_are_read_alone(
+def test_load_checkpoint_returns_only_weights_next_to_unrelated_config(
     folder: Path, state: dict[str, torch.Tensor]
 ) -> None:
     BERT.save_pretrained(folder)
     torch.save(state, folder / "mine.pt")
-    found = load_checkpoint(folder / "mine.pt")
-    assert (found.model, set(found.state)) == (None, set(state))
-    assert found.why_no_model.startswith("config.json beside it is of another model")
+    checkpoint = load_checkpoint(folder / "mine.pt")
+    assert (checkpoint.model, set(checkpoint.state)) == (None, set(state))
+    assert "config.json next to the checkpoint belongs to another model" in checkpoint.why_no_model
 
 
-def test_a_config_that_contradicts_experts_is_one_line(
-    folder: Path, build: Callable[..., Any]
+def test_load_checkpoint_reports_expert_shape_mismatch_in_one_line(
+    folder: Path, build_model: Callable[..., Any]
 ) -> None:
-    build(transformers.MixtralForCausalLM, MIXTRAL).save_pretrained(folder)
+    build_model(transformers.MixtralForCausalLM, MIXTRAL).save_pretrained(folder)
     write_config(folder, intermediate_size=50)
-    with pytest.raises(UserError, match=r"experts\.\w+ has the shape .*48.* and .*50") as caught:
+    with pytest.raises(UserError, match=r"experts\.\w+ has shape .*48.* expects .*50") as caught:
         load_checkpoint(folder)
     assert "\n" not in caught.value.message
 
 
-def test_a_config_far_larger_than_its_file_is_not_built(
-    folder: Path, saved: Callable[..., Path]
+def test_load_checkpoint_rejects_config_far_larger_than_file(
+    folder: Path, save_checkpoint: Callable[..., Path]
 ) -> None:
     huge = transformers.LlamaConfig(hidden_size=32, vocab_size=67, intermediate_size=10**10)
     huge.save_pretrained(folder)
-    path = saved(
+    path = save_checkpoint(
         {"model.norm.weight": torch.ones(32), "model.embed_tokens.weight": torch.ones(67, 32)}
     )
-    with pytest.raises(UserError, match="numbers, and the file holds"):
+    with pytest.raises(UserError, match="parameters, but the checkpoint has only"):
         load_checkpoint(path, config=folder)
 
 
-def test_a_head_that_the_file_lacks_is_not_made_up(
-    folder: Path, build: Callable[..., Any], same_output: Callable[..., bool]
+def test_load_checkpoint_falls_back_to_backbone_if_head_is_missing(
+    folder: Path, build_model: Callable[..., Any], outputs_equal: Callable[..., bool]
 ) -> None:
-    model = build(transformers.BertModel, BERT)
+    model = build_model(transformers.BertModel, BERT)
     model.save_pretrained(folder)
     write_config(folder, architectures=["BertForSequenceClassification"])
-    found = load_checkpoint(folder)
-    assert type(found.model) is transformers.BertModel
-    assert same_output(model, found.model)
+    checkpoint = load_checkpoint(folder)
+    assert type(checkpoint.model) is transformers.BertModel
+    assert outputs_equal(model, checkpoint.model)
     assert (
-        "loaded as BertModel, since BertForSequenceClassification needs classifier.bias, "
-        "classifier.weight, not in the file"
-    ) in found.notes
+        "loaded as BertModel, since BertForSequenceClassification needs tensors that the "
+        "checkpoint lacks: classifier.bias, classifier.weight"
+    ) in checkpoint.notes
 
 
-def test_a_pooler_that_the_file_lacks_is_left_out(
-    folder: Path, build: Callable[..., Any], same_output: Callable[..., bool]
+def test_load_checkpoint_omits_missing_pooler(
+    folder: Path, build_model: Callable[..., Any], outputs_equal: Callable[..., bool]
 ) -> None:
-    masked = build(transformers.BertForMaskedLM, BERT)
+    masked = build_model(transformers.BertForMaskedLM, BERT)
     masked.bert.save_pretrained(folder)
-    found = load_checkpoint(folder)
-    assert found.model.pooler is None
-    assert same_output(masked.bert, found.model)
+    checkpoint = load_checkpoint(folder)
+    assert checkpoint.model.pooler is None
+    assert outputs_equal(masked.bert, checkpoint.model)
 
 
-def test_weights_that_lack_a_layer_are_named(
-    folder: Path, saved: Callable[..., Path], build: Callable[..., Any]
+def test_load_checkpoint_names_missing_weights(
+    folder: Path, save_checkpoint: Callable[..., Path], build_model: Callable[..., Any]
 ) -> None:
-    model = build(transformers.LlamaForCausalLM, LLAMA)
+    model = build_model(transformers.LlamaForCausalLM, LLAMA)
     LLAMA.save_pretrained(folder)
-    state = {name: each for name, each in model.state_dict().items() if "up_proj" not in name}
-    with pytest.raises(UserError, match=r"needs model\.layers\.0\.mlp\.up_proj\.weight, model"):
-        load_checkpoint(saved(state), config=folder)
+    state = {name: tensor for name, tensor in model.state_dict().items() if "up_proj" not in name}
+    with pytest.raises(UserError, match=r"lacks: model\.layers\.0\.mlp\.up_proj\.weight, model"):
+        load_checkpoint(save_checkpoint(state), config=folder)
 
 
-def test_what_the_class_has_no_use_for_is_named(
-    folder: Path, saved: Callable[..., Path], build: Callable[..., Any]
+def test_load_checkpoint_notes_unused_tensors(
+    folder: Path, save_checkpoint: Callable[..., Path], build_model: Callable[..., Any]
 ) -> None:
-    model = build(transformers.LlamaForCausalLM, LLAMA)
+    model = build_model(transformers.LlamaForCausalLM, LLAMA)
     LLAMA.save_pretrained(folder)
     state = {**model.state_dict(), "value_head.weight": torch.ones(1, 32)}
-    found = load_checkpoint(saved(state), config=folder)
-    assert "1 tensor of the file not used by LlamaForCausalLM: value_head.weight" in found.notes
+    checkpoint = load_checkpoint(save_checkpoint(state), config=folder)
+    assert (
+        "1 tensor in the checkpoint not used by LlamaForCausalLM: value_head.weight"
+        in checkpoint.notes
+    )
 
 
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
-        ({"model_type": "my_own"}, "does not know the architecture 'my_own'"),
-        ({"model_type": "clip", "architectures": ["CLIPModel"]}, "takes several kinds of input"),
-        ({"model_type": "bert", "hidden_size": "wide"}, "settings are not those of bert"),
+        ({"model_type": "my_own"}, "does not support the model type 'my_own'"),
+        ({"model_type": "clip", "architectures": ["CLIPModel"]}, "multimodal"),
+        ({"model_type": "bert", "hidden_size": "wide"}, "invalid config for model type bert"),
     ],
 )
-def test_why_there_is_no_model(
+def test_load_checkpoint_explains_why_no_model_is_built(
     settings: dict[str, Any],
     reason: str,
-    saved: Callable[..., Path],
+    save_checkpoint: Callable[..., Path],
     state: dict,
     tmp_path: Path,
 ) -> None:
     if "hidden_size" in settings and not dataclasses.is_dataclass(BERT):
-        reason = "no model can be built"  # transformers 5.2 does not validate config types
+        reason = "cannot build the model"  # transformers 5.2 does not validate config types
     (tmp_path / "config.json").write_text(json.dumps(settings))
-    found = load_checkpoint(saved(state))
-    assert found.model is None
-    assert reason in found.why_no_model
-    assert found.family == settings["model_type"]
+    checkpoint = load_checkpoint(save_checkpoint(state))
+    assert checkpoint.model is None
+    assert reason in checkpoint.why_no_model
+    assert checkpoint.family == settings["model_type"]
 
 
-def test_code_beside_the_weights_is_never_run(
-    folder: Path, build: Callable[..., Any], tmp_path: Path
+def test_load_checkpoint_never_runs_auto_map_code(
+    folder: Path, build_model: Callable[..., Any], tmp_path: Path
 ) -> None:
-    build(transformers.BertModel, BERT).save_pretrained(folder)
+    build_model(transformers.BertModel, BERT).save_pretrained(folder)
     marker = tmp_path / "it-ran"
     (folder / "evil.py").write_text(f"open({str(marker)!r}, 'w')\nclass Evil: pass\n")
     auto_map = dict.fromkeys(("AutoConfig", "AutoModel", "AutoTokenizer"), "evil.Evil")
     write_config(folder, auto_map=auto_map)
     (folder / "tokenizer_config.json").write_text(json.dumps({"auto_map": auto_map}))
-    found = load_checkpoint(folder, trust=True)
-    assert found.model is not None
+    checkpoint = load_checkpoint(folder, trust=True)
+    assert checkpoint.model is not None
     assert not marker.exists()
     write_config(folder, model_type="evil")
-    found = load_checkpoint(folder, trust=True)
-    assert found.model is None
+    checkpoint = load_checkpoint(folder, trust=True)
+    assert checkpoint.model is None
     assert not marker.exists()
-    assert "config.json names code of its own (auto_map), which is not run" in found.notes
+    assert "config.json refers to custom code (auto_map), which is not run" in checkpoint.notes
 
 
-def test_a_config_without_a_type_is_completed_from_the_names(
-    folder: Path, build: Callable[..., Any], same_output: Callable[..., bool]
+def test_load_checkpoint_infers_missing_model_type_from_names(
+    folder: Path, build_model: Callable[..., Any], outputs_equal: Callable[..., bool]
 ) -> None:
-    model = build(transformers.BertForMaskedLM, BERT)
+    model = build_model(transformers.BertForMaskedLM, BERT)
     model.save_pretrained(folder)
     write_config(folder, model_type=None, architectures=None)
-    found = load_checkpoint(folder)
-    assert same_output(model, found.model)  # its activation is none that would be guessed
+    checkpoint = load_checkpoint(folder)
+    assert outputs_equal(model, checkpoint.model)  # the activation is not the default
     write_config(folder, intermediate_size=50)
     with pytest.raises(UserError, match=r"config\.json contradicts"):
         load_checkpoint(folder)
@@ -289,42 +292,46 @@ def test_a_config_without_a_type_is_completed_from_the_names(
 @pytest.mark.parametrize(
     "odd", [{"architectures": [3]}, {"architectures": 3}, {"model_type": 3}, {"model_type": [""]}]
 )
-def test_settings_that_are_no_names_are_left_aside(folder: Path, odd: dict[str, Any]) -> None:
+def test_load_checkpoint_ignores_non_string_architecture_values(
+    folder: Path, odd: dict[str, Any]
+) -> None:
     transformers.LlamaForCausalLM(LLAMA).save_pretrained(folder)
     write_config(folder, **odd)
     assert isinstance(load_checkpoint(folder).model, transformers.LlamaForCausalLM)
 
 
-def test_a_config_inside_the_file_is_used(
-    saved: Callable[..., Path], build: Callable[..., Any], same_output: Callable[..., bool]
+def test_load_checkpoint_uses_embedded_config(
+    save_checkpoint: Callable[..., Path],
+    build_model: Callable[..., Any],
+    outputs_equal: Callable[..., bool],
 ) -> None:
-    model = build(transformers.LlamaForCausalLM, LLAMA)
-    state = {f"model.{name}": each for name, each in model.state_dict().items()}
+    model = build_model(transformers.LlamaForCausalLM, LLAMA)
+    state = {f"model.{name}": tensor for name, tensor in model.state_dict().items()}
     settings = {"lr": 0.1, "model": LLAMA.to_dict()}
-    path = saved(
+    path = save_checkpoint(
         {"state_dict": state, "pytorch-lightning_version": "2.4", "hyper_parameters": settings},
         "last.ckpt",
     )
-    found = load_checkpoint(path)
-    assert found.kind == "lightning"
-    assert same_output(model, found.model)
-    assert "architecture from settings inside the file" in found.notes
+    checkpoint = load_checkpoint(path)
+    assert checkpoint.kind == "lightning"
+    assert outputs_equal(model, checkpoint.model)
+    assert "architecture from the config stored in the checkpoint" in checkpoint.notes
 
 
-def test_floating_point_weights_called_quantized_are_read_with_a_note(
-    folder: Path, build: Callable[..., Any]
+def test_load_checkpoint_notes_float_weights_declared_as_quantized(
+    folder: Path, build_model: Callable[..., Any]
 ) -> None:
-    build(transformers.LlamaForCausalLM, LLAMA).save_pretrained(folder)
+    build_model(transformers.LlamaForCausalLM, LLAMA).save_pretrained(folder)
     write_config(folder, quantization_config={"quant_method": "gptq", "bits": 4})
-    found = load_checkpoint(folder)
-    assert found.model is not None
-    assert any("says that the weights are quantised" in note for note in found.notes)
+    checkpoint = load_checkpoint(folder)
+    assert checkpoint.model is not None
+    assert any("declares quantized weights" in note for note in checkpoint.notes)
 
 
-def test_transformers_settings_are_left_as_they_were(
-    folder: Path, build: Callable[..., Any], capfd: pytest.CaptureFixture[str]
+def test_load_checkpoint_is_silent_and_restores_transformers_logging(
+    folder: Path, build_model: Callable[..., Any], capfd: pytest.CaptureFixture[str]
 ) -> None:
-    build(transformers.BertModel, BERT).save_pretrained(folder)
+    build_model(transformers.BertModel, BERT).save_pretrained(folder)
     before = transformers.logging.get_verbosity(), transformers.logging.is_progress_bar_enabled()
     capfd.readouterr()
     load_checkpoint(folder)
@@ -333,11 +340,11 @@ def test_transformers_settings_are_left_as_they_were(
     assert capfd.readouterr() == ("", "")
 
 
-def tensors(*names: str) -> dict[str, torch.Tensor]:
+def make_tensors(*names: str) -> dict[str, torch.Tensor]:
     return {name: torch.ones(2) for name in names}
 
 
-EXPECTED = tensors("model.embed.weight", "model.layers.0.w", "lm_head.weight")
+EXPECTED_TENSORS = make_tensors("model.embed.weight", "model.layers.0.w", "lm_head.weight")
 
 
 @pytest.mark.parametrize(
@@ -357,28 +364,28 @@ EXPECTED = tensors("model.embed.weight", "model.layers.0.w", "lm_head.weight")
         (["other"], ["other"]),
     ],
 )
-def test_a_common_prefix_is_taken_off(names: list[str], plain: list[str]) -> None:
-    assert list(strip_wrapper_prefix(tensors(*names), EXPECTED, "model")) == plain
+def test_strip_wrapper_prefix_removes_common_prefix(names: list[str], plain: list[str]) -> None:
+    assert list(strip_wrapper_prefix(make_tensors(*names), EXPECTED_TENSORS, "model")) == plain
 
 
-def test_the_first_tensor_of_another_shape_is_named_with_both() -> None:
-    found = {"embed.weight": torch.ones(2), "layers.0.w": torch.ones(3, 4)}
-    assert find_shape_mismatch(found, EXPECTED, "model") == (
-        "layers.0.w has the shape [3, 4] in the file and [2] by the settings"
+def test_find_shape_mismatch_names_tensor_and_both_shapes() -> None:
+    state = {"embed.weight": torch.ones(2), "layers.0.w": torch.ones(3, 4)}
+    assert find_shape_mismatch(state, EXPECTED_TENSORS, "model") == (
+        "layers.0.w has shape [3, 4] in the checkpoint, but the model expects [2]"
     )
-    assert find_shape_mismatch({"embed.weight": torch.ones(2)}, EXPECTED, "model") is None
+    assert find_shape_mismatch({"embed.weight": torch.ones(2)}, EXPECTED_TENSORS, "model") is None
 
 
 SETTINGS = LlamaConfig(num_hidden_layers=2).to_dict()
 
 
 @pytest.mark.parametrize("name", ["attn_implementation", "_attn_implementation"])
-def test_kernels_that_settings_name_are_not_fetched(name: str) -> None:
+def test_make_config_ignores_attention_kernel_setting(name: str) -> None:
     config = make_config({**SETTINGS, name: "someone/kernel"})
     assert config._attn_implementation != "someone/kernel"
     assert config.num_hidden_layers == 2
 
 
-def test_more_layers_than_a_model_has() -> None:
-    with pytest.raises(ConfigMismatchError, match="num_hidden_layers 1,000,000"):
+def test_make_config_rejects_implausible_layer_count() -> None:
+    with pytest.raises(ConfigMismatchError, match="num_hidden_layers of 1,000,000"):
         make_config({**SETTINGS, "num_hidden_layers": 10**6})

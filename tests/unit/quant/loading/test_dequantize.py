@@ -1,4 +1,4 @@
-"""Checkpoints of compressed-tensors come back as the floats that they stand for."""
+"""Tests for dequantizing compressed-tensors checkpoints."""
 
 from __future__ import annotations
 
@@ -17,51 +17,51 @@ if TYPE_CHECKING:
 PATH = Path("model")
 
 
-def words(codes: Tensor, bits: int) -> Tensor:
-    """Pack codes (R, C) into words of 32 bit by arithmetic on numbers."""
+def pack_words(codes: Tensor, bits: int) -> Tensor:
+    """Pack codes (R, C) into int32 words with Python integer arithmetic, as a reference."""
     rows = []
     for row in codes.tolist():
-        whole = sum((code + 2 ** (bits - 1)) << (bits * place) for place, code in enumerate(row))
+        packed = sum((code + 2 ** (bits - 1)) << (bits * index) for index, code in enumerate(row))
         count = -(-len(row) * bits // 32)
-        parts = [(whole >> (32 * place)) & 0xFFFFFFFF for place in range(count)]
+        parts = [(packed >> (32 * index)) & 0xFFFFFFFF for index in range(count)]
         rows.append([part - 2**32 if part >= 2**31 else part for part in parts])
     return torch.tensor(rows, dtype=torch.int32)
 
 
-def draw(low: int, high: int, *shape: int) -> Tensor:
+def random_codes(low: int, high: int, *shape: int) -> Tensor:
     rng = torch.Generator().manual_seed(0)
     return torch.randint(low, high, shape, generator=rng, dtype=torch.int8)
 
 
-def only(state: dict[str, Tensor]) -> tuple[Tensor, str]:
-    found, said = dequantised({**state, "norm.weight": torch.ones(3)}, PATH)
-    assert found.keys() == {"a.weight", "norm.weight"}
-    return found["a.weight"], said
+def dequantize_single_weight(state: dict[str, Tensor]) -> tuple[Tensor, str]:
+    result, note = dequantised({**state, "norm.weight": torch.ones(3)}, PATH)
+    assert result.keys() == {"a.weight", "norm.weight"}
+    return result["a.weight"], note
 
 
 @pytest.mark.parametrize("bits", [4, 8])
-def test_packed_groups_with_zero_points(bits: int) -> None:
-    codes, zero = draw(-7, 7, 10, 24), draw(-3, 3, 10, 3)
+def test_dequantize_packed_groups_with_zero_points(bits: int) -> None:
+    codes, zero = random_codes(-7, 7, 10, 24), random_codes(-3, 3, 10, 3)
     scale = torch.rand(10, 3)
-    weight, said = only(
+    weight, note = dequantize_single_weight(
         {
-            "a.weight_packed": words(codes, bits),
+            "a.weight_packed": pack_words(codes, bits),
             "a.weight_shape": torch.tensor([10, 24]),
             "a.weight_scale": scale,
-            "a.weight_zero_point": words(zero.T, bits).T,
+            "a.weight_zero_point": pack_words(zero.T, bits).T,
         }
     )
     expected = (codes.view(10, 3, 8) - zero[:, :, None]) * scale[:, :, None]
     torch.testing.assert_close(weight, expected.flatten(1))
-    assert f"{bits}-bit integers" in said
+    assert f"{bits}-bit integers" in note
 
 
-def test_features_in_another_order() -> None:
-    codes, scale = draw(-7, 7, 4, 8), torch.rand(4, 2)
+def test_dequantize_applies_act_order_group_indices() -> None:
+    codes, scale = random_codes(-7, 7, 4, 8), torch.rand(4, 2)
     order = torch.tensor([0, 1, 0, 1, 1, 0, 0, 1], dtype=torch.int32)
-    weight, _ = only(
+    weight, _ = dequantize_single_weight(
         {
-            "a.weight_packed": words(codes, 4),
+            "a.weight_packed": pack_words(codes, 4),
             "a.weight_shape": torch.tensor([4, 8]),
             "a.weight_scale": scale,
             "a.weight_g_idx": order,
@@ -71,42 +71,42 @@ def test_features_in_another_order() -> None:
 
 
 @pytest.mark.parametrize("scale", [torch.tensor([0.5]), torch.rand(4, 1), torch.tensor(0.5)])
-def test_eight_bit_by_tensor_and_by_channel(scale: Tensor) -> None:
-    codes = draw(-127, 127, 4, 6)
-    weight, _ = only({"a.weight": codes, "a.weight_scale": scale})
+def test_dequantize_int8_per_tensor_and_per_channel(scale: Tensor) -> None:
+    codes = random_codes(-127, 127, 4, 6)
+    weight, _ = dequantize_single_weight({"a.weight": codes, "a.weight_scale": scale})
     torch.testing.assert_close(weight, codes * scale)
 
 
-def test_fp8_by_blocks() -> None:
+def test_dequantize_fp8_with_block_scales() -> None:
     codes = torch.randn(5, 7).to(torch.float8_e4m3fn)
     scale = torch.rand(2, 3)
-    weight, said = only(
+    weight, note = dequantize_single_weight(
         {"a.weight": codes, "a.weight_scale": scale, "a.input_scale": torch.ones(1)}
     )
     blocks = scale.repeat_interleave(3, dim=0)[:5].repeat_interleave(3, dim=1)[:, :7]
     torch.testing.assert_close(weight, codes.float() * blocks)
-    assert "FP8" in said
+    assert "FP8" in note
 
 
-def test_what_is_not_of_the_format_or_not_read() -> None:
+def test_dequantize_rejects_unsupported_compressed_tensors_schemes() -> None:
     assert not is_compressed_tensors(
         {"a.weight": torch.ones(2, 2), "a.weight_scale": torch.ones(1)}
     )
-    assert not is_compressed_tensors({"a.codes": draw(-7, 7, 2, 2)})
+    assert not is_compressed_tensors({"a.codes": random_codes(-7, 7, 2, 2)})
     three = {
         "a.weight_packed": torch.zeros(4, 3, dtype=torch.int32),
         "a.weight_scale": torch.ones(4, 1),
         "a.weight_shape": torch.tensor([4, 32]),
     }
     assert is_compressed_tensors(three)
-    with pytest.raises(UserError, match="3 words for 32 features"):
+    with pytest.raises(UserError, match="3 packed words for 32 features"):
         dequantised(three, PATH)
     with pytest.raises(UserError, match="4-bit floating point"):
         dequantised({**three, "a.weight_global_scale": torch.ones(1)}, PATH)
 
 
 @pytest.mark.parametrize("bits", [4, 8])
-def test_words_of_the_package_itself(bits: int) -> None:
+def test_unpack_int32_words_matches_compressed_tensors_packing(bits: int) -> None:
     packer = pytest.importorskip("compressed_tensors.compressors.pack_quantized.helpers")
-    codes = draw(-7, 7, 5, 21)
+    codes = random_codes(-7, 7, 5, 21)
     assert torch.equal(unpack_int32_words(packer.pack_to_int32(codes, bits), bits)[:, :21], codes)

@@ -1,4 +1,4 @@
-"""GGUF files without the packages that read them: headers, and what they may not declare."""
+"""Tests for the GGUF header reader and for errors that need no GGUF packages."""
 
 import struct
 import tempfile
@@ -14,21 +14,19 @@ from mlscale.quant.loading.gguf import GgufHeader, read_header
 from mlscale.quant.loading.load import load_checkpoint
 
 
-def test_without_the_extra_one_line_names_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_load_gguf_names_missing_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from_header = GgufHeader("llama", {0: 4}, {}, 0)
     monkeypatch.setattr(gguf, "read_header", lambda _: from_header)
     monkeypatch.setattr(gguf, "find_spec", lambda _: None)
     path = tmp_path / "model.gguf"
     path.write_bytes(b"GGUF" + bytes(64))
-    with pytest.raises(UserError, match=r"reading those needs gguf, accelerate") as caught:
+    with pytest.raises(UserError, match=r"requires gguf, accelerate") as caught:
         load_checkpoint(path)
     assert caught.value.hint == "pip install 'mlscale[gguf]'"
 
 
 @pytest.mark.parametrize("given", [{"heads": 4}, {"config": Path("config.json")}])
-def test_settings_are_not_taken_for_a_file_that_brings_its_own(given: dict, tmp_path: Path) -> None:
+def test_load_gguf_rejects_config_overrides(given: dict, tmp_path: Path) -> None:
     path = tmp_path / "model.gguf"
     path.write_bytes(b"GGUF" + bytes(64))
     with pytest.raises(UserError, match=r"is a GGUF file, which .* its own"):
@@ -39,20 +37,20 @@ STRING, ARRAY, UINT32, FLOAT32 = 8, 9, 4, 6
 F32, Q4_1 = 0, 3
 
 
-def text(value: str) -> bytes:
+def pack_string(value: str) -> bytes:
     return struct.pack("<Q", len(value)) + value.encode()
 
 
-def pair(key: str, kind: int, value: bytes) -> bytes:
-    return text(key) + struct.pack("<I", kind) + value
+def pack_metadata(key: str, kind: int, value: bytes) -> bytes:
+    return pack_string(key) + struct.pack("<I", kind) + value
 
 
-def tensor(name: str, shape: tuple[int, ...], kind: int, start: int = 0) -> bytes:
+def pack_tensor_info(name: str, shape: tuple[int, ...], kind: int, start: int = 0) -> bytes:
     axes = struct.pack(f"<I{len(shape)}Q", len(shape), *shape)
-    return text(name) + axes + struct.pack("<IQ", kind, start)
+    return pack_string(name) + axes + struct.pack("<IQ", kind, start)
 
 
-def whole(
+def pack_gguf(
     pairs: list[bytes],
     tensors: list[bytes],
     *,
@@ -64,32 +62,34 @@ def whole(
     return start + b"".join(pairs) + b"".join(tensors) + bytes(64)
 
 
-ARCHITECTURE = pair("general.architecture", STRING, text("llama"))
-GOOD = whole(
+ARCHITECTURE = pack_metadata("general.architecture", STRING, pack_string("llama"))
+VALID_GGUF = pack_gguf(
     [
         ARCHITECTURE,
-        pair("llama.block_count", UINT32, struct.pack("<I", 2)),
-        pair("llama.rope.freq_base", FLOAT32, struct.pack("<f", 0.5)),
-        pair("tokens", ARRAY, struct.pack("<IQ", STRING, 2) + text("a") + text("bc")),
-        pair("scores", ARRAY, struct.pack("<IQ2f", FLOAT32, 2, 1.0, 2.0)),
+        pack_metadata("llama.block_count", UINT32, struct.pack("<I", 2)),
+        pack_metadata("llama.rope.freq_base", FLOAT32, struct.pack("<f", 0.5)),
+        pack_metadata(
+            "tokens", ARRAY, struct.pack("<IQ", STRING, 2) + pack_string("a") + pack_string("bc")
+        ),
+        pack_metadata("scores", ARRAY, struct.pack("<IQ2f", FLOAT32, 2, 1.0, 2.0)),
     ],
     [
-        tensor("a", (4, 3), F32),
-        tensor("blk.0.w", (64, 2), Q4_1),
-        tensor("blk.11.v", (5,), F32),
-        tensor("blk.11.w", (0,), F32),
+        pack_tensor_info("a", (4, 3), F32),
+        pack_tensor_info("blk.0.w", (64, 2), Q4_1),
+        pack_tensor_info("blk.11.v", (5,), F32),
+        pack_tensor_info("blk.11.w", (0,), F32),
     ],
 )
 
 
-def read(content: bytes, folder: Path) -> GgufHeader:
+def read_header_from_bytes(content: bytes, folder: Path) -> GgufHeader:
     path = folder / "model.gguf"
     path.write_bytes(content)
     return read_header(path)
 
 
-def test_what_a_header_declares(tmp_path: Path) -> None:
-    header = read(GOOD, tmp_path)
+def test_read_header_parses_metadata_and_tensor_counts(tmp_path: Path) -> None:
+    header = read_header_from_bytes(VALID_GGUF, tmp_path)
     assert header.architecture == "llama"
     assert header.numbers == {F32: 17, Q4_1: 128}
     assert header.layers == 2
@@ -106,43 +106,58 @@ HUGE = 2**60
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (GOOD[:100], "truncated or corrupt"),
+        (VALID_GGUF[:100], "truncated or corrupt"),
         (b"GGUF", "truncated or corrupt"),
-        (whole([ARCHITECTURE], [], counts=(HUGE, 1)), "truncated or corrupt"),
-        (whole([ARCHITECTURE], [], counts=(0, HUGE)), "truncated or corrupt"),
-        (whole([pair("x", ARRAY, struct.pack("<IQ", UINT32, HUGE))], []), "truncated or corrupt"),
-        (whole([pair("x", ARRAY, struct.pack("<IQ", STRING, HUGE))], []), "truncated or corrupt"),
+        (pack_gguf([ARCHITECTURE], [], counts=(HUGE, 1)), "truncated or corrupt"),
+        (pack_gguf([ARCHITECTURE], [], counts=(0, HUGE)), "truncated or corrupt"),
         (
-            whole([pair("x", ARRAY, struct.pack("<IQ", ARRAY, 1) * 5000)], []),
+            pack_gguf([pack_metadata("x", ARRAY, struct.pack("<IQ", UINT32, HUGE))], []),
             "truncated or corrupt",
         ),
-        (whole([pair("x", 99, b"")], []), "truncated or corrupt"),
-        (whole([struct.pack("<Q", HUGE)], []), "truncated or corrupt"),
-        (whole([ARCHITECTURE], [tensor("a", (HUGE,), F32)]), "truncated or corrupt"),
-        (whole([ARCHITECTURE], [tensor("a", (4,), F32, start=HUGE)]), "truncated or corrupt"),
-        (whole([ARCHITECTURE], [tensor("a", (1,) * 9, F32)]), "truncated or corrupt"),
-        (whole([ARCHITECTURE], []), "without a model"),
-        (whole([], [tensor("a", (4,), F32)]), "without a model"),
-        (whole([ARCHITECTURE], [tensor("a", (4,), F32)], version=1), "GGUF of version 1"),
-        (whole([ARCHITECTURE], [tensor("a", (4,), F32)], version=3 << 24), "GGUF of version"),
+        (
+            pack_gguf([pack_metadata("x", ARRAY, struct.pack("<IQ", STRING, HUGE))], []),
+            "truncated or corrupt",
+        ),
+        (
+            pack_gguf([pack_metadata("x", ARRAY, struct.pack("<IQ", ARRAY, 1) * 5000)], []),
+            "truncated or corrupt",
+        ),
+        (pack_gguf([pack_metadata("x", 99, b"")], []), "truncated or corrupt"),
+        (pack_gguf([struct.pack("<Q", HUGE)], []), "truncated or corrupt"),
+        (pack_gguf([ARCHITECTURE], [pack_tensor_info("a", (HUGE,), F32)]), "truncated or corrupt"),
+        (
+            pack_gguf([ARCHITECTURE], [pack_tensor_info("a", (4,), F32, start=HUGE)]),
+            "truncated or corrupt",
+        ),
+        (pack_gguf([ARCHITECTURE], [pack_tensor_info("a", (1,) * 9, F32)]), "truncated or corrupt"),
+        (pack_gguf([ARCHITECTURE], []), "without a model"),
+        (pack_gguf([], [pack_tensor_info("a", (4,), F32)]), "without a model"),
+        (
+            pack_gguf([ARCHITECTURE], [pack_tensor_info("a", (4,), F32)], version=1),
+            "GGUF version 1",
+        ),
+        (
+            pack_gguf([ARCHITECTURE], [pack_tensor_info("a", (4,), F32)], version=3 << 24),
+            "GGUF version",
+        ),
     ],
 )
-def test_a_header_that_cannot_be_is_one_line(content: bytes, message: str, tmp_path: Path) -> None:
+def test_read_header_rejects_invalid_headers(content: bytes, message: str, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=message):
-        read(content, tmp_path)
+        read_header_from_bytes(content, tmp_path)
 
 
 @settings(max_examples=40, deadline=None)
 @given(data=st.data())
-def test_wrong_bytes_are_a_header_or_one_line(data: st.DataObject) -> None:
-    changed = bytearray(GOOD[: data.draw(st.integers(5, len(GOOD)))])
+def test_read_header_never_crashes_on_corrupted_bytes(data: st.DataObject) -> None:
+    changed = bytearray(VALID_GGUF[: data.draw(st.integers(5, len(VALID_GGUF)))])
     for _ in range(data.draw(st.integers(0, 5))):
         changed[data.draw(st.integers(4, len(changed) - 1))] = data.draw(st.integers(0, 255))
     with tempfile.TemporaryDirectory() as folder:
         try:
-            header = read(bytes(changed), Path(folder))
+            header = read_header_from_bytes(bytes(changed), Path(folder))
         except UserError as error:
-            found: GgufHeader | UserError = error
+            outcome: GgufHeader | UserError = error
         else:
-            found = header
-    assert isinstance(found, GgufHeader | UserError)
+            outcome = header
+    assert isinstance(outcome, GgufHeader | UserError)

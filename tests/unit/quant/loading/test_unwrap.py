@@ -1,4 +1,4 @@
-"""State dicts are found in what people save them in, by names without wrappers."""
+"""Tests for extracting state dicts from training checkpoints and removing wrapper prefixes."""
 
 import argparse
 from pathlib import Path
@@ -30,30 +30,30 @@ OPTIMIZER = {"state": {0: {"exp_avg": TENSOR}}, "param_groups": [{"lr": 0.1}]}
         ({"my_encoder": STATE, "epoch": 3}, "training dict"),
     ],
 )
-def test_the_state_dict_is_found(content: Any, kind: str) -> None:
+def test_extract_state_dict_finds_nested_weights(content: Any, kind: str) -> None:
     weights = extract_state_dict(content, PATH)
     assert list(weights.state) == ["a.weight"]
     assert torch.equal(weights.state["a.weight"], TENSOR)
     assert weights.kind == kind
 
 
-def test_the_choice_among_several_is_said() -> None:
+def test_extract_state_dict_notes_choice_among_several_models() -> None:
     weights = extract_state_dict({"ema": {"b": TENSOR}, "model": STATE}, PATH)
     assert list(weights.state) == ["a.weight"]
-    assert weights.notes == ("the file holds model, ema: model is used",)
+    assert weights.notes == ("the checkpoint contains model, ema; using model",)
 
 
-def test_several_parts_are_put_together() -> None:
+def test_extract_state_dict_merges_encoder_and_decoder() -> None:
     weights = extract_state_dict(
         {"encoder": {"w": TENSOR}, "decoder": {"w": TENSOR}, "optim": STATE}, PATH
     )
     assert set(weights.state) == {"encoder.w", "decoder.w"}
-    assert weights.notes == ("2 parts of the file put together: encoder, decoder",)
+    assert weights.notes == ("merged 2 state dicts from the checkpoint: encoder, decoder",)
 
 
-def test_what_is_no_tensor_is_left_out_and_named() -> None:
+def test_extract_state_dict_skips_non_tensor_entries_with_note() -> None:
     weights = extract_state_dict({**STATE, "version": 3, "_extra_state": b""}, PATH)
-    assert weights.notes == ("left out, being no tensors: version, _extra_state",)
+    assert weights.notes == ("skipped non-tensor entries: version, _extra_state",)
 
 
 @pytest.mark.parametrize(
@@ -61,20 +61,20 @@ def test_what_is_no_tensor_is_left_out_and_named() -> None:
     [
         ({}, "an empty dict"),
         (TENSOR, "a single tensor"),
-        ([TENSOR], "holds a list"),
-        (None, "holds a NoneType"),
-        (OPTIMIZER, "the state of an optimizer and no weights"),
-        ({"optimizer": OPTIMIZER, "epoch": 3}, "the state of an optimizer and no weights"),
+        ([TENSOR], "contains a list"),
+        (None, "contains a NoneType"),
+        (OPTIMIZER, "optimizer state and no model weights"),
+        ({"optimizer": OPTIMIZER, "epoch": 3}, "optimizer state and no model weights"),
         ({0: TENSOR}, "tensors without names"),
         ({"last_epoch": 3, "base_lrs": [0.1]}, "no tensors, only last_epoch, base_lrs"),
     ],
 )
-def test_what_holds_no_weights_is_named(content: Any, message: str) -> None:
+def test_extract_state_dict_describes_content_without_weights(content: Any, message: str) -> None:
     with pytest.raises(UserError, match=message):
         extract_state_dict(content, PATH)
 
 
-def test_settings_beside_the_weights_are_kept() -> None:
+def test_extract_state_dict_keeps_stored_hyperparameters() -> None:
     nano = {"model": STATE, "model_args": {"n_head": 4, "bias": False}, "config": {"lr": 0.1}}
     assert extract_state_dict(nano, PATH).settings == {"n_head": 4, "bias": False, "lr": 0.1}
     assert extract_state_dict({"model": STATE}, PATH).settings == {}
@@ -82,16 +82,16 @@ def test_settings_beside_the_weights_are_kept() -> None:
     assert extract_state_dict(trusted, PATH).settings == {"n_head": 2}
 
 
-def test_a_whole_module_gives_its_weights() -> None:
+def test_extract_state_dict_accepts_pickled_module() -> None:
     weights = extract_state_dict(torch.nn.Linear(2, 2), PATH)
     assert list(weights.state) == ["weight", "bias"]
-    assert weights.notes == ("the file holds a whole Linear: only its weights are used",)
+    assert weights.notes == ("the file contains a pickled Linear; only its weights are used",)
     wrapped = extract_state_dict({"model": torch.nn.Linear(2, 2), "epoch": 1}, PATH)
     assert list(wrapped.state) == ["weight", "bias"]
     assert wrapped.kind == "training dict"
 
 
-def test_a_dict_that_holds_itself_ends() -> None:
+def test_extract_state_dict_terminates_on_self_referential_dict() -> None:
     content: dict[str, Any] = {"config": {}}
     content["model"] = content
     content["config"]["config"] = content
@@ -100,7 +100,7 @@ def test_a_dict_that_holds_itself_ends() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "plain", "taken"),
+    ("names", "plain", "removed"),
     [
         (["module.a.w", "module.b"], ["a.w", "b"], "module."),
         (["_orig_mod.a.w", "_orig_mod.b"], ["a.w", "b"], "_orig_mod."),
@@ -114,24 +114,26 @@ def test_a_dict_that_holds_itself_ends() -> None:
         ),
     ],
 )
-def test_wrappers_are_taken_off(names: list[str], plain: list[str], taken: str) -> None:
-    state = {name: torch.full((1,), number) for number, name in enumerate(names)}
-    found, notes = strip_wrapper_names(state)
-    assert [(name, int(each)) for name, each in found.items()] == [
-        (name, number) for number, name in enumerate(plain)
+def test_strip_wrapper_names_removes_wrapper_prefixes(
+    names: list[str], plain: list[str], removed: str
+) -> None:
+    state = {name: torch.full((1,), index) for index, name in enumerate(names)}
+    stripped, notes = strip_wrapper_names(state)
+    assert [(name, int(tensor)) for name, tensor in stripped.items()] == [
+        (name, index) for index, name in enumerate(plain)
     ]
-    assert notes == (f"taken off the names of tensors: {taken}",)
+    assert notes == (f"removed wrapper prefixes from tensor names: {removed}",)
 
 
 @pytest.mark.parametrize(
     "names",
     [
         ["model.a", "model.b"],
-        ["module.a", "b"],  # a module that is called so
-        ["a._orig_mod.w", "a.w"],  # would become one
+        ["module.a", "b"],  # a submodule that is really named "module"
+        ["a._orig_mod.w", "a.w"],  # the names would collide
         [],
     ],
 )
-def test_other_names_stay(names: list[str]) -> None:
+def test_strip_wrapper_names_leaves_other_names_unchanged(names: list[str]) -> None:
     state = {name: torch.ones(1) for name in names}
     assert strip_wrapper_names(state) == (state, ())

@@ -1,4 +1,4 @@
-"""Divergence, agreement and perplexity against sums written out, and the interval."""
+"""Tests for KL divergence, top-1 agreement, perplexity change and confidence intervals."""
 
 from __future__ import annotations
 
@@ -18,36 +18,36 @@ from mlscale.quant.metrics.outputs import (
 )
 
 
-def draw(*shape: int, seed: int = 0) -> torch.Tensor:
+def seeded_randn(*shape: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
 
 
-def test_divergence_counted_by_hand() -> None:
+def test_kl_divergence_matches_closed_form() -> None:
     p, q = torch.tensor([[0.5, 0.5]]), torch.tensor([[0.25, 0.75]])
     expected = 0.5 * math.log(2) + 0.5 * math.log(0.5 / 0.75)
     assert kl_rows(p.log(), q.log()).item() == pytest.approx(expected, rel=1e-5)
     assert kl_rows((4 * p).log(), (9 * q).log()).item() == pytest.approx(expected, rel=1e-5)
 
 
-def test_divergence_is_nothing_for_equals_and_more_otherwise() -> None:
-    logits_TV = 5 * draw(20, 30)
+def test_kl_divergence_is_zero_for_equal_logits_and_positive_otherwise() -> None:
+    logits_TV = 5 * seeded_randn(20, 30)
     assert torch.equal(kl_rows(logits_TV, logits_TV), torch.zeros(20))
-    assert (kl_rows(logits_TV, draw(20, 30, seed=1)) > 0).all()
+    assert (kl_rows(logits_TV, seeded_randn(20, 30, seed=1)) > 0).all()
 
 
-def test_words_that_cannot_come_are_no_trouble() -> None:
+def test_kl_divergence_handles_zero_probability_tokens() -> None:
     logits_TV = torch.tensor([[0.0, -math.inf, 1.0]])
     assert kl_rows(logits_TV, logits_TV + 0).item() == 0
 
 
-def test_chunks_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    reference_TV, logits_TV = draw(11, 7), draw(11, 7, seed=1)
+def test_kl_divergence_is_independent_of_chunk_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    reference_TV, logits_TV = seeded_randn(11, 7), seeded_randn(11, 7, seed=1)
     whole_T = kl_rows(reference_TV, logits_TV)
     monkeypatch.setattr(outputs, "MAX_LOGITS_PER_CHUNK", 20)
     torch.testing.assert_close(kl_rows(reference_TV, logits_TV), whole_T)
 
 
-def test_agreement_and_likelihood_counted_by_hand() -> None:
+def test_top1_agreement_and_nll_match_known_values() -> None:
     reference_TV = torch.tensor([[1.0, 2.0], [3.0, 0.0]])
     assert agreement_rows(reference_TV, torch.tensor([[0.0, 9.0], [0.0, 1.0]])).tolist() == [
         True,
@@ -57,18 +57,18 @@ def test_agreement_and_likelihood_counted_by_hand() -> None:
     assert nll_T.tolist() == pytest.approx([math.log(4), math.log(2)])
 
 
-def test_the_change_of_perplexity_pools_all_positions() -> None:
+def test_perplexity_change_pools_all_positions() -> None:
     reference = [torch.tensor([1.0, 2.0]), torch.tensor([3.0])]
-    quantised = [torch.tensor([1.1, 2.0]), torch.tensor([3.5])]
-    change = perplexity_change(reference, quantised)
+    quantized = [torch.tensor([1.1, 2.0]), torch.tensor([3.5])]
+    change = perplexity_change(reference, quantized)
     assert change.value == pytest.approx(math.expm1(0.2))
     assert change.ci95 is None  # two sequences are too few
 
 
-def test_the_interval_is_paired_and_covers() -> None:
-    reference = [3 * draw(50, seed=seed) + 5 for seed in range(20)]
-    quantised = [nll_N + 0.01 + 0.001 * draw(50, seed=99) for nll_N in reference]
-    change = perplexity_change(reference, quantised)
+def test_perplexity_change_interval_is_paired() -> None:
+    reference = [3 * seeded_randn(50, seed=seed) + 5 for seed in range(20)]
+    quantized = [nll_N + 0.01 + 0.001 * seeded_randn(50, seed=99) for nll_N in reference]
+    change = perplexity_change(reference, quantized)
     assert change.ci95 is not None
     low, high = change.ci95
     assert low <= change.value <= high
@@ -78,17 +78,17 @@ def test_the_interval_is_paired_and_covers() -> None:
 
 def test_perplexity_change_interval_is_over_sequences() -> None:
     reference = [torch.zeros(10) for _ in range(4)]
-    quantised = [torch.zeros(10) for _ in range(3)] + [torch.full((10,), 0.4)]
-    change = perplexity_change(reference, quantised)
+    quantized = [torch.zeros(10) for _ in range(3)] + [torch.full((10,), 0.4)]
+    change = perplexity_change(reference, quantized)
     assert change.value == pytest.approx(math.expm1(0.1))
     low, high = stats.ttest_1samp([0, 0, 0, 0.4], 0).confidence_interval()
     assert change.ci95 == pytest.approx((math.expm1(low), math.expm1(high)), abs=1e-6)
 
 
-def test_longer_sequences_count_more_in_the_interval_too() -> None:
+def test_perplexity_change_interval_weights_sequences_by_length() -> None:
     reference = [torch.zeros(90), torch.zeros(5), torch.zeros(5)]
-    quantised = [torch.full((90,), 0.1), torch.zeros(5), torch.zeros(5)]
-    change = perplexity_change(reference, quantised)
+    quantized = [torch.full((90,), 0.1), torch.zeros(5), torch.zeros(5)]
+    change = perplexity_change(reference, quantized)
     # The mean is 0.09, and the sequences' residual sums are 0.9, -0.45 and -0.45.
     low, high = stats.t.interval(0.95, 2, 0.09, stats.sem([0.9, -0.45, -0.45]) / (100 / 3))
     assert change.ci95 == pytest.approx((math.expm1(low), math.expm1(high)), abs=1e-6)
@@ -102,7 +102,7 @@ def test_mean_interval_covers_skewed_mean_on_log_scale() -> None:
     assert 920 < sum(low <= 1 <= high for low, high in intervals) < 970
 
 
-def test_what_does_not_pair_is_refused_and_nan_shows() -> None:
+def test_perplexity_change_rejects_unpaired_input_and_propagates_nan() -> None:
     with pytest.raises(ValueError, match="the same positions of both models"):
         perplexity_change([torch.zeros(2)], [torch.zeros(3)])
     with pytest.raises(ValueError, match="at least one position"):

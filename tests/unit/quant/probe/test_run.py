@@ -1,4 +1,4 @@
-"""A probe from a checkpoint to its result."""
+"""Tests for `quant probe`, from a checkpoint to its result."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.quant.analysis.damage import GRADIENT_RANKING
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.probe import run as probe
+from mlscale.quant.probe import run_probe as probe
 from mlscale.quant.probe.config import PRESETS, ProbeConfig
 from mlscale.quant.quantize.keep import kept_names
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 
-SIZES: dict[str, Any] = {
+MODEL_SIZES: dict[str, Any] = {
     "vocab_size": 40,
     "hidden_size": 32,
     "intermediate_size": 48,
@@ -57,19 +57,19 @@ LAYER_FIELDS = {
     "remedy", "keep",
 }  # fmt: skip
 
-Save = Callable[..., Path]
-Found = tuple[Result, Run]
+SaveModel = Callable[..., Path]
+ProbeOutcome = tuple[Result, Run]
 
 
 @pytest.fixture
-def save(tmp_path: Path) -> Save:
-    """Return a function that saves a model, with a tokenizer or without, to a folder."""
+def save_model(tmp_path: Path) -> SaveModel:
+    """Return a function that saves a model, and optionally a tokenizer, to a directory."""
 
-    def save(name: str, *, tokenizer: bool = False) -> Path:
+    def save_model(name: str, *, tokenizer: bool = False) -> Path:
         folder = tmp_path / name.replace(" ", "-")
         torch.manual_seed(0)
         kind, config = MODELS[name]
-        model = kind(config(**SIZES))
+        model = kind(config(**MODEL_SIZES))
         for parameter in model.parameters():
             if parameter.dim() > 1:
                 torch.nn.init.normal_(parameter, std=0.2)
@@ -83,25 +83,25 @@ def save(tmp_path: Path) -> Save:
             ).save_pretrained(folder)
         return folder
 
-    return save
+    return save_model
 
 
-def run(ckpt: Path, out: Path | None = None, **changes: Any) -> Found:
+def run_probe(ckpt: Path, out: Path | None = None, **changes: Any) -> ProbeOutcome:
     options: dict[str, Any] = {"sequences": 3, "length": 32, "batch_tokens": 64}
     config = ProbeConfig(ckpt=ckpt, **(options | changes))
-    one = open_run("quant.probe", config, out=out) if out else Run("quant.probe", config)
-    return probe.run(config, one), one
+    run = open_run("quant.probe", config, out=out) if out else Run("quant.probe", config)
+    return probe.run(config, run), run
 
 
-def words(path: Path, number: int = 400) -> str:
+def write_random_text(path: Path, number: int = 400) -> str:
     rng = np.random.default_rng(0)
     path.write_text(" ".join(f"w{n}" for n in rng.integers(0, 37, number)))
     return str(path)
 
 
-def test_a_model_of_words(save: Save, tmp_path: Path) -> None:
-    text = words(tmp_path / "text.txt")
-    result, one = run(save("llama", tokenizer=True), text=text, full=True)
+def test_probe_causal_lm_fills_all_result_tables(save_model: SaveModel, tmp_path: Path) -> None:
+    text = write_random_text(tmp_path / "text.txt")
+    result, run = run_probe(save_model("llama", tokenizer=True), text=text, full=True)
     tables = result.tables
     assert [set(row) for row in tables["layers"]] == [LAYER_FIELDS] * 14
     assert sorted(row["rank"] for row in tables["layers"]) == list(range(1, 15))
@@ -120,67 +120,69 @@ def test_a_model_of_words(save: Save, tmp_path: Path) -> None:
     assert len(tables["sites"]) == 3
     assert tables["coverage"]["share"] == 1.0
     assert tables["coverage"]["left_out"] == {"embedding": 1280, "output head": 1280}
-    assert any("text.txt" in note for note in one.notes)
+    assert any("text.txt" in note for note in run.notes)
 
 
-def test_a_model_without_a_head(save: Save) -> None:
-    result, one = run(save("bert"))
+def test_probe_headless_model_reports_hidden_state_sqnr(save_model: SaveModel) -> None:
+    result, run = run_probe(save_model("bert"))
     row = result.tables["model"][0]
     assert row["kl"] is None
     assert 10 < row["hidden_sqnr_db"] < 60
     assert result.metrics["hidden_sqnr"].value == row["hidden_sqnr_db"]
     assert tuple(result.tables["layers"][0]["sqnr_db"]) == DEFAULT_SCHEMES
-    assert any("RANDOM" in note for note in one.notes)
+    assert any("RANDOM" in note for note in run.notes)
     assert result.protocol["tokens"]["kind"] == "random"
 
 
-def test_a_model_that_fills_in_masks_is_run_with_masks(save: Save, tmp_path: Path) -> None:
-    result, one = run(save("bert for masks"))
+def test_probe_masked_lm_masks_tokens_when_possible(save_model: SaveModel, tmp_path: Path) -> None:
+    result, run = run_probe(save_model("bert for masks"))
     assert result.tables["model"][0]["perplexity_change"] is None
     assert result.tables["model"][0]["kl"] > 0
-    assert any("random tokens have no masked words" in note for note in one.notes)
+    assert any("the tokens are random" in note for note in run.notes)
     np.save(tmp_path / "ids.npy", np.arange(96) % 40)
-    _, one = run(save("bert for masks"), text=str(tmp_path / "ids.npy"))
-    assert any("no mask token is known" in note for note in one.notes)
-    text = words(tmp_path / "text.txt")
-    result, _ = run(save("bert for masks", tokenizer=True), text=text)
+    _, run = run_probe(save_model("bert for masks"), text=str(tmp_path / "ids.npy"))
+    assert any("no mask token is known" in note for note in run.notes)
+    text = write_random_text(tmp_path / "text.txt")
+    result, _ = run_probe(save_model("bert for masks", tokenizer=True), text=text)
     assert result.protocol["tokens"]["masked"]
     assert result.tables["model"][0]["perplexity_change"] is not None
 
 
-@pytest.mark.parametrize(("name", "most"), [("bert", 48), ("roberta", 46)])
-def test_sequences_are_no_longer_than_the_model_takes(save: Save, name: str, most: int) -> None:
-    result, one = run(save(name), length=400)
-    assert result.protocol["tokens"]["length"] == most
-    assert any(f"takes {most} tokens at most" in note for note in one.notes)
+@pytest.mark.parametrize(("name", "max_length"), [("bert", 48), ("roberta", 46)])
+def test_probe_limits_sequence_length_to_model_maximum(
+    save_model: SaveModel, name: str, max_length: int
+) -> None:
+    result, run = run_probe(save_model(name), length=400)
+    assert result.protocol["tokens"]["length"] == max_length
+    assert any(f"limited to {max_length} tokens" in note for note in run.notes)
 
 
-def test_ids_from_a_file(save: Save, tmp_path: Path) -> None:
+def test_probe_reads_token_ids_from_npy(save_model: SaveModel, tmp_path: Path) -> None:
     rows = np.full((2, 30), -1)
     rows[0, :20], rows[1, :30] = 3, 5
     np.save(tmp_path / "ids.npy", rows)
-    result, _ = run(save("llama"), text=str(tmp_path / "ids.npy"))
+    result, _ = run_probe(save_model("llama"), text=str(tmp_path / "ids.npy"))
     assert result.protocol["tokens"]["num_tokens"] == 50
     assert result.tables["layers"][0]["rows_in"] == 50
     rows[0, 0] = 40
     np.save(tmp_path / "ids.npy", rows)
-    with pytest.raises(UserError, match="token id 40, but the model knows 40 only"):
-        run(save("llama"), text=str(tmp_path / "ids.npy"))
+    with pytest.raises(UserError, match=r"token ID 40.*vocabulary size is 40"):
+        run_probe(save_model("llama"), text=str(tmp_path / "ids.npy"))
 
 
-def test_it_repeats(save: Save) -> None:
-    ckpt = save("llama")
-    first, second = (run(ckpt)[0] for _ in range(2))
+def test_probe_is_deterministic_for_a_seed(save_model: SaveModel) -> None:
+    ckpt = save_model("llama")
+    first, second = (run_probe(ckpt)[0] for _ in range(2))
     assert first == second
-    assert first.tables["layers"] != run(ckpt, seed=1)[0].tables["layers"]
+    assert first.tables["layers"] != run_probe(ckpt, seed=1)[0].tables["layers"]
 
 
-def test_advice_is_written_where_a_run_has_a_directory(save: Save, tmp_path: Path) -> None:
-    result, one = run(save("llama"), tmp_path / "run", floor_db=200.0, report=False)
+def test_probe_writes_advice_files_to_run_directory(save_model: SaveModel, tmp_path: Path) -> None:
+    result, run = run_probe(save_model("llama"), tmp_path / "run", floor_db=200.0, report=False)
     names = [row["name"] for row in sorted(result.tables["layers"], key=lambda row: row["rank"])]
     assert result.tables["advice"]["keep"] == names
     assert all(row["keep"] for row in result.tables["layers"])
-    assert sorted(one.artifacts) == [
+    assert sorted(run.artifacts) == [
         f"advice/{tool}.json" for tool in ("bitsandbytes", "keep", "llm_compressor", "torchao")
     ]
     folder = tmp_path / "run" / "advice"
@@ -190,19 +192,19 @@ def test_advice_is_written_where_a_run_has_a_directory(save: Save, tmp_path: Pat
     assert sorted(torchao["modules_to_not_convert"]) == sorted([*names, "lm_head"])
 
 
-def test_every_file_of_advice_names_the_head_of_a_task(save: Save, tmp_path: Path) -> None:
-    run(save("classifier"), tmp_path / "run", floor_db=0.0, report=False)
+def test_advice_files_all_list_the_task_head(save_model: SaveModel, tmp_path: Path) -> None:
+    run_probe(save_model("classifier"), tmp_path / "run", floor_db=0.0, report=False)
     files = list((tmp_path / "run" / "advice").iterdir())
     assert len(files) == 4
     for file in files:
         assert kept_names([str(file)], ["classifier"], []) == ["classifier"]
 
 
-def test_the_fewest_to_keep_below_a_target(save: Save) -> None:
-    ckpt = save("llama")
-    plain = run(ckpt)[0].metrics["kl"].value
+def test_probe_target_kl_keeps_a_subset_of_layers(save_model: SaveModel) -> None:
+    ckpt = save_model("llama")
+    plain = run_probe(ckpt)[0].metrics["kl"].value
     assert plain is not None
-    result, _ = run(ckpt, target_kl=plain / 2)
+    result, _ = run_probe(ckpt, target_kl=plain / 2)
     advice = result.tables["advice"]
     assert advice["is_below"]
     assert advice["damage"] < plain / 2
@@ -211,80 +213,82 @@ def test_the_fewest_to_keep_below_a_target(save: Save) -> None:
     assert set(kept) == set(advice["keep"])
 
 
-def test_a_target_of_a_model_without_words_is_of_its_hidden_states(save: Save) -> None:
-    result, one = run(save("bert"), target_kl=1.0)
+def test_probe_target_kl_applies_to_hidden_states_of_headless_model(save_model: SaveModel) -> None:
+    result, run = run_probe(save_model("bert"), target_kl=1.0)
     assert (result.tables["advice"]["keep"], result.tables["advice"]["is_below"]) == ([], True)
-    assert any("--target-kl is of the squared error" in note for note in one.notes)
+    assert any("--target-kl applies to the relative squared error" in note for note in run.notes)
 
 
-def test_a_sweep_goes_on_where_it_was_stopped(save: Save, tmp_path: Path) -> None:
-    ckpt = save("llama")
+def test_probe_sweep_resumes_from_records(save_model: SaveModel, tmp_path: Path) -> None:
+    ckpt = save_model("llama")
     options: dict[str, Any] = {"sweep": True, "sweep_sequences": 1, "report": False}
-    whole, one = run(ckpt, tmp_path / "whole", **options)
+    whole, run = run_probe(ckpt, tmp_path / "whole", **options)
     assert [row["kl"] is None for row in whole.tables["layers"]] == [False] * 14
     assert whole.tables["additivity"]["together"] > 0
-    begun = Run("quant.probe", one.config)
-    begun.records = one.records[:5]
+    begun = Run("quant.probe", run.config)
+    begun.records = run.records[:5]
     resumed = probe.run(begun.config, begun)  # type: ignore[arg-type]
     assert resumed == whole
-    assert begun.records == one.records
+    assert begun.records == run.records
 
 
-def test_without_gradients_matrices_are_ranked_by_their_ratio(
-    save: Save, monkeypatch: pytest.MonkeyPatch
+def test_probe_ranks_by_sqnr_without_gradients(
+    save_model: SaveModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def predict(self: Prober, *, seed: int) -> dict[str, float]:
         raise RuntimeError("one of its operations has no derivative")
 
     monkeypatch.setattr(Prober, "predict", predict)
-    result, one = run(save("llama"))
+    result, run = run_probe(save_model("llama"))
     by_rank = sorted(result.tables["layers"], key=lambda row: row["rank"])
     ratios = [row["sqnr_db"]["w8a8"] for row in by_rank]
     assert ratios == sorted(ratios)
     assert result.protocol["ranking"] == probe.SQNR_RANKING
-    assert any("has no derivative" in note for note in one.notes)
+    assert any("has no derivative" in note for note in run.notes)
 
 
-def test_a_matrix_of_zeros_is_exact_and_no_failure(save: Save) -> None:
-    ckpt = save("llama")
+def test_probe_treats_all_zero_layer_as_lossless(save_model: SaveModel) -> None:
+    ckpt = save_model("llama")
     model = LlamaForCausalLM.from_pretrained(ckpt)
     dead = "model.layers.1.mlp.down_proj"
     torch.nn.init.zeros_(model.get_submodule(dead).weight)  # type: ignore[arg-type]
     model.save_pretrained(ckpt)
-    result, _ = run(ckpt)
+    result, _ = run_probe(ckpt)
     (row,) = [row for row in result.tables["layers"] if row["name"] == dead]
     assert row["sqnr_db"]["w8a8"] == math.inf
     assert row["remedy"] == "none"
     assert result.metrics["mean_sqnr"].n == 13
-    assert all(math.isfinite(one.value or 0) for one in result.metrics.values())
+    assert all(math.isfinite(metric.value or 0) for metric in result.metrics.values())
 
 
-def test_weights_alone_where_the_model_is_not_known(save: Save, tmp_path: Path) -> None:
+def test_probe_falls_back_to_weights_only_for_unknown_architecture(
+    save_model: SaveModel, tmp_path: Path
+) -> None:
     torch.save({"one.weight": torch.randn(8, 4), "norm.weight": torch.ones(4)}, tmp_path / "w.pt")
-    result, one = run(tmp_path / "w.pt")
+    result, run = run_probe(tmp_path / "w.pt")
     assert [row["name"] for row in result.tables["weights"]] == ["one.weight"]
     assert [row["name"] for row in result.tables["gains"]] == ["norm.weight"]
     assert (
         result.metrics["worst_weight_sqnr"].value
         == (result.tables["weights"][0]["weight_sqnr_db"]["w8"])
     )
-    assert any(note.startswith("weights only: ") for note in one.notes)
+    assert any(note.startswith("weights only: ") for note in run.notes)
 
 
-def test_weights_that_are_not_finite_are_named(save: Save, tmp_path: Path) -> None:
+def test_probe_names_non_finite_weight(save_model: SaveModel, tmp_path: Path) -> None:
     state = {"one.weight": torch.randn(8, 4), "two.weight": torch.randn(8, 4)}
     state["two.weight"][3, 1] = float("nan")
     torch.save(state, tmp_path / "w.pt")
     with pytest.raises(UserError, match=r"two\.weight"):
-        run(tmp_path / "w.pt")
+        run_probe(tmp_path / "w.pt")
 
 
-def test_settings_that_cannot_be() -> None:
-    with pytest.raises(UserError, match="--sweep-sequences is 9, more than the 8"):
+def test_probe_config_rejects_invalid_values() -> None:
+    with pytest.raises(UserError, match=r"--sweep-sequences \(9\).*--num-sequences \(8\)"):
         ProbeConfig(ckpt=Path("a"), sweep=True, sweep_sequences=9)
-    with pytest.raises(UserError, match="--target-kl must be more than 0"):
+    with pytest.raises(UserError, match="--target-kl"):
         ProbeConfig(ckpt=Path("a"), target_kl=0.0)
 
 
-def test_every_preset_is_legal() -> None:
+def test_probe_presets_are_valid() -> None:
     assert all(isinstance(make(), ProbeConfig) for make in PRESETS.values())

@@ -1,4 +1,4 @@
-"""Weights alone: ratios, norms and gains.
+"""Tests for weight-only statistics: SQNR, spectral norms and normalization gains.
 
 Shape letters: O, I features; E experts.
 """
@@ -28,7 +28,7 @@ from mlscale.quant.probe.weights import _iter_weight_matrices, build_gain_rows, 
 from mlscale.quant.schemes.quantizers import round_trip_rows
 
 
-def test_a_matrix_and_what_rounding_does_to_it() -> None:
+def test_weight_rows_report_sqnr_and_norms() -> None:
     torch.manual_seed(0)
     w_OI = torch.randn(24, 100)
     w_OI[:, 7] *= 30
@@ -42,7 +42,7 @@ def test_a_matrix_and_what_rounding_does_to_it() -> None:
     assert row["max_abs"] == float(w_OI.abs().max())
 
 
-def test_tables_vectors_and_integers_are_no_matrices() -> None:
+def test_weight_rows_skip_embeddings_vectors_and_integers() -> None:
     state = {
         "embed_tokens.weight": torch.randn(9, 4),
         "wpe.weight": torch.randn(9, 4),
@@ -57,8 +57,8 @@ def test_tables_vectors_and_integers_are_no_matrices() -> None:
 
 
 @pytest.mark.parametrize("kind", ["t5", "bart", "vit", "convnext", "mpnet"])
-def test_matrices_are_those_of_linear_layers_and_dense_convolutions(kind: str) -> None:
-    """The classes of transformers say which tensors are; a state dict has names and shapes."""
+def test_weight_matrices_match_linear_and_dense_conv_modules(kind: str) -> None:
+    """The modules' classes are the reference for what is inferred from names and shapes."""
     text = {"vocab_size": 99, "d_model": 16, "num_layers": 1, "num_heads": 2}
     config = {
         "t5": lambda: T5Config(**text, d_kv=8, d_ff=24),
@@ -80,7 +80,7 @@ def test_matrices_are_those_of_linear_layers_and_dense_convolutions(kind: str) -
     assert {name for name, _ in _iter_weight_matrices(model.state_dict())} == expected
 
 
-def test_experts_are_matrices_one_by_one_and_convolutions_are_flattened() -> None:
+def test_weight_rows_split_experts_and_flatten_convolutions() -> None:
     state = {"experts.up_proj": torch.randn(2, 5, 3), "conv.weight": torch.randn(4, 3, 2, 2)}
     rows = build_weight_rows(state)
     assert [(row["name"], row["features_out"], row["features_in"]) for row in rows] == [
@@ -90,23 +90,23 @@ def test_experts_are_matrices_one_by_one_and_convolutions_are_flattened() -> Non
     ]
 
 
-@pytest.mark.parametrize("is_turned", [False, True])
-def test_matrices_of_gpt2_are_turned_by_their_shape(is_turned: bool) -> None:
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_weight_rows_detect_transposed_gpt2_weights(is_transposed: bool) -> None:
     state = {
         "h.0.attn.c_attn.weight": torch.randn(12, 4),
         "h.0.mlp.c_fc.weight": torch.randn(16, 4),
     }
-    stored = {name: one.T if is_turned else one for name, one in state.items()}
+    stored = {name: weight.T if is_transposed else weight for name, weight in state.items()}
     rows = build_weight_rows(stored)
     assert [row["features_out"] for row in rows] == [12, 16]
 
 
-def test_half_precision_is_read() -> None:
+def test_weight_rows_accept_bfloat16() -> None:
     (row,) = build_weight_rows({"fc.weight": torch.randn(3, 4).bfloat16()})
     assert 30 < row["weight_sqnr_db"]["w8"] < 60
 
 
-def test_gains_of_norms() -> None:
+def test_gain_rows_report_std_of_norm_weights() -> None:
     state = {
         "norm.weight": torch.tensor([1.0, 3.0]),
         "norm.bias": torch.zeros(2),
@@ -118,11 +118,11 @@ def test_gains_of_norms() -> None:
 def test_probe_weights_rejects_checkpoint_without_matrices(tmp_path) -> None:
     torch.save({"norm.weight": torch.ones(3)}, tmp_path / "model.pt")
     config = ProbeConfig(ckpt=tmp_path / "model.pt")
-    with pytest.raises(UserError, match="0 % of its weights are covered"):
+    with pytest.raises(UserError, match="0% of its weights are covered"):
         probe.run(config, Run("quant.probe", config))
 
 
-def test_each_matrix_is_told() -> None:
-    told: list[str] = []
-    build_weight_rows({"a.weight": torch.ones(2, 2), "b.weight": torch.ones(2, 2)}, told.append)
-    assert told == ["a.weight", "b.weight"]
+def test_weight_rows_report_progress_per_layer() -> None:
+    reported: list[str] = []
+    build_weight_rows({"a.weight": torch.ones(2, 2), "b.weight": torch.ones(2, 2)}, reported.append)
+    assert reported == ["a.weight", "b.weight"]

@@ -1,6 +1,6 @@
-"""Llama in Meta's layout, against slow formulas that turn neighboring pairs.
+"""Tests for Meta's Llama layout, against a reference implementation with interleaved RoPE.
 
-Letters in shapes: B sequences; T positions; D width; H heads; h features of a head.
+Shape letters: B sequences; T positions; D hidden size; H heads; h head size.
 """
 
 import json
@@ -21,7 +21,7 @@ IDS = torch.tensor([[3, 7, 1, 44, 20, 6], [9, 2, 2, 31, 0, 49]])
 def random_state(kv_heads: int, *, tied: bool) -> dict[str, torch.Tensor]:
     random = torch.Generator().manual_seed(5)
 
-    def draw(*shape: int) -> torch.Tensor:
+    def sample(*shape: int) -> torch.Tensor:
         return 0.2 * torch.randn(*shape, generator=random)
 
     keys = kv_heads * WIDTH // HEADS
@@ -34,18 +34,18 @@ def random_state(kv_heads: int, *, tied: bool) -> dict[str, torch.Tensor]:
         "feed_forward.w2": (WIDTH, FEED),
         "feed_forward.w3": (FEED, WIDTH),
     }
-    state = {"tok_embeddings.weight": draw(VOCABULARY, WIDTH), "norm.weight": 1 + draw(WIDTH)}
+    state = {"tok_embeddings.weight": sample(VOCABULARY, WIDTH), "norm.weight": 1 + sample(WIDTH)}
     for layer in range(LAYERS):
         for name, shape in shapes.items():
-            state[f"layers.{layer}.{name}.weight"] = draw(*shape)
+            state[f"layers.{layer}.{name}.weight"] = sample(*shape)
         for name in ("attention_norm", "ffn_norm"):
-            state[f"layers.{layer}.{name}.weight"] = 1 + draw(WIDTH)
-    state["output.weight"] = state["tok_embeddings.weight"] if tied else draw(VOCABULARY, WIDTH)
+            state[f"layers.{layer}.{name}.weight"] = 1 + sample(WIDTH)
+    state["output.weight"] = state["tok_embeddings.weight"] if tied else sample(VOCABULARY, WIDTH)
     return state
 
 
-def turned(x_BTHh: torch.Tensor, base: float) -> torch.Tensor:
-    """Return heads whose features 2i and 2i + 1 turn, as a complex number, by t base^(-2i/h)."""
+def apply_interleaved_rope(x_BTHh: torch.Tensor, base: float) -> torch.Tensor:
+    """Rotate features 2i and 2i + 1 of each head, as a complex number, by t * base^(-2i/h)."""
     head_dim = x_BTHh.shape[-1]
     positions = torch.arange(x_BTHh.shape[1], dtype=torch.float64)
     speeds = base ** (-torch.arange(0, head_dim, 2, dtype=torch.float64) / head_dim)
@@ -55,7 +55,9 @@ def turned(x_BTHh: torch.Tensor, base: float) -> torch.Tensor:
     return torch.view_as_real(pairs * turn).flatten(-2).to(x_BTHh.dtype)
 
 
-def logits(state: dict[str, torch.Tensor], kv_heads: int, base: float, eps: float) -> torch.Tensor:
+def compute_reference_logits(
+    state: dict[str, torch.Tensor], kv_heads: int, base: float, eps: float
+) -> torch.Tensor:
     def norm(name: str, x: torch.Tensor) -> torch.Tensor:
         return x / (x.pow(2).mean(-1, keepdim=True) + eps).sqrt() * state[f"{name}.weight"]
 
@@ -67,8 +69,12 @@ def logits(state: dict[str, torch.Tensor], kv_heads: int, base: float, eps: floa
             return x @ state[f"layers.{layer}.{name}.weight"].T
 
         inner = norm(f"layers.{layer}.attention_norm", x_BTD)
-        q = turned(linear("attention.wq", inner).unflatten(-1, (HEADS, head_dim)), base)
-        k = turned(linear("attention.wk", inner).unflatten(-1, (kv_heads, head_dim)), base)
+        q = apply_interleaved_rope(
+            linear("attention.wq", inner).unflatten(-1, (HEADS, head_dim)), base
+        )
+        k = apply_interleaved_rope(
+            linear("attention.wk", inner).unflatten(-1, (kv_heads, head_dim)), base
+        )
         v = linear("attention.wv", inner).unflatten(-1, (kv_heads, head_dim))
         mixed = torch.zeros_like(q)
         for head in range(HEADS):
@@ -87,52 +93,46 @@ def logits(state: dict[str, torch.Tensor], kv_heads: int, base: float, eps: floa
 
 @pytest.mark.parametrize("kv_heads", [4, 2])
 @pytest.mark.parametrize("tied", [True, False])
-def test_logits_are_those_of_the_formulas(
-    kv_heads: int, tied: bool, saved: Callable[..., Path]
+def test_meta_llama_logits_match_reference_implementation(
+    kv_heads: int, tied: bool, save_checkpoint: Callable[..., Path]
 ) -> None:
     state = random_state(kv_heads, tied=tied)
     arguments = {"dim": WIDTH, "n_layers": LAYERS, "n_heads": HEADS, "n_kv_heads": kv_heads}
-    found = load_checkpoint(saved({"model": state, "model_args": arguments, "iter_num": 1}))
-    assert found.family == "llama"
+    checkpoint = load_checkpoint(
+        save_checkpoint({"model": state, "model_args": arguments, "iter_num": 1})
+    )
+    assert checkpoint.family == "llama"
     with torch.no_grad():
-        output = found.model(input_ids=IDS).logits
-    wanted = logits(state, kv_heads, 10000.0, 1e-5)
+        output = checkpoint.model(input_ids=IDS).logits
+    wanted = compute_reference_logits(state, kv_heads, 10000.0, 1e-5)
     torch.testing.assert_close(output, wanted, rtol=1e-4, atol=1e-5)
-    assert any("in Meta's layout" in note for note in found.notes)
+    assert any("in Meta's layout" in note for note in checkpoint.notes)
 
 
-def test_params_json_beside_the_file_tells_the_rest(
-    saved: Callable[..., Path], tmp_path: Path
+def test_meta_llama_reads_hyperparameters_from_params_json(
+    save_checkpoint: Callable[..., Path], tmp_path: Path
 ) -> None:
     state = random_state(2, tied=False)
     params = {"dim": WIDTH, "n_heads": HEADS, "norm_eps": 1e-3, "rope_theta": 50.0}
     (tmp_path / "params.json").write_text(json.dumps(params))
-    found = load_checkpoint(saved(state, "consolidated.00.pth"))
+    checkpoint = load_checkpoint(save_checkpoint(state, "consolidated.00.pth"))
     with torch.no_grad():
-        output = found.model(input_ids=IDS).logits
-    torch.testing.assert_close(output, logits(state, 2, 50.0, 1e-3), rtol=1e-4, atol=1e-5)
-    assert "what shapes do not tell is from params.json" in found.notes
+        output = checkpoint.model(input_ids=IDS).logits
+    torch.testing.assert_close(
+        output, compute_reference_logits(state, 2, 50.0, 1e-3), rtol=1e-4, atol=1e-5
+    )
+    assert any("are from params.json" in note for note in checkpoint.notes)
 
 
-def test_rows_of_one_head_are_reordered_as_counted_by_hand() -> None:
+def test_rope_permutation_reorders_rows_within_each_head() -> None:
     rows = torch.arange(12.0)[:, None]  # two heads of six rows, one input feature
-    assert permute_rope_pairs_to_halves(rows, 6)[:, 0].tolist() == [
-        0,
-        2,
-        4,
-        1,
-        3,
-        5,
-        6,
-        8,
-        10,
-        7,
-        9,
-        11,
-    ]
+    permuted = permute_rope_pairs_to_halves(rows, 6)
+    assert permuted[:, 0].tolist() == [0, 2, 4, 1, 3, 5, 6, 8, 10, 7, 9, 11]
 
 
-def test_without_heads_the_weights_alone_are_known(saved: Callable[..., Path]) -> None:
-    found = load_checkpoint(saved(random_state(4, tied=True)))
-    assert found.model is None
-    assert "give --num-heads N" in found.why_no_model
+def test_meta_llama_returns_only_weights_without_num_heads(
+    save_checkpoint: Callable[..., Path],
+) -> None:
+    checkpoint = load_checkpoint(save_checkpoint(random_state(4, tied=True)))
+    assert checkpoint.model is None
+    assert "--num-heads N" in checkpoint.why_no_model

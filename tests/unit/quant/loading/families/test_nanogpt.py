@@ -1,6 +1,6 @@
-"""nanoGPT's state dicts, against a slow GPT of the same formulas.
+"""Tests for nanoGPT state dicts, against a reference GPT implementation.
 
-Letters in shapes: B sequences; T positions; D width; H heads; h features of a head.
+Shape letters: B sequences; T positions; D hidden size; H heads; h head size.
 """
 
 import math
@@ -21,11 +21,11 @@ IDS = torch.tensor([[3, 7, 1, 44, 20], [9, 2, 2, 31, 0]])
 def random_state(*, bias: bool) -> dict[str, torch.Tensor]:
     random = torch.Generator().manual_seed(3)
 
-    def draw(*shape: int) -> torch.Tensor:
+    def sample(*shape: int) -> torch.Tensor:
         return 0.2 * torch.randn(*shape, generator=random)
 
-    state = {"transformer.wte.weight": draw(VOCABULARY, WIDTH)}
-    state["transformer.wpe.weight"] = draw(POSITIONS, WIDTH)
+    state = {"transformer.wte.weight": sample(VOCABULARY, WIDTH)}
+    state["transformer.wpe.weight"] = sample(POSITIONS, WIDTH)
     linears = {
         "attn.c_attn": (3 * WIDTH, WIDTH),
         "attn.c_proj": (WIDTH, WIDTH),
@@ -36,24 +36,24 @@ def random_state(*, bias: bool) -> dict[str, torch.Tensor]:
         f"transformer.h.{layer}.{name}" for layer in range(LAYERS) for name in ("ln_1", "ln_2")
     ]
     for name in [*norms, "transformer.ln_f"]:
-        state[f"{name}.weight"] = 1 + draw(WIDTH)
+        state[f"{name}.weight"] = 1 + sample(WIDTH)
         if bias:
-            state[f"{name}.bias"] = draw(WIDTH)
+            state[f"{name}.bias"] = sample(WIDTH)
     for layer in range(LAYERS):
         for name, shape in linears.items():
-            state[f"transformer.h.{layer}.{name}.weight"] = draw(*shape)
+            state[f"transformer.h.{layer}.{name}.weight"] = sample(*shape)
             if bias:
-                state[f"transformer.h.{layer}.{name}.bias"] = draw(shape[0])
+                state[f"transformer.h.{layer}.{name}.bias"] = sample(shape[0])
     state["lm_head.weight"] = state["transformer.wte.weight"]
     return state
 
 
-def logits(state: dict[str, torch.Tensor], ids_BT: torch.Tensor) -> torch.Tensor:
-    """Return the logits by the formulas alone: exact GELU, epsilon 1e-5, linear layers (O, I)."""
+def compute_reference_logits(state: dict[str, torch.Tensor], ids_BT: torch.Tensor) -> torch.Tensor:
+    """Compute GPT logits directly, with exact GELU, epsilon 1e-5 and (O, I) linear weights."""
 
     def norm(name: str, x: torch.Tensor) -> torch.Tensor:
-        centred = x - x.mean(-1, keepdim=True)
-        scaled = centred / (centred.pow(2).mean(-1, keepdim=True) + 1e-5).sqrt()
+        centered = x - x.mean(-1, keepdim=True)
+        scaled = centered / (centered.pow(2).mean(-1, keepdim=True) + 1e-5).sqrt()
         return scaled * state[f"{name}.weight"] + state.get(f"{name}.bias", 0)
 
     def linear(name: str, x: torch.Tensor) -> torch.Tensor:
@@ -82,13 +82,13 @@ def model_args(*, bias: bool) -> dict[str, Any]:
 
 @pytest.mark.parametrize("bias", [True, False])
 @pytest.mark.parametrize("prefix", ["", "_orig_mod."])
-def test_logits_are_those_of_the_formulas(
-    bias: bool, prefix: str, saved: Callable[..., Path]
+def test_nanogpt_logits_match_reference_implementation(
+    bias: bool, prefix: str, save_checkpoint: Callable[..., Path]
 ) -> None:
     state = random_state(bias=bias)
-    path = saved(
+    path = save_checkpoint(
         {
-            "model": {f"{prefix}{name}": each for name, each in state.items()},
+            "model": {f"{prefix}{name}": tensor for name, tensor in state.items()},
             "optimizer": {"state": {}, "param_groups": []},
             "model_args": model_args(bias=bias),
             "iter_num": 100,
@@ -97,35 +97,39 @@ def test_logits_are_those_of_the_formulas(
         },
         "ckpt.pt",
     )
-    found = load_checkpoint(path)
-    assert found.kind == "training dict"
-    assert found.family == "gpt2"
+    checkpoint = load_checkpoint(path)
+    assert checkpoint.kind == "training dict"
+    assert checkpoint.family == "gpt2"
     with torch.no_grad():
-        output = found.model(input_ids=IDS).logits
-    torch.testing.assert_close(output, logits(state, IDS), rtol=1e-5, atol=1e-5)
-    assert any("in nanoGPT's layout" in note for note in found.notes)
-    assert set(found.state) == set(state) - {"lm_head.weight"} or set(found.state) == set(state) - {
-        "transformer.wte.weight"
-    }
+        output = checkpoint.model(input_ids=IDS).logits
+    torch.testing.assert_close(output, compute_reference_logits(state, IDS), rtol=1e-5, atol=1e-5)
+    assert any("in nanoGPT's layout" in note for note in checkpoint.notes)
+    assert set(checkpoint.state) == set(state) - {"lm_head.weight"} or set(checkpoint.state) == set(
+        state
+    ) - {"transformer.wte.weight"}
 
 
-def test_masks_of_old_files_are_no_weights(saved: Callable[..., Path]) -> None:
+def test_nanogpt_causal_mask_buffers_are_not_treated_as_weights(
+    save_checkpoint: Callable[..., Path],
+) -> None:
     state = random_state(bias=True)
     for layer in range(LAYERS):
         mask = torch.ones(POSITIONS, POSITIONS).tril()[None, None]
         state[f"transformer.h.{layer}.attn.bias"] = mask
-    found = load_checkpoint(saved(state), heads=HEADS)
+    checkpoint = load_checkpoint(save_checkpoint(state), heads=HEADS)
     with torch.no_grad():
-        output = found.model(input_ids=IDS).logits
-    torch.testing.assert_close(output, logits(state, IDS), rtol=1e-5, atol=1e-5)
-    assert not any(name.endswith(".attn.bias") for name in found.state)
+        output = checkpoint.model(input_ids=IDS).logits
+    torch.testing.assert_close(output, compute_reference_logits(state, IDS), rtol=1e-5, atol=1e-5)
+    assert not any(name.endswith(".attn.bias") for name in checkpoint.state)
 
 
-def test_another_norm_is_not_taken_for_it(saved: Callable[..., Path]) -> None:
+def test_nanogpt_with_custom_norm_is_not_loaded_as_gpt2(
+    save_checkpoint: Callable[..., Path],
+) -> None:
     state = {
-        name.replace("ln_1.weight", "ln_1.gain"): each
-        for name, each in random_state(bias=False).items()
+        name.replace("ln_1.weight", "ln_1.gain"): tensor
+        for name, tensor in random_state(bias=False).items()
     }
-    found = load_checkpoint(saved(state), heads=HEADS)
-    assert found.model is None
-    assert "ln_1" in found.why_no_model
+    checkpoint = load_checkpoint(save_checkpoint(state), heads=HEADS)
+    assert checkpoint.model is None
+    assert "ln_1" in checkpoint.why_no_model

@@ -1,4 +1,4 @@
-"""The shipped table of base models."""
+"""Tests for the built-in catalog of base models."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""The checks of a tokenizer and a head count against weights with known structure."""
+"""Tests for the tokenizer and head count checks, on weights with known structure."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""A bare state dict gets the config and tokenizer of its base model, and never those of another."""
+"""Tests that a bare state dict gets its own base model's config and tokenizer."""
 
 import argparse
 import shutil
@@ -29,10 +29,10 @@ def suggest_heads(monkeypatch, num_heads):
     monkeypatch.setattr(resolve, "score_head_counts", lambda _: HeadScores(correlations, 10_000))
 
 
-def test_identify_downloads_small_files_once_after_a_note(hub, pretrained, same_output):
+def test_identify_downloads_small_files_once_after_a_note(hub, pretrained, outputs_equal):
     hub.publish("acme/base")
     checkpoint = hub.read(pretrained.state_dict())
-    assert same_output(checkpoint.model, pretrained)
+    assert outputs_equal(checkpoint.model, pretrained)
     identification = checkpoint.identification
     assert (identification.base_model, identification.confirmed_by) == ("acme/base", "loss")
     assert checkpoint.tokenizer("river").input_ids == [hub.words.index("river") + 1]
@@ -44,13 +44,13 @@ def test_identify_downloads_small_files_once_after_a_note(hub, pretrained, same_
     assert hub.downloads == ["acme/base"]
 
 
-def test_identify_offline_uses_builtin_config(hub, pretrained, same_output, monkeypatch):
+def test_identify_offline_uses_builtin_config(hub, pretrained, outputs_equal, monkeypatch):
     hub.publish("acme/base")
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     checkpoint = hub.read(pretrained.state_dict())
     assert hub.downloads == []
     assert checkpoint.tokenizer is None
-    assert same_output(checkpoint.model, pretrained)
+    assert outputs_equal(checkpoint.model, pretrained)
     assert any("HF_HUB_OFFLINE" in note for note in hub.run.notes)
 
 
@@ -63,33 +63,35 @@ def test_identify_skips_unavailable_and_mismatched_tokenizers(hub, pretrained):
     assert hub.read(pretrained.state_dict()).identification.tokenizer_source == "acme/base"
 
 
-def test_identify_chooses_between_equal_shapes_by_loss(hub, pretrained, same_output):
+def test_identify_chooses_between_equal_shapes_by_loss(hub, pretrained, outputs_equal):
     hub.publish("acme/sibling", hub.config | {"layer_norm_epsilon": 0.03})
     hub.publish("acme/base")
     hub.publish("acme/twin", hub.config | {"layer_norm_epsilon": 1e-7})
     checkpoint = hub.read(pretrained.state_dict())
     assert checkpoint.identification.base_model == "acme/base"
-    assert same_output(checkpoint.model, pretrained)
+    assert outputs_equal(checkpoint.model, pretrained)
     assert "acme/twin" not in hub.downloads
     assert any("also fit acme/twin" in note for note in hub.run.notes)
 
 
 @pytest.mark.parametrize("change", [{"n_layer": 3}, {"n_layer": 1}, {"n_inner": 64}])
-def test_identify_borrows_only_the_tokenizer_of_other_shapes(change, hub, pretrained, same_output):
+def test_identify_borrows_only_the_tokenizer_of_other_shapes(
+    change, hub, pretrained, outputs_equal
+):
     hub.publish("acme/other-size", hub.config | change | {"n_head": 8})
     checkpoint = hub.read(pretrained.state_dict())
     identification = checkpoint.identification
     assert (identification.base_model, identification.tokenizer_source) == (None, "acme/other-size")
     assert (identification.num_heads, identification.heads_method) == (4, "loss")
-    assert same_output(checkpoint.model, pretrained)
+    assert outputs_equal(checkpoint.model, pretrained)
 
 
-def test_identify_rejects_match_with_wrong_head_count(hub, pretrained, same_output, monkeypatch):
+def test_identify_rejects_match_with_wrong_head_count(hub, pretrained, outputs_equal, monkeypatch):
     folder = hub.publish("acme/eight-heads", hub.config | {"n_head": 8})
     suggest_heads(monkeypatch, 4)
     checkpoint = hub.read(pretrained.state_dict())
     assert checkpoint.identification.base_model is None
-    assert same_output(checkpoint.model, pretrained)
+    assert outputs_equal(checkpoint.model, pretrained)
     with pytest.raises(UserError, match=r"has 8 attention heads, .* indicate 4"):
         hub.read(pretrained.state_dict(), like=str(folder))
     assert hub.read(pretrained.state_dict(), like=str(folder), heads=8).model.config.n_head == 8
@@ -101,8 +103,10 @@ def test_identify_trusts_loss_over_weight_structure(hub, pretrained, monkeypatch
     assert hub.read(pretrained.state_dict()).identification.base_model == "acme/base"
 
 
-def test_identify_without_evidence_warns_about_assumed_heads(hub, build, monkeypatch):
-    state = build(transformers.BertModel, transformers.AutoConfig.for_model(**BERT)).state_dict()
+def test_identify_without_evidence_warns_about_assumed_heads(hub, build_model, monkeypatch):
+    state = build_model(
+        transformers.BertModel, transformers.AutoConfig.for_model(**BERT)
+    ).state_dict()
     assert hub.read(state).identification.heads_method == "assumed"
     assert any(note.startswith("WARNING") and "--num-heads" in note for note in hub.run.notes)
     suggest_heads(monkeypatch, 8)
@@ -123,24 +127,24 @@ def test_identify_without_evidence_warns_about_assumed_heads(hub, build, monkeyp
         "GPT2ForSequenceClassification",
     ],
 )
-def test_identify_matches_any_task_head(name, hub, build):
+def test_identify_matches_any_task_head(name, hub, build_model):
     settings = BERT if name.startswith("Bert") else hub.config
     hub.publish("acme/base", settings)
     config = transformers.AutoConfig.for_model(**settings, num_labels=2 if "Quest" in name else 5)
-    model = build(getattr(transformers, name), config)
+    model = build_model(getattr(transformers, name), config)
     checkpoint = hub.read({f"module.net.{key}": val for key, val in model.state_dict().items()})
     assert type(checkpoint.model) is type(model)
     ids = torch.tensor([[5, 9, 2, 33]])
     assert torch.equal(checkpoint.model(ids)[0], model(ids)[0])
 
 
-def test_identify_matches_added_tokens_and_untied_head(hub, pretrained, same_output):
+def test_identify_matches_added_tokens_and_untied_head(hub, pretrained, outputs_equal):
     hub.publish("acme/base")
     pretrained.resize_token_embeddings(hub.config["vocab_size"] + 3, mean_resizing=False)
     pretrained.lm_head.weight = torch.nn.Parameter(pretrained.lm_head.weight * 1.1)
     checkpoint = hub.read(pretrained.state_dict())
     assert checkpoint.identification.tokenizer_source == "acme/base"
-    assert same_output(checkpoint.model, pretrained)
+    assert outputs_equal(checkpoint.model, pretrained)
 
 
 def test_identify_reads_training_arguments_as_hints(hub, pretrained):
@@ -164,7 +168,7 @@ def test_identify_keeps_local_config_and_ignores_foreign_one(hub, pretrained):
     assert hub.read(pretrained.state_dict()).identification.base_model == "acme/base"
 
 
-def test_like_and_tokenizer_override_inference(hub, pretrained):
+def test_base_model_and_tokenizer_options_override_inference(hub, pretrained):
     hub.publish("acme/base")
     hub.publish("acme/chosen", hub.config | {"layer_norm_epsilon": 2e-5})
     hub.make_tokenizer(hub.words[::-1]).backend_tokenizer.save(str(hub.root / "custom.json"))
@@ -181,28 +185,30 @@ def test_like_and_tokenizer_override_inference(hub, pretrained):
 @pytest.mark.parametrize(
     "change", [{"n_layer": 3}, {"n_layer": 1}, {"n_embd": 64}, {"vocab_size": 500}, BERT]
 )
-def test_like_rejects_other_architecture(change, hub, pretrained):
+def test_base_model_option_rejects_other_architecture(change, hub, pretrained):
     hub.publish("acme/other", change if change is BERT else hub.config | change)
     with pytest.raises(UserError, match="--base-model acme/other does not fit"):
         hub.read(pretrained.state_dict(), like="acme/other")
 
 
-@pytest.mark.parametrize("flag", ["like", "tokenizer"])
-def test_overrides_reject_oversized_or_missing_source(flag, hub, pretrained):
+@pytest.mark.parametrize(
+    ("field", "flag"), [("like", "--base-model"), ("tokenizer", "--tokenizer")]
+)
+def test_overrides_reject_oversized_or_missing_source(field, flag, hub, pretrained):
     folder = hub.publish("acme/large", words=[*hub.words, "extra"])
-    with pytest.raises(UserError, match=rf"--{flag} .* embedding table has only"):
-        hub.read(pretrained.state_dict(), **{flag: str(folder)})
+    with pytest.raises(UserError, match=rf"{flag} .* embedding table has only"):
+        hub.read(pretrained.state_dict(), **{field: str(folder)})
     for name in ("acme/missing", "missing"):
-        with pytest.raises(UserError, match=rf"--{flag}.*missing"):
-            hub.read(pretrained.state_dict(), **{flag: name})
+        with pytest.raises(UserError, match=rf"{flag}.*missing"):
+            hub.read(pretrained.state_dict(), **{field: name})
 
 
-def test_identify_finds_image_processor_or_falls_back_to_weights(hub, build):
+def test_identify_finds_image_processor_or_falls_back_to_weights(hub, build_model):
     settings = {key: BERT[key] for key in BERT if key not in ("vocab_size", "model_type")}
     settings |= {"model_type": "vit", "image_size": 16, "patch_size": 8}
     folder = hub.publish("acme/vit", settings, words=None)
     config = transformers.AutoConfig.for_model(**settings, num_labels=3)
-    state = build(transformers.ViTForImageClassification, config).state_dict()
+    state = build_model(transformers.ViTForImageClassification, config).state_dict()
     assert "preprocessor_config.json" in hub.read(state).why_no_model
     (folder / "preprocessor_config.json").write_text("{}")
     checkpoint = hub.read(state)

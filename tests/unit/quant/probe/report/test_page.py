@@ -1,4 +1,4 @@
-"""The page of a probe: what it shows, and that it needs nothing beside it."""
+"""Tests for the contents of the probe's self-contained HTML report."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.core.runs import open_run
-from mlscale.quant.probe import run as probe
+from mlscale.quant.probe import render_report as probe
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.report import maps
 
@@ -18,25 +18,35 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SECTIONS = (
+    "Layer sensitivity",
     "Model identification",
-    "The whole model", "The ten worst matrices", "What to do", "Where it hurts, and why", "Schemes",
-    "What the worst matrices are fed", "Outlier features", "Massive activations", "All matrices",
-    "How good the ranking is", "Coverage", "Conventions", "How to reproduce",
-)  # fmt: skip
-OUTSIDE = re.compile(r"""(?:src|href|url)\s*[=(]\s*["']?(?!#|data:)[\w/.:]""")
+    "End-to-end quantization error",
+    "Most sensitive layers",
+    "Recommendations",
+    "SQNR by scheme",
+    "Input activations of the lowest-SQNR layers",
+    "Outlier features",
+    "Massive activations",
+    "All linear layers",
+    "Ranking accuracy",
+    "Coverage",
+    "Definitions and protocol",
+    "How to reproduce",
+)
+EXTERNAL_REFERENCE_PATTERN = re.compile(r"""(?:src|href|url)\s*[=(]\s*["']?(?!#|data:)[\w/.:]""")
 
 
-def headings(text: str) -> list[str]:
+def find_headings(text: str) -> list[str]:
     return re.findall(r"<h2>([^<]*)", text)
 
 
-def num_rows(text: str, caption: str) -> int:
-    """Return the rows of the table whose caption begins so, without its head."""
+def count_table_rows(text: str, caption: str) -> int:
+    """Count the body rows of the table whose caption starts with `caption`."""
     table = text.split(f"<span>{caption}")[1].split("</table>")[0]
     return table.count("<tr") - 1
 
 
-def run(ckpt: Path, out: Path, **changes: Any) -> str:
+def render_report(ckpt: Path, out: Path, **changes: Any) -> str:
     options: dict[str, Any] = {"sequences": 2, "length": 24, "batch_tokens": 48}
     config = ProbeConfig(ckpt=ckpt, **(options | changes))
     probe.run(config, open_run("quant.probe", config, out=out))
@@ -45,7 +55,7 @@ def run(ckpt: Path, out: Path, **changes: Any) -> str:
 
 @pytest.fixture
 def ckpt(tmp_path: Path) -> Path:
-    """Return the state dict of a small decoder."""
+    """Save the state dict of a small decoder and return its path."""
     torch.manual_seed(0)
     config = LlamaConfig(
         vocab_size=40,
@@ -59,12 +69,12 @@ def ckpt(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_a_page_with_everything(ckpt: Path, tmp_path: Path) -> None:
-    text = run(ckpt, tmp_path / "run", heads=4, sweep=True, sweep_sequences=1)
-    assert [one for one in headings(text) if one in SECTIONS] == list(SECTIONS)
-    assert num_rows(text, "All 14 matrices") == 14
-    assert not OUTSIDE.findall(re.sub(r"xmlns(:\w+)?=\S+", "", text))
-    figures = {one.stem for one in (tmp_path / "run" / "figures").glob("*.svg")}
+def test_probe_report_contains_all_sections_and_figures(ckpt: Path, tmp_path: Path) -> None:
+    text = render_report(ckpt, tmp_path / "run", heads=4, sweep=True, sweep_sequences=1)
+    assert [title for title in find_headings(text) if title in SECTIONS] == list(SECTIONS)
+    assert count_table_rows(text, "All 14 linear layers") == 14
+    assert not EXTERNAL_REFERENCE_PATTERN.findall(re.sub(r"xmlns(:\w+)?=\S+", "", text))
+    figures = {path.stem for path in (tmp_path / "run" / "figures").glob("*.svg")}
     assert figures == {
         "whole_model",
         "sqnr_map",
@@ -77,20 +87,22 @@ def test_a_page_with_everything(ckpt: Path, tmp_path: Path) -> None:
     assert "tokens sampled from its own predictions" in text
 
 
-def test_a_page_on_weights_alone(ckpt: Path, tmp_path: Path) -> None:
-    text = run(ckpt, tmp_path / "run", weights_only=True)
-    assert {"The ten worst weights", "Where it hurts", "Gains of norms"} <= set(headings(text))
-    assert num_rows(text, "All 14 matrices") == 14
+def test_weights_only_report_contains_weight_sections(ckpt: Path, tmp_path: Path) -> None:
+    text = render_report(ckpt, tmp_path / "run", weights_only=True)
+    assert {"Lowest-SQNR layers", "Weight SQNR by layer", "Normalization gains"} <= set(
+        find_headings(text)
+    )
+    assert count_table_rows(text, "All 14 weight matrices") == 14
 
 
-def test_maps_of_many_layers_show_the_worst(
+def test_heatmap_over_row_limit_shows_darkest_rows(
     ckpt: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = {f"layers.{n}.weight": torch.eye(4) for n in range(9)}
-    state["layers.7.weight"] = torch.randn(4, 1000)  # the only one that rounding changes
+    state["layers.7.weight"] = torch.randn(4, 1000)  # the only layer with any error
     torch.save(state, ckpt)
     monkeypatch.setattr(maps, "MAX_HEATMAP_ROWS", 1)
-    text = run(ckpt, tmp_path / "run")
-    assert "Of 9 rows the 1 darkest are shown." in text
+    text = render_report(ckpt, tmp_path / "run")
+    assert "Showing the 1 darkest of 9 rows." in text
     shown = re.findall(r'<tr><th scope="row">(.*?)</th>', text)
     assert [re.sub("<.*?>", "", name) for name in shown] == ["layers.7", "layers.7"]

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading import refusals
-from mlscale.quant.loading.kinds import make_read_error
+from mlscale.quant.loading import unsupported_formats
+from mlscale.quant.loading.file_formats import make_read_error
 from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from mlscale.quant.loading.refusals import UnsupportedFormat
+    from mlscale.quant.loading.unsupported_formats import UnsupportedFormat
 
 STANDARD_WEIGHT_FILES = (
     "model.safetensors",
@@ -83,25 +83,31 @@ def _detect_unsupported_directory(names: Iterable[str]) -> UnsupportedFormat | N
     """Return the known unsupported format that a directory's file names indicate, if any."""
     name_set = set(names)
     rules = (
-        (".metadata" in name_set and _any_match(name_set, r".*\.distcp"), refusals.DCP_CHECKPOINT),
+        (
+            ".metadata" in name_set and _any_match(name_set, r".*\.distcp"),
+            unsupported_formats.DCP_CHECKPOINT,
+        ),
         (
             _any_match(name_set, r"zero_to_fp32\.py|global_step\d+|.*optim_states\.pt"),
-            refusals.DEEPSPEED_CHECKPOINT,
+            unsupported_formats.DEEPSPEED_CHECKPOINT,
         ),
         (
             _any_match(name_set, r"adapter_config\.json|adapter_model\..*"),
-            refusals.ADAPTER_CHECKPOINT,
+            unsupported_formats.ADAPTER_CHECKPOINT,
         ),
         (
             _any_match(name_set, r"saved_model\.pb|tf_model\.h5|.*\.data-\d+-of-\d+"),
-            refusals.TENSORFLOW_MODEL,
+            unsupported_formats.TENSORFLOW_MODEL,
         ),
         (
             _any_match(name_set, r"flax_model\.msgpack|flax_model.*\.index\.json"),
-            refusals.FLAX_DIRECTORY,
+            unsupported_formats.FLAX_DIRECTORY,
         ),
-        (_any_match(name_set, r"consolidated\.0*1\.pth"), refusals.TENSOR_PARALLEL_SHARDS),
-        (_any_match(name_set, r".*\.onnx"), refusals.ONNX_MODEL),
+        (
+            _any_match(name_set, r"consolidated\.0*1\.pth"),
+            unsupported_formats.TENSOR_PARALLEL_SHARDS,
+        ),
+        (_any_match(name_set, r".*\.onnx"), unsupported_formats.ONNX_MODEL),
     )
     return next((unsupported for matches, unsupported in rules if matches), None)
 
@@ -138,7 +144,7 @@ def _select_single_candidate(
 def _make_no_weights_error(folder: Path, entries: list[Path]) -> UserError:
     """Build the error for a directory without weights, suggesting a subdirectory if possible."""
     if not entries:
-        return refusals.EMPTY_CHECKPOINT.error(folder)
+        return unsupported_formats.EMPTY_CHECKPOINT.error(folder)
     subdirectories = [entry for entry in entries if entry.is_dir()]
     suggestions = [entry for entry in subdirectories if _has_standard_weights(entry)]
     if snapshots := [entry for entry in subdirectories if entry.name == "snapshots"]:
@@ -150,7 +156,7 @@ def _make_no_weights_error(folder: Path, entries: list[Path]) -> UserError:
         return UserError(f"{folder} contains no weights, but a subdirectory does", f"pass {newest}")
     dcp = [entry for entry in subdirectories if (entry / ".metadata").is_file()]
     if dcp:
-        return refusals.DCP_CHECKPOINT.error(dcp[0])
+        return unsupported_formats.DCP_CHECKPOINT.error(dcp[0])
     return UserError(
         f"{folder} contains no weights in a supported format",
         "expected a file ending in .safetensors, .bin, .pt, .pth, .ckpt or .gguf",

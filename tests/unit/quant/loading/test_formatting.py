@@ -1,16 +1,16 @@
-"""Names and amounts in sentences."""
+"""Tests for formatting names and byte counts in messages."""
 
 import pytest
 
 from mlscale.quant.loading.words import amount, listed, printable
 
 
-def test_lists_are_cut() -> None:
+def test_format_name_list_abbreviates_long_lists() -> None:
     assert listed(["a", "b"]) == "a, b"
-    assert listed(str(number) for number in range(10_000)) == "0, 1, 2, 3, 4 and 9,995 more"
+    assert listed(str(index) for index in range(10_000)) == "0, 1, 2, 3, 4 and 9,995 more"
 
 
-def test_names_cannot_move_the_terminal() -> None:
+def test_sanitize_for_display_escapes_control_characters_and_truncates() -> None:
     assert printable("a\x1b[2J\nb") == "a\\x1b[2J\\nb"
     assert len(printable("a" * 1000)) == 120
 
@@ -25,5 +25,5 @@ def test_names_cannot_move_the_terminal() -> None:
         (2**50, "1,125.9 TB"),
     ],
 )
-def test_amounts(num_bytes: int, text: str) -> None:
+def test_format_bytes_uses_decimal_units(num_bytes: int, text: str) -> None:
     assert amount(num_bytes) == text

@@ -1,4 +1,4 @@
-"""Answers of a model's own are those of transformers' greedy search; others come from a table."""
+"""Tests for decoder targets, generated greedily or read from a table."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from transformers import (
 )
 
 from mlscale.core.errors import UserError
-from mlscale.quant.calibration.answers import LONGEST, SHORTEST, with_answers
+from mlscale.quant.calibration.answers import MAX_TARGET_TOKENS, MIN_TARGET_TOKENS, with_answers
 from mlscale.quant.calibration.load import examples_of
 from mlscale.quant.calibration.sequences import load_sequences
 from mlscale.quant.probe.config import ProbeConfig
@@ -38,20 +38,20 @@ def model() -> Any:
 
 @pytest.fixture
 def tokenizer() -> Any:
-    words = {f"w{number}": number for number in range(40)}
+    words = {f"w{index}": index for index in range(40)}
     plain = Tokenizer(models.WordLevel(words, unk_token="w3"))
     plain.pre_tokenizer = pre_tokenizers.Whitespace()
     return PreTrainedTokenizerFast(tokenizer_object=plain, unk_token="w3")
 
 
-def test_own_answers_are_those_of_greedy_search(model: Any) -> None:
+def test_generated_targets_match_transformers_greedy_search(model: Any) -> None:
     texts = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=3)
-    found = with_answers(texts, model)
-    for inputs, answer_N in zip(found.inputs, found.targets, strict=True):
+    examples = with_answers(texts, model)
+    for inputs, answer_N in zip(examples.inputs, examples.targets, strict=True):
         expected = model.generate(
             inputs["input_ids"][None],
-            max_new_tokens=LONGEST,
-            min_new_tokens=SHORTEST,
+            max_new_tokens=MAX_TARGET_TOKENS,
+            min_new_tokens=MIN_TARGET_TOKENS,
             do_sample=False,
             num_beams=1,
         )[0]
@@ -60,27 +60,31 @@ def test_own_answers_are_those_of_greedy_search(model: Any) -> None:
         assert inputs["decoder_input_ids"].tolist() == expected[:-1].tolist()
 
 
-def test_a_model_without_words_has_no_answers() -> None:
+def test_generated_targets_are_skipped_without_lm_head() -> None:
     texts = load_sequences("", tokenizer=None, vocabulary=40, length=20, num_sequences=1)
     assert with_answers(texts, T5Model(T5Config(**SIZES)).eval()) is texts
 
 
-def given(path: Path, model: Any, tokenizer: Any, **more: Any) -> Any:
+def load_examples(path: Path, model: Any, tokenizer: Any, **more: Any) -> Any:
     checkpoint = SimpleNamespace(
         model=model, tokenizer=tokenizer, folder=path, path=path, config=SIZES
     )
     return examples_of(ProbeConfig(ckpt=path, **more), checkpoint)
 
 
-def test_a_table_of_texts_and_answers(tmp_path: Path, model: Any, tokenizer: Any) -> None:
+def test_calibration_data_reads_source_target_pairs_from_table(
+    tmp_path: Path, model: Any, tokenizer: Any
+) -> None:
     (tmp_path / "a.csv").write_text("id,question,answer\n1,w5 w6 w7,w8 w9\n2,w4,w5\n3,,w1\n")
-    found = given(tmp_path, model, tokenizer, text=str(tmp_path / "a.csv"))
-    assert [one["input_ids"].tolist() for one in found.inputs] == [[5, 6, 7], [4]]
-    assert [one["decoder_input_ids"].tolist() for one in found.inputs] == [[0, 8], [0]]
-    assert [one.tolist() for one in found.targets] == [[8, 9], [5]]
-    assert found.notes == ("2 pairs in place of 8: there are no more",)
+    examples = load_examples(tmp_path, model, tokenizer, text=str(tmp_path / "a.csv"))
+    assert [inputs["input_ids"].tolist() for inputs in examples.inputs] == [[5, 6, 7], [4]]
+    assert [inputs["decoder_input_ids"].tolist() for inputs in examples.inputs] == [[0, 8], [0]]
+    assert [target.tolist() for target in examples.targets] == [[8, 9], [5]]
+    assert examples.notes == ("using 2 pairs instead of 8: no more are available",)
 
 
-def test_a_model_is_given_what_it_takes(tmp_path: Path, model: Any, tokenizer: Any) -> None:
-    with pytest.raises(UserError, match="but T5ForConditionalGeneration takes text"):
-        given(tmp_path, model, tokenizer, images=tmp_path)
+def test_calibration_data_rejects_wrong_modality(
+    tmp_path: Path, model: Any, tokenizer: Any
+) -> None:
+    with pytest.raises(UserError, match=r"--images.*T5ForConditionalGeneration.*takes text"):
+        load_examples(tmp_path, model, tokenizer, images=tmp_path)

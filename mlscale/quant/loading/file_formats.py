@@ -13,13 +13,13 @@ import zipfile
 from typing import TYPE_CHECKING, BinaryIO, Literal
 
 from mlscale.core.errors import UserError, one_line
-from mlscale.quant.loading import refusals
+from mlscale.quant.loading import unsupported_formats
 from mlscale.quant.loading.words import amount
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from mlscale.quant.loading.refusals import UnsupportedFormat
+    from mlscale.quant.loading.unsupported_formats import UnsupportedFormat
 
 
 FileFormat = Literal["safetensors", "index", "torch zip", "torch legacy", "pickle", "gguf"]
@@ -30,19 +30,19 @@ LEGACY_TORCH_MAGIC = b"\x80\x02\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19."
 """Signature of the `torch.save` format used before PyTorch 1.6, still available as an option."""
 
 UNSUPPORTED_SIGNATURES: tuple[tuple[int, bytes, UnsupportedFormat], ...] = (
-    (0, b"\x89HDF\r\n\x1a\n", refusals.HDF5_FILE),
-    (0, b"\x93NUMPY", refusals.NUMPY_FILE),
-    (4, b"TFL3", refusals.TFLITE_MODEL),
-    (0, b"lmgg", refusals.LEGACY_GGML_FILE),
-    (0, b"fmgg", refusals.LEGACY_GGML_FILE),
-    (0, b"tjgg", refusals.LEGACY_GGML_FILE),
-    (0, b"\x1f\x8b", refusals.COMPRESSED_ARCHIVE),
-    (0, b"BZh", refusals.COMPRESSED_ARCHIVE),
-    (0, b"\xfd7zXZ\x00", refusals.COMPRESSED_ARCHIVE),
-    (0, b"\x28\xb5\x2f\xfd", refusals.COMPRESSED_ARCHIVE),
-    (0, b"7z\xbc\xaf\x27\x1c", refusals.COMPRESSED_ARCHIVE),
-    (0, b"Rar!", refusals.COMPRESSED_ARCHIVE),
-    (257, b"ustar", refusals.LEGACY_TORCH_TAR),
+    (0, b"\x89HDF\r\n\x1a\n", unsupported_formats.HDF5_FILE),
+    (0, b"\x93NUMPY", unsupported_formats.NUMPY_FILE),
+    (4, b"TFL3", unsupported_formats.TFLITE_MODEL),
+    (0, b"lmgg", unsupported_formats.LEGACY_GGML_FILE),
+    (0, b"fmgg", unsupported_formats.LEGACY_GGML_FILE),
+    (0, b"tjgg", unsupported_formats.LEGACY_GGML_FILE),
+    (0, b"\x1f\x8b", unsupported_formats.COMPRESSED_ARCHIVE),
+    (0, b"BZh", unsupported_formats.COMPRESSED_ARCHIVE),
+    (0, b"\xfd7zXZ\x00", unsupported_formats.COMPRESSED_ARCHIVE),
+    (0, b"\x28\xb5\x2f\xfd", unsupported_formats.COMPRESSED_ARCHIVE),
+    (0, b"7z\xbc\xaf\x27\x1c", unsupported_formats.COMPRESSED_ARCHIVE),
+    (0, b"Rar!", unsupported_formats.COMPRESSED_ARCHIVE),
+    (257, b"ustar", unsupported_formats.LEGACY_TORCH_TAR),
 )
 
 
@@ -55,7 +55,7 @@ def detect_file_format(path: Path) -> FileFormat:
     """
     size_bytes = get_regular_file_size(path)
     if not size_bytes:
-        raise refusals.EMPTY_CHECKPOINT.error(path)
+        raise unsupported_formats.EMPTY_CHECKPOINT.error(path)
     try:
         with path.open("rb") as file:
             head = file.read(SNIFF_BYTES)
@@ -67,14 +67,18 @@ def detect_file_format(path: Path) -> FileFormat:
             if file_format := _detect_binary_format(path, head):
                 return file_format
             if is_onnx(file, size_bytes):
-                raise refusals.ONNX_MODEL.error(path)
+                raise unsupported_formats.ONNX_MODEL.error(path)
     except OSError as error:
         raise make_read_error(path, error) from None
     if _is_safetensors(head):
-        raise refusals.TRUNCATED_SAFETENSORS.error(path)
+        raise unsupported_formats.TRUNCATED_SAFETENSORS.error(path)
     if is_text(head):
         return _detect_text_format(path, head, size_bytes)
-    raise (refusals.FLAX_MSGPACK_FILE if _is_msgpack(head) else refusals.UNKNOWN_FORMAT).error(path)
+    raise (
+        unsupported_formats.FLAX_MSGPACK_FILE
+        if _is_msgpack(head)
+        else unsupported_formats.UNKNOWN_FORMAT
+    ).error(path)
 
 
 def get_regular_file_size(path: Path) -> int:
@@ -144,14 +148,14 @@ def _detect_text_format(path: Path, head: bytes, size_bytes: int) -> FileFormat:
     """Return "index" for a shard index, the only supported text format; raise otherwise."""
     text = head.decode("utf-8", "replace").lstrip("\ufeff \n\r\t")
     if text.startswith("version https://git-lfs"):
-        raise refusals.GIT_LFS_POINTER.error(path)
+        raise unsupported_formats.GIT_LFS_POINTER.error(path)
     if text[:1] == "<":
-        raise refusals.HTML_FILE.error(path)
+        raise unsupported_formats.HTML_FILE.error(path)
     if text[:1] not in ("{", "["):
-        raise refusals.TEXT_FILE.error(path)
+        raise unsupported_formats.TEXT_FILE.error(path)
     if size_bytes <= MAX_INDEX_BYTES and _has_weight_map(path):
         return "index"
-    raise refusals.JSON_FILE.error(path)
+    raise unsupported_formats.JSON_FILE.error(path)
 
 
 def _has_weight_map(path: Path) -> bool:
@@ -193,14 +197,16 @@ def detect_zip_format(path: Path) -> Literal["torch zip"]:
     names = {record.filename.split("/", 1)[-1] for record in records}
     basenames = {record.filename.rsplit("/", 1)[-1] for record in records}
     if "constants.pkl" in names:
-        raise refusals.TORCHSCRIPT_PROGRAM.error(path)
+        raise unsupported_formats.TORCHSCRIPT_PROGRAM.error(path)
     if "archive_format" in basenames or "serialized_exported_program.json" in names:
-        raise refusals.EXPORTED_PROGRAM.error(path)
+        raise unsupported_formats.EXPORTED_PROGRAM.error(path)
     if "data.pkl" not in names:
         if any(name.endswith(".npy") for name in basenames):
-            raise refusals.NUMPY_FILE.error(path)
+            raise unsupported_formats.NUMPY_FILE.error(path)
         raise (
-            refusals.KERAS_MODEL if "model.weights.h5" in basenames else refusals.NON_TORCH_ZIP
+            unsupported_formats.KERAS_MODEL
+            if "model.weights.h5" in basenames
+            else unsupported_formats.NON_TORCH_ZIP
         ).error(path)
     check_zip_sizes(path, records)
     return "torch zip"

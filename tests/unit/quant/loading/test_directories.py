@@ -1,14 +1,14 @@
-"""Which file of a folder is read, and what folders without one are."""
+"""Tests for selecting the weights file in a checkpoint directory."""
 
 from pathlib import Path
 
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.quant.loading.folders import select_weights_file
+from mlscale.quant.loading.directories import select_weights_file
 
 
-def fill(folder: Path, *names: str) -> Path:
+def create_files(folder: Path, *names: str) -> Path:
     for name in names:
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -32,14 +32,16 @@ def fill(folder: Path, *names: str) -> Path:
         (["adapter_config.json", "adapter_model.safetensors"], "adapter_model.safetensors"),
     ],
 )
-def test_the_weights_of_a_folder(names: list[str], chosen: str, tmp_path: Path) -> None:
-    assert select_weights_file(fill(tmp_path, *names)).file == tmp_path / chosen
+def test_select_weights_file_picks_the_model_weights(
+    names: list[str], chosen: str, tmp_path: Path
+) -> None:
+    assert select_weights_file(create_files(tmp_path, *names)).file == tmp_path / chosen
 
 
-def test_safetensors_come_first_and_the_other_is_named(tmp_path: Path) -> None:
-    choice = select_weights_file(fill(tmp_path, "pytorch_model.bin", "model.safetensors"))
+def test_select_weights_file_prefers_safetensors_with_note(tmp_path: Path) -> None:
+    choice = select_weights_file(create_files(tmp_path, "pytorch_model.bin", "model.safetensors"))
     assert choice.file.name == "model.safetensors"
-    assert choice.notes == (f"{tmp_path} also holds pytorch_model.bin: model.safetensors is read",)
+    assert choice.notes == (f"{tmp_path} also contains pytorch_model.bin; using model.safetensors",)
 
 
 @pytest.mark.parametrize(
@@ -54,32 +56,34 @@ def test_safetensors_come_first_and_the_other_is_named(tmp_path: Path) -> None:
         (["flax_model.msgpack", "config.json"], "Flax"),
         (["consolidated.00.pth", "consolidated.01.pth", "params.json"], "several GPUs"),
         (["model.onnx"], "ONNX"),
-        (["optimizer.pt", "training_args.bin"], "holds no weights that are read"),
-        (["README.md"], "holds no weights that are read"),
+        (["optimizer.pt", "training_args.bin"], "no weights in a supported format"),
+        (["README.md"], "no weights in a supported format"),
         (["a.pt", "b.pt"], r"several checkpoints: a\.pt, b\.pt"),
         (["m-00001-of-00002.safetensors", "m-00002-of-00002.safetensors"], "no index"),
     ],
 )
-def test_a_folder_that_is_not_read_is_named(names: list[str], message: str, tmp_path: Path) -> None:
+def test_select_weights_file_names_unsupported_directory_format(
+    names: list[str], message: str, tmp_path: Path
+) -> None:
     with pytest.raises(UserError, match=message) as caught:
-        select_weights_file(fill(tmp_path, *names))
+        select_weights_file(create_files(tmp_path, *names))
     assert caught.value.hint
 
 
-def test_an_empty_folder(tmp_path: Path) -> None:
+def test_select_weights_file_rejects_empty_directory(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="is empty"):
         select_weights_file(tmp_path)
 
 
-def test_a_folder_of_steps_names_the_newest(tmp_path: Path) -> None:
-    fill(tmp_path, *(f"checkpoint-{step}/model.safetensors" for step in (50, 1000, 200)))
-    with pytest.raises(UserError, match="no weights itself") as caught:
+def test_select_weights_file_suggests_latest_step_subdirectory(tmp_path: Path) -> None:
+    create_files(tmp_path, *(f"checkpoint-{step}/model.safetensors" for step in (50, 1000, 200)))
+    with pytest.raises(UserError, match="a subdirectory does") as caught:
         select_weights_file(tmp_path)
-    assert caught.value.hint == f"give {tmp_path / 'checkpoint-1000'}"
+    assert caught.value.hint == f"pass {tmp_path / 'checkpoint-1000'}"
 
 
-def test_the_hubs_cache_names_its_snapshot(tmp_path: Path) -> None:
-    fill(tmp_path, "snapshots/0a1b/model.safetensors", "blobs/ff", "refs/main")
-    with pytest.raises(UserError, match="no weights itself") as caught:
+def test_select_weights_file_suggests_hub_cache_snapshot(tmp_path: Path) -> None:
+    create_files(tmp_path, "snapshots/0a1b/model.safetensors", "blobs/ff", "refs/main")
+    with pytest.raises(UserError, match="a subdirectory does") as caught:
         select_weights_file(tmp_path)
-    assert caught.value.hint == f"give {tmp_path / 'snapshots' / '0a1b'}"
+    assert caught.value.hint == f"pass {tmp_path / 'snapshots' / '0a1b'}"
