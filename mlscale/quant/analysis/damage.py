@@ -24,7 +24,7 @@ Source: Kullback 1959, for the KL divergence as a quadratic form of the Fisher i
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 import torch
 from torch.nn import functional as F
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.analysis.forward import Output, OutputKind
     from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.rows import OutputMetrics
     from mlscale.quant.calibration.examples import Batch, Examples, Inputs
     from mlscale.quant.linears import Linear
 
@@ -56,6 +57,10 @@ MEASURES = (
     "kl", "kl_ci95", "top1", "perplexity", "exact_perplexity", "perplexity_change",
     "hidden_sqnr_db", "hidden_cosine", "score_error", "score_spread", "box_error", "damage",
 )  # fmt: skip
+
+
+def _make_empty_metrics() -> OutputMetrics:
+    return cast("OutputMetrics", dict.fromkeys(MEASURES))
 
 
 class Judge(Protocol):
@@ -72,7 +77,7 @@ class Judge(Protocol):
 class OutputComparison(Judge, Protocol):
     """An error accumulator that also reports every output metric."""
 
-    def row(self) -> dict[str, Any]:
+    def row(self) -> OutputMetrics:
         """Return all of `OUTPUT_METRIC_NAMES`, with None for metrics that do not apply."""
 
 
@@ -133,9 +138,9 @@ class LogitsComparison(KLDivergenceAccumulator):
             errors_BQ = (reference.boxes_BQ4 - quantized.boxes_BQ4).abs().mean(dim=2)
             self._box_errors.append(errors_BQ[is_object_BQ])
 
-    def row(self) -> dict[str, Any]:
+    def row(self) -> OutputMetrics:
         """Return the logit metrics as a row of the `model` table."""
-        metrics: dict[str, Any] = dict.fromkeys(MEASURES)
+        metrics = _make_empty_metrics()
         metrics |= {
             "kl": self.damage,
             "kl_ci95": mean_interval(self._kl, log_scale=True),
@@ -171,9 +176,9 @@ class HiddenStateComparison:
         """Squared error of the hidden states divided by their squared norm."""
         return self._sqnr.noise / self._sqnr.signal
 
-    def row(self) -> dict[str, Any]:
+    def row(self) -> OutputMetrics:
         """Return the hidden-state metrics as a row of the `model` table."""
-        return dict.fromkeys(MEASURES) | {
+        return _make_empty_metrics() | {
             "hidden_sqnr_db": self._sqnr.db,
             "hidden_cosine": float(torch.cat(self._cosines).double().mean()),
             "damage": self.damage,
@@ -197,12 +202,12 @@ class ScoreComparison:
         """Mean squared error of the scores."""
         return float(torch.cat(self._errors).square().mean())
 
-    def row(self) -> dict[str, Any]:
+    def row(self) -> OutputMetrics:
         """Return the score RMSE, and the scores' standard deviation as a scale for it."""
         reference_RV = torch.cat(self._reference)
         spread = reference_RV.std(dim=0).mean() if len(reference_RV) > 1 else None
-        return dict.fromkeys(MEASURES) | {
-            "score_error": self.damage**0.5,
+        return _make_empty_metrics() | {
+            "score_error": float(self.damage**0.5),
             "score_spread": None if spread is None else float(spread),
             "damage": self.damage,
         }

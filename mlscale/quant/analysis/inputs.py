@@ -13,7 +13,7 @@ import contextlib
 import math
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from mlscale.quant.analysis.intercept import Product
+    from mlscale.quant.analysis.rows import InputMetrics, MassiveActivationRow, ResidualRow
     from mlscale.quant.analysis.wiring import LayerConnectivity
 
 
@@ -54,7 +55,7 @@ class InputStatistics:
     Attributes:
         maxima_I: (I,) maximum magnitude of each feature over all rows.
         outliers_I: (I,) number of sampled rows in which a feature reaches the LLM.int8() threshold.
-        max_rows: Maximum number of rows sampled per call; None to use all rows.
+        most_rows: Maximum number of rows sampled per call; None to use all rows.
         num_rows: Number of rows seen.
         num_sampled: Number of rows sampled.
         num_calls: Number of calls seen.
@@ -67,7 +68,7 @@ class InputStatistics:
 
     maxima_I: Tensor
     outliers_I: Tensor
-    max_rows: int | None = MAX_INPUT_SAMPLE_ROWS
+    most_rows: int | None = MAX_INPUT_SAMPLE_ROWS
     num_rows: int = 0
     num_sampled: int = 0
     num_calls: int = 0
@@ -81,8 +82,8 @@ class InputStatistics:
         """Update the statistics with input rows and return the sampled rows (S, I)."""
         self.maxima_I = torch.maximum(self.maxima_I, magnitude(x_RI, dim=0))
         x_SI = x_RI
-        if self.max_rows is not None:
-            x_SI = x_RI[sample_row_indices(len(x_RI), self.max_rows, self.num_calls)]
+        if self.most_rows is not None:
+            x_SI = x_RI[sample_row_indices(len(x_RI), self.most_rows, self.num_calls)]
         self.num_rows += len(x_RI)
         self.num_sampled += len(x_SI)
         self.num_calls += 1
@@ -96,10 +97,10 @@ class InputStatistics:
         self.num_kurtosis += len(defined_S)
         return x_SI
 
-    def row(self) -> dict[str, Any]:
+    def row(self) -> InputMetrics:
         """Return the input statistics by name; all values are None if no rows were seen."""
         if not self.num_sampled:
-            return dict.fromkeys(INPUT_METRIC_NAMES)
+            return cast("InputMetrics", dict.fromkeys(INPUT_METRIC_NAMES))
         crest = self.crest_sum / self.num_sampled
         outlier_fraction_I = self.outliers_I / self.num_sampled
         return {
@@ -249,7 +250,7 @@ class Residual:
             if abs(hit.value) > abs(record.value):
                 record.value, record.times_median = hit.value, hit.times_median
 
-    def massive(self) -> list[dict[str, Any]]:
+    def massive(self) -> list[MassiveActivationRow]:
         """Return the `massive` table: one row per block and feature, in block order."""
         return [
             {
@@ -264,7 +265,7 @@ class Residual:
             for (site, feature), record in self._massive.items()
         ]
 
-    def largest(self) -> list[dict[str, Any]]:
+    def largest(self) -> list[ResidualRow]:
         """Return the `residual` table: the maximum magnitude in each block's output."""
         return [
             {"site": _strip_single_call_suffix(site, self._calls), "max_abs": value}

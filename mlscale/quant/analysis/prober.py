@@ -9,7 +9,7 @@ Shape letters: N positions; I features; T, C rows and columns of a heatmap.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.damage import OutputComparison
     from mlscale.quant.analysis.forward import Output, OutputKind
     from mlscale.quant.analysis.intercept import MatmulHandler, Product
+    from mlscale.quant.analysis.rows import ActivationHeatmap
     from mlscale.quant.calibration.examples import Batch, Examples, Inputs
 
 
@@ -206,7 +207,7 @@ class Prober:
             self._on_progress("gradients")
         return sensitivity.compute_scores()
 
-    def record_heatmaps(self, names: Collection[str]) -> dict[str, dict[str, Any]]:
+    def record_heatmaps(self, names: Collection[str]) -> dict[str, ActivationHeatmap]:
         """Return heatmaps of the given layers' input magnitudes on the first example."""
         recorder = HeatmapRecorder(names)
         with torch.inference_mode(), intercepted(self.model, self.coverage.linears, recorder):
@@ -253,7 +254,7 @@ class HeatmapRecorder:
 
     def __init__(self, names: Collection[str]) -> None:
         self._names = frozenset(names)
-        self.by_name: dict[str, dict[str, Any]] = {}
+        self.by_name: dict[str, ActivationHeatmap] = {}
 
     def __call__(self, product: Product) -> Tensor:
         """Record the input heatmap if needed and return the unquantized output."""
@@ -263,7 +264,7 @@ class HeatmapRecorder:
         return product.exact()
 
 
-def pool_activation_heatmap(x_NI: Tensor) -> dict[str, Any]:
+def pool_activation_heatmap(x_NI: Tensor) -> ActivationHeatmap:
     """Max-pool the magnitudes of a layer input (N, I) into a heatmap of bounded size.
 
     Returns:

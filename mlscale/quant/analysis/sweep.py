@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.forward import Output
     from mlscale.quant.analysis.intercept import MatmulHandler
     from mlscale.quant.analysis.prober import Calibration, Prober
+    from mlscale.quant.analysis.rows import AdditivityTable, LayerRow
     from mlscale.quant.calibration.examples import Batch, Inputs
     from mlscale.quant.linears import Linear
 
@@ -34,10 +35,10 @@ if TYPE_CHECKING:
 def run_sensitivity_sweep(
     prober: Prober,
     calibration: Calibration,
-    rows: Sequence[dict[str, Any]],
+    rows: Sequence[LayerRow],
     run: Run,
     num_sequences: int,
-) -> dict[str, Any]:
+) -> AdditivityTable:
     """Measure the error of quantizing each layer on its own and store it in its row as `kl`.
 
     Layers that already have a record in the run are not measured again.
@@ -71,7 +72,8 @@ def run_sensitivity_sweep(
         row["kl"] = done[name]
     together = measure_error(prober.coverage.linears)
     measured = [row for row in rows if row["calls"]]
-    scores, errors = ([row[key] for row in measured] for key in ("rank_score", "kl"))
+    scores = [row["rank_score"] for row in measured]
+    errors = [done[row["name"]] for row in measured]
     return {
         "sequences": len(subset.inputs),
         "sum_alone": sum(done[row["name"]] for row in rows),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from mlscale.core.files import to_json
 from mlscale.quant.analysis.outputs import BITSANDBYTES
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.prober import Calibration, Prober
+    from mlscale.quant.analysis.rows import AdviceTable, LayerRow, Remedy
     from mlscale.quant.linears import Coverage
 
 
-Row = dict[str, Any]
 KL_SUBSTITUTES = {
     "hidden states": "the relative squared error of the hidden states",
     "scores": "the mean squared error of the scores",
@@ -38,12 +38,12 @@ KL_SUBSTITUTES = {
 def write_advice(
     prober: Prober,
     calibration: Calibration,
-    rows: Sequence[Row],
+    rows: Sequence[LayerRow],
     run: Run,
     *,
     target: float | None,
     floor_db: float,
-) -> dict[str, Any]:
+) -> AdviceTable:
     """Select the layers to keep in 16-bit precision, flag their rows and write tool settings.
 
     With a target, all tools get the smallest set found that brings the end-to-end error below it.
@@ -58,15 +58,23 @@ def write_advice(
     """
     # Select the layers to keep in 16-bit precision.
     by_rank = sorted((row for row in rows if row["calls"]), key=lambda row: row["rank"])
-    advice: dict[str, Any] = {"target": target}
+    advice: AdviceTable = {
+        "target": target,
+        "keep": [],
+        "skip_modules": [],
+        "settings": {},
+        "remedies": {},
+    }
     groups = prober.wiring.fused
     if target is None:
         keep = expand_to_groups((row["name"] for row in by_rank if row["remedy"] == "keep"), groups)
     else:
-        keep, measured = _search_for_target(
+        keep, selection = _search_for_target(
             target, prober, calibration, [row["name"] for row in by_rank], run
         )
-        advice |= measured
+        advice["damage"] = selection.error
+        advice["is_below"] = selection.error < target
+        advice["num_measured"] = selection.num_measured
     for row in rows:
         row["keep"] = row["name"] in keep
 
@@ -102,7 +110,7 @@ def write_advice(
     }
 
 
-def _note_unrotated(prober: Prober, rows: Sequence[Row], run: Run) -> None:
+def _note_unrotated(prober: Prober, rows: Sequence[LayerRow], run: Run) -> None:
     """Report the layers that the hadamard scheme measured without rotation."""
     scheme = Rotated()
     measured = (row["name"] for row in rows if scheme.name in (row["sqnr_db"] or ()))
@@ -115,7 +123,8 @@ def _note_unrotated(prober: Prober, rows: Sequence[Row], run: Run) -> None:
 
 def _search_for_target(
     target: float, prober: Prober, calibration: Calibration, ranked: list[str], run: Run
-) -> tuple[list[str], dict[str, Any]]:
+) -> tuple[list[str], KeptLayerSelection]:
+    """Search for the layers to keep, treating each fused group as one unit."""
     if prober.kind in KL_SUBSTITUTES:
         run.note(
             "the model does not predict tokens, so --target-kl applies to "
@@ -139,15 +148,9 @@ def _search_for_target(
     selection = find_smallest_kept_set(list(units), measure_error, target)
     if not selection.error < target:
         run.note(f"no set of kept layers brings the quantization error below {target:g}")
-    measured = {
-        "damage": selection.error,
-        "is_below": selection.error < target,
-        "num_measured": selection.num_measured,
-    }
-    return expand(selection.kept), measured
+    return expand(selection.kept), selection
 
 
-Remedy = Literal["none", "smoothquant", "llm-int8", "keep"]
 REMEDIES_BY_COST: tuple[tuple[Remedy, str], ...] = (
     ("none", "w8a8"),
     ("smoothquant", "smoothquant"),
@@ -184,9 +187,7 @@ TOOLS = {
 }
 
 
-def find_layers_below_sqnr(
-    rows: Sequence[Mapping[str, Any]], scheme: str, floor_db: float
-) -> list[str]:
+def find_layers_below_sqnr(rows: Sequence[LayerRow], scheme: str, floor_db: float) -> list[str]:
     """Return the names of the layers whose output SQNR under `scheme` is below `floor_db`."""
     return [
         row["name"]
@@ -195,9 +196,9 @@ def find_layers_below_sqnr(
     ]
 
 
-def get_layer_sqnr(row: Mapping[str, Any], scheme: str) -> float | None:
+def get_layer_sqnr(row: LayerRow, scheme: str) -> float | None:
     """Return a layer's output SQNR in dB under a quantization scheme or bitsandbytes."""
-    ratios: Mapping[str, float | None] = row["sqnr_db"] | {BITSANDBYTES: row["bitsandbytes_db"]}
+    ratios: Mapping[str, float | None] = {**row["sqnr_db"], BITSANDBYTES: row["bitsandbytes_db"]}
     return ratios[scheme]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from mlscale.core.report.numbers import counted
 from mlscale.core.results import Metric
@@ -41,12 +41,17 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.inputs import InputPass
     from mlscale.quant.analysis.outputs import OutputPass
     from mlscale.quant.analysis.prober import Calibration, Prober
+    from mlscale.quant.analysis.rows import (
+        CoverageTable,
+        LayerRow,
+        OutlierFeatureRow,
+        OutlierRuleRow,
+    )
     from mlscale.quant.calibration.examples import Examples
     from mlscale.quant.linears import Coverage
     from mlscale.quant.loading.checkpoint import Checkpoint
 
 
-Row = dict[str, Any]
 NUM_HEATMAP_SITES = 3
 
 
@@ -57,7 +62,7 @@ def build_layer_rows(
     scores: Mapping[str, float],
     *,
     floor_db: float,
-) -> list[Row]:
+) -> list[LayerRow]:
     """Build the `layers` table: one row per linear layer, in model order.
 
     Args:
@@ -74,7 +79,7 @@ def build_layer_rows(
         bitsandbytes_db = sqnr_db.pop(BITSANDBYTES, None)
         norm = prober.wiring.fed_by[name]
         gains_I = prober.wiring.gains.get(norm)
-        row = {
+        row: LayerRow = {
             "name": name,
             "kind": linear.kind,
             "rows_in": input_stats.num_rows,
@@ -103,22 +108,24 @@ def ranked(scores: Mapping[str, float]) -> list[str]:
     return sorted(scores, key=lambda name: -math.inf if math.isnan(scores[name]) else -scores[name])
 
 
-def build_outlier_rows(inputs: InputPass) -> list[Row]:
+def build_outlier_rows(inputs: InputPass) -> list[OutlierRuleRow]:
     """Build the `outliers` table: each rule's outlier features, pooled and per site."""
     return [
         {
             "rule": rule,
             "sites": len(inputs.sites),
-            "pooled": [asdict(feature) for feature in counts.pooled()],
-            "any_site": [asdict(feature) for feature in counts.any_site()],
+            "pooled": [cast("OutlierFeatureRow", asdict(feature)) for feature in counts.pooled()],
+            "any_site": [
+                cast("OutlierFeatureRow", asdict(feature)) for feature in counts.any_site()
+            ],
         }
         for rule, counts in inputs.outliers.items()
     ]
 
 
 def select_heatmap_rows(
-    rows: Sequence[Row], groups: Sequence[Collection[str]], scheme: str, num_sequences: int
-) -> list[Row]:
+    rows: Sequence[LayerRow], groups: Sequence[Collection[str]], scheme: str, num_sequences: int
+) -> list[LayerRow]:
     """Select the lowest-SQNR layers for activation heatmaps, at most one per shared input.
 
     Args:
@@ -129,7 +136,7 @@ def select_heatmap_rows(
             as poolers, have no positions to plot and are skipped.
     """
     group_of = {name: index for index, group in enumerate(groups) for name in group}
-    worst: dict[int, Row] = {}
+    worst: dict[int, LayerRow] = {}
     measured = [row for row in rows if row["sqnr_db"].get(scheme) is not None]
     measured = [row for row in measured if row["rows_in"] > num_sequences]
     for row in sorted(measured, key=lambda row: row["sqnr_db"][scheme]):
@@ -137,7 +144,7 @@ def select_heatmap_rows(
     return list(worst.values())[:NUM_HEATMAP_SITES]
 
 
-def build_coverage_table(coverage: Coverage, rows: Sequence[Row]) -> dict[str, Any]:
+def build_coverage_table(coverage: Coverage, rows: Sequence[LayerRow]) -> CoverageTable:
     """Build the `coverage` table: the fraction of weights analyzed, and the excluded weights."""
     excluded: dict[str, int] = {}
     for exclusion in coverage.left_out:

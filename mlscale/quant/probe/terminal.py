@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 
 
 def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize coverage, the whole model, the worst matrices, and what to do about them."""
+    """Summarize a probe result: coverage, quantization error, sensitive layers and remedies."""
     tables = document["tables"]
     if "layers" in tables:
         yield from _summarize_coverage(document)
-        yield from _summarize_model(document)
-        yield from _summarize_worst(document)
+        yield from _summarize_end_to_end_error(document)
+        yield from _summarize_sensitive_layers(document)
         yield from _summarize_outliers(tables)
         yield from _summarize_advice(document)
     elif "weights" in tables:
@@ -45,69 +45,71 @@ def summarize_probe(document: Document) -> Iterator[SummaryBlock]:
 def _summarize_coverage(document: Document) -> Iterator[SummaryBlock]:
     coverage, protocol = document["tables"]["coverage"], document["protocol"]
     weights = coverage["covered_weights"] + coverage["missed_weights"]
-    left = ", ".join(f"{why} {compact(size)}" for why, size in coverage["left_out"].items())
-    matrices = counted(coverage["linears"], "matrix", "matrices")
-    yield (
-        f"{protocol['model']}: {matrices}, {to_plain_text(percent(coverage['share']))} of "
-        f"{compact(weights)} matrix weights covered"
+    excluded = ", ".join(
+        f"{reason} {compact(size)}" for reason, size in coverage["left_out"].items()
     )
-    if left:
-        yield f"left as they are: {left}"
+    layers = counted(coverage["linears"], "linear layer")
+    yield (
+        f"{protocol['model']}: {layers}, {to_plain_text(percent(coverage['share']))} of "
+        f"{compact(weights)} matmul weights covered"
+    )
+    if excluded:
+        yield f"not quantized: {excluded}"
     yield from summarize_identification(protocol)
     tokens = protocol["tokens"]
-    run_on = describe_examples(tokens["kind"], tokens["num_tokens"], tokens["sequences"])
+    calibration_data = describe_examples(tokens["kind"], tokens["num_tokens"], tokens["sequences"])
     if tokens["kind"] == "batches":
-        run_on = f"{counted(tokens['sequences'], 'example')} from --model-factory"
+        calibration_data = f"{counted(tokens['sequences'], 'example')} from --model-factory"
     if tokens["kind"] in TEXTS:
-        run_on += f" in {counted(tokens['sequences'], 'sequence')} of {tokens['length']}"
-    yield run_on
+        calibration_data += f" in {counted(tokens['sequences'], 'sequence')} of {tokens['length']}"
+    yield calibration_data
     yield ""
 
 
-def _summarize_model(document: Document) -> Iterator[SummaryBlock]:
+def _summarize_end_to_end_error(document: Document) -> Iterator[SummaryBlock]:
     table = model_table(document["tables"]["model"])
     yield short_table(table)
-    yield to_plain_text(table.caption)
+    yield textwrap.fill(to_plain_text(table.caption), WIDTH)
     yield ""
 
 
-def _summarize_worst(document: Document) -> Iterator[SummaryBlock]:
+def _summarize_sensitive_layers(document: Document) -> Iterator[SummaryBlock]:
     tables, protocol = document["tables"], document["protocol"]
     yield short_table(worst_table(tables["layers"], protocol))
     yield f"ranked by {protocol['ranking']}"
     if warning := protocol.get("ranking_warning"):
         yield StyledText(textwrap.fill(f"WARNING: {warning}", WIDTH), "bold red")
-    yield "dB: signal to noise of the output, - if exact; damage: predicted, of one alone"
+    yield "dB: output SQNR (- if lossless); error: with only that layer quantized"
     additivity = tables["additivity"]
     if additivity:
         yield (
-            f"alone: measured; {_short(additivity['sum_alone'])} in sum, "
-            f"{_short(additivity['together'])} with all together; "
-            f"rank correlation with the score {_short(additivity['rank_correlation'])}"
+            f"measured error: {_format_number(additivity['sum_alone'])} summed over layers, "
+            f"{_format_number(additivity['together'])} with all layers quantized"
         )
+        yield f"rank correlation with the ranking: {_format_number(additivity['rank_correlation'])}"
     yield ""
 
 
 def _summarize_outliers(tables: dict[str, Any]) -> Iterator[SummaryBlock]:
     rows = [row for row in tables["outliers"] if row["sites"]]
     if not rows:
-        yield "outlier features: not measured, since no norm feeds a linear layer"
+        yield "outlier features: not measured (no linear layer follows a normalization layer)"
     for row in rows:
         features = [str(outlier["feature"]) for outlier in row["pooled"]]
-        rule = row["rule"] if row["rule"].startswith("mean") else f"at least {row['rule']}"
+        rule = f"x > {row['rule']}" if row["rule"].startswith("mean") else f"|x| >= {row['rule']}"
         yield (
             f"outlier features, {rule}: {len(features)}"
             + (f" ({listed(features, NAMED)})" if features else "")
         )
     massive = tables["massive"]
     if massive:
-        worst = max(massive, key=lambda row: abs(row["value"]))
+        largest = max(massive, key=lambda row: abs(row["value"]))
         features = list(dict.fromkeys(str(row["feature"]) for row in massive))
         sites = len({row["site"] for row in massive})
         yield (
             f"massive activations: feature{'s' * (len(features) > 1)} {listed(features, NAMED)} "
-            f"after {counted(sites, 'layer')}, up to {abs(worst['value']):,.0f}, "
-            f"{worst['times_median']:,.0f} medians"
+            f"in {counted(sites, 'block')}, up to {abs(largest['value']):,.0f} "
+            f"({largest['times_median']:,.0f}x median)"
         )
     else:
         yield "massive activations: none"
@@ -115,34 +117,35 @@ def _summarize_outliers(tables: dict[str, Any]) -> Iterator[SummaryBlock]:
 
 
 def _summarize_advice(document: Document) -> Iterator[SummaryBlock]:
-    advice, floor = document["tables"]["advice"], document["config"]["floor_db"]
-    counts = ", ".join(f"{name} {number}" for name, number in sorted(advice["remedies"].items()))
-    yield f"remedies for {floor:g} dB: {counts}"
+    advice, threshold_db = document["tables"]["advice"], document["config"]["floor_db"]
+    counts = ", ".join(f"{name} {count}" for name, count in sorted(advice["remedies"].items()))
+    yield f"remedies to reach {threshold_db:g} dB SQNR: {counts}"
     keep = advice["keep"]
     if advice["target"] is not None:
         verb = "brings" if advice["is_below"] else "does not bring"
         yield (
-            f"keeping {len(keep)} in 16 bit {verb} the damage below {advice['target']:g}: "
-            f"{_short(advice['damage'])} measured"
+            f"keeping {counted(len(keep), 'layer')} in 16-bit {verb} the error below "
+            f"{advice['target']:g}: "
+            f"measured {_format_number(advice['damage'])}"
         )
     elif keep:
-        yield f"keep in 16 bit: {listed(keep, NAMED)}"
+        yield f"keep in 16-bit precision: {listed(keep, NAMED)}"
     else:
-        yield "no matrix has to stay in 16 bit"
+        yield "no layer needs to stay in 16-bit precision"
     if document["artifacts"]:
-        yield "settings for bitsandbytes, torchao and llm-compressor: advice/ in the run"
+        yield "bitsandbytes, torchao and llm-compressor settings: advice/ in the run directory"
 
 
 def _summarize_weights(document: Document) -> Iterator[SummaryBlock]:
     rows = document["tables"]["weights"]
     total = sum(row["features_in"] * row["features_out"] for row in rows)
-    matrices = counted(len(rows), "matrix", "matrices")
-    yield f"weights only: {matrices}, {compact(total)} weights"
+    layers = counted(len(rows), "linear layer")
+    yield f"weights only: {layers}, {compact(total)} weights"
     yield textwrap.fill(document["protocol"]["weights_only"], WIDTH, break_on_hyphens=False)
     yield ""
     yield short_table(worst_weights(rows))
-    yield "SQNR in dB, - if exact, of weights themselves: their inputs are not known"
+    yield "weight SQNR in dB (- if lossless); activations were not measured"
 
 
-def _short(value: float | None) -> str:
+def _format_number(value: float | None) -> str:
     return to_plain_text(magnitude(value, 2))

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.rows import GainRow, WeightRow
     from mlscale.quant.linears import Coverage
     from mlscale.quant.loading.checkpoint import Checkpoint
 
@@ -82,14 +83,14 @@ def compute_weight_metrics(coverage: Coverage) -> dict[str, Metric]:
 
 def build_weight_rows(
     state: Mapping[str, Tensor], on_layer: Callable[[str], None] = lambda name: None
-) -> list[dict[str, Any]]:
+) -> list[WeightRow]:
     """Build the `weights` table: the SQNR and norms of each weight matrix in a state dict.
 
     Args:
         state: State dict. GPT-2 weights may be stored as (I, O); all others are (O, I).
         on_layer: Progress callback, called with the name of each finished weight.
     """
-    rows = []
+    rows: list[WeightRow] = []
     for name, w_OI in _iter_weight_matrices(state):
         rows.append(
             {
@@ -105,7 +106,7 @@ def build_weight_rows(
     return rows
 
 
-def build_gain_rows(state: Mapping[str, Tensor]) -> list[dict[str, Any]]:
+def build_gain_rows(state: Mapping[str, Tensor]) -> list[GainRow]:
     """Build the `gains` table: the standard deviation of each normalization layer's weight."""
     return [
         {"name": name, "gain_std": gain_std(tensor), "features": len(tensor)}

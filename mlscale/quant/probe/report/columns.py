@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from mlscale.core.report.blocks import Cell, Column, SortableTable
 
-Row = dict[str, Any]
-ColumnSpec: TypeAlias = tuple[Column, Callable[[Row], Cell]]
+ColumnSpec: TypeAlias = tuple[Column, Callable[[Any], Cell]]
 
 
-def build_table(caption: str, rows: Sequence[Row], specs: Sequence[ColumnSpec]) -> SortableTable:
+def build_table(
+    caption: str, rows: Sequence[Mapping[str, object]], specs: Sequence[ColumnSpec]
+) -> SortableTable:
     """Build a sortable table from result rows and column specs."""
     return SortableTable(
         caption=caption,
@@ -20,7 +21,7 @@ def build_table(caption: str, rows: Sequence[Row], specs: Sequence[ColumnSpec]) 
     )
 
 
-def cell_getter(key: str) -> Callable[[Row], Cell]:
+def cell_getter(key: str) -> Callable[[Any], Cell]:
     """Return a function that reads `key` from a result row."""
     return lambda row: row[key]
 

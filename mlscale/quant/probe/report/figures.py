@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from mlscale.core.figures import INK, MUTED, bare, look, short
 from mlscale.core.report.numbers import fixed, magnitude, percent, tick
+from mlscale.quant.analysis.rows import ActivationHeatmapRow, LayerRow, ResidualRow, SchemeRow
 from mlscale.quant.probe.report.maps import make_error_colormap
 
 if TYPE_CHECKING:
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-Row = dict[str, Any]
 ROW_HEIGHT_IN, MARGIN_HEIGHT_IN = 0.34, 0.9
 STRIP_PLOT_JITTER = 0.26
 LOG_AXIS_MIN_RATIO = 10.0
@@ -40,22 +40,23 @@ class MetricPanel:
     """
 
     title: str
-    get_value: Callable[[Row], float | None]
-    get_interval: Callable[[Row], Sequence[float] | None]
+    get_value: Callable[[SchemeRow], float | None]
+    get_interval: Callable[[SchemeRow], Sequence[float] | None]
     format_value: Callable[[float], str]
     format_tick: Callable[[float, int], str]
     allow_log_scale: bool = False
 
 
-def _get_perplexity_change(row: Row, key: str) -> Any:
-    return (row["perplexity_change"] or {}).get(key)
+def _get_perplexity_change(row: SchemeRow, key: Literal["value", "ci95"]) -> Any:
+    change = row["perplexity_change"]
+    return None if change is None else change[key]
 
 
-def _no_interval(row: Row) -> None:
+def _no_interval(row: SchemeRow) -> None:
     return None
 
 
-def _get_cosine_distance(row: Row) -> float | None:
+def _get_cosine_distance(row: SchemeRow) -> float | None:
     return None if row["hidden_cosine"] is None else 1 - float(row["hidden_cosine"])
 
 
@@ -117,7 +118,7 @@ METRIC_PANELS = (
 MAX_METRIC_PANELS = 2
 
 
-def select_metric_panels(rows: Sequence[Row]) -> list[MetricPanel]:
+def select_metric_panels(rows: Sequence[SchemeRow]) -> list[MetricPanel]:
     """Select the most informative metric panels for which the rows have values."""
     return [
         panel for panel in METRIC_PANELS if any(panel.get_value(row) is not None for row in rows)
@@ -129,7 +130,7 @@ def get_scheme_figure_height(num_schemes: int) -> float:
     return MARGIN_HEIGHT_IN + ROW_HEIGHT_IN * num_schemes
 
 
-def plot_end_to_end_error(figure: Figure, rows: Sequence[Row]) -> None:
+def plot_end_to_end_error(figure: Figure, rows: Sequence[SchemeRow]) -> None:
     """Plot each scheme's end-to-end error, with confidence intervals where available."""
     from matplotlib.ticker import MaxNLocator
 
@@ -168,7 +169,7 @@ def plot_end_to_end_error(figure: Figure, rows: Sequence[Row]) -> None:
 
 def plot_sqnr_by_scheme(
     figure: Figure,
-    rows: Sequence[Row],
+    rows: Sequence[Mapping[str, Any]],
     *,
     schemes: Sequence[str],
     key: str,
@@ -192,7 +193,7 @@ def plot_sqnr_by_scheme(
     _label_scheme_axis(axes, schemes)
 
 
-def plot_predicted_vs_measured(figure: Figure, rows: Sequence[Row], *, title: str) -> None:
+def plot_predicted_vs_measured(figure: Figure, rows: Sequence[LayerRow], *, title: str) -> None:
     """Plot each layer's measured sensitivity against its predicted sensitivity.
 
     Args:
@@ -201,7 +202,8 @@ def plot_predicted_vs_measured(figure: Figure, rows: Sequence[Row], *, title: st
         title: Name of the error metric.
     """
     axes = figure.subplots()
-    predicted, measured = ([row[name] for row in rows] for name in ("rank_score", "kl"))
+    predicted = [row["rank_score"] for row in rows]
+    measured = [row["kl"] or 0.0 for row in rows]
     axes.plot(predicted, measured, "o", color=look(0).color, alpha=0.6, markersize=4, mew=0)
     low, high = min(*predicted, *measured), max(*predicted, *measured)
     axes.plot([low, high], [low, high], color=MUTED, linewidth=0.9, linestyle=":")
@@ -211,7 +213,7 @@ def plot_predicted_vs_measured(figure: Figure, rows: Sequence[Row], *, title: st
     axes.set_ylabel("measured error (one layer quantized)")
 
 
-def plot_residual_maxima(figure: Figure, rows: Sequence[Mapping[str, Any]]) -> None:
+def plot_residual_maxima(figure: Figure, rows: Sequence[ResidualRow]) -> None:
     """Plot the maximum absolute activation in each block's output."""
     from matplotlib.ticker import MaxNLocator
 
@@ -254,14 +256,14 @@ def get_activation_figure_height(num_sites: int) -> float:
     return HEATMAP_PANEL_HEIGHT_IN * num_sites
 
 
-def plot_activation_heatmaps(figure: Figure, sites: Sequence[Row]) -> None:
+def plot_activation_heatmaps(figure: Figure, sites: Sequence[ActivationHeatmapRow]) -> None:
     """Plot |activation| by position and feature on a log color scale, one panel per layer."""
     panels = figure.subplots(len(sites), 1, squeeze=False)[:, 0]
     for axes, site in zip(panels, sites, strict=True):
         _plot_activation_heatmap(figure, axes, site)
 
 
-def _plot_activation_heatmap(figure: Figure, axes: Axes, site: Row) -> None:
+def _plot_activation_heatmap(figure: Figure, axes: Axes, site: ActivationHeatmapRow) -> None:
     from matplotlib.colors import LogNorm
     from matplotlib.ticker import MaxNLocator
 

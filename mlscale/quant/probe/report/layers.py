@@ -19,7 +19,6 @@ from mlscale.core.report.blocks import (
 from mlscale.core.report.numbers import counted, fixed, magnitude
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
-    Row,
     build_table,
     cell_getter,
     float_column,
@@ -40,6 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.rows import AdditivityTable, AdviceTable, LayerRow
 
 
 NUM_TOP_LAYERS = 10
@@ -47,12 +47,12 @@ REMEDY_SCHEME_HEADERS = {"w8a8": "w8a8, dB", "llm-int8": "llm-int8", "smoothquan
 """Terminal column headers of the schemes that determine a layer's remedy."""
 
 
-def sort_by_rank(rows: Sequence[Row]) -> list[Row]:
+def sort_by_rank(rows: Sequence[LayerRow]) -> list[LayerRow]:
     """Sort layer rows from most to least sensitive."""
     return sorted(rows, key=lambda row: row["rank"])
 
 
-def worst_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTable:
+def worst_table(rows: Sequence[LayerRow], protocol: Mapping[str, Any]) -> SortableTable:
     """Build the table of the ten most sensitive layers that the calibration data reached."""
     worst = [row for row in sort_by_rank(rows) if row["calls"] and row["sqnr_db"]][:NUM_TOP_LAYERS]
     specs: list[ColumnSpec] = [
@@ -69,7 +69,7 @@ def worst_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTab
     return build_table(caption, worst, specs)
 
 
-def build_all_layers_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTable:
+def build_all_layers_table(rows: Sequence[LayerRow], protocol: Mapping[str, Any]) -> SortableTable:
     """Build the table of all layers and their statistics, in rank order."""
     specs: list[ColumnSpec] = [
         (Column("layer"), cell_getter("name")),
@@ -95,8 +95,8 @@ def build_all_layers_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> 
 
 def build_ranking_section(
     run: Run,
-    rows: Sequence[Row],
-    additivity: Mapping[str, Any] | None,
+    rows: Sequence[LayerRow],
+    additivity: AdditivityTable | None,
     protocol: Mapping[str, Any],
 ) -> list[Section]:
     """Build the section that compares the ranking with the sensitivity measured by `--sweep`."""
@@ -134,7 +134,7 @@ def build_ranking_section(
     return [Section("Ranking accuracy", (figure, facts))]
 
 
-def _build_sqnr_columns(rows: Sequence[Row], schemes: Iterable[str]) -> list[ColumnSpec]:
+def _build_sqnr_columns(rows: Sequence[LayerRow], schemes: Iterable[str]) -> list[ColumnSpec]:
     known = list_measured_schemes(rows)
     return [
         sqnr_column(scheme, "sqnr_db", "output SQNR", REMEDY_SCHEME_HEADERS.get(scheme, ""))
@@ -143,7 +143,7 @@ def _build_sqnr_columns(rows: Sequence[Row], schemes: Iterable[str]) -> list[Col
     ]
 
 
-def _build_error_columns(rows: Sequence[Row], protocol: Mapping[str, Any]) -> list[ColumnSpec]:
+def _build_error_columns(rows: Sequence[LayerRow], protocol: Mapping[str, Any]) -> list[ColumnSpec]:
     unit = ERROR_METRIC_LABELS.get(protocol.get("output", ""), "")
     specs: list[ColumnSpec] = []
     if has_predicted_ranking(protocol):
@@ -155,11 +155,11 @@ def _build_error_columns(rows: Sequence[Row], protocol: Mapping[str, Any]) -> li
     return specs
 
 
-def _format_remedy(row: Row) -> Cell:
+def _format_remedy(row: LayerRow) -> Cell:
     return "keep" if row["keep"] else row["remedy"]
 
 
-def _format_input_source(row: Row) -> Cell:
+def _format_input_source(row: LayerRow) -> Cell:
     layer, _ = split_layer_name(row["name"])
     return abbreviate_block_prefix(row["fed_by"], layer)
 
@@ -189,8 +189,8 @@ TOOL_CAPTIONS = {
 
 
 def build_recommendations_section(
-    advice: Mapping[str, Any] | None,
-    rows: Sequence[Row],
+    advice: AdviceTable | None,
+    rows: Sequence[LayerRow],
     protocol: Mapping[str, Any],
     *,
     floor_db: float | None,
@@ -211,7 +211,7 @@ def build_recommendations_section(
     return [Section("Recommendations", tuple(blocks))]
 
 
-def _summarize_advice(advice: Mapping[str, Any], protocol: Mapping[str, Any]) -> dict[str, str]:
+def _summarize_advice(advice: AdviceTable, protocol: Mapping[str, Any]) -> dict[str, str]:
     skipped = advice["skip_modules"]
     num_kept = counted(len(advice["keep"]), "layer")
     facts = {"keep in 16-bit precision": num_kept}
@@ -245,7 +245,7 @@ def _build_remedies_table(counts: Mapping[str, int], floor_db: float | None) -> 
     )
 
 
-def _build_kept_layers_table(rows: Sequence[Row]) -> SortableTable:
+def _build_kept_layers_table(rows: Sequence[LayerRow]) -> SortableTable:
     specs: list[ColumnSpec] = [
         (Column("layer"), cell_getter("name")),
         integer_column("rank", "rank"),
@@ -257,7 +257,7 @@ def _build_kept_layers_table(rows: Sequence[Row]) -> SortableTable:
     return build_table("Layers to keep in 16-bit precision, most sensitive first.", rows, specs)
 
 
-def _format_best_remedy(row: Row) -> Cell:
+def _format_best_remedy(row: LayerRow) -> Cell:
     """Format the name and SQNR of the 8-bit remedy that gives a layer the highest SQNR."""
     sqnr_by_remedy = {
         name: value

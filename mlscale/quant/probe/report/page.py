@@ -46,9 +46,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
-
-
-Row = dict[str, Any]
+    from mlscale.quant.analysis.rows import CoverageTable, LayerRow
 
 
 def write_report(run: Run, result: Result) -> None:
@@ -89,7 +87,7 @@ def _format_title(ckpt: PurePath | None, *, has_model: bool) -> str:
 def _build_model_sections(
     run: Run, tables: Mapping[str, Any], protocol: Mapping[str, Any]
 ) -> list[Section]:
-    rows: list[Row] = tables["layers"]
+    rows: list[LayerRow] = tables["layers"]
     floor_db: float | None = to_dict(run.config).get("floor_db")
     return [
         *_build_heatmap_section(run, rows, protocol),
@@ -110,7 +108,7 @@ def _build_model_sections(
 
 
 def _build_heatmap_section(
-    run: Run, rows: Sequence[Row], protocol: Mapping[str, Any]
+    run: Run, rows: Sequence[LayerRow], protocol: Mapping[str, Any]
 ) -> list[Section]:
     scheme, names = str(protocol.get("judged", "w8a8")), [row["name"] for row in rows]
     tooltips = {
@@ -203,7 +201,7 @@ def build_definitions_section(protocol: Mapping[str, Any], *, has_model: bool) -
     )
 
 
-def build_coverage_section(table: Mapping[str, Any] | None) -> list[Section]:
+def build_coverage_section(table: CoverageTable | None) -> list[Section]:
     """Build the section on the fraction of the model's weights that was analyzed."""
     if not table:
         return []

@@ -19,7 +19,6 @@ from mlscale.core.report.blocks import (
 from mlscale.core.report.numbers import fixed, interval, magnitude, percent
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
-    Row,
     build_table,
     cell_getter,
     float_column,
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Metric
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.rows import LayerRow, SchemeRow
 
 
 SCHEME_DESCRIPTIONS = {
@@ -64,7 +64,7 @@ ERROR_METRIC_LABELS = {
 }
 
 
-def list_measured_schemes(rows: Sequence[Row], key: str = "sqnr_db") -> list[str]:
+def list_measured_schemes(rows: Sequence[Mapping[str, Any]], key: str = "sqnr_db") -> list[str]:
     """Return the schemes that appear in the rows, in order of first appearance."""
     return list(dict.fromkeys(scheme for row in rows for scheme in row[key]))
 
@@ -86,12 +86,12 @@ def has_predicted_ranking(protocol: Mapping[str, Any]) -> bool:
     return bool(protocol.get("ranking") == protocol.get("ranking_predicted"))
 
 
-def format_sqnr_by_scheme(row: Row, key: str = "sqnr_db") -> str:
+def format_sqnr_by_scheme(row: Mapping[str, Any], key: str = "sqnr_db") -> str:
     """Format a layer's SQNR under every scheme on one line."""
     return ", ".join(f"{name} {format_db(value)}" for name, value in row[key].items())
 
 
-def format_layer_tooltip(row: Row, *, num_rows: int, protocol: Mapping[str, Any]) -> str:
+def format_layer_tooltip(row: LayerRow, *, num_rows: int, protocol: Mapping[str, Any]) -> str:
     """Format a layer's statistics as a multiline heatmap tooltip."""
     lines = [str(row["name"])]
     if row["sqnr_db"]:
@@ -150,7 +150,7 @@ def _build_metric_card(name: str, metric: Metric, scheme: str) -> Card:
 
 
 def build_end_to_end_section(
-    run: Run, rows: Sequence[Row], schemes: Sequence[str]
+    run: Run, rows: Sequence[SchemeRow], schemes: Sequence[str]
 ) -> list[Section]:
     """Build the section on each scheme's end-to-end quantization error."""
     if not rows:
@@ -177,7 +177,7 @@ def build_end_to_end_section(
     ]
 
 
-def model_table(rows: Sequence[Row]) -> SortableTable:
+def model_table(rows: Sequence[SchemeRow]) -> SortableTable:
     """Build the table of end-to-end error by scheme, omitting metrics without values."""
     baseline_perplexity = next(
         (row["exact_perplexity"] for row in rows if row["exact_perplexity"]), None
@@ -194,13 +194,13 @@ def model_table(rows: Sequence[Row]) -> SortableTable:
     return build_table(caption, rows, specs)
 
 
-def _get_perplexity_change(row: Row) -> Cell:
-    change: Row | None = row["perplexity_change"]
+def _get_perplexity_change(row: SchemeRow) -> Cell:
+    change = row["perplexity_change"]
     return None if change is None else change["value"]
 
 
-def _format_perplexity_change_ci(row: Row) -> Cell:
-    change: Row | None = row["perplexity_change"]
+def _format_perplexity_change_ci(row: SchemeRow) -> Cell:
+    change = row["perplexity_change"]
     return None if change is None else interval(change["ci95"], percent)
 
 
@@ -240,7 +240,7 @@ _END_TO_END_COLUMNS: tuple[ColumnSpec, ...] = (
 
 
 def build_sqnr_distribution_section(
-    run: Run, rows: Sequence[Row], *, key: str, floor_db: float | None
+    run: Run, rows: Sequence[Mapping[str, Any]], *, key: str, floor_db: float | None
 ) -> list[Section]:
     """Build the section on the distribution of layer SQNR under each scheme."""
     schemes = list_measured_schemes(rows, key)
@@ -281,7 +281,7 @@ def build_sqnr_distribution_section(
     ]
 
 
-def _summarize_scheme(rows: Sequence[Row], scheme: str, key: str) -> tuple[Cell, ...]:
+def _summarize_scheme(rows: Sequence[Mapping[str, Any]], scheme: str, key: str) -> tuple[Cell, ...]:
     values = [value for row in rows if (value := row[key].get(scheme)) is not None]
     if not values:
         return (scheme, None, None, None, None, 0)

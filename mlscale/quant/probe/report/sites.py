@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.figures import draw
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
 from mlscale.quant.probe.report.columns import (
-    Row,
     build_table,
     cell_getter,
     float_column,
@@ -24,11 +23,18 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.rows import (
+        ActivationHeatmapRow,
+        LayerRow,
+        MassiveActivationRow,
+        OutlierRuleRow,
+        ResidualRow,
+    )
 
 NO_OUTLIERS_LABEL = "no outlier features"
 
 
-def build_activations_section(run: Run, sites: Sequence[Row]) -> list[Section]:
+def build_activations_section(run: Run, sites: Sequence[ActivationHeatmapRow]) -> list[Section]:
     """Build the section with input activation heatmaps of the lowest-SQNR layers."""
     shown = [site for site in sites if site["values"] and site["values"][0]]
     if not shown:
@@ -53,7 +59,7 @@ def build_activations_section(run: Run, sites: Sequence[Row]) -> list[Section]:
 
 
 def build_outliers_section(
-    rows: Sequence[Row], layers: Sequence[Row], protocol: Mapping[str, Any]
+    rows: Sequence[OutlierRuleRow], layers: Sequence[LayerRow], protocol: Mapping[str, Any]
 ) -> Section:
     """Build the section on each rule's outlier features and the layers that have them."""
     facts = {f"rule {_format_rule(row)}": _summarize_outliers(row) for row in rows}
@@ -66,12 +72,12 @@ def build_outliers_section(
     return Section("Outlier features", tuple(blocks))
 
 
-def _format_rule(row: Row) -> str:
+def _format_rule(row: OutlierRuleRow) -> str:
     rule = str(row["rule"])
     return f"x > {rule}" if rule.startswith("mean") else f"|x| ≥ {rule}"
 
 
-def _summarize_outliers(row: Row) -> str:
+def _summarize_outliers(row: OutlierRuleRow) -> str:
     features = ", ".join(str(entry["feature"]) for entry in row["pooled"])
     num_pooled = len(row["pooled"])
     summary = (
@@ -83,7 +89,9 @@ def _summarize_outliers(row: Row) -> str:
     return summary + (f"; {others} more at individual sites" if others > 0 else "")
 
 
-def _build_features_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> SortableTable:
+def _build_features_table(
+    rows: Sequence[OutlierRuleRow], protocol: Mapping[str, Any]
+) -> SortableTable:
     cells = []
     for row in rows:
         pooled = {entry["feature"]: entry["share_of_positions"] for entry in row["pooled"]}
@@ -115,11 +123,12 @@ def _build_features_table(rows: Sequence[Row], protocol: Mapping[str, Any]) -> S
     )
 
 
-def _build_outlier_layers_table(rows: Sequence[Row]) -> SortableTable:
+def _build_outlier_layers_table(rows: Sequence[LayerRow]) -> SortableTable:
+    rows = sorted(rows, key=lambda row: -(row["num_outlier_features"] or 0))
     return build_table(
         "Layers with an input feature whose magnitude reaches 6.0 in at least 6% of the sampled "
         "positions.",
-        sorted(rows, key=lambda row: -row["num_outlier_features"]),
+        rows,
         [
             (Column("layer"), cell_getter("name")),
             integer_column("features", "num_outlier_features"),
@@ -130,7 +139,10 @@ def _build_outlier_layers_table(rows: Sequence[Row]) -> SortableTable:
 
 
 def build_massive_activations_section(
-    run: Run, rows: Sequence[Row], residual: Sequence[Row], protocol: Mapping[str, Any]
+    run: Run,
+    rows: Sequence[MassiveActivationRow],
+    residual: Sequence[ResidualRow],
+    protocol: Mapping[str, Any],
 ) -> list[Section]:
     """Build the section on massive activations and the maximum activation of each block."""
     rule = protocol.get("massive_rule", "")
@@ -154,7 +166,7 @@ def build_massive_activations_section(
     return [Section("Massive activations", tuple(blocks))] if rows or measured else []
 
 
-def _build_massive_table(rows: Sequence[Row], rule: str) -> SortableTable:
+def _build_massive_table(rows: Sequence[MassiveActivationRow], rule: str) -> SortableTable:
     return build_table(
         f"Massive activations: {rule}.",
         rows,

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from mlscale.core.report.blocks import Column, Section, SortableTable
 from mlscale.core.report.numbers import magnitude
 from mlscale.quant.probe.report.columns import (
     ColumnSpec,
-    Row,
     build_table,
     cell_getter,
     float_column,
@@ -35,8 +34,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.runs import Run
+    from mlscale.quant.analysis.rows import GainRow, WeightRow
 
-WEIGHT_SQNR_KEY = "weight_sqnr_db"
+WEIGHT_SQNR_KEY: Final = "weight_sqnr_db"
 RANKING_SCHEME = "w8"
 NUM_TOP_LAYERS = 10
 
@@ -63,23 +63,23 @@ def build_weight_sections(run: Run, tables: Mapping[str, Any]) -> list[Section]:
     )
 
 
-def worst_weights(rows: Sequence[Row]) -> SortableTable:
+def worst_weights(rows: Sequence[WeightRow]) -> SortableTable:
     """Build the table of the ten weights with the lowest int8 SQNR."""
     return _build_weights_table(_sort_and_shorten(rows)[:NUM_TOP_LAYERS], "Ranked by w8 SQNR.")
 
 
-def _sort_and_shorten(rows: Sequence[Row]) -> list[Row]:
+def _sort_and_shorten(rows: Sequence[WeightRow]) -> list[WeightRow]:
     """Sort weight rows by ascending SQNR and strip the ".weight" suffix from their names."""
     strip_suffix = make_suffix_stripper([row["name"] for row in rows], ".weight")
     return [row | {"name": strip_suffix(row["name"])} for row in sorted(rows, key=_sqnr_sort_key)]
 
 
-def _sqnr_sort_key(row: Row) -> float:
+def _sqnr_sort_key(row: WeightRow) -> float:
     value = row[WEIGHT_SQNR_KEY].get(RANKING_SCHEME)
     return float("inf") if value is None else float(value)
 
 
-def _build_heatmap_section(run: Run, rows: Sequence[Row]) -> Section:
+def _build_heatmap_section(run: Run, rows: Sequence[WeightRow]) -> Section:
     details = {row["name"]: _format_tooltip(row) for row in rows}
     blocks = []
     for scheme in [
@@ -100,7 +100,7 @@ def _build_heatmap_section(run: Run, rows: Sequence[Row]) -> Section:
     return Section("Weight SQNR by layer", tuple(blocks))
 
 
-def _format_tooltip(row: Row) -> str:
+def _format_tooltip(row: WeightRow) -> str:
     return "\n".join(
         (
             row["name"],
@@ -111,7 +111,7 @@ def _format_tooltip(row: Row) -> str:
     )
 
 
-def _build_weights_table(rows: Sequence[Row], caption: str) -> SortableTable:
+def _build_weights_table(rows: Sequence[WeightRow], caption: str) -> SortableTable:
     specs: list[ColumnSpec] = [
         (Column("layer", short="lowest-SQNR layers"), cell_getter("name")),
         *(
@@ -126,7 +126,7 @@ def _build_weights_table(rows: Sequence[Row], caption: str) -> SortableTable:
     return build_table(f"{caption} Weight SQNR by scheme, in dB.", rows, specs)
 
 
-def _build_gains_table(rows: Sequence[Row]) -> SortableTable:
+def _build_gains_table(rows: Sequence[GainRow]) -> SortableTable:
     return build_table(
         "Standard deviation of each normalization layer's gains.",
         rows,

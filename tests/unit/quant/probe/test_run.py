@@ -29,7 +29,7 @@ from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.quant.analysis.damage import GRADIENT_RANKING
 from mlscale.quant.analysis.prober import Prober
-from mlscale.quant.probe import run_probe as probe
+from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import PRESETS, ProbeConfig
 from mlscale.quant.quantize.keep import kept_names
 from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES

@@ -10,7 +10,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from mlscale.core.runs import open_run
-from mlscale.quant.probe import render_report as probe
+from mlscale.quant.probe import run as probe
 from mlscale.quant.probe.config import ProbeConfig
 from mlscale.quant.probe.report import maps
 

@@ -1,0 +1,193 @@
+"""Row types of the tables in a `quant probe` result.
+
+The keys are part of the `result.json` format. Reports read the rows after JSON conversion, which
+replaces every non-finite number with None, such as the infinite SQNR of a lossless layer.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal, NotRequired, TypedDict
+
+Remedy = Literal["none", "smoothquant", "llm-int8", "keep"]
+"""Cheapest way to bring a layer's output SQNR above the threshold."""
+
+
+class InputMetrics(TypedDict):
+    """Statistics of a linear layer's inputs. All are None if the layer was never called."""
+
+    crest: float | None
+    predicted_a8_db: float | None
+    relative_rmse: float | None
+    rmse: float | None
+    token_std: float | None
+    max_abs: float | None
+    kurtosis: float | None
+    num_outlier_features: int | None
+
+
+class LayerRow(InputMetrics):
+    """A row of the `layers` table: one linear layer's SQNR, sensitivity and remedy.
+
+    `rank_score` is the predicted sensitivity, and `kl` is the sensitivity measured by `--sweep`.
+    `fed_by` names the normalization layer that produces the input, or is empty.
+    """
+
+    name: str
+    kind: str
+    rows_in: int
+    rows_sampled: int
+    features_in: int
+    features_out: int
+    calls: int
+    fed_by: str
+    sqnr_db: dict[str, float]
+    bitsandbytes_db: float | None
+    gain_std: float | None
+    spectral_norm: float
+    rank_score: float
+    rank: int
+    kl: float | None
+    remedy: Remedy | None
+    keep: bool
+
+
+class PerplexityChange(TypedDict):
+    """Relative change in perplexity after quantization, with its 95% confidence interval."""
+
+    value: float
+    ci95: tuple[float, float] | None
+
+
+class OutputMetrics(TypedDict):
+    """End-to-end error of a quantized model. Metrics that do not apply to the output are None.
+
+    `damage` is the scalar quantization error: KL divergence for logits, mean squared error for
+    scores, and relative squared error for hidden states.
+    """
+
+    kl: float | None
+    kl_ci95: tuple[float, float] | None
+    top1: float | None
+    perplexity: float | None
+    exact_perplexity: float | None
+    perplexity_change: PerplexityChange | None
+    hidden_sqnr_db: float | None
+    hidden_cosine: float | None
+    score_error: float | None
+    score_spread: float | None
+    box_error: float | None
+    damage: float | None
+
+
+class SchemeRow(OutputMetrics):
+    """A row of the `model` table: the end-to-end error under one quantization scheme."""
+
+    scheme: str
+
+
+class OutlierFeatureRow(TypedDict):
+    """An outlier feature and the fractions of sites and positions in which it is large."""
+
+    feature: int
+    share_of_sites: float
+    share_of_positions: float
+    largest_share: float
+
+
+class OutlierRuleRow(TypedDict):
+    """A row of the `outliers` table: the outlier features that one threshold rule finds."""
+
+    rule: str
+    sites: int
+    pooled: list[OutlierFeatureRow]
+    any_site: list[OutlierFeatureRow]
+
+
+class MassiveActivationRow(TypedDict):
+    """A row of the `massive` table: one feature's massive activations in one block's output."""
+
+    site: str
+    feature: int
+    hits: int
+    sequences: int
+    positions: list[int]
+    value: float
+    times_median: float
+
+
+class ResidualRow(TypedDict):
+    """A row of the `residual` table: the maximum magnitude in one block's output."""
+
+    site: str
+    max_abs: float
+
+
+class ActivationHeatmap(TypedDict):
+    """Max-pooled magnitudes of a layer's input, indexed by token cell and channel cell."""
+
+    tokens_per_cell: int
+    channels_per_cell: int
+    values: list[list[float]]
+
+
+class ActivationHeatmapRow(ActivationHeatmap):
+    """A row of the `sites` table: the input heatmap of one low-SQNR layer."""
+
+    name: str
+
+
+class WeightRow(TypedDict):
+    """A row of the `weights` table: one weight matrix's SQNR by scheme, and its norms."""
+
+    name: str
+    features_out: int
+    features_in: int
+    weight_sqnr_db: dict[str, float]
+    spectral_norm: float
+    max_abs: float
+
+
+class GainRow(TypedDict):
+    """A row of the `gains` table: the standard deviation of one normalization layer's gains."""
+
+    name: str
+    gain_std: float
+    features: int
+
+
+class CoverageTable(TypedDict):
+    """The `coverage` table: how many of the model's weights the probe analyzed."""
+
+    linears: int
+    covered_weights: int
+    missed_weights: int
+    share: float
+    left_out: dict[str, int]
+    unseen: list[str]
+    unseen_weights: int
+
+
+class AdditivityTable(TypedDict):
+    """The `additivity` table: single-layer errors compared with the fully quantized model's."""
+
+    sequences: int
+    sum_alone: float
+    together: float
+    rank_correlation: float | None
+    reuses_layers: bool
+
+
+class AdviceTable(TypedDict):
+    """The `advice` table: the layers to keep in 16-bit precision and the settings of each tool.
+
+    `damage`, `is_below` and `num_measured` describe the search for `--target-kl`, if there was one.
+    """
+
+    target: float | None
+    damage: NotRequired[float]
+    is_below: NotRequired[bool]
+    num_measured: NotRequired[int]
+    keep: list[str]
+    skip_modules: list[str]
+    settings: dict[str, dict[str, Any]]
+    remedies: dict[str, int]
