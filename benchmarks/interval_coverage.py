@@ -1,4 +1,4 @@
-"""Simulates the coverage of the stratified bootstrap intervals of Atari scores.
+"""Simulate the coverage of the stratified bootstrap intervals of Atari scores.
 
 Usage: python benchmarks/interval_coverage.py
 

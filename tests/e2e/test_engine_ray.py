@@ -1,4 +1,4 @@
-"""The Ray engine on real local clusters: the same contract as the local engine's.
+"""The Ray engine on real local clusters, tested against the same contract as the local engine.
 
 Every process here, including Ray's own, runs under the guard in network_guard/, which blocks
 connections to other machines. A blocked attempt fails the test.
@@ -39,7 +39,7 @@ GUARD_DIR = Path(__file__).parent / "network_guard"
 GUARD_PROBE = "192.0.2.1"  # reserved for documentation; passed to the audit hook, not to a socket
 SILENCE_LIMIT_S = 3.0
 
-WORKS = """
+WORK_MODULE_SOURCE = """
 import os, signal, sys, time
 from pathlib import Path
 
@@ -110,9 +110,9 @@ def wait_for_file(payload, finished):
 
 @pytest.fixture(scope="module", autouse=True)
 def guard_log(tmp_path_factory):
-    """Make the jobs importable and guard this process and its children; return the guard's log."""
+    """Make the work functions importable, install the network guard and yield its log path."""
     folder = tmp_path_factory.mktemp("works")
-    (folder / "mlscale_test_ray_works.py").write_text(WORKS)
+    (folder / "mlscale_test_ray_works.py").write_text(WORK_MODULE_SOURCE)
     root = Path(mlscale.__file__).parents[1]
     log = folder / "guard.jsonl"
     with pytest.MonkeyPatch.context() as patch:
@@ -165,7 +165,7 @@ def read_guard_log(path):
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def run(function, *payloads, finished=None, **options):
+def run_jobs(function, *payloads, finished=None, **options):
     jobs = [Job(f"job{i}", payload) for i, payload in enumerate(payloads)]
     engine = make_engine("ray", **options)
     return engine.run(f"mlscale_test_ray_works:{function}", jobs, finished or {})
@@ -181,11 +181,11 @@ def acknowledge(events, folder):
     return seen
 
 
-def numbers(events, key="job0"):
+def get_record_indices(events, key="job0"):
     return [e.record["i"] for e in events if isinstance(e, Recorded) and e.job.key == key]
 
 
-def kinds(events, key="job0"):
+def get_event_types(events, key="job0"):
     return [type(e) for e in events if e.job.key == key]
 
 
@@ -200,22 +200,28 @@ def is_running(pid):
 def wait_until(condition, limit_s=300.0):
     deadline_s = time.monotonic() + limit_s
     while not condition():
-        assert time.monotonic() < deadline_s, "it did not happen in time"
+        assert time.monotonic() < deadline_s, "timed out waiting for the condition"
         time.sleep(0.05)
 
 
 @pytest.mark.usefixtures("connection")
-class TestOneCluster:
-    def test_records_arrive_once_in_order(self):
-        events = list(run("count", *({"num": n} for n in (200, 0, 3)), finished={"job2": [{}]}))
-        assert numbers(events) == list(range(200))
-        assert kinds(events) == [Recorded] * 200 + [Finished]
-        assert kinds(events, "job1") == [Finished]
-        assert numbers(events, "job2") == [1, 2]
+class TestSharedCluster:
+    def test_ray_engine_delivers_records_once_and_in_order(self):
+        events = list(
+            run_jobs("count", *({"num": n} for n in (200, 0, 3)), finished={"job2": [{}]})
+        )
+        assert get_record_indices(events) == list(range(200))
+        assert get_event_types(events) == [Recorded] * 200 + [Finished]
+        assert get_event_types(events, "job1") == [Finished]
+        assert get_record_indices(events, "job2") == [1, 2]
 
-    def test_errors_of_jobs(self):
-        events = list(run("mixed", {"what": "user"}, {"what": "bug"}, threads_per_worker=2))
-        assert kinds(events) == kinds(events, "job1") == [Progressed, Recorded, Failed]
+    def test_ray_engine_reports_user_errors_and_unexpected_errors(self):
+        events = list(run_jobs("mixed", {"what": "user"}, {"what": "bug"}, threads_per_worker=2))
+        assert (
+            get_event_types(events)
+            == get_event_types(events, "job1")
+            == [Progressed, Recorded, Failed]
+        )
         assert {e.record["omp"] for e in events if isinstance(e, Recorded)} == {"2"}
         user, bug = sorted((e for e in events if isinstance(e, Failed)), key=lambda e: e.job.key)
         assert type(user.error) is UserError
@@ -224,41 +230,49 @@ class TestOneCluster:
         assert bug.error.message == "ValueError: a bug"
         assert "in mixed" in bug.traceback
 
-    def test_a_dead_workers_job_goes_on_after_its_last_record(self, tmp_path):
+    def test_ray_engine_resumes_job_after_worker_death(self, tmp_path):
         payload = {"num": 4, "lives": 2, "received": str(tmp_path)}
-        events = acknowledge(run("count", payload, {"num": 2}), tmp_path)
-        assert kinds(events) == [Recorded, Lost, Recorded, Lost, Recorded, Recorded, Finished]
-        assert numbers(events) == [0, 1, 2, 3]
+        events = acknowledge(run_jobs("count", payload, {"num": 2}), tmp_path)
+        assert get_event_types(events) == [
+            Recorded,
+            Lost,
+            Recorded,
+            Lost,
+            Recorded,
+            Recorded,
+            Finished,
+        ]
+        assert get_record_indices(events) == [0, 1, 2, 3]
         lost = [e for e in events if isinstance(e, Lost)]
         assert [(e.attempt, e.reason) for e in lost] == [
             (1, "was lost: WorkerCrashedError"),
             (2, "was lost: WorkerCrashedError"),
         ]
-        assert numbers(events, "job1") == [0, 1]
+        assert get_record_indices(events, "job1") == [0, 1]
 
-    def test_a_job_whose_workers_always_die_is_given_up(self, tmp_path):
+    def test_ray_engine_fails_job_after_max_attempts(self, tmp_path):
         payload = {"num": 9, "lives": 9, "received": str(tmp_path)}
-        events = acknowledge(run("count", payload, {"num": 1}, max_attempts=2), tmp_path)
-        assert kinds(events) == [Recorded, Lost, Recorded, Failed]
+        events = acknowledge(run_jobs("count", payload, {"num": 1}, max_attempts=2), tmp_path)
+        assert get_event_types(events) == [Recorded, Lost, Recorded, Failed]
         (failed,) = (e for e in events if isinstance(e, Failed))
         assert type(failed.error) is WorkFailed
-        assert "its worker died 2 times" in failed.error.message
-        assert kinds(events, "job1") == [Recorded, Finished]
+        assert "worker died 2 times" in failed.error.message
+        assert get_event_types(events, "job1") == [Recorded, Finished]
 
     def test_engine_kills_silent_jobs_and_frees_their_cores(self, tmp_path):
         payloads = [{"where": where, "pids": str(tmp_path)} for where in ("sleep", "c") * 2]
-        events = list(run("hang", *payloads, silence_limit_s=SILENCE_LIMIT_S, num_workers=2))
+        events = list(run_jobs("hang", *payloads, silence_limit_s=SILENCE_LIMIT_S, num_workers=2))
         for key in ("job0", "job1", "job2", "job3"):
-            assert kinds(events, key) == [Recorded, Failed]
+            assert get_event_types(events, key) == [Recorded, Failed]
         assert {e.error.message for e in events if isinstance(e, Failed)} == {
-            "no sign of life for 3 s"
+            "the job sent no heartbeat for 3 s"
         }
         wait_until(lambda: not any(is_running(int(file.name)) for file in tmp_path.glob("*")))
 
     @pytest.mark.parametrize("where", ["sleep", "c"])
-    def test_closing_early_kills_every_job(self, where, tmp_path):
+    def test_closing_ray_event_stream_kills_all_jobs(self, where, tmp_path):
         payload = {"where": where, "pids": str(tmp_path)}
-        events = run("hang", payload, payload, payload)
+        events = run_jobs("hang", payload, payload, payload)
         next(events)
         next(events)
         pids = [int(file.name) for file in tmp_path.glob("*")]
@@ -267,18 +281,20 @@ class TestOneCluster:
         wait_until(lambda: not any(map(is_running, pids)))
         assert len(list(tmp_path.glob("*"))) == 2  # the third never started
 
-    def test_waiting_for_a_core_is_not_silence(self):
+    def test_pending_ray_job_does_not_hit_heartbeat_timeout(self):
         payloads = {"seconds": SILENCE_LIMIT_S + 1}, {"seconds": 0}
-        events = list(run("beat", *payloads, threads_per_worker=2, silence_limit_s=SILENCE_LIMIT_S))
-        assert kinds(events) == kinds(events, "job1") == [Recorded, Finished]
+        events = list(
+            run_jobs("beat", *payloads, threads_per_worker=2, silence_limit_s=SILENCE_LIMIT_S)
+        )
+        assert get_event_types(events) == get_event_types(events, "job1") == [Recorded, Finished]
 
-    def test_work_that_cannot_be_imported_fails(self):
-        (event,) = run("nothing", {})
+    def test_ray_engine_fails_job_with_unimportable_work_function(self):
+        (event,) = run_jobs("nothing", {})
         assert event.error.message.startswith("AttributeError: module 'mlscale_test_ray_works'")
 
     def test_worker_uses_driver_directory_and_import_path(self, tmp_path, monkeypatch):
         (tmp_path / "lib").mkdir()
-        (tmp_path / "lib" / "driver_only_works.py").write_text(WORKS)
+        (tmp_path / "lib" / "driver_only_works.py").write_text(WORK_MODULE_SOURCE)
         (tmp_path / "data.txt").write_text("from the driver")
         monkeypatch.syspath_prepend(tmp_path / "lib")
         monkeypatch.chdir(tmp_path)
@@ -302,7 +318,7 @@ class TestOneCluster:
                 yield dataclasses.replace(context, **changes)
 
         monkeypatch.setattr("mlscale.core.engine.ray.create_driver_context", other_context)
-        (failed,) = run("read_file", {"file": "pyproject.toml"})  # in the cluster's directory
+        (failed,) = run_jobs("read_file", {"file": "pyproject.toml"})  # in the cluster's directory
         assert message in failed.error.message
 
     def test_worker_with_a_different_input_fails(self, tmp_path):
@@ -311,42 +327,42 @@ class TestOneCluster:
         with recording():
             track_input(file)
             file.write_text("on the worker's machine")
-            (failed,) = run("read_file", {"file": str(file)})
+            (failed,) = run_jobs("read_file", {"file": str(file)})
         assert isinstance(failed.error, UserError)
         assert "data.txt" in failed.error.message
         assert socket.gethostname() in failed.error.message
 
-    def test_engine_gives_up_on_jobs_that_never_start(self, monkeypatch):
+    def test_ray_engine_times_out_if_no_job_starts(self, monkeypatch):
         monkeypatch.setattr("mlscale.core.engine.ray._MIN_START_TIMEOUT_S", 0.0)
         with pytest.raises(WorkFailed, match="started no job within"):
-            list(run("count", {"num": 1}, threads_per_worker=99, silence_limit_s=0.2))
+            list(run_jobs("count", {"num": 1}, threads_per_worker=99, silence_limit_s=0.2))
 
     def test_engine_retries_job_after_node_failure(self, cluster, tmp_path):
         ray.shutdown()  # the engine connects by address
         (doomed,) = cluster.worker_nodes
         payload = {"file": str(tmp_path / "go")}
-        events = run("wait_for_file", payload, address=cluster.address)
+        events = run_jobs("wait_for_file", payload, address=cluster.address)
         seen = [next(events)]
         cluster.remove_node(doomed, allow_graceful=False)
         cluster.add_node(num_cpus=2)
         for event in events:
             seen.append(event)
             (tmp_path / "go").touch()
-        assert kinds(seen) == [Recorded, Lost, Recorded, Finished]
+        assert get_event_types(seen) == [Recorded, Lost, Recorded, Finished]
         assert seen[2].record == {"end": True}
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "ray://localhost:1", "auto"])
-def test_no_cluster_at_the_address(monkeypatch, tmp_path, address):
+def test_ray_engine_rejects_address_without_cluster(monkeypatch, tmp_path, address):
     # "auto" must not find an instance that another test or the user is running.
     monkeypatch.setattr(ray._private.services, "find_gcs_addresses", functools.cache(set))
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     monkeypatch.setenv("RAY_ADDRESS", address)
-    with pytest.raises(UserError, match=f"there is no Ray cluster at {address}"):
-        next(run("count", {"num": 1}))
+    with pytest.raises(UserError, match=f"no Ray cluster found at {address}"):
+        next(run_jobs("count", {"num": 1}))
 
 
-SCRIPT = """
+DRIVER_SCRIPT = """
 import json, os, signal, sys
 from pathlib import Path
 
@@ -355,7 +371,7 @@ import psutil  # Ray ships it
 from ray._private.accelerators import TPUAcceleratorManager
 from ray._private.runtime_env import uv_runtime_env_hook
 
-from mlscale.core.engine.jobs import Job, Recorded
+from mlscale.core.engine.jobs import Job
 from mlscale.core.engine.make import make_engine
 
 # Pretend to be on a TPU host and under `uv run`, where Ray has more reasons to use the network.
@@ -390,9 +406,9 @@ before, report = get_settings(), {}
 engine = make_engine("ray", num_workers=1)
 for event in engine.run(f"mlscale_test_ray_works:{function}", [Job("a", payload)], {}):
     print(type(event).__name__, flush=True)
-    if isinstance(event, Recorded) and "i" in event.record:
+    if hasattr(event, "record") and "i" in event.record:
         (folder / str(event.record["i"])).touch()
-    elif isinstance(event, Recorded):
+    elif hasattr(event, "record"):
         report = {"worker": event.record, "processes": list(describe_processes())}
 report["changed"] = sorted(name for name, _ in before.items() ^ get_settings().items())
 (folder / "report.json").write_text(json.dumps(report))
@@ -400,9 +416,9 @@ report["changed"] = sorted(name for name, _ in before.items() ^ get_settings().i
 
 
 @contextlib.contextmanager
-def caller(function, payload, folder):
+def start_driver(function, payload, folder):
     """Run a job from a new process, which starts its own Ray instance and reports to `folder`."""
-    command = [sys.executable, "-c", SCRIPT, function, json.dumps(payload), str(folder)]
+    command = [sys.executable, "-c", DRIVER_SCRIPT, function, json.dumps(payload), str(folder)]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     process = subprocess.Popen(command, start_new_session=True, **pipes)
     try:
@@ -414,7 +430,7 @@ def caller(function, payload, folder):
         process.communicate()
 
 
-def test_local_instance_stays_on_this_machine(guard_log, monkeypatch, tmp_path):
+def test_local_ray_instance_uses_only_loopback(guard_log, monkeypatch, tmp_path):
     home = tmp_path / "home"
     home.mkdir()
     monkeypatch.setenv("HOME", str(home))
@@ -422,9 +438,9 @@ def test_local_instance_stays_on_this_machine(guard_log, monkeypatch, tmp_path):
     monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "1")
     for name in ("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "PYTHONBREAKPOINT"):
         monkeypatch.delenv(name)
-    with caller("inspect_worker", {"probe": GUARD_PROBE}, tmp_path) as process:
+    with start_driver("inspect_worker", {"probe": GUARD_PROBE}, tmp_path) as process:
         output, errors = process.communicate(timeout=300)
-    assert output.split() == ["Recorded", "Finished"], errors
+    assert output.split() == [Recorded.__name__, Finished.__name__], errors
     report = json.loads((tmp_path / "report.json").read_text())
     events = read_guard_log(guard_log)
 
@@ -453,23 +469,27 @@ def test_local_instance_stays_on_this_machine(guard_log, monkeypatch, tmp_path):
         ("socket.getaddrinfo", (GUARD_PROBE, 80, 0, 0, 0)),
     ],
 )
-def test_guard_blocks_calls_in_test_process(event, args):
+def test_network_guard_blocks_calls_in_test_process(event, args):
     with pytest.raises(PermissionError, match="network guard"):
         sys.audit(event, *args)
 
 
-def test_stdout_is_the_commands_own(tmp_path):
-    with caller("count", {"num": 3, "lives": 1, "received": str(tmp_path)}, tmp_path) as process:
+def test_ray_engine_writes_nothing_to_stdout(tmp_path):
+    with start_driver(
+        "count", {"num": 3, "lives": 1, "received": str(tmp_path)}, tmp_path
+    ) as process:
         output, errors = process.communicate(timeout=300)
-    assert output.split() == ["Recorded", "Lost", "Recorded", "Recorded", "Finished"]
+    assert output.split() == [
+        cls.__name__ for cls in (Recorded, Lost, Recorded, Recorded, Finished)
+    ]
     assert "Traceback" not in errors
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
-def test_no_job_outlives_a_killed_caller(tmp_path, how):
+def test_ray_jobs_exit_when_driver_is_killed(tmp_path, how):
     pids = tmp_path / "pids"
     pids.mkdir()
-    with caller("hang", {"where": "c", "pids": str(pids)}, tmp_path) as process:
+    with start_driver("hang", {"where": "c", "pids": str(pids)}, tmp_path) as process:
         wait_until(lambda: list(pids.glob("*")))
         (pid,) = (int(file.name) for file in pids.glob("*"))
         assert is_running(pid)

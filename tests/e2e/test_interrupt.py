@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM in a training as a user sends them: nothing that was done is done again."""
+"""Ctrl-C and SIGTERM during training: the resumed run repeats no completed work."""
 
 import json
 import re
@@ -14,46 +14,50 @@ from mlscale.core.metrics_log import read_records
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
 TRAIN = ["rl", "train", "--preset", "tiny"]
-NO_OTHER_CHECKPOINT = ["--checkpoint-every-steps", "1000000"]
+NO_PERIODIC_CHECKPOINTS = ["--checkpoint-every-steps", "1000000"]
 
 
-def stop_after(num_records: int, number: int, folder: Path, *arguments: str) -> str:
-    """Run a training, send it a signal after some records, and return what it said."""
+def interrupt_after(num_records: int, signum: int, folder: Path, *arguments: str) -> str:
+    """Start a training run, signal it after `num_records` records and return its stderr."""
     process = start_mlscale(*arguments, "--out", folder)
     wait_until(lambda: len(read_records(folder / "metrics.jsonl")) >= num_records, process)
-    process.send_signal(number)
+    process.send_signal(signum)
     _, stderr = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 130, stderr
     return stderr
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def uninterrupted_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
     folder = tmp_path_factory.mktemp("train")
-    done = run_mlscale(*TRAIN, *NO_OTHER_CHECKPOINT, "--out", "whole", cwd=folder)
+    done = run_mlscale(*TRAIN, *NO_PERIODIC_CHECKPOINTS, "--out", "whole", cwd=folder)
     assert done.returncode == 0, done.stderr
     return folder / "whole"
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_training_resumes_at_interrupted_step(number: int, whole: Path, tmp_path: Path) -> None:
+def test_training_resumes_at_interrupted_step(
+    number: int, uninterrupted_run: Path, tmp_path: Path
+) -> None:
     stopped = tmp_path / "stopped"
-    said = stop_after(3, number, stopped, *TRAIN, *NO_OTHER_CHECKPOINT)
+    stderr = interrupt_after(3, number, stopped, *TRAIN, *NO_PERIODIC_CHECKPOINTS)
     (step,) = checkpoint_steps(stopped / "checkpoints")
-    assert f"note: interrupted at step {step:,}: saving; Ctrl-C again stops without it" in said
-    assert re.search(r"hint: resume with: mlscale runs resume \S+stopped", said)
+    assert f"note: interrupted at step {step:,}: saving a checkpoint" in stderr
+    assert re.search(r"hint: resume with: mlscale runs resume \S+stopped", stderr)
     assert json.loads((stopped / "result.json").read_text())["status"] == "interrupted"
-    done = read_records(stopped / "metrics.jsonl")
-    assert len(done) >= 3
-    assert step >= done[-1]["step"]
+    saved_records = read_records(stopped / "metrics.jsonl")
+    assert len(saved_records) >= 3
+    assert step >= saved_records[-1]["step"]
 
     resumed = run_mlscale("runs", "resume", str(stopped), cwd=tmp_path)
     assert resumed.returncode == 0, resumed.stderr
-    assert f"note: resumes from the checkpoint of step {step:,}" in resumed.stderr
+    assert f"note: resuming from the checkpoint at step {step:,}" in resumed.stderr
     records = read_records(stopped / "metrics.jsonl")
-    assert records[: len(done)] == done  # none of them was played again
-    assert records == read_records(whole / "metrics.jsonl")
-    results = [json.loads((path / "result.json").read_text()) for path in (stopped, whole)]
+    assert records[: len(saved_records)] == saved_records  # No episode was repeated.
+    assert records == read_records(uninterrupted_run / "metrics.jsonl")
+    results = [
+        json.loads((path / "result.json").read_text()) for path in (stopped, uninterrupted_run)
+    ]
     assert results[0]["metrics"] == results[1]["metrics"]
     assert results[0]["status"] == "complete"

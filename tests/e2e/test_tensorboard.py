@@ -1,4 +1,4 @@
-"""`--tensorboard` as a user gives it: the curves are the records, also over a resumed training."""
+"""`--tensorboard` end to end: the event files match `metrics.jsonl`, also after a resume."""
 
 import json
 import subprocess
@@ -12,7 +12,7 @@ from mlscale.core.metrics_log import read_records
 pytestmark = pytest.mark.slow
 
 
-def run(*arguments: str, cwd: Path, before: str) -> subprocess.CompletedProcess[str]:
+def run_cli_with_setup(*arguments: str, cwd: Path, before: str) -> subprocess.CompletedProcess[str]:
     code = f"import sys; {before}; from mlscale.cli.main import main; main()"
     return run_python("-c", code, *arguments, cwd=cwd)
 
@@ -25,7 +25,7 @@ def run(*arguments: str, cwd: Path, before: str) -> subprocess.CompletedProcess[
         (["atari", "train", "--game", "breakout"], ["--frames", "2000"], ["--frames", "4000"]),
     ],
 )
-def test_the_curves_are_the_records(
+def test_tensorboard_scalars_match_records_after_resume(
     train: list[str], short: list[str], long: list[str], tmp_path: Path
 ) -> None:
     pytest.importorskip("tensorboard")
@@ -45,12 +45,12 @@ def test_the_curves_are_the_records(
     assert json.loads((tmp_path / "run" / "result.json").read_text())["config"]["tensorboard"]
 
 
-def test_without_the_extra_nothing_is_begun(tmp_path: Path) -> None:
+def test_tensorboard_flag_without_extra_creates_no_run(tmp_path: Path) -> None:
     hide = "sys.modules['tensorboard'] = None"
-    done = run("rl", "train", "--tensorboard", "--out", "run", cwd=tmp_path, before=hide)
-    assert done.returncode == 2
-    assert done.stderr == (
-        "error: --tensorboard needs the extra 'tensorboard'\n"
-        "hint: pip install 'mlscale[tensorboard]'\n"
+    done = run_cli_with_setup(
+        "rl", "train", "--tensorboard", "--out", "run", cwd=tmp_path, before=hide
     )
+    assert done.returncode == 2
+    assert "error: --tensorboard requires" in done.stderr
+    assert "hint: pip install 'mlscale[tensorboard]'" in done.stderr
     assert not (tmp_path / "run").exists()

@@ -1,4 +1,4 @@
-"""Freed memory is kept for the next allocation."""
+"""Retaining and releasing freed memory with glibc."""
 
 import platform
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 from mlscale.core import allocator
 
-ALLOCATE = """
+ALLOCATION_SCRIPT = """
 import resource
 from mlscale.core.allocator import keep_freed_memory
 
@@ -25,17 +25,17 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
-def page_faults(*, keep: bool) -> int:
-    command = [sys.executable, "-c", ALLOCATE.format(keep=keep)]
+def count_page_faults(*, keep: bool) -> int:
+    command = [sys.executable, "-c", ALLOCATION_SCRIPT.format(keep=keep)]
     return int(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has the setting")
-def test_memory_that_is_kept_costs_no_page_faults() -> None:
-    assert page_faults(keep=True) < 100 < page_faults(keep=False)
+def test_keep_freed_memory_avoids_page_faults() -> None:
+    assert count_page_faults(keep=True) < 100 < count_page_faults(keep=False)
 
 
-RETURN = """
+RELEASE_SCRIPT = """
 from pathlib import Path
 from mlscale.core.allocator import keep_freed_memory, return_freed_memory
 
@@ -51,14 +51,14 @@ print(before - resident_pages())
 """
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc holds it back")
-def test_memory_that_was_freed_is_given_back() -> None:
-    command = [sys.executable, "-c", RETURN]
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="requires glibc")
+def test_return_freed_memory_shrinks_resident_set() -> None:
+    command = [sys.executable, "-c", RELEASE_SCRIPT]
     pages = int(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
     assert pages * 4096 > 40_000_000
 
 
-def test_other_systems_are_left_as_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_allocator_functions_do_nothing_without_glibc(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
     assert not allocator.keep_freed_memory()
     allocator.return_freed_memory()

@@ -1,4 +1,4 @@
-"""Checkpoints: whole or absent, the last two kept, read back bit for bit."""
+"""Checkpoints: atomic writes, retention of the last two, and bit-exact round trips."""
 
 import errno
 import math
@@ -28,11 +28,11 @@ def save(folder: Path, step: int, value: float | None = None) -> Path:
     return save_checkpoint(folder, step, {"w": filled}, {"step": step})
 
 
-def value_of(folder: Path, step: int) -> float:
+def load_value(folder: Path, step: int) -> float:
     return float(load_checkpoint(folder, step)[0]["w"][0])
 
 
-def names(folder: Path) -> list[str]:
+def list_names(folder: Path) -> list[str]:
     return sorted(entry.name for entry in folder.iterdir())
 
 
@@ -49,7 +49,7 @@ def names(folder: Path) -> list[str]:
         torch.uint8,
     ],
 )
-def test_tensors_come_back_bit_for_bit(tmp_path: Path, dtype: torch.dtype) -> None:
+def test_checkpoint_round_trips_tensors_bit_exactly(tmp_path: Path, dtype: torch.dtype) -> None:
     bits = torch.randn(4, 6, generator=torch.Generator().manual_seed(0))
     tensors = {
         "plain": bits.to(dtype),
@@ -66,21 +66,21 @@ def test_tensors_come_back_bit_for_bit(tmp_path: Path, dtype: torch.dtype) -> No
         assert torch.equal(loaded[name], tensor), name
 
 
-def test_nan_and_infinity_in_tensors_survive(tmp_path: Path) -> None:
+def test_checkpoint_preserves_nan_and_infinity(tmp_path: Path) -> None:
     tensor = torch.tensor([math.nan, math.inf, -math.inf, -0.0])
     save_checkpoint(tmp_path, 0, {"w": tensor}, {})
     loaded = load_checkpoint(tmp_path, 0)[0]["w"]
     assert torch.equal(loaded.view(torch.int32), tensor.view(torch.int32))
 
 
-def test_tensors_that_share_memory_are_each_saved_whole(tmp_path: Path) -> None:
-    whole = torch.arange(12.0)
+def test_checkpoint_saves_tensors_with_shared_storage(tmp_path: Path) -> None:
+    base = torch.arange(12.0)
     tied = torch.nn.Linear(3, 3, bias=False)
     tensors = {
-        "a": whole,
-        "again": whole,
-        "view": whole.view(3, 4),
-        "part": whole[2:5],
+        "a": base,
+        "again": base,
+        "view": base.view(3, 4),
+        "part": base[2:5],
         "head": tied.weight,
         "embedding": tied.weight,
     }
@@ -88,10 +88,10 @@ def test_tensors_that_share_memory_are_each_saved_whole(tmp_path: Path) -> None:
     save_checkpoint(tmp_path, 0, tensors, {})
     loaded, _ = load_checkpoint(tmp_path, 0)
     assert all(torch.equal(loaded[name], before[name]) for name in tensors)
-    assert tensors["again"] is whole
+    assert tensors["again"] is base
 
 
-def test_a_resumed_optimizer_goes_on_as_if_never_stopped(tmp_path: Path) -> None:
+def test_optimizer_restored_from_checkpoint_continues_identically(tmp_path: Path) -> None:
     def make() -> tuple[torch.nn.Linear, torch.optim.Adam]:
         model = torch.nn.Linear(4, 1)
         torch.nn.init.ones_(model.weight)
@@ -114,46 +114,46 @@ def test_a_resumed_optimizer_goes_on_as_if_never_stopped(tmp_path: Path) -> None
     step(model, optimizer)
 
     tensors, _ = load_checkpoint(tmp_path, 1)
-    again, resumed = make()
-    again.load_state_dict({name: tensors[name] for name in again.state_dict()})
+    restored_model, resumed = make()
+    restored_model.load_state_dict({name: tensors[name] for name in restored_model.state_dict()})
     state = resumed.state_dict()
     for name in moments:
         index, _, key = name.partition(".")
         state["state"].setdefault(int(index), {})[key] = tensors[name]
     resumed.load_state_dict(state)
-    step(again, resumed)
-    assert torch.equal(again.weight, model.weight)
+    step(restored_model, resumed)
+    assert torch.equal(restored_model.weight, model.weight)
 
 
-def test_state_comes_back_as_json_does(tmp_path: Path) -> None:
+def test_checkpoint_round_trips_json_state(tmp_path: Path) -> None:
     state = {"order": [3, 1, 2], "best": 0.1 + 0.2, "rng": 2**127 + 1, "none": None, "é": True}
     save_checkpoint(tmp_path, 5, {}, state)
     assert load_checkpoint(tmp_path, 5) == ({}, state)
 
 
-def test_the_last_two_are_kept(tmp_path: Path) -> None:
+def test_save_checkpoint_keeps_two_highest_steps(tmp_path: Path) -> None:
     assert checkpoint_steps(tmp_path / "none") == []
     for step in (9, 10, 100, 11):
         save(tmp_path, step)
     assert checkpoint_steps(tmp_path) == [11, 100]
-    assert names(tmp_path) == ["100", "11"]
+    assert list_names(tmp_path) == ["100", "11"]
 
 
-def test_a_step_saved_again_is_replaced(tmp_path: Path) -> None:
+def test_save_checkpoint_replaces_same_step(tmp_path: Path) -> None:
     save(tmp_path, 1, value=3)
     save(tmp_path, 1, value=4)
-    assert value_of(tmp_path, 1) == 4
-    assert names(tmp_path) == ["1"]
+    assert load_value(tmp_path, 1) == 4
+    assert list_names(tmp_path) == ["1"]
 
 
-def test_nan_in_the_state_is_refused_and_the_old_one_stays(tmp_path: Path) -> None:
+def test_save_checkpoint_rejects_nan_state_and_keeps_previous(tmp_path: Path) -> None:
     save(tmp_path, 1)
     with pytest.raises(ValueError, match="not JSON compliant"):
         save_checkpoint(tmp_path, 2, {}, {"loss": math.nan})
-    assert names(tmp_path) == ["1"]
+    assert list_names(tmp_path) == ["1"]
 
 
-def failing(number: int, error: BaseException) -> Callable[..., Any]:
+def make_failing_replace(number: int, error: BaseException) -> Callable[..., Any]:
     """Return a Path.replace whose call number `number` raises `error`."""
     real, calls = Path.replace, [0]
 
@@ -168,7 +168,7 @@ def failing(number: int, error: BaseException) -> Callable[..., Any]:
 
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
 @pytest.mark.parametrize(
-    ("error", "becomes"),
+    ("error", "expected_type"),
     [
         (OSError(errno.ENOSPC, "No space left"), WorkFailed),
         (OSError(errno.EROFS, "Read-only file system"), UserError),
@@ -176,28 +176,28 @@ def failing(number: int, error: BaseException) -> Callable[..., Any]:
     ],
 )
 @pytest.mark.parametrize("again", [False, True])
-def test_a_save_that_fails_leaves_the_checkpoints_before_it(
+def test_failed_save_keeps_previous_checkpoints(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     number: int,
     error: BaseException,
-    becomes: type[BaseException],
+    expected_type: type[BaseException],
     again: bool,
 ) -> None:
     save(tmp_path, 1)
     save(tmp_path, 2)
     step = 2 if again else 3
     if number == 4 and not again:
-        number = 3  # tensors, state, the folder; again, the old one goes aside before it
+        number = 3  # A new step has three renames. Replacing a step also hides the old one.
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "replace", failing(number, error))
-        with pytest.raises(becomes):
+        patch.setattr(Path, "replace", make_failing_replace(number, error))
+        with pytest.raises(expected_type):
             save(tmp_path, step, value=99)
-    assert names(tmp_path) == ["1", "2"]
-    assert [value_of(tmp_path, step) for step in (1, 2)] == [1, 2]
+    assert list_names(tmp_path) == ["1", "2"]
+    assert [load_value(tmp_path, step) for step in (1, 2)] == [1, 2]
 
 
-KILLED = """
+KILL_DURING_SAVE_SCRIPT = """
 import os, signal, sys, torch
 from pathlib import Path
 from mlscale.core.checkpoints import save_checkpoint
@@ -211,18 +211,18 @@ save_checkpoint(Path(sys.argv[1]), 2, {"w": torch.ones(3)}, {})
 """
 
 
-def test_a_kill_between_write_and_rename_leaves_the_old_one(tmp_path: Path) -> None:
+def test_kill_before_rename_keeps_previous_checkpoint(tmp_path: Path) -> None:
     save(tmp_path, 1)
-    done = run_python("-c", KILLED, tmp_path)
+    done = run_python("-c", KILL_DURING_SAVE_SCRIPT, tmp_path)
     assert done.returncode == -signal.SIGKILL
-    assert names(tmp_path) == [".2.tmp", "1"]
+    assert list_names(tmp_path) == [".2.tmp", "1"]
     assert checkpoint_steps(tmp_path) == [1]
-    assert value_of(tmp_path, 1) == 1
+    assert load_value(tmp_path, 1) == 1
     save(tmp_path, 3)
-    assert names(tmp_path) == ["1", "3"]  # what the kill left half-written is gone
+    assert list_names(tmp_path) == ["1", "3"]  # The partial checkpoint was removed.
 
 
-def test_a_kill_while_an_old_one_is_removed_leaves_no_half_of_it(
+def test_interrupted_cleanup_leaves_no_partial_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = shutil.rmtree
@@ -241,24 +241,35 @@ def test_a_kill_while_an_old_one_is_removed_leaves_no_half_of_it(
         with pytest.raises(KeyboardInterrupt):
             save(tmp_path, 3)
     assert checkpoint_steps(tmp_path) == [2, 3]
-    assert [value_of(tmp_path, step) for step in (2, 3)] == [2, 3]
+    assert [load_value(tmp_path, step) for step in (2, 3)] == [2, 3]
 
 
-def test_what_is_no_checkpoint_stays(tmp_path: Path) -> None:
-    """The folder may be a link to one where other things lie."""
+def test_save_checkpoint_preserves_unrelated_files(tmp_path: Path) -> None:
+    """The checkpoint directory may be a symlink to a directory with the user's own files."""
     folder, checkpoints = tmp_path / "mine", tmp_path / "checkpoints"
-    names_of_mine = (".config/a", "7/c", "7/state.json", ".1.old/c", ".1.old/state.json", ".x/1/b")
-    files = [folder / name for name in names_of_mine]
+    user_file_names = (
+        ".config/a",
+        "7/c",
+        "7/state.json",
+        ".1.old/c",
+        ".1.old/state.json",
+        ".x/1/b",
+    )
+    files = [folder / name for name in user_file_names]
     for file in files:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text("mine")
     checkpoints.symlink_to(folder)
     for step in (8, 9, 10):
         save(checkpoints, step)
-    assert checkpoint_steps(checkpoints) == [7, 9, 10]  # a checkpoint with notes is not removed
-    with pytest.raises(UserError, match=r"7: there is something else of that name$"):
+    assert checkpoint_steps(checkpoints) == [
+        7,
+        9,
+        10,
+    ]  # Step 7 is kept because it contains another file.
+    with pytest.raises(UserError, match=r"7: the path exists and is not a checkpoint$"):
         save(checkpoints, 7)
-    assert names(folder) == [".1.old", ".config", ".x", "10", "7", "9"]
+    assert list_names(folder) == [".1.old", ".config", ".x", "10", "7", "9"]
     assert [file.read_text() for file in files] == ["mine"] * len(files)
 
 
@@ -267,7 +278,7 @@ def truncate(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "damage",
+    "corruption",
     [
         lambda target: truncate(target / "tensors.safetensors"),
         lambda target: truncate(target / "state.json"),
@@ -279,18 +290,18 @@ def truncate(path: Path) -> None:
         shutil.rmtree,
     ],
 )
-def test_a_damaged_checkpoint_is_a_user_error(
-    tmp_path: Path, damage: Callable[[Path], object]
+def test_load_checkpoint_reports_corruption_as_user_error(
+    tmp_path: Path, corruption: Callable[[Path], object]
 ) -> None:
     save(tmp_path, 1)
     target = save(tmp_path, 2)
-    damage(target)
+    corruption(target)
     with pytest.raises(UserError, match=f"^{target} is not a readable checkpoint: ") as caught:
         load_checkpoint(tmp_path, 2)
-    assert (caught.value.hint or "").startswith("complete checkpoints here: [1")
+    assert (caught.value.hint or "").startswith("available checkpoints: [1")
 
 
-def test_some_arrays_are_read_without_the_others(tmp_path: Path) -> None:
+def test_load_checkpoint_arrays_reads_only_prefixed_tensors(tmp_path: Path) -> None:
     tensors = {"net/a": torch.arange(3.0), "net/b": torch.ones(2, 2), "replay": torch.zeros(5)}
     save_checkpoint(tmp_path, 7, tensors, {})
     arrays = load_arrays(tmp_path, 7, "net/")
@@ -300,8 +311,8 @@ def test_some_arrays_are_read_without_the_others(tmp_path: Path) -> None:
     }
     with pytest.raises(UserError) as caught:
         load_arrays(tmp_path, 7, "nosuch/")
-    assert caught.value.message == f"{tmp_path / '7'} has no tensor named nosuch/..."
+    assert f"{tmp_path / '7'} has no tensor with the prefix 'nosuch/'" in caught.value.message
     with pytest.raises(UserError) as caught:
         load_arrays(tmp_path, 8, "net/")
     assert caught.value.message.startswith(f"{tmp_path / '8'} is not a readable checkpoint")
-    assert caught.value.hint == "complete checkpoints here: [7]"
+    assert caught.value.hint == "available checkpoints: [7]"

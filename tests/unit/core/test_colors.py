@@ -1,4 +1,4 @@
-"""The scale of colors: pale to dark without a turn, and text on it that can be read."""
+"""The severity color map: monotonic luminance and readable text colors."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ LEVELS = [k / 200 for k in range(201)]
 
 
 @pytest.mark.parametrize("k", range(len(ANCHORS)))
-def test_anchors_are_evenly_spaced(k: int) -> None:
+def test_color_map_stops_are_evenly_spaced(k: int) -> None:
     assert colour(k / (len(ANCHORS) - 1)) == ANCHORS[k]
 
 
-def test_between_anchors_channels_are_mixed() -> None:
-    # Half-way from fff bb e3 to fd dc 8a: (255 + 253) / 2, (251 + 220) / 2, (227 + 138) / 2.
+def test_color_map_interpolates_linearly_between_stops() -> None:
+    # Halfway from ff fb e3 to fd dc 8a: (255 + 253) / 2, (251 + 220) / 2, (227 + 138) / 2.
     assert colour(0.1) == "#feecb6"
 
 
 @pytest.mark.parametrize(("level", "expected"), [(-1.0, ANCHORS[0]), (7.0, ANCHORS[-1])])
-def test_beyond_the_ends_is_cut_off(level: float, expected: str) -> None:
+def test_color_map_clamps_out_of_range_levels(level: float, expected: str) -> None:
     assert colour(level) == expected
 
 
-def test_it_grows_darker_all_the_way() -> None:
+def test_color_map_darkens_monotonically() -> None:
     lightness = [contrast_ratio(colour(level), BLACK) for level in LEVELS]
     assert lightness == sorted(lightness, reverse=True)
 
 
-def test_text_can_be_read_on_every_color() -> None:
+def test_text_color_meets_minimum_contrast_at_every_level() -> None:
     assert all(
         contrast_ratio(colour(level), ink(colour(level))) >= MIN_CONTRAST_RATIO for level in LEVELS
     )
@@ -45,7 +45,7 @@ def test_text_can_be_read_on_every_color() -> None:
     assert ink(ANCHORS[-1]) == WHITE
 
 
-def test_contrast_is_that_of_the_guidelines() -> None:
+def test_contrast_ratio_matches_wcag_examples() -> None:
     assert contrast_ratio(BLACK, WHITE) == pytest.approx(21)
     assert contrast_ratio(WHITE, WHITE) == 1
     # A published example: #767676 is the lightest gray that passes 4.5 on white.

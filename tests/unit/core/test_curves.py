@@ -1,4 +1,4 @@
-"""Curves from records: what is drawn over what, and which lines belong to which run."""
+"""Training curves: choice of the x-axis, grouping of records, and panel layout."""
 
 import pytest
 from matplotlib.figure import Figure
@@ -13,14 +13,14 @@ from mlscale.core.report.curves import (
 from mlscale.core.report.panels import Panel, format_metric_title
 
 
-def test_curves_are_over_steps_where_there_are_any() -> None:
+def test_choose_x_axis_prefers_steps_over_epochs() -> None:
     assert choose_x_axis([{"outcome": "trained"}, {"epoch": 1, "step": 5}]) == "step"
     assert choose_x_axis([{"epoch": 1, "loss": 2.0}]) == "epoch"
     assert choose_x_axis([{"loss": 2.0}]) is None
     assert choose_x_axis([{"epoch": 1, "step": 5}], "chars") is None
 
 
-def test_numbers_that_never_vary_or_only_count_have_no_curve() -> None:
+def test_extract_curves_skips_constant_and_counter_keys() -> None:
     records = [
         {"step": 1, "loss": 2.0, "replicas": 4, "seconds": 1.0, "only": 1.0},
         {"step": 2, "loss": 1.0, "replicas": 4, "seconds": 2.0, "accuracy": None},
@@ -32,7 +32,7 @@ def test_numbers_that_never_vary_or_only_count_have_no_curve() -> None:
     assert (line.label, line.x, line.y) == ("", [1, 2], [2.0, 1.0])
 
 
-def test_training_runs_of_a_grid_have_lines_of_their_own() -> None:
+def test_extract_curves_separates_sweep_runs_by_tag_and_seed() -> None:
     records = [
         {"agent": agent, "seed": seed, "step": step, "return": value * step, "loss": -value * step}
         for agent, seed, value in (("dqn", 0, 1), ("dqn", 1, 2), ("mbe", 0, 3))
@@ -40,23 +40,23 @@ def test_training_runs_of_a_grid_have_lines_of_their_own() -> None:
     ]
     curves = curves_of(records, "step", label="mine", first=("loss",))
     assert list(curves) == ["loss", "return"]
-    found = [(line.label, line.y) for line in curves["return"]]
-    assert found == [("mine, dqn", [1, 2]), ("mine, dqn", [2, 4]), ("mine, mbe", [3, 6])]
+    series = [(line.label, line.y) for line in curves["return"]]
+    assert series == [("mine, dqn", [1, 2]), ("mine, dqn", [2, 4]), ("mine, mbe", [3, 6])]
 
 
-def test_long_curves_show_means_of_records_in_a_row() -> None:
+def test_extract_curves_downsamples_long_curves_by_averaging() -> None:
     records = [{"step": step, "loss": -step} for step in range(2 * MAX_CURVE_POINTS)]
     (line,) = curves_of(records, "step")["loss"]
     assert len(line.x) == MAX_CURVE_POINTS
     assert (line.x[:2], line.y[:2]) == ([0.5, 2.5], [-0.5, -2.5])
 
 
-def test_training_runs_of_other_sizes_are_told_apart_by_them() -> None:
+def test_extract_curves_labels_runs_by_replica_count() -> None:
     records = [{"n": n, "step": step, "loss": n * step} for n in (8, 16) for step in (1, 2)]
     assert [line.label for line in curves_of(records, "step")["loss"]] == ["n = 8", "n = 16"]
 
 
-def test_the_first_numbers_have_panels_and_the_lowest_name_the_axis() -> None:
+def test_curves_are_capped_at_max_panels_and_only_bottom_panels_have_x_label() -> None:
     names = [f"number_{k}" for k in range(MAX_PANELS + 3)]
     records = [{"step": step} | dict.fromkeys(names, step) for step in (1, 2)]
     curves = curves_of(records, "step")

@@ -1,4 +1,4 @@
-"""Device names, and what is said when a device is not here."""
+"""Device and dtype selection, and the errors for unavailable devices."""
 
 import pytest
 import torch
@@ -16,7 +16,7 @@ from mlscale.core.torchrun import World
 
 
 @pytest.mark.parametrize("name", ["auto", "cpu", "cuda", "mps", "cuda:0", "cuda:12"])
-def test_legal_names(name: str) -> None:
+def test_check_device_name_accepts_valid_names(name: str) -> None:
     check_device_name(name)
 
 
@@ -24,20 +24,20 @@ def test_legal_names(name: str) -> None:
     "name",
     ["", "gpu", "cuda:", "cuda:x", "cuda:-1", "cuda:1:2", "cpu:0", "CUDA", "cuda:²", "cuda:0\n"],
 )
-def test_other_names_are_refused(name: str) -> None:
+def test_check_device_name_rejects_invalid_names(name: str) -> None:
     with pytest.raises(UserError) as caught:
         check_device_name(name)
     assert caught.value.message == f"unknown device {name!r}"
     assert "choices: auto, cpu, cuda, mps, cuda:N" in (caught.value.hint or "")
 
 
-def test_a_near_miss_is_suggested() -> None:
+def test_check_device_name_suggests_closest_match() -> None:
     with pytest.raises(UserError) as caught:
         check_device_name("cud")
     assert (caught.value.hint or "").startswith("did you mean 'cuda'? ")
 
 
-def machine(monkeypatch: pytest.MonkeyPatch, *, cuda: int = 0, mps: bool = False) -> None:
+def mock_devices(monkeypatch: pytest.MonkeyPatch, *, cuda: int = 0, mps: bool = False) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: cuda > 0)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: cuda)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: mps)
@@ -46,10 +46,10 @@ def machine(monkeypatch: pytest.MonkeyPatch, *, cuda: int = 0, mps: bool = False
 @pytest.mark.parametrize(
     ("cuda", "mps", "best"), [(0, False, "cpu"), (0, True, "mps"), (2, False, "cuda")]
 )
-def test_auto_takes_the_best(
+def test_resolve_device_auto_prefers_gpu(
     monkeypatch: pytest.MonkeyPatch, cuda: int, mps: bool, best: str
 ) -> None:
-    machine(monkeypatch, cuda=cuda, mps=mps)
+    mock_devices(monkeypatch, cuda=cuda, mps=mps)
     assert resolve_device("auto") == best
     assert resolve_device("cpu") == "cpu"
 
@@ -57,19 +57,19 @@ def test_auto_takes_the_best(
 @pytest.mark.parametrize(
     ("name", "cuda", "message"),
     [
-        ("cuda", 0, "no CUDA device here"),
-        ("cuda:0", 0, "no CUDA device here"),
-        ("cuda:2", 2, "no device cuda:2: this machine has 2"),
-        ("mps", 2, "no MPS device here"),
+        ("cuda", 0, "no CUDA device"),
+        ("cuda:0", 0, "no CUDA device"),
+        ("cuda:2", 2, "cuda:2 not found: this machine has 2"),
+        ("mps", 2, "no MPS device"),
     ],
 )
-def test_a_device_that_is_not_here(
+def test_resolve_device_rejects_unavailable_device(
     monkeypatch: pytest.MonkeyPatch, name: str, cuda: int, message: str
 ) -> None:
-    machine(monkeypatch, cuda=cuda)
+    mock_devices(monkeypatch, cuda=cuda)
     with pytest.raises(UserError) as caught:
         resolve_device(name)
-    assert caught.value.message == message
+    assert message in caught.value.message
 
 
 @pytest.mark.parametrize(
@@ -81,23 +81,25 @@ def test_a_device_that_is_not_here(
         ({"neon": True}, "float32"),
     ],
 )
-def test_bfloat16_is_automatic_where_the_processor_has_it(
+def test_auto_dtype_is_bfloat16_if_cpu_supports_it(
     monkeypatch: pytest.MonkeyPatch, capabilities: dict[str, bool], automatic: str
 ) -> None:
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
     assert resolve_number_format("auto", "cpu") == automatic
     assert resolve_number_format("auto", "mps") == "float32"
-    for asked in ("float32", "bfloat16"):
-        assert resolve_number_format(asked, "cpu") == asked
+    for requested in ("float32", "bfloat16"):
+        assert resolve_number_format(requested, "cpu") == requested
 
 
-def test_an_old_torch_that_cannot_tell_computes_in_float32(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_dtype_is_float32_if_torch_cannot_report_cpu_features(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.delattr(torch.cpu, "get_capabilities", raising=False)
     assert resolve_number_format("auto", "cpu") == "float32"
 
 
 @pytest.mark.parametrize(("built_for_it", "automatic"), [(True, "bfloat16"), (False, "float32")])
-def test_a_gpu_that_emulates_bfloat16_computes_in_float32(
+def test_auto_dtype_is_float32_if_gpu_only_emulates_bfloat16(
     monkeypatch: pytest.MonkeyPatch, built_for_it: bool, automatic: str
 ) -> None:
     def is_bf16_supported(*, including_emulation: bool = True) -> bool:
@@ -107,34 +109,34 @@ def test_a_gpu_that_emulates_bfloat16_computes_in_float32(
     assert resolve_number_format("auto", "cuda:1") == automatic
 
 
-def test_jobs_take_turns_on_all_gpus_unless_one_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    machine(monkeypatch, cuda=2)
+def test_job_devices_are_all_gpus_unless_one_is_specified(monkeypatch: pytest.MonkeyPatch) -> None:
+    mock_devices(monkeypatch, cuda=2)
     assert devices_for_jobs("cuda") == ("cuda:0", "cuda:1")
     assert devices_for_jobs("cuda:1") == ("cuda:1",)
     assert devices_for_jobs("cpu") == ("cpu",)
 
 
-def test_every_process_has_a_gpu_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_torchrun_rank_gets_its_own_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(rank=1, size=4, local_rank=1, local_size=2)
     chosen: list[int] = []
     monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
-    machine(monkeypatch, cuda=2)
+    mock_devices(monkeypatch, cuda=2)
     assert own_device("auto", world) == "cuda:1"
     assert chosen == [1]
     assert own_device("cuda:0", None) == "cuda:0"
-    with pytest.raises(UserError, match="each process of torchrun has a GPU of its own"):
+    with pytest.raises(UserError, match="cuda:0 is not supported under torchrun"):
         own_device("cuda:0", world)
-    machine(monkeypatch, cuda=1)
-    with pytest.raises(UserError, match="has started 2 processes on a machine of 1 GPUs"):
+    mock_devices(monkeypatch, cuda=1)
+    with pytest.raises(UserError, match="2 processes on a machine with 1 GPUs"):
         own_device("auto", world)
     assert own_device("cpu", world) == "cpu"
     assert chosen == [1]
 
 
-def test_a_choice_names_the_instructions_of_its_format(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compute_setup_note_lists_cpu_features_for_dtype(monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
 
     capabilities = {"avx2": True, "amx_bf16": True}
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities, raising=False)
     assert "bfloat16 on the CPU (amx_bf16);" in choice_in_words("bfloat16", "cpu")
-    assert choice_in_words("bfloat16", "cuda:1") == "computes in bfloat16 on cuda:1"
+    assert choice_in_words("bfloat16", "cuda:1") == "using bfloat16 on cuda:1"

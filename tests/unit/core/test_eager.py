@@ -1,4 +1,4 @@
-"""Optimizers that do not import torch's compiler, against torch's own."""
+"""The eager-only optimizers, compared with those of `torch.optim`."""
 
 import copy
 import subprocess
@@ -10,8 +10,8 @@ import torch
 from mlscale.core.training import eager
 
 
-def trained(kind, settings):
-    """Return weights after four steps, each by a new optimizer with the state of the last."""
+def run_optimizer_steps(kind, settings):
+    """Return the weights after each of four steps, restoring the state into a new optimizer."""
     weight = torch.linspace(-1, 1, 7).requires_grad_()
     state, seen = None, []
     for _ in range(4):
@@ -30,13 +30,13 @@ def trained(kind, settings):
     ("name", "settings"),
     [("SGD", {"momentum": 0.9}), ("Adam", {}), ("Adam", {"fused": True}), ("AdamW", {})],
 )
-def test_steps_state_and_hooks_are_those_of_torch(name, settings):
-    expected = trained(getattr(torch.optim, name), settings)
+def test_eager_optimizers_match_torch_steps_state_and_hooks(name, settings):
+    expected = run_optimizer_steps(getattr(torch.optim, name), settings)
     assert len(expected) == 4
-    assert trained(getattr(eager, name), settings) == expected
+    assert run_optimizer_steps(getattr(eager, name), settings) == expected
 
 
-def test_the_compiler_is_not_imported():
+def test_eager_optimizers_do_not_import_dynamo():
     code = """
 import sys, torch
 from mlscale.core.training import eager

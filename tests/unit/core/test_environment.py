@@ -1,4 +1,4 @@
-"""What a result was made with."""
+"""The environment recorded with a result."""
 
 import importlib.metadata
 import os
@@ -18,37 +18,40 @@ def git(folder: Path, *arguments: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
 
-def test_describe(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_describe_environment_records_versions_command_and_device(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(sys, "argv", ["/usr/bin/mlscale", "atari", "score", "my file.csv"])
-    found = environment.describe("cuda:1")
-    assert found["mlscale"] == mlscale.__version__
-    assert found["command"] == "mlscale atari score 'my file.csv'"
-    assert found["device"] == "cuda:1"
-    assert found["python"] == ".".join(map(str, sys.version_info[:3]))
-    assert found["torch"] == importlib.metadata.version("torch") == found["packages"]["torch"]
-    assert found["threads"] == environment.usable_cpus() >= 1
+    info = environment.describe("cuda:1")
+    assert info["mlscale"] == mlscale.__version__
+    assert info["command"] == "mlscale atari score 'my file.csv'"
+    assert info["device"] == "cuda:1"
+    assert info["python"] == ".".join(map(str, sys.version_info[:3]))
+    assert info["torch"] == importlib.metadata.version("torch") == info["packages"]["torch"]
+    assert info["threads"] == environment.usable_cpus() >= 1
 
 
-def test_a_command_of_python_m_is_named_as_typed_otherwise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_describe_environment_records_python_m_as_mlscale(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["/lib/mlscale/__main__.py", "walk", "train"])
     assert environment.describe()["command"] == "mlscale walk train"
 
 
-def test_describe_imports_nothing_heavy() -> None:
+def test_describe_environment_imports_no_heavy_modules() -> None:
     code = (
-        "import sys; from mlscale.core import environment as e; e.describe();"
+        "import sys; from mlscale.core import environment as e; "
+        f"e.{environment.describe.__name__}();"
         "print({'torch', 'numpy', 'gymnasium', 'transformers'} & sys.modules.keys())"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"
 
 
-def test_a_package_that_is_not_there_has_no_version() -> None:
+def test_package_version_is_none_if_not_installed() -> None:
     assert environment.version_of("no-such-package-anywhere") is None
 
 
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs CPU affinity")
-def test_cpus_are_those_this_process_may_use() -> None:
+def test_usable_cpu_count_respects_affinity() -> None:
     allowed = os.sched_getaffinity(0)
     try:
         os.sched_setaffinity(0, {min(allowed)})
@@ -57,7 +60,9 @@ def test_cpus_are_those_this_process_may_use() -> None:
         os.sched_setaffinity(0, allowed)
 
 
-def test_the_git_state_of_a_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_describe_environment_records_git_commit_and_dirty_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     package = tmp_path / "mlscale"
     package.mkdir()
     code = package / "__init__.py"
@@ -65,8 +70,8 @@ def test_the_git_state_of_a_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(mlscale, "__file__", str(code))
 
     def state() -> tuple[str, bool]:
-        found = environment.describe()
-        return found["git"], found["dirty"]
+        info = environment.describe()
+        return info["git"], info["dirty"]
 
     assert state() == ("", False)  # no repository
     git(tmp_path, "init", "-q")

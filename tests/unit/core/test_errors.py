@@ -1,4 +1,4 @@
-"""Errors: exit codes, near misses, and the way through a process boundary."""
+"""Errors: exit codes, pickling and "did you mean" suggestions."""
 
 import pickle
 
@@ -19,7 +19,7 @@ from mlscale.core.errors import (
 @pytest.mark.parametrize(
     ("kind", "code"), [(UserError, 2), (WorkFailed, 1), (Interrupted, 130), (MlscaleError, 1)]
 )
-def test_exit_codes_and_pickling(kind: type[MlscaleError], code: int) -> None:
+def test_errors_keep_exit_code_and_hint_when_pickled(kind: type[MlscaleError], code: int) -> None:
     error = pickle.loads(pickle.dumps(kind("what", "way out")))
     assert type(error) is kind
     assert (str(error), error.message, error.hint, error.exit_code) == (
@@ -31,7 +31,7 @@ def test_exit_codes_and_pickling(kind: type[MlscaleError], code: int) -> None:
     assert error.partial is None
 
 
-def test_nearest_ignores_case_and_keeps_the_choices_own_spelling() -> None:
+def test_find_closest_match_ignores_case_and_keeps_spelling() -> None:
     assert nearest("PONG", ["breakout", "Pong"]) == "Pong"
     assert nearest("pogn", ["breakout", "pong"]) == "pong"
     assert nearest("zzz", ["breakout", "pong"]) is None
@@ -39,15 +39,15 @@ def test_nearest_ignores_case_and_keeps_the_choices_own_spelling() -> None:
 
 
 @given(st.text(max_size=12), st.lists(st.text(max_size=12)))
-def test_nearest_returns_a_choice_or_nothing(name: str, choices: list[str]) -> None:
+def test_find_closest_match_returns_a_choice_or_none(name: str, choices: list[str]) -> None:
     assert nearest(name, choices) in [*choices, None]
     if name.casefold() in {choice.casefold() for choice in choices} and name:
-        found = nearest(name, choices)
-        assert found is not None
-        assert found.casefold() == name.casefold()
+        match = nearest(name, choices)
+        assert match is not None
+        assert match.casefold() == name.casefold()
 
 
-def test_unknown_name_says_what_it_could_have_been() -> None:
+def test_unknown_name_error_suggests_closest_match() -> None:
     near = unknown_name("game", "pnog", ["pong"], listing="`x` lists them")
     far = unknown_name("game", "zzzz", ["pong"], listing="`x` lists them")
     assert (near.message, near.hint) == (

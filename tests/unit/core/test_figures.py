@@ -1,4 +1,4 @@
-"""Figures: one style, the same bytes every time, names as they are."""
+"""Figure rendering: shared style, reproducible bytes and literal labels."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def paint(figure: Figure) -> None:
     axes.set_title("a $5 <b> & $x_1$ $ \N{HANGUL SYLLABLE HAN}\x1b")
 
 
-def test_a_figure_is_saved_twice_and_returned(tmp_path: Path) -> None:
+def test_render_figure_writes_svg_and_png_and_returns_svg(tmp_path: Path) -> None:
     run = Run("test", Config(), tmp_path)
     svg = draw(run, "curve", paint, height_in=2)
     assert run.artifacts == ["figures/curve.svg", "figures/curve.png"]
@@ -48,7 +48,7 @@ def test_a_figure_is_saved_twice_and_returned(tmp_path: Path) -> None:
     assert (tmp_path / "figures/curve.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_the_same_figure_has_the_same_bytes(tmp_path: Path) -> None:
+def test_render_figure_is_byte_reproducible(tmp_path: Path) -> None:
     for name in ("a", "b"):
         draw(Run("test", Config(), tmp_path / name), "curve", paint, height_in=2)
     for file in ("figures/curve.svg", "figures/curve.png"):
@@ -56,13 +56,13 @@ def test_the_same_figure_has_the_same_bytes(tmp_path: Path) -> None:
     assert "<dc:date>" not in (tmp_path / "a/figures/curve.svg").read_text("utf-8")
 
 
-def test_names_are_drawn_as_text_whatever_they_hold() -> None:
+def test_figure_text_is_not_parsed_as_math_or_markup() -> None:
     svg = draw(Run("test", Config()), "curve", paint, height_in=2)
     texts = [element.text for element in ElementTree.fromstring(svg).iter(f"{SVG}text")]
     assert "a $5 <b> & $x_1$ $ \N{HANGUL SYLLABLE HAN}\\x1b" in texts
 
 
-def test_the_users_style_neither_shows_nor_is_lost() -> None:
+def test_render_figure_ignores_and_restores_user_rc_params() -> None:
     import matplotlib as mpl
 
     had_pyplot = "matplotlib.pyplot" in sys.modules
@@ -75,10 +75,10 @@ def test_the_users_style_neither_shows_nor_is_lost() -> None:
     assert ("matplotlib.pyplot" in sys.modules) is had_pyplot
 
 
-def test_looks_differ_and_stay_apart_when_colors_repeat() -> None:
+def test_series_styles_stay_distinct_when_colors_repeat() -> None:
     assert look(3) == look(3)
-    looks = [look(k) for k in range(len(PALETTE) * len(SERIES_MARKERS))]
-    assert len({(one.color, one.marker) for one in looks}) == len(looks)
+    styles = [look(k) for k in range(len(PALETTE) * len(SERIES_MARKERS))]
+    assert len({(style.color, style.marker) for style in styles}) == len(styles)
 
 
 @pytest.mark.parametrize(
@@ -90,11 +90,11 @@ def test_looks_differ_and_stay_apart_when_colors_repeat() -> None:
         ("_hidden", "\u200a_hidden"),
     ],
 )
-def test_short(name: str, label: str) -> None:
+def test_truncate_label_shortens_and_sanitizes_names(name: str, label: str) -> None:
     assert short(name) == label
 
 
-def test_legend_columns_are_as_many_as_fit() -> None:
+def test_legend_uses_as_many_columns_as_fit() -> None:
     assert _count_legend_columns([5, 5, 5], 7.2) == 3
     assert _count_legend_columns([30, 30, 30], 7.2) == 2
     assert _count_legend_columns([90, 90], 7.2) == 1

@@ -1,4 +1,4 @@
-"""Whole files: the old content or the new, and JSON that is always JSON."""
+"""Atomic file writes and strict JSON."""
 
 import errno
 import json
@@ -15,7 +15,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.files import to_json, write_atomic, writing
 
 
-def test_text_and_bytes_are_written_whole_and_alone(tmp_path: Path) -> None:
+def test_write_atomic_writes_text_and_bytes_without_leftovers(tmp_path: Path) -> None:
     write_atomic(tmp_path / "a.txt", "naïve\n")
     write_atomic(tmp_path / "a.txt", b"\x00\xff")
     assert (tmp_path / "a.txt").read_bytes() == b"\x00\xff"
@@ -26,7 +26,7 @@ def test_text_and_bytes_are_written_whole_and_alone(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("step", ["fsync", "replace"])
 @pytest.mark.parametrize(
-    ("raised", "becomes", "says"),
+    ("raised", "expected_type", "pattern"),
     [
         (OSError(errno.ENOSPC, "No space left"), WorkFailed, "cannot write .*: No space left"),
         (OSError(errno.EDQUOT, "Quota exceeded"), WorkFailed, "cannot write .*: Quota exceeded"),
@@ -35,13 +35,13 @@ def test_text_and_bytes_are_written_whole_and_alone(tmp_path: Path) -> None:
         (KeyboardInterrupt("now"), KeyboardInterrupt, "now"),
     ],
 )
-def test_a_failed_write_leaves_the_old_content_and_nothing_else(
+def test_failed_write_atomic_keeps_old_content(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     step: str,
     raised: BaseException,
-    becomes: type[BaseException],
-    says: str,
+    expected_type: type[BaseException],
+    pattern: str,
 ) -> None:
     target = tmp_path / "a.txt"
     write_atomic(target, "old")
@@ -51,32 +51,32 @@ def test_a_failed_write_leaves_the_old_content_and_nothing_else(
 
     with monkeypatch.context() as patch:
         patch.setattr(*((os, "fsync") if step == "fsync" else (Path, "replace")), fail)
-        with pytest.raises(becomes, match=says):
+        with pytest.raises(expected_type, match=pattern):
             write_atomic(target, "new")
     assert target.read_text() == "old"
     assert list(tmp_path.iterdir()) == [target]
 
 
 @pytest.mark.parametrize(
-    ("place", "reason"),
+    ("target", "reason"),
     [("file/a.txt", "Not a directory"), ("none/a.txt", "No such file"), ("folder", "directory")],
 )
-def test_a_place_that_cannot_be_written_is_named(tmp_path: Path, place: str, reason: str) -> None:
+def test_write_atomic_error_names_unwritable_path(tmp_path: Path, target: str, reason: str) -> None:
     (tmp_path / "file").write_text("x")
     (tmp_path / "folder" / "full").mkdir(parents=True)
     with pytest.raises(UserError, match=reason) as caught:
-        write_atomic(tmp_path / place, "new")
-    assert caught.value.message.startswith(f"cannot write {tmp_path / place}: ")
+        write_atomic(tmp_path / target, "new")
+    assert caught.value.message.startswith(f"cannot write {tmp_path / target}: ")
     assert caught.value.hint == "choose another directory with --out DIR"
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["file", "folder"]
 
 
-def test_writing_lets_other_errors_pass() -> None:
+def test_translate_write_errors_ignores_other_exceptions() -> None:
     with pytest.raises(ZeroDivisionError), writing(Path("x")):
         _ = 1 / 0
 
 
-values = st.recursive(
+json_values = st.recursive(
     st.none()
     | st.booleans()
     | st.integers()
@@ -87,16 +87,16 @@ values = st.recursive(
 )
 
 
-@given(values, st.sampled_from(["utf-8", "ascii", "latin-1"]))
-def test_json_reads_back_equal_from_any_encoding(value: Any, encoding: str) -> None:
+@given(json_values, st.sampled_from(["utf-8", "ascii", "latin-1"]))
+def test_to_json_round_trips_in_any_encoding(value: Any, encoding: str) -> None:
     assert json.loads(to_json(value, encoding=encoding).encode(encoding).decode(encoding)) == value
 
 
-def test_json_keeps_letters_readable() -> None:
+def test_to_json_does_not_escape_non_ascii_letters() -> None:
     assert to_json({"a": "é"}, indent=None) == '{"a": "é"}'
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, [-math.inf], {"a": {"b": math.nan}}])
-def test_json_has_no_nan(value: Any) -> None:
+def test_to_json_rejects_nan_and_infinity(value: Any) -> None:
     with pytest.raises(ValueError, match="not JSON compliant"):
         to_json(value)

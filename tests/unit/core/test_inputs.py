@@ -43,7 +43,7 @@ def test_fingerprint_skips_own_run_pipes_and_link_cycles():
     assert compute_fingerprint(Path("data/pipe")) is None
 
 
-def test_merge_names_host_and_file_that_differ():
+def test_input_recorder_merge_names_host_and_file_that_differ():
     with recording() as worker:
         track_input("data")
     report = worker.take_report()

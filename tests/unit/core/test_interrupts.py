@@ -1,4 +1,4 @@
-"""Interrupts held back: until when, against what, and what is as it was afterwards."""
+"""Deferred interrupts: when they are raised, repeated signals and handler restoration."""
 
 import contextlib
 import functools
@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from mlscale.core import interrupts
-from mlscale.core.interrupts import INTERRUPT_SIGNALS, ONE_PRESS_S, deferred_interrupts
+from mlscale.core.interrupts import INTERRUPT_SIGNALS, SIGNAL_DEBOUNCE_S, deferred_interrupts
 
 
 class Terminated(Exception):
-    """What this file's own handler of SIGTERM raises."""
+    """Raised by the SIGTERM handler that these tests install."""
 
 
 @pytest.fixture(autouse=True)
 def handlers() -> Iterator[None]:
-    """Handlers of this file's own, so that a signal not held back ends no test run."""
+    """Install signal handlers so that an undeferred signal does not end the test session."""
 
     def terminate(number: int, frame: object) -> None:
         raise Terminated
@@ -33,14 +33,14 @@ def handlers() -> Iterator[None]:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The time in seconds, as a list of one number to set."""
+    """Mock `time.monotonic` with a one-element list that tests can modify."""
     now_s = [100.0]
     monkeypatch.setattr(interrupts.time, "monotonic", lambda: now_s[0])
     return now_s
 
 
-def hold(*steps: Callable[[], object]) -> None:
-    """Do the steps, one after another, with interrupts held back."""
+def run_deferred(*steps: Callable[[], object]) -> None:
+    """Run the steps in order with interrupts deferred."""
     with deferred_interrupts():
         for step in steps:
             step()
@@ -51,54 +51,54 @@ def send(number: int) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize("number", INTERRUPT_SIGNALS)
-def test_an_interrupt_waits_for_the_end_of_the_block(number: int) -> None:
+def test_interrupt_is_deferred_until_end_of_block(number: int) -> None:
     done: list[str] = []
     with pytest.raises(KeyboardInterrupt):
-        hold(send(number), lambda: done.append("the rest of the step"))
+        run_deferred(send(number), lambda: done.append("the rest of the step"))
     assert done == ["the rest of the step"]
 
 
-def test_the_block_is_told() -> None:
-    told = []
-    with contextlib.suppress(KeyboardInterrupt), deferred_interrupts() as held:
-        told.append(held.pending)
+def test_interrupt_sets_pending_flag() -> None:
+    pending = []
+    with contextlib.suppress(KeyboardInterrupt), deferred_interrupts() as state:
+        pending.append(state.pending)
         signal.raise_signal(signal.SIGINT)
-        told.append(held.pending)
-    assert told == [False, True]
+        pending.append(state.pending)
+    assert pending == [False, True]
 
 
-def test_without_one_the_block_ends_as_any() -> None:
-    hold(lambda: None)
+def test_deferred_block_without_signal_exits_normally() -> None:
+    run_deferred(lambda: None)
 
 
-def test_ctrl_c_again_stops_at_once(clock: list[float]) -> None:
+def test_second_ctrl_c_interrupts_immediately(clock: list[float]) -> None:
     done: list[str] = []
-    wait = functools.partial(clock.__setitem__, 0, clock[0] + ONE_PRESS_S)
+    wait = functools.partial(clock.__setitem__, 0, clock[0] + SIGNAL_DEBOUNCE_S)
     with pytest.raises(KeyboardInterrupt):
-        hold(send(signal.SIGINT), wait, send(signal.SIGINT), lambda: done.append("never"))
+        run_deferred(send(signal.SIGINT), wait, send(signal.SIGINT), lambda: done.append("never"))
     assert done == []
 
 
 @pytest.mark.parametrize(
     ("first", "second", "later_s"),
     [
-        (signal.SIGINT, signal.SIGINT, 0.9 * ONE_PRESS_S),  # one press, passed on by a wrapper
+        (signal.SIGINT, signal.SIGINT, 0.9 * SIGNAL_DEBOUNCE_S),  # Forwarded by a wrapper.
         (signal.SIGTERM, signal.SIGTERM, 60),  # schedulers repeat it, and then kill
         (signal.SIGINT, signal.SIGTERM, 60),
     ],
 )
-def test_other_repetitions_change_nothing(
+def test_duplicate_sigint_and_repeated_sigterm_stay_deferred(
     first: int, second: int, later_s: float, clock: list[float]
 ) -> None:
     done: list[str] = []
     wait = functools.partial(clock.__setitem__, 0, clock[0] + later_s)
     with pytest.raises(KeyboardInterrupt):
-        hold(send(first), wait, send(second), lambda: done.append("the rest of the step"))
+        run_deferred(send(first), wait, send(second), lambda: done.append("the rest of the step"))
     assert done == ["the rest of the step"]
 
 
 @pytest.mark.parametrize("error", [None, ValueError])
-def test_afterwards_signals_do_what_they_did(error: type[Exception] | None) -> None:
+def test_signal_handlers_are_restored_after_block(error: type[Exception] | None) -> None:
     try:
         with deferred_interrupts():
             if error is not None:
@@ -111,12 +111,12 @@ def test_afterwards_signals_do_what_they_did(error: type[Exception] | None) -> N
         signal.raise_signal(signal.SIGTERM)
 
 
-def test_an_error_is_not_hidden_by_an_interrupt() -> None:
+def test_deferred_interrupt_does_not_mask_exception() -> None:
     with pytest.raises(ZeroDivisionError):
-        hold(send(signal.SIGINT), lambda: 1 / 0)
+        run_deferred(send(signal.SIGINT), lambda: 1 / 0)
 
 
-def test_a_signal_that_is_ignored_stays_ignored() -> None:
+def test_ignored_signal_stays_ignored_in_deferred_block() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     with deferred_interrupts() as held:
         signal.raise_signal(signal.SIGINT)
@@ -124,7 +124,7 @@ def test_a_signal_that_is_ignored_stays_ignored() -> None:
     assert signal.getsignal(signal.SIGINT) == signal.SIG_IGN
 
 
-def test_outside_the_main_thread_nothing_is_held_back() -> None:
+def test_interrupts_are_not_deferred_outside_main_thread() -> None:
     seen = []
 
     def work() -> None:

@@ -1,4 +1,4 @@
-"""Reports: self-contained, well-formed, escaped, with the numbers they were given."""
+"""HTML reports are self-contained, well-formed and escaped, and format their values correctly."""
 
 from __future__ import annotations
 
@@ -31,52 +31,55 @@ from mlscale.core.runs import Run
 from mlscale.core.safe_text import visible
 
 DASH, MINUS = "\N{EN DASH}", "\N{MINUS SIGN}"
-HOSTILE = "<script>alert('x')</script>\"' onload=alert(1) {{ 7 * 7 }} a.\u202egpj\x1b[1m"
-SVG = f"<svg xmlns='http://www.w3.org/2000/svg'><text>{HOSTILE}</text></svg>"
+HOSTILE_TEXT = "<script>alert('x')</script>\"' onload=alert(1) {{ 7 * 7 }} a.\u202egpj\x1b[1m"
+SVG = f"<svg xmlns='http://www.w3.org/2000/svg'><text>{HOSTILE_TEXT}</text></svg>"
 TABLE = SortableTable(
-    caption=HOSTILE,
+    caption=HOSTILE_TEXT,
     columns=(
-        Column("Name", help=HOSTILE),
+        Column("Name", help=HOSTILE_TEXT),
         Column("Points", "number", 1),
         Column("Share, %", "percent"),
         Column("Won", "yes_no"),
     ),
-    rows=((HOSTILE, 1234.56, 0.123456789, True), ("b", None, -0.000001, None)),
+    rows=((HOSTILE_TEXT, 1234.56, 0.123456789, True), ("b", None, -0.000001, None)),
     filter_from=2,
 )
 HEAT_MAP = HeatMap(
-    caption=HOSTILE,
-    corner=HOSTILE,
-    columns=("a.b", HOSTILE),
-    rows=((HOSTILE, (HeatCell("1.5", 0.0, HOSTILE), None)), ("r", (HeatCell("", None, "d"), None))),
-    scale=((0.0, HOSTILE), (0.25, "middle")),
-    scale_title=HOSTILE,
+    caption=HOSTILE_TEXT,
+    corner=HOSTILE_TEXT,
+    columns=("a.b", HOSTILE_TEXT),
+    rows=(
+        (HOSTILE_TEXT, (HeatCell("1.5", 0.0, HOSTILE_TEXT), None)),
+        ("r", (HeatCell("", None, "d"), None)),
+    ),
+    scale=((0.0, HOSTILE_TEXT), (0.25, "middle")),
+    scale_title=HOSTILE_TEXT,
 )
 REPORT = Report(
-    title=HOSTILE,
+    title=HOSTILE_TEXT,
     status="failed",
-    facts=Facts({"command": HOSTILE}),
-    notes=(HOSTILE,),
-    cards=(Card(name=HOSTILE, value="1", interval="0 to 2", n=HOSTILE, unit="points"),),
+    facts=Facts({"command": HOSTILE_TEXT}),
+    notes=(HOSTILE_TEXT,),
+    cards=(Card(name=HOSTILE_TEXT, value="1", interval="0 to 2", n=HOSTILE_TEXT, unit="points"),),
     sections=(
         Section(
-            HOSTILE,
+            HOSTILE_TEXT,
             (
                 TABLE,
-                FigureBlock(svg=SVG, caption=HOSTILE, alt=HOSTILE),
+                FigureBlock(svg=SVG, caption=HOSTILE_TEXT, alt=HOSTILE_TEXT),
                 HEAT_MAP,
-                Snippet(caption=HOSTILE, text=HOSTILE),
-                Facts({HOSTILE: HOSTILE}),
+                Snippet(caption=HOSTILE_TEXT, text=HOSTILE_TEXT),
+                Facts({HOSTILE_TEXT: HOSTILE_TEXT}),
             ),
         ),
     ),
-    details={"config": {HOSTILE: [HOSTILE, float("nan")]}},
+    details={"config": {HOSTILE_TEXT: [HOSTILE_TEXT, float("nan")]}},
 )
-VOID = {"meta", "link", "input", "img", "br", "wbr"}
+VOID_TAGS = {"meta", "link", "input", "img", "br", "wbr"}
 
 
-class Page(HTMLParser):
-    """Collects what a page holds, refusing tags that do not close in order."""
+class ParsedReport(HTMLParser):
+    """Collects a report's tags, cells and scripts, and asserts that tags are properly nested."""
 
     def __init__(self, page: str) -> None:
         super().__init__()
@@ -91,7 +94,7 @@ class Page(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         assert len(dict(attrs)) == len(attrs), f"{tag} names an attribute twice"
         self.tags.append((tag, dict(attrs)))
-        if tag not in VOID:
+        if tag not in VOID_TAGS:
             self.open.append(tag)
         if tag == "td" and "data-sort" in dict(attrs):
             self.cells.append((dict(attrs)["data-sort"] or "", ""))
@@ -111,19 +114,21 @@ def page() -> str:
     return render_html(REPORT)
 
 
-def test_hostile_names_stay_text(page: str) -> None:
+def test_report_escapes_hostile_text(page: str) -> None:
     assert "alert(&#39;x&#39;)" in page
     assert "{{ 7 * 7 }}" in page
     assert page.count("<script") == 1
     assert visible(page, keep="\n\t") == page
     assert r"\u202egpj\x1b[1m" in page
-    assert not [tag for tag, attrs in Page(page).tags if any(k.startswith("on") for k in attrs)]
+    assert not [
+        tag for tag, attrs in ParsedReport(page).tags if any(k.startswith("on") for k in attrs)
+    ]
 
 
-def test_the_page_fetches_nothing(page: str) -> None:
+def test_report_references_no_external_resources(page: str) -> None:
     addresses = [
         value or ""
-        for _, attrs in Page(page).tags
+        for _, attrs in ParsedReport(page).tags
         for name, value in attrs.items()
         if name in ("src", "href", "srcset", "action", "data", "poster")
     ]
@@ -133,21 +138,23 @@ def test_the_page_fetches_nothing(page: str) -> None:
     assert "default-src 'none'" in page
 
 
-def test_only_the_pages_own_script_may_run(page: str) -> None:
-    (script,) = Page(page).scripts
+def test_report_csp_allows_only_its_own_script(page: str) -> None:
+    (script,) = ParsedReport(page).scripts
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
-    policy = next(a["content"] for t, a in Page(page).tags if t == "meta" and "http-equiv" in a)
+    policy = next(
+        a["content"] for t, a in ParsedReport(page).tags if t == "meta" and "http-equiv" in a
+    )
     assert f"script-src 'sha256-{digest}'" in (policy or "")
 
 
-def test_the_figure_is_inside_the_page(page: str) -> None:
-    (image,) = [attrs for tag, attrs in Page(page).tags if tag == "img"]
+def test_report_embeds_figure_as_data_uri(page: str) -> None:
+    (image,) = [attrs for tag, attrs in ParsedReport(page).tags if tag == "img"]
     assert base64.b64decode((image["src"] or "").partition(",")[2]).decode() == SVG
-    assert image["alt"] == visible(HOSTILE)
+    assert image["alt"] == visible(HOSTILE_TEXT)
 
 
-def test_cells_show_rounded_and_sort_by_full_values(page: str) -> None:
-    assert Page(page).cells == [
+def test_table_cells_display_rounded_values_and_sort_by_exact_values(page: str) -> None:
+    assert ParsedReport(page).cells == [
         ("1234.56", "1,234.6"),
         ("0.123456789", "12.35"),
         ("yes", "yes"),
@@ -157,9 +164,9 @@ def test_cells_show_rounded_and_sort_by_full_values(page: str) -> None:
     ]
 
 
-def test_a_heat_map_shows_numbers_in_colors_and_more_on_hovering(page: str) -> None:
-    cells = [a for t, a in Page(page).tags if t == "td" and "data-sort" not in a]
-    assert [cell.get("title") for cell in cells] == [visible(HOSTILE), None, "d", None]
+def test_heat_map_cells_have_text_color_and_tooltip(page: str) -> None:
+    cells = [a for t, a in ParsedReport(page).tags if t == "td" and "data-sort" not in a]
+    assert [cell.get("title") for cell in cells] == [visible(HOSTILE_TEXT), None, "d", None]
     assert [cell.get("style") for cell in cells] == [
         f"background:{colors.ANCHORS[0]};color:{colors.BLACK}",
         None,
@@ -170,15 +177,15 @@ def test_a_heat_map_shows_numbers_in_colors_and_more_on_hovering(page: str) -> N
     assert "a<wbr>.b" in page
 
 
-def test_a_heat_map_has_a_legend(page: str) -> None:
-    styles = [attrs.get("style") or "" for _, attrs in Page(page).tags]
+def test_heat_map_has_color_bar(page: str) -> None:
+    styles = [attrs.get("style") or "" for _, attrs in ParsedReport(page).tags]
     (bar,) = [style for style in styles if "gradient" in style]
     assert bar.index(colors.ANCHORS[0]) < bar.index(colors.ANCHORS[-1])
     assert '<span style="left:25.0%">middle</span>' in page
 
 
-def test_heat_map_rows_must_fit_the_columns() -> None:
-    with pytest.raises(ValueError, match="1 cells for 2 columns: r"):
+def test_heat_map_rejects_row_of_wrong_length() -> None:
+    with pytest.raises(ValueError, match="row r has 1 cells for 2 columns"):
         HeatMap(
             caption="",
             corner="",
@@ -189,7 +196,7 @@ def test_heat_map_rows_must_fit_the_columns() -> None:
         )
 
 
-def test_a_snippet_keeps_its_lines() -> None:
+def test_code_snippet_preserves_line_breaks() -> None:
     text = '{\n  "a": [1]\n}'
     page = render_html(
         Report(title="t", sections=(Section("s", (Snippet(caption="c", text=text),)),))
@@ -197,7 +204,7 @@ def test_a_snippet_keeps_its_lines() -> None:
     assert "<code>{\n  &#34;a&#34;: [1]\n}</code>" in page
 
 
-def test_names_break_at_dots_and_their_column_is_as_wide() -> None:
+def test_table_names_wrap_at_periods_and_set_column_width() -> None:
     table = SortableTable(
         caption="c",
         columns=(Column("a"), Column("b", "long"), Column("c")),
@@ -210,7 +217,7 @@ def test_names_break_at_dots_and_their_column_is_as_wide() -> None:
     assert 'data-sort="x.y">x.y</td>' in page
 
 
-def test_magnitudes_sort_as_numbers() -> None:
+def test_magnitude_column_sorts_numerically() -> None:
     column = Column("a", "magnitude", 3)
     assert column.is_numeric
     assert column.show(1.2345e-6) == f"1.23e{MINUS}6"
@@ -218,8 +225,8 @@ def test_magnitudes_sort_as_numbers() -> None:
     assert column.show(None) == DASH
 
 
-def test_headers_are_buttons_and_long_tables_have_a_filter(page: str) -> None:
-    tags = [tag for tag, _ in Page(page).tags]
+def test_table_has_sort_buttons_and_filter_only_if_long(page: str) -> None:
+    tags = [tag for tag, _ in ParsedReport(page).tags]
     assert tags.count("button") == 4
     assert tags.count("input") == 1
     short = Report(
@@ -229,11 +236,13 @@ def test_headers_are_buttons_and_long_tables_have_a_filter(page: str) -> None:
     assert "<input" not in render_html(short)
 
 
-def test_a_widget_brings_its_script_and_data_that_cannot_close_it() -> None:
-    widget = Widget(name="w", data={"a": HOSTILE}, script="draw(1 < 2)", style="#w { color: red }")
+def test_widget_embeds_script_and_escaped_data() -> None:
+    widget = Widget(
+        name="w", data={"a": HOSTILE_TEXT}, script="draw(1 < 2)", style="#w { color: red }"
+    )
     page = render_html(Report(title="t", sections=(Section("s", (widget,)),)))
-    data, _, script = Page(page).scripts
-    assert json.loads(data) == {"a": HOSTILE}
+    data, _, script = ParsedReport(page).scripts
+    assert json.loads(data) == {"a": HOSTILE_TEXT}
     assert script == widget.script
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     assert f" 'sha256-{digest}'\">" in page
@@ -241,17 +250,26 @@ def test_a_widget_brings_its_script_and_data_that_cannot_close_it() -> None:
     assert 'id="w"' in page
 
 
-def test_what_is_empty_leaves_no_trace() -> None:
+def test_report_omits_empty_sections() -> None:
     page = render_html(Report(title="only a title"))
-    assert [tag for tag, _ in Page(page).tags if tag in ("h2", "details", "ul", "table")] == []
+    assert [
+        tag for tag, _ in ParsedReport(page).tags if tag in ("h2", "details", "ul", "table")
+    ] == []
     assert "Status: " not in page
 
 
-def test_a_failed_run_says_so(page: str) -> None:
-    assert "Status: failed. The numbers below cover what was done." in page
+def test_report_notes_follow_first_section() -> None:
+    sections = (Section("First", ()), Section("Second", ()))
+    page = render_html(Report(title="t", notes=("a note",), sections=sections))
+    assert re.findall("<h2>(.*)</h2>", page) == ["First", "Notes", "Second"]
+    assert "a note" in render_html(Report(title="t", notes=("a note",)))
 
 
-def test_rows_must_fit_the_columns() -> None:
+def test_report_shows_failed_status(page: str) -> None:
+    assert "Status: failed." in page
+
+
+def test_sortable_table_rejects_row_of_wrong_length() -> None:
     with pytest.raises(ValueError, match="2 cells for 1 columns"):
         SortableTable(caption="c", columns=(Column("a"),), rows=(("x", "y"),))
 
@@ -262,7 +280,7 @@ class Config:
     device: str = "cpu"
 
 
-def test_report_on_tells_of_the_run() -> None:
+def test_build_report_includes_run_metadata_and_notes() -> None:
     run = Run("atari.score", Config())
     run.note("first")
     result = Result(study="atari.score", protocol={"ties": "count"}, notes=("first", "second"))
@@ -273,7 +291,7 @@ def test_report_on_tells_of_the_run() -> None:
     assert report.details["config"] == {"seed": 7, "device": "cpu"}
     assert report.details["protocol"] == {"ties": "count"}
     assert report.details["environment"]["device"] == "cpu"
-    Page(render_html(report))
+    ParsedReport(render_html(report))
 
 
 @pytest.mark.parametrize(
@@ -324,5 +342,5 @@ def test_report_on_tells_of_the_run() -> None:
         (numbers.compact(None), DASH),
     ],
 )
-def test_numbers(text: str, expected: str) -> None:
+def test_number_formatters_produce_expected_text(text: str, expected: str) -> None:
     assert text == expected

@@ -18,7 +18,7 @@ from mlscale.core.results import Metric, Result, clean, to_document
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 
 
-def document(result: Result, **config: Any) -> dict[str, Any]:
+def make_document(result: Result, **config: Any) -> dict[str, Any]:
     return to_document(
         result,
         seed=0,
@@ -29,7 +29,7 @@ def document(result: Result, **config: Any) -> dict[str, Any]:
     )
 
 
-def test_a_full_document_is_valid_and_keeps_what_it_was_given() -> None:
+def test_result_document_matches_schema_and_preserves_values() -> None:
     result = Result(
         study="atari.eval",
         metrics={
@@ -40,32 +40,35 @@ def test_a_full_document_is_valid_and_keeps_what_it_was_given() -> None:
         tables={"games": [{"game": "pong", "scores": np.array([1.0, np.nan])}]},
         notes=("said once",),
     )
-    made = document(result, steps=3)
-    jsonschema.validate(json.loads(to_json(made)), SCHEMA)
-    assert made["metrics"] == {
+    doc = make_document(result, steps=3)
+    jsonschema.validate(json.loads(to_json(doc)), SCHEMA)
+    assert doc["metrics"] == {
         "iqm": {"value": 0.41, "ci95": [0.33, 0.5], "n": 5, "unit": "record-normalised"},
         "median": {"value": None, "ci95": None, "n": 0, "unit": "record-normalised"},
     }
-    assert made["tables"] == {"games": [{"game": "pong", "scores": [1.0, None]}]}
-    assert (made["status"], made["elapsed_s"], made["config"]) == ("complete", 1.235, {"steps": 3})
+    assert doc["tables"] == {"games": [{"game": "pong", "scores": [1.0, None]}]}
+    assert (doc["status"], doc["elapsed_s"], doc["config"]) == ("complete", 1.235, {"steps": 3})
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, np.float32("-inf")])
-def test_a_metric_that_diverged_is_null_and_the_result_failed(value: float) -> None:
-    made = document(Result(study="a", metrics={"loss": Metric(value, "nats", 1, (value, 0.5))}))
-    assert made["status"] == "failed"
-    assert made["metrics"]["loss"]["value"] is None
-    assert made["metrics"]["loss"]["ci95"] == [None, 0.5]
+def test_non_finite_metric_becomes_null_and_fails_result(value: float) -> None:
+    doc = make_document(Result(study="a", metrics={"loss": Metric(value, "nats", 1, (value, 0.5))}))
+    assert doc["status"] == "failed"
+    assert doc["metrics"]["loss"]["value"] is None
+    assert doc["metrics"]["loss"]["ci95"] == [None, 0.5]
 
 
-def test_a_metric_that_could_not_be_had_does_not_fail_the_result() -> None:
-    assert document(Result(study="a", metrics={"x": Metric(None, "s", 0)}))["status"] == "complete"
+def test_missing_metric_does_not_fail_result() -> None:
+    assert (
+        make_document(Result(study="a", metrics={"x": Metric(None, "s", 0)}))["status"]
+        == "complete"
+    )
     diverged = {"x": Metric(math.nan, "s", 1)}
-    made = document(Result(study="a", metrics=diverged, status="interrupted"))
-    assert made["status"] == "interrupted"
+    doc = make_document(Result(study="a", metrics=diverged, status="interrupted"))
+    assert doc["status"] == "interrupted"
 
 
-anything = st.recursive(
+arbitrary_values = st.recursive(
     st.none()
     | st.booleans()
     | st.integers()
@@ -86,8 +89,8 @@ anything = st.recursive(
 
 
 @settings(max_examples=60)
-@given(anything)
-def test_nothing_cleaned_fails_as_strict_json_and_cleaning_twice_changes_nothing(
+@given(arbitrary_values)
+def test_to_jsonable_is_strict_json_and_idempotent(
     value: Any,
 ) -> None:
     cleaned = clean(value)
@@ -108,12 +111,12 @@ def test_nothing_cleaned_fails_as_strict_json_and_cleaning_twice_changes_nothing
         {"extra": 1},
     ],
 )
-def test_the_schema_refuses_what_is_no_result(change: dict[str, Any]) -> None:
-    made = document(Result(study="a"))
-    jsonschema.validate(made, SCHEMA)
+def test_result_schema_rejects_invalid_documents(change: dict[str, Any]) -> None:
+    doc = make_document(Result(study="a"))
+    jsonschema.validate(doc, SCHEMA)
     with pytest.raises(jsonschema.ValidationError):
-        jsonschema.validate(made | change, SCHEMA)
+        jsonschema.validate(doc | change, SCHEMA)
 
 
-def test_the_schema_is_itself_valid() -> None:
+def test_result_schema_is_valid_json_schema() -> None:
     jsonschema.Draft202012Validator.check_schema(SCHEMA)

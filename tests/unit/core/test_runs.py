@@ -1,4 +1,4 @@
-"""Run directories: created, reopened, refused, withdrawn, listed; never a NaN in them."""
+"""Run directories: creating, reopening, rejecting and rolling back runs."""
 
 import errno
 import json
@@ -35,7 +35,7 @@ class Config(Seeded):
     optim: Optim = opt(Optim(), help="Optimizer.")
 
 
-class Listener:
+class RecordingReporter:
     def __init__(self) -> None:
         self.notes: list[str] = []
 
@@ -45,32 +45,32 @@ class Listener:
     def progress(self, done: float, total: float | None, text: str) -> None: ...
 
 
-def read(path: Path) -> dict[str, Any]:
-    def refuse(name: str) -> None:
+def read_strict_json(path: Path) -> dict[str, Any]:
+    def reject_constant(name: str) -> None:
         raise AssertionError(f"{name} in {path}")
 
-    document: dict[str, Any] = json.loads(path.read_text(), parse_constant=refuse)
+    document: dict[str, Any] = json.loads(path.read_text(), parse_constant=reject_constant)
     return document
 
 
-def names(folder: Path) -> list[str]:
+def list_names(folder: Path) -> list[str]:
     return sorted(entry.name for entry in folder.iterdir())
 
 
-def finished(path: Path, config: Config | None = None, study: str = "t.study") -> Path:
+def write_finished_run(path: Path, config: Config | None = None, study: str = "t.study") -> Path:
     run = open_run(study, config or Config(), out=path)
     run.log({"step": 1})
     run.finish(Result(study=study, metrics={"x": Metric(1.0, "s", 1)}))
     return path
 
 
-def test_a_new_run_says_what_it_was_asked_before_any_work(tmp_path: Path) -> None:
+def test_open_run_writes_config_and_unfinished_result_first(tmp_path: Path) -> None:
     config = Config(seed=3)
     run = open_run("t.study", config, out=tmp_path / "deep" / "run")
     assert run.path == tmp_path / "deep" / "run"
-    assert names(run.path) == ["config.json", "metrics.jsonl", "result.json"]
-    assert read(run.path / "config.json") == to_dict(config)
-    before = read(run.path / "result.json")
+    assert list_names(run.path) == ["config.json", "metrics.jsonl", "result.json"]
+    assert read_strict_json(run.path / "config.json") == to_dict(config)
+    before = read_strict_json(run.path / "result.json")
     assert (before["status"], before["seed"], before["study"]) == ("unfinished", 3, "t.study")
     run.log({"step": 1, "loss": 0.5})
     assert (run.path / "metrics.jsonl").read_text() == '{"step": 1, "loss": 0.5}\n'  # flushed
@@ -79,12 +79,12 @@ def test_a_new_run_says_what_it_was_asked_before_any_work(tmp_path: Path) -> Non
     document = run.finish(
         Result(study="t.study", metrics={"x": Metric(1.0, "s", 1)}, notes=("said once", "twice"))
     )
-    assert read(run.path / "result.json") == document
+    assert read_strict_json(run.path / "result.json") == document
     assert document["notes"] == ["said once", "twice"]
     assert document["status"] == "complete"
 
 
-def test_the_default_directory_is_named_after_the_study_the_work_and_the_seed(
+def test_default_run_directory_name_has_study_label_and_seed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -97,7 +97,7 @@ def test_the_default_directory_is_named_after_the_study_the_work_and_the_seed(
     assert unnamed.match("*Z-run-s0")
 
 
-def test_runs_of_the_same_second_never_share_a_directory(
+def test_runs_started_in_same_second_get_distinct_directories(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Clock(runs.datetime):
@@ -107,14 +107,14 @@ def test_runs_of_the_same_second_never_share_a_directory(
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(runs, "datetime", Clock)
-    monkeypatch.setattr(Path, "exists", lambda self: False)  # as another process has it
-    made = [open_run("t.study", Config(), name="a").path for _ in range(3)]
+    monkeypatch.setattr(Path, "exists", lambda self: False)  # Simulate a race with another process.
+    paths = [open_run("t.study", Config(), name="a").path for _ in range(3)]
     base = "runs/t.study/20260102T030405Z-a-s0"
-    assert made == [Path(base), Path(f"{base}-2"), Path(f"{base}-3")]
+    assert paths == [Path(base), Path(f"{base}-2"), Path(f"{base}-3")]
 
 
-def test_the_same_configuration_goes_on_with_its_records(tmp_path: Path) -> None:
-    finished(tmp_path / "run")
+def test_open_run_with_same_config_keeps_records(tmp_path: Path) -> None:
+    write_finished_run(tmp_path / "run")
     run = open_run("t.study", Config(), out=tmp_path / "run")
     assert run.records == [{"step": 1}]
     assert read_run(tmp_path / "run").status == "unfinished"
@@ -123,43 +123,42 @@ def test_the_same_configuration_goes_on_with_its_records(tmp_path: Path) -> None
     assert open_run("t.study", Config(), out=tmp_path / "run").records == [{"step": 1}, {"step": 2}]
 
 
-def test_a_torn_last_line_is_dropped_and_said(tmp_path: Path) -> None:
-    finished(tmp_path / "run")
+def test_open_run_drops_incomplete_last_line_with_note(tmp_path: Path) -> None:
+    write_finished_run(tmp_path / "run")
     with (tmp_path / "run" / "metrics.jsonl").open("ab") as file:
         file.write(b'{"step": 2, "lo')
-    listener = Listener()
-    run = open_run("t.study", Config(), out=tmp_path / "run", reporter=listener)
+    reporter = RecordingReporter()
+    run = open_run("t.study", Config(), out=tmp_path / "run", reporter=reporter)
     assert run.records == [{"step": 1}]
-    assert listener.notes == [
-        "the last line of metrics.jsonl was cut short by a crash and is dropped"
-    ]
-    assert run.finish(Result(study="t.study"))["notes"] == listener.notes
+    (note,) = reporter.notes
+    assert "dropped the last line of metrics.jsonl" in note
+    assert run.finish(Result(study="t.study"))["notes"] == reporter.notes
     assert (tmp_path / "run" / "metrics.jsonl").read_text() == '{"step": 1}\n'
 
 
-def test_a_changed_configuration_is_refused_by_field_and_nothing_is_touched(
+def test_open_run_rejects_changed_config_without_modifying_files(
     tmp_path: Path,
 ) -> None:
-    path = finished(tmp_path / "run")
-    before = {name: (path / name).read_bytes() for name in names(path)}
+    path = write_finished_run(tmp_path / "run")
+    before = {name: (path / name).read_bytes() for name in list_names(path)}
     changed = Config(width=9, names=("b",), seed=1, steps=50, optim=Optim(lr=0.2, threads=4))
     with pytest.raises(UserError) as caught:
         open_run("t.study", changed, out=path)
     assert caught.value.message == (
-        f"{path} holds a run with other settings: seed, width, names, optim.lr"
+        f"{path} contains a run with different settings: seed, width, names, optim.lr"
     )
     assert "--out DIR" in (caught.value.hint or "")
-    assert {name: (path / name).read_bytes() for name in names(path)} == before
+    assert {name: (path / name).read_bytes() for name in list_names(path)} == before
 
 
-def test_budgets_may_change_also_below_a_nested_configuration(tmp_path: Path) -> None:
-    path = finished(tmp_path / "run")
+def test_open_run_allows_may_change_fields_including_nested(tmp_path: Path) -> None:
+    path = write_finished_run(tmp_path / "run")
     more = Config(steps=50, optim=Optim(threads=4))
     open_run("t.study", more, out=path)
-    assert read(path / "config.json") == to_dict(more)
+    assert read_strict_json(path / "config.json") == to_dict(more)
 
 
-def test_changed_fields_names_what_differs() -> None:
+def test_find_changed_fields_lists_differing_fields() -> None:
     earlier = to_dict(Config())
     assert find_changed_fields(Config(), earlier) == []
     assert find_changed_fields(Config(), json.loads(json.dumps(earlier))) == []
@@ -167,77 +166,80 @@ def test_changed_fields_names_what_differs() -> None:
     assert find_changed_fields(Config(), {**earlier, "optim": 3}) == ["optim"]
 
 
-def test_a_setting_that_an_older_version_did_not_store_had_its_default(tmp_path: Path) -> None:
-    path = finished(tmp_path / "run")
-    stored = read(path / "config.json")
+def test_field_missing_from_stored_config_takes_its_default(tmp_path: Path) -> None:
+    path = write_finished_run(tmp_path / "run")
+    stored = read_strict_json(path / "config.json")
     del stored["width"], stored["optim"]["lr"]
     (path / "config.json").write_text(json.dumps(stored))
     other = Config(width=9, optim=Optim(lr=0.5))
     assert find_changed_fields(other, stored) == ["width", "optim.lr"]
-    with pytest.raises(UserError, match=r"other settings: width, optim\.lr$"):
+    with pytest.raises(UserError, match=r"different settings: width, optim\.lr$"):
         open_run("t.study", other, out=path)
     open_run("t.study", Config(), out=path)
-    assert read(path / "config.json") == to_dict(Config())
+    assert read_strict_json(path / "config.json") == to_dict(Config())
 
 
-def test_a_run_of_another_study_is_refused(tmp_path: Path) -> None:
-    path = finished(tmp_path / "run")
-    with pytest.raises(UserError, match=f"^{path} holds a run of t.study, not of t.other$"):
+def test_open_run_rejects_run_of_another_study(tmp_path: Path) -> None:
+    path = write_finished_run(tmp_path / "run")
+    with pytest.raises(UserError, match=f"^{path} contains a run of t.study, not t.other$"):
         open_run("t.other", Config(), out=path)
 
 
-def put(name: str, content: str) -> Callable[[Path], None]:
+def make_file_writer(name: str, content: str) -> Callable[[Path], None]:
     return lambda path: (path / name).write_text(content) and None
 
 
 @pytest.mark.parametrize(
-    ("damage", "says"),
+    ("corrupt", "message"),
     [
-        (put("config.json", '{"seed": 0,'), "config.json is damaged: Expecting"),
-        (put("result.json", ""), "result.json is damaged: Expecting value"),
-        (put("result.json", "[]"), "result.json is damaged: not a JSON object"),
-        (put("result.json", "{}"), "result.json is not a result of mlscale"),
-        (put("result.json", '{"study": "t.study", "status": NaN}'), "damaged: NaN is not JSON"),
-        (lambda path: (path / "result.json").unlink(), "not a run directory: it has no result"),
-        (lambda path: (path / "config.json").unlink(), "not a run directory: it has no config"),
-        (lambda path: (path / "config.json").write_bytes(b"\xff"), "is damaged: 'utf-8' codec"),
-        (put("metrics.jsonl", "oops\n{}\n"), "metrics.jsonl: line 1 is not a JSON object"),
+        (make_file_writer("config.json", '{"seed": 0,'), "config.json is corrupt: Expecting"),
+        (make_file_writer("result.json", ""), "result.json is corrupt: Expecting value"),
+        (make_file_writer("result.json", "[]"), "result.json is corrupt: not a JSON object"),
+        (make_file_writer("result.json", "{}"), "result.json is not an mlscale result"),
+        (
+            make_file_writer("result.json", '{"study": "t.study", "status": NaN}'),
+            "corrupt: NaN is not valid",
+        ),
+        (lambda path: (path / "result.json").unlink(), "not a run directory: result.json"),
+        (lambda path: (path / "config.json").unlink(), "not a run directory: config.json"),
+        (lambda path: (path / "config.json").write_bytes(b"\xff"), "is corrupt: 'utf-8' codec"),
+        (make_file_writer("metrics.jsonl", "oops\n{}\n"), "metrics.jsonl is corrupt: line 1"),
     ],
 )
-def test_a_damaged_run_directory_is_refused_and_left_alone(
-    tmp_path: Path, damage: Callable[[Path], None], says: str
+def test_open_run_rejects_corrupt_run_without_modifying_files(
+    tmp_path: Path, corrupt: Callable[[Path], None], message: str
 ) -> None:
-    path = finished(tmp_path / "run")
-    damage(path)
-    before = {name: (path / name).read_bytes() for name in names(path)}
+    path = write_finished_run(tmp_path / "run")
+    corrupt(path)
+    before = {name: (path / name).read_bytes() for name in list_names(path)}
     with pytest.raises(UserError) as caught:
         open_run("t.study", Config(), out=path)
-    assert says in caught.value.message
+    assert message in caught.value.message
     assert caught.value.hint
-    assert {name: (path / name).read_bytes() for name in names(path)} == before
+    assert {name: (path / name).read_bytes() for name in list_names(path)} == before
 
 
-def test_places_that_are_no_run_directory_are_refused(tmp_path: Path) -> None:
+def test_open_run_rejects_paths_that_are_not_run_directories(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("mine")
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "thesis.tex").write_text("mine")
-    refused = {
+    expected_errors = {
         tmp_path / "file": "is a file",
         tmp_path / "file" / "run": "Not a directory",
-        tmp_path / "mine": "is not a run directory: it has no result.json",
+        tmp_path / "mine": "is not a run directory: result.json not found",
         tmp_path / ("a" * 300): "File name too long",
         Path("/proc/mlscale/run"): "cannot write /proc/mlscale/run: ",
     }
-    for path, says in refused.items():
+    for path, message in expected_errors.items():
         with pytest.raises(UserError) as caught:
             open_run("t.study", Config(), out=path)
-        assert says in caught.value.message
+        assert message in caught.value.message
         assert "--out DIR" in (caught.value.hint or "")
     assert (tmp_path / "file").read_text() == "mine"
-    assert names(tmp_path / "mine") == ["thesis.tex"]
+    assert list_names(tmp_path / "mine") == ["thesis.tex"]
 
 
-def test_the_default_folder_in_the_way_is_a_user_error(
+def test_open_run_reports_file_in_place_of_runs_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -246,7 +248,7 @@ def test_the_default_folder_in_the_way_is_a_user_error(
         open_run("t.study", Config())
 
 
-def test_a_full_disk_at_the_start_is_no_user_error(
+def test_open_run_on_full_disk_raises_work_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(descriptor: int) -> None:
@@ -257,7 +259,7 @@ def test_a_full_disk_at_the_start_is_no_user_error(
         open_run("t.study", Config(), out=tmp_path / "run")
 
 
-def test_no_nan_reaches_any_file(tmp_path: Path) -> None:
+def test_run_files_never_contain_nan(tmp_path: Path) -> None:
     run = open_run("t.study", Config(), out=tmp_path / "run")
     run.log({"loss": math.nan, "norm": np.float32("inf"), "fine": np.int64(3)})
     tables = {"curve": np.array([1.0, np.nan]), "deep": [{"x": (math.inf,)}]}
@@ -270,12 +272,12 @@ def test_no_nan_reaches_any_file(tmp_path: Path) -> None:
         )
     )
     for name in ("result.json", "metrics.jsonl", "config.json"):
-        read(tmp_path / "run" / name)
+        read_strict_json(tmp_path / "run" / name)
     assert document["status"] == "failed"
     assert document["tables"] == {"curve": [1.0, None], "deep": [{"x": [None]}]}
 
 
-def test_records_in_memory_are_what_a_resumed_run_reads(tmp_path: Path) -> None:
+def test_in_memory_records_equal_records_read_on_resume(tmp_path: Path) -> None:
     run = open_run("t.study", Config(), out=tmp_path / "run")
     run.log({"loss": math.nan, "n": np.int64(3), "pair": (1, 2)})
     run.finish(Result(study="t.study", status="interrupted"))
@@ -283,7 +285,7 @@ def test_records_in_memory_are_what_a_resumed_run_reads(tmp_path: Path) -> None:
     assert again.records == run.records == [{"loss": None, "n": 3, "pair": [1, 2]}]
 
 
-def test_rewinding_cuts_the_log_and_what_follows_is_appended(tmp_path: Path) -> None:
+def test_run_rewind_truncates_log_and_appends_afterward(tmp_path: Path) -> None:
     run = open_run("a.b", Config(), out=tmp_path / "run")
     for number in range(4):
         run.log({"number": number, "text": "line\r\u2028end"})
@@ -296,7 +298,7 @@ def test_rewinding_cuts_the_log_and_what_follows_is_appended(tmp_path: Path) -> 
     assert open_run("a.b", Config(), out=tmp_path / "run").records == run.records
 
 
-def test_artifacts_are_written_below_the_run_and_listed_once(tmp_path: Path) -> None:
+def test_run_write_stores_artifact_and_lists_it_once(tmp_path: Path) -> None:
     run = open_run("t.study", Config(), out=tmp_path / "run")
     run.write("figures/a.svg", "<svg/>")
     run.write("figures/a.svg", b"<svg />")
@@ -304,7 +306,7 @@ def test_artifacts_are_written_below_the_run_and_listed_once(tmp_path: Path) -> 
     assert run.finish(Result(study="t.study"))["artifacts"] == ["figures/a.svg"]
 
 
-def test_a_run_without_a_directory_leaves_nothing_behind(
+def test_run_without_directory_writes_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -314,19 +316,19 @@ def test_a_run_without_a_directory_leaves_nothing_behind(
     run.withdraw()
     document = run.finish(Result(study="t.study"))
     assert (document["seed"], document["artifacts"], run.records) == (4, [], [{"a": 1}])
-    assert names(tmp_path) == []
+    assert list_names(tmp_path) == []
 
 
-def test_withdraw_removes_a_new_directory_and_no_file_of_the_users(tmp_path: Path) -> None:
+def test_run_withdraw_removes_new_directory_but_not_user_files(tmp_path: Path) -> None:
     open_run("t.study", Config(), out=tmp_path / "run").withdraw()
     assert not (tmp_path / "run").exists()
     run = open_run("t.study", Config(), out=tmp_path / "run")
     (tmp_path / "run" / "mine.txt").write_text("x")
     run.withdraw()
-    assert names(tmp_path / "run") == ["mine.txt"]
+    assert list_names(tmp_path / "run") == ["mine.txt"]
 
 
-def test_withdraw_keeps_what_was_measured_or_written(tmp_path: Path) -> None:
+def test_run_withdraw_keeps_run_with_records_or_artifacts(tmp_path: Path) -> None:
     run = open_run("t.study", Config(), out=tmp_path / "measured")
     run.log({"a": 1})
     run.withdraw()
@@ -338,8 +340,8 @@ def test_withdraw_keeps_what_was_measured_or_written(tmp_path: Path) -> None:
     assert read_run(tmp_path / "written").status == "unfinished"
 
 
-def test_withdraw_gives_a_reopened_run_its_result_back(tmp_path: Path) -> None:
-    path = finished(tmp_path / "run")
+def test_run_withdraw_restores_result_of_reopened_run(tmp_path: Path) -> None:
+    path = write_finished_run(tmp_path / "run")
     before = (path / "result.json").read_bytes()
     open_run("t.study", Config(), out=path).withdraw()
     assert (path / "result.json").read_bytes() == before
@@ -347,10 +349,10 @@ def test_withdraw_gives_a_reopened_run_its_result_back(tmp_path: Path) -> None:
     run = open_run("t.study", Config(), out=path)
     run.log({"step": 2})
     run.withdraw()
-    assert read_run(path).status == "unfinished"  # the old result is not that of these records
+    assert read_run(path).status == "unfinished"  # The old result no longer matches.
 
 
-def test_a_second_process_cannot_write_to_the_same_run(tmp_path: Path) -> None:
+def test_open_run_rejects_run_locked_by_another_writer(tmp_path: Path) -> None:
     run = open_run("a.study", Config(), out=tmp_path / "run")
     with pytest.raises(UserError, match="another process is writing to"):
         open_run("a.study", Config(), out=tmp_path / "run")
@@ -361,9 +363,13 @@ def test_a_second_process_cannot_write_to_the_same_run(tmp_path: Path) -> None:
     again.finish(Result(study="a.study"))
 
 
-def test_elapsed_seconds_add_up_over_starts(tmp_path: Path) -> None:
-    path = finished(tmp_path / "run")
-    earlier = {**read(path / "result.json"), "elapsed_s": 1000.0, "status": "interrupted"}
+def test_elapsed_time_accumulates_across_resumes(tmp_path: Path) -> None:
+    path = write_finished_run(tmp_path / "run")
+    earlier = {
+        **read_strict_json(path / "result.json"),
+        "elapsed_s": 1000.0,
+        "status": "interrupted",
+    }
     (path / "result.json").write_text(json.dumps(earlier))
     again = open_run("t.study", Config(), out=path)
     assert 1000 <= again.finish(Result(study="t.study"))["elapsed_s"] < 1060

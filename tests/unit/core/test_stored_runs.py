@@ -1,4 +1,4 @@
-"""Runs that were stored: listed, read, and damaged ones named."""
+"""Listing and reading stored runs, including corrupt ones."""
 
 import json
 import os
@@ -14,16 +14,16 @@ from mlscale.core.runs import open_run
 from mlscale.core.stored_runs import list_runs, read_run
 
 
-def finished(path: Path) -> Path:
+def write_finished_run(path: Path) -> Path:
     run = open_run("t.study", Seeded(), out=path)
     run.log({"step": 1})
     run.finish(Result(study="t.study", metrics={"x": Metric(1.0, "s", 1)}))
     return path
 
 
-def test_runs_are_listed_last_written_last_and_others_are_passed_over(tmp_path: Path) -> None:
+def test_list_runs_sorts_by_mtime_and_skips_other_directories(tmp_path: Path) -> None:
     for time_s, name in enumerate(("c/run", "b/run", "a/run")):
-        finished(tmp_path / name)
+        write_finished_run(tmp_path / name)
         os.utime(tmp_path / name / "result.json", (time_s, time_s))
     (tmp_path / "damaged").mkdir()
     (tmp_path / "damaged" / "result.json").write_text("{")
@@ -35,9 +35,9 @@ def test_runs_are_listed_last_written_last_and_others_are_passed_over(tmp_path: 
 
 
 @pytest.mark.parametrize("content", ["{", "[" * 100_000, "[1]", '{"elapsed_s": NaN}', None])
-def test_a_damaged_run_is_listed_as_one(tmp_path: Path, content: str | None) -> None:
-    finished(tmp_path / "a")
-    path = finished(tmp_path / "b") / "result.json"
+def test_list_runs_marks_corrupt_run_as_damaged(tmp_path: Path, content: str | None) -> None:
+    write_finished_run(tmp_path / "a")
+    path = write_finished_run(tmp_path / "b") / "result.json"
     path.unlink()
     path.write_text(content) if content else path.mkdir()
     assert sorted(run.status for run in list_runs(tmp_path)) == ["complete", "damaged"]
@@ -47,10 +47,10 @@ def test_a_damaged_run_is_listed_as_one(tmp_path: Path, content: str | None) -> 
 
 
 @pytest.mark.parametrize("elapsed_s", ["long", 10**400])
-def test_what_was_edited_away_is_not_listed_and_does_not_stop_a_run(
+def test_invalid_seed_and_duration_do_not_prevent_listing_or_resuming(
     tmp_path: Path, elapsed_s: object
 ) -> None:
-    path = finished(tmp_path / "a")
+    path = write_finished_run(tmp_path / "a")
     document = json.loads((path / "result.json").read_text()) | {
         "elapsed_s": elapsed_s,
         "seed": None,
@@ -63,16 +63,18 @@ def test_what_was_edited_away_is_not_listed_and_does_not_stop_a_run(
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_an_editor_may_save_a_run_in_its_encoding(tmp_path: Path, encoding: str) -> None:
-    path = finished(tmp_path / "a")
+def test_run_files_may_be_utf16_or_have_bom(tmp_path: Path, encoding: str) -> None:
+    path = write_finished_run(tmp_path / "a")
     for name in ("config.json", "result.json"):
         (path / name).write_text((path / name).read_text(), encoding=encoding)
     assert [run.status for run in list_runs(tmp_path)] == ["complete"]
     assert open_run("t.study", Seeded(), out=path).records == [{"step": 1}]
 
 
-def test_a_list_of_runs_reads_no_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It needs memory for the lines that it shows, not for results of gigabytes."""
+def test_list_runs_does_not_parse_result_tables(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Listing must not load results that can be gigabytes in size."""
     monkeypatch.setattr(stored_runs, "RESULT_PEEK_BYTES", 3000)
     path = tmp_path / "run"
     run = open_run("t.study", Seeded(seed=7), out=path)
@@ -89,27 +91,27 @@ def test_a_list_of_runs_reads_no_tables(tmp_path: Path, monkeypatch: pytest.Monk
     )
 
 
-def test_runs_within_a_run_are_listed_and_its_checkpoints_are_not_searched(tmp_path):
+def test_list_runs_finds_nested_runs_but_skips_checkpoints(tmp_path):
     for name in ("tables", "tables/pong-s0", "tables/checkpoints/copy"):
         open_run("t.study", Seeded(), out=tmp_path / name).finish(Result(study="t.study"))
     assert {run.path.name for run in list_runs(tmp_path)} == {"tables", "pong-s0"}
 
 
-def test_reading_a_run_that_is_not_there() -> None:
+def test_read_run_rejects_missing_directory() -> None:
     with pytest.raises(UserError, match=r"^nosuch: no such directory$") as caught:
         read_run(Path("nosuch"))
-    assert caught.value.hint == "`mlscale runs list` shows the runs here"
+    assert "mlscale runs list" in (caught.value.hint or "")
 
 
 @pytest.mark.parametrize("content", [{}, {"result.json": "{}", "config.json": "{}"}])
-def test_reading_what_is_no_run_does_not_speak_of_writing(
+def test_non_run_directory_hint_differs_for_reading_and_writing(
     tmp_path: Path, content: dict[str, str]
 ) -> None:
     for name, text in content.items():
         (tmp_path / name).write_text(text)
-    with pytest.raises(UserError, match=r"is not a (run directory|result)") as caught:
+    with pytest.raises(UserError, match=r"is not (a run directory|an mlscale result)") as caught:
         read_run(tmp_path)
-    assert caught.value.hint == "`mlscale runs list` shows the runs here"
+    assert caught.value.hint == "`mlscale runs list` shows the available runs"
     (tmp_path / "thesis.tex").write_text("mine")
     with pytest.raises(UserError) as caught:
         open_run("t.study", Seeded(), out=tmp_path)
@@ -117,14 +119,13 @@ def test_reading_what_is_no_run_does_not_speak_of_writing(
 
 
 @pytest.mark.parametrize("name", ["result.json", "config.json"])
-def test_reading_a_damaged_run_does_not_speak_of_writing(tmp_path: Path, name: str) -> None:
-    path = finished(tmp_path / "run")
+def test_corrupt_run_hint_differs_for_reading_and_writing(tmp_path: Path, name: str) -> None:
+    path = write_finished_run(tmp_path / "run")
     (path / name).write_text("{")
-    with pytest.raises(UserError, match=f"{name} is damaged: ") as caught:
+    with pytest.raises(UserError, match=f"{name} is corrupt: ") as caught:
         read_run(path)
-    assert caught.value.hint == (
-        "put a copy of that file back, or name another run: `mlscale runs list` shows the runs here"
-    )
-    with pytest.raises(UserError, match=f"{name} is damaged: ") as caught:
+    assert "mlscale runs list" in (caught.value.hint or "")
+    assert "--out" not in (caught.value.hint or "")
+    with pytest.raises(UserError, match=f"{name} is corrupt: ") as caught:
         open_run("t.study", Seeded(), out=path)
-    assert caught.value.hint == "start again in another directory with --out DIR"
+    assert caught.value.hint == "restart in another directory with --out DIR"

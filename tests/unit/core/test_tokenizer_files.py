@@ -49,7 +49,7 @@ def test_load_transformers_tokenizer_follows_file(split_digits, settings, differ
         assert (auto.pad_token_id, auto.mask_token_id) == (1, 4)
 
 
-def test_load_transformers_tokenizer_frames_text_without_post_processor(tmp_path):
+def test_load_transformers_tokenizer_adds_special_tokens_without_post_processor(tmp_path):
     expected = encode(write_tokenizer(tmp_path))
     spec = json.loads((tmp_path / "tokenizer.json").read_text(encoding="utf-8"))
     (tmp_path / "tokenizer.json").write_text(json.dumps(spec | {"post_processor": None}))

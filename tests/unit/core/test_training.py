@@ -1,4 +1,4 @@
-"""The loop of trainings: resuming equals an unbroken run, whatever ended the first part."""
+"""The training loop, weight decay groups and learning rate schedules."""
 
 import os
 import signal
@@ -17,8 +17,8 @@ from mlscale.core.training.optimizers import decay_groups, restore, stored
 from mlscale.core.training.schedules import fallen, rise_and_fall
 
 
-class Line:
-    """Fits a line with Adam; logs every second step."""
+class LinearRegression:
+    """Fits a line with AdamW and logs every second step."""
 
     def __init__(self, run: Run, *, fails_at: int = -1, stopped_at: int = -1) -> None:
         self._run, self._fails_at, self._stopped_at = run, fails_at, stopped_at
@@ -52,48 +52,51 @@ class Line:
         self.step = state["step"]
 
 
-def whole(tmp_path: Path) -> list[dict[str, Any]]:
+def run_uninterrupted(tmp_path: Path) -> list[dict[str, Any]]:
     run = open_run("x", Seeded(), out=tmp_path / "whole")
-    train(Line(run), run, 11)
+    train(LinearRegression(run), run, 11)
     return run.records
 
 
 @pytest.mark.parametrize("how", ["fails_at", "stopped_at"])
-def test_a_training_that_was_cut_off_resumes_to_the_same_records(tmp_path: Path, how: str) -> None:
-    expected, kind = whole(tmp_path), {"fails_at": WorkFailed, "stopped_at": KeyboardInterrupt}[how]
+def test_resumed_training_logs_same_records_as_uninterrupted_run(tmp_path: Path, how: str) -> None:
+    expected, kind = (
+        run_uninterrupted(tmp_path),
+        {"fails_at": WorkFailed, "stopped_at": KeyboardInterrupt}[how],
+    )
     run = open_run("x", Seeded(), out=tmp_path / "cut")
     with pytest.raises(kind) as caught:
-        train(Line(run, **{how: 7}), run, 11, every_steps=3)
+        train(LinearRegression(run, **{how: 7}), run, 11, every_steps=3)
     if how == "fails_at":
-        assert str(caught.value) == "step 7: the loss is nan; the last checkpoint is that of step 6"
+        assert str(caught.value) == "step 7: the loss is nan; the last checkpoint is at step 6"
     assert Checkpoints(run).steps()[-1] == {"fails_at": 6, "stopped_at": 8}[how]
     run.finish(Result(study="x", status="interrupted"))
     run = open_run("x", Seeded(), out=tmp_path / "cut")
-    train(Line(run), run, 11, every_steps=3)
+    train(LinearRegression(run), run, 11, every_steps=3)
     assert run.records == expected
     assert Checkpoints(run).steps()[-1] == 11
 
 
-def test_without_a_directory_nothing_is_saved() -> None:
+def test_training_loop_runs_without_run_directory() -> None:
     run = Run("x", Seeded())
-    train(Line(run), run, 4, every_steps=1)
+    train(LinearRegression(run), run, 4, every_steps=1)
     assert [record["step"] for record in run.records] == [2, 4]
 
 
-def test_matrices_decay_and_gains_and_biases_do_not() -> None:
+def test_weight_decay_groups_exclude_one_dimensional_parameters() -> None:
     matrix, kernel, bias = (
         torch.nn.Parameter(torch.ones(shape)) for shape in ((2, 3), (1,) * 4, 2)
     )
     optimizer = torch.optim.SGD(decay_groups([matrix, bias, kernel], 0.5), lr=0.1)
-    for one in (matrix, kernel, bias):
-        one.grad = torch.zeros_like(one)
+    for param in (matrix, kernel, bias):
+        param.grad = torch.zeros_like(param)
     optimizer.step()
-    found = [float(one.detach().flatten()[0]) for one in (matrix, kernel, bias)]
-    assert found == pytest.approx([0.95, 0.95, 1.0])
+    values = [float(param.detach().flatten()[0]) for param in (matrix, kernel, bias)]
+    assert values == pytest.approx([0.95, 0.95, 1.0])
 
 
-def test_learning_rates_rise_and_fall() -> None:
-    shares = [rise_and_fall(k / 4, warmup=0.25, fall="linear", last=0.1) for k in range(5)]
-    assert shares == pytest.approx([0, 1, 0.7, 0.4, 0.1])
+def test_lr_schedule_warms_up_and_decays() -> None:
+    factors = [rise_and_fall(k / 4, warmup=0.25, fall="linear", last=0.1) for k in range(5)]
+    assert factors == pytest.approx([0, 1, 0.7, 0.4, 0.1])
     assert [fallen(k / 2, "cosine") for k in range(3)] == pytest.approx([1, 0.5, 0])
     assert fallen(0.7, "constant") == 1

@@ -1,4 +1,4 @@
-"""Trust: given on the command line, never taken from a file."""
+"""`--trust` is accepted only from the command line, never from a file."""
 
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from mlscale.core.trust import check_file, check_run, resume_command
 @pytest.mark.parametrize(
     "settings", [{"trust": True}, {"agent": "evil:make"}, {"env": "evil:Env-v0", "trust": False}]
 )
-def test_a_run_that_may_run_code_needs_the_word_of_the_command_line(
+def test_resuming_run_that_executes_code_requires_trust_flag(
     settings: dict[str, Any],
 ) -> None:
     with pytest.raises(UserError, match="--trust") as caught:
@@ -21,35 +21,39 @@ def test_a_run_that_may_run_code_needs_the_word_of_the_command_line(
     assert (caught.value.hint or "").endswith(": mlscale runs resume r --trust")
 
 
-def test_other_runs_need_none() -> None:
+def test_resuming_run_without_code_needs_no_trust_flag() -> None:
     settings = {"trust": False, "agent": "random", "env": "CartPole-v1", "device": "cuda:0"}
     check_run(Path("r"), settings)
     assert resume_command(Path("-r s"), settings) == "mlscale runs resume './-r s'"
 
 
-def test_a_file_of_settings_gives_no_trust() -> None:
-    with pytest.raises(UserError, match="only the command line can") as caught:
+def test_config_file_cannot_grant_trust() -> None:
+    with pytest.raises(UserError, match="only on the command line") as caught:
         check_file(Path("c.json"), {"trust": True}, typed=["agent"])
-    assert "add --trust" in (caught.value.hint or "")
+    assert "--trust" in (caught.value.hint or "")
     check_file(Path("c.json"), {"trust": True}, typed=["trust"])
     check_file(Path("c.json"), {"trust": False}, typed=[])
 
 
-def test_a_file_of_settings_imports_nothing_that_came_with_it_or_with_a_run(
+def test_config_file_cannot_import_from_its_directory_or_a_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("got/run/config.json", "got/run/result.json", "mine.json", "got/c.json"):
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).touch()
-    mine, others = Path("mine.json"), Path("got/c.json")
-    check_file(mine, {"agent": "agents.fast:make"}, typed=[])
-    check_file(others, {"agent": "agents.fast:make"}, typed=[])
-    for file, agent in ((mine, "got.run.evil:make"), (mine, "got.run:make"), (others, "got.e:f")):
-        with pytest.raises(UserError, match="not yours to import from") as caught:
+    local_config, downloaded_config = Path("mine.json"), Path("got/c.json")
+    check_file(local_config, {"agent": "agents.fast:make"}, typed=[])
+    check_file(downloaded_config, {"agent": "agents.fast:make"}, typed=[])
+    for file, agent in (
+        (local_config, "got.run.evil:make"),
+        (local_config, "got.run:make"),
+        (downloaded_config, "got.e:f"),
+    ):
+        with pytest.raises(UserError, match="untrusted directory") as caught:
             check_file(file, {"agent": agent}, typed=[])
         assert (caught.value.hint or "").endswith(f": --agent {agent}")
         check_file(file, {"agent": agent}, typed=["agent"])
     monkeypatch.chdir("got/run")
-    with pytest.raises(UserError, match="not yours to import from"):
+    with pytest.raises(UserError, match="untrusted directory"):
         check_file(Path("config.json"), {"agent": "evil:make"}, typed=[])

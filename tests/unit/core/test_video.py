@@ -1,4 +1,4 @@
-"""Films: every picture is in them, at the right speed and size; what is refused, and how."""
+"""Video encoding: frame counts, frame rates, frame sizes and errors."""
 
 import itertools
 import subprocess
@@ -24,78 +24,80 @@ from mlscale.core.video import (
 )
 
 
-def pictures(num: int, height: int = 20, width: int = 30) -> Iterator[np.ndarray]:
-    """A white square that goes to the right on a ground that grows lighter."""
-    for number in range(num):
-        picture = np.full((height, width, 3), 10 * number, np.uint8)
-        picture[4:8, number : number + 4] = (255, 200, 0)
-        yield picture
+def make_frames(num_frames: int, height: int = 20, width: int = 30) -> Iterator[np.ndarray]:
+    """Yield frames of a square that moves right on a background that gets lighter."""
+    for index in range(num_frames):
+        frame = np.full((height, width, 3), 10 * index, np.uint8)
+        frame[4:8, index : index + 4] = (255, 200, 0)
+        yield frame
 
 
 def decode(path: Path, height: int, width: int) -> tuple[str, np.ndarray]:
-    """Return what ffmpeg says of a film, and its pictures."""
+    """Decode a video with ffmpeg, and return ffmpeg's log and the frames."""
     import imageio_ffmpeg
 
     command = [imageio_ffmpeg.get_ffmpeg_exe(), "-i", str(path), "-f", "rawvideo"]
     done = subprocess.run([*command, "-pix_fmt", "rgb24", "-"], capture_output=True, check=True)
-    shown = np.frombuffer(done.stdout, np.uint8).reshape(-1, height, width, 3)
-    return done.stderr.decode(), shown
+    frames = np.frombuffer(done.stdout, np.uint8).reshape(-1, height, width, 3)
+    return done.stderr.decode(), frames
 
 
-def test_a_gif_holds_every_picture_as_it_was(tmp_path: Path) -> None:
-    path = tmp_path / "film.gif"
-    assert write_film(path, pictures(7), "gif", 10) == Film(7, 0)
-    with Image.open(path) as film:
-        assert (film.n_frames, film.size, film.info["loop"]) == (7, (30, 20), 0)
-        for number, picture in enumerate(pictures(7)):
-            film.seek(number)
-            assert film.info["duration"] == 100
-            assert (np.asarray(film.convert("RGB")) == picture).all()
+def test_gif_contains_every_frame_losslessly(tmp_path: Path) -> None:
+    path = tmp_path / "video.gif"
+    assert write_film(path, make_frames(7), "gif", 10) == Film(7, 0)
+    with Image.open(path) as gif:
+        assert (gif.n_frames, gif.size, gif.info["loop"]) == (7, (30, 20), 0)
+        for number, frame in enumerate(make_frames(7)):
+            gif.seek(number)
+            assert gif.info["duration"] == 100
+            assert (np.asarray(gif.convert("RGB")) == frame).all()
 
 
-def test_a_gif_ends_where_memory_does_and_the_rest_is_drawn_all_the_same(
+def test_gif_drops_frames_beyond_limit_but_consumes_iterator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(video, "MAX_GIF_FRAMES", 4)
-    source = pictures(7)
+    source = make_frames(7)
     run = Run("test", Seeded())
     assert add_film(run, source, "gif", 10) == Film(4, 3)
     assert next(source, None) is None
-    assert run.notes == ["the GIF ends after 4 pictures, 3 before the end; --format mp4 takes all"]
+    (note,) = run.notes
+    assert "limited to 4 frames, so the last 3 were dropped" in note
+    assert "--format mp4" in note
 
 
-def test_a_still_gif_lasts_as_long(tmp_path: Path) -> None:
-    (still,) = pictures(1)
-    write_film(tmp_path / "film.gif", itertools.repeat(still, 5), "gif", 10)
-    with Image.open(tmp_path / "film.gif") as film:
-        assert film.info["duration"] == 500
+def test_gif_of_identical_frames_keeps_total_duration(tmp_path: Path) -> None:
+    (still,) = make_frames(1)
+    write_film(tmp_path / "video.gif", itertools.repeat(still, 5), "gif", 10)
+    with Image.open(tmp_path / "video.gif") as gif:
+        assert gif.info["duration"] == 500
 
 
-@pytest.mark.parametrize("pictures_per_s", [15, 30, 50, 29.97])
-def test_gif_durations_keep_the_time(pictures_per_s: float) -> None:
-    durations = compute_gif_durations(300, pictures_per_s)
+@pytest.mark.parametrize("fps", [15, 30, 50, 29.97])
+def test_gif_durations_do_not_drift(fps: float) -> None:
+    durations = compute_gif_durations(300, fps)
     assert all(duration % 10 == 0 for duration in durations)
     for num in (1, 7, 300):
-        assert abs(sum(durations[:num]) - 1000 * num / pictures_per_s) <= 5
+        assert abs(sum(durations[:num]) - 1000 * num / fps) <= 5
     assert max(durations) - min(durations) <= 10
 
 
 @pytest.mark.parametrize(("height", "width"), [(20, 30), (21, 30), (20, 31), (21, 31)])
-def test_an_mp4_holds_every_picture(height: int, width: int, tmp_path: Path) -> None:
+def test_mp4_contains_every_frame(height: int, width: int, tmp_path: Path) -> None:
     pytest.importorskip("imageio_ffmpeg")
-    path = tmp_path / "film.mp4"
-    assert write_film(path, pictures(6, height, width), "mp4", 15) == Film(6, 0)
-    about, shown = decode(path, height + height % 2, width + width % 2)
+    path = tmp_path / "video.mp4"
+    assert write_film(path, make_frames(6, height, width), "mp4", 15) == Film(6, 0)
+    log, decoded = decode(path, height + height % 2, width + width % 2)
     for part in ("Video: h264", "yuv420p", f"{width + width % 2}x{height + height % 2}", "15 fps"):
-        assert part in about
-    assert len(shown) == 6
-    for picture, seen in zip(pictures(6, height, width), shown, strict=True):
-        corner = seen[height - 6 : height - 2, :8].astype(int)
-        assert abs(corner - int(picture[-3, 0, 0])).max() <= 12  # lossy, but near
+        assert part in log
+    assert len(decoded) == 6
+    for frame, decoded_frame in zip(make_frames(6, height, width), decoded, strict=True):
+        corner = decoded_frame[height - 6 : height - 2, :8].astype(int)
+        assert abs(corner - int(frame[-3, 0, 0])).max() <= 12  # lossy, but near
 
 
-def test_even_pictures_are_left_alone_and_odd_ones_get_a_black_edge() -> None:
-    (even,) = pictures(1)
+def test_pad_to_even_size_pads_only_odd_dimensions_with_black() -> None:
+    (even,) = make_frames(1)
     assert pad_to_even_size(even) is even
     odd = np.full((3, 5, 3), 9, np.uint8)
     padded = pad_to_even_size(odd)
@@ -104,29 +106,30 @@ def test_even_pictures_are_left_alone_and_odd_ones_get_a_black_edge() -> None:
     assert padded.sum() == odd.sum()
 
 
-def test_a_film_becomes_an_artifact(tmp_path: Path) -> None:
+def test_run_video_is_saved_as_artifact(tmp_path: Path) -> None:
     run = open_run("test", Seeded(), out=tmp_path / "run")
-    film = add_film(run, pictures(3), "gif", 10)
+    video_info = add_film(run, make_frames(3), "gif", 10)
     assert run.artifacts == ["episode.gif"]
     assert (tmp_path / "run" / "episode.gif").read_bytes().startswith(b"GIF89a")
-    assert film.described(10) == {"pictures": 3, "pictures_per_s": 10, "length_s": 0.3}
+    assert video_info.described(10) == {"pictures": 3, "pictures_per_s": 10, "length_s": 0.3}
     assert run.notes == []
 
 
-def test_without_the_extra_an_mp4_is_refused_and_a_gif_is_not(
+def test_mp4_requires_video_extra_but_gif_does_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "imageio_ffmpeg", None)
     check_format("gif")
     with pytest.raises(UserError) as caught:
         check_format("mp4")
-    assert caught.value.message == "an mp4 needs the extra 'video'"
-    assert caught.value.hint == (
-        "pip install 'mlscale[video]', or --format gif, which needs nothing more"
-    )
+    assert "requires the 'video' extra" in caught.value.message
+    assert "pip install 'mlscale[video]'" in caught.value.hint
+    assert "--format gif" in caught.value.hint
 
 
-def test_an_ffmpeg_that_stops_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_video_fails_if_ffmpeg_exits_early(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     imageio_ffmpeg = pytest.importorskip("imageio_ffmpeg")
 
     def broken_pipe(*args: object, **settings: object) -> Iterator[None]:
@@ -134,14 +137,14 @@ def test_an_ffmpeg_that_stops_is_a_failure(tmp_path: Path, monkeypatch: pytest.M
         raise OSError("broken pipe\n\nFFMPEG COMMAND: ...")
 
     monkeypatch.setattr(imageio_ffmpeg, "write_frames", broken_pipe)
-    with pytest.raises(WorkFailed, match=r"^ffmpeg stopped early$"):
-        write_film(tmp_path / "film.mp4", pictures(3), "mp4", 15)
+    with pytest.raises(WorkFailed, match=r"ffmpeg exited before"):
+        write_film(tmp_path / "video.mp4", make_frames(3), "mp4", 15)
 
 
-def test_a_film_that_lacks_pictures_is_a_failure(
+def test_write_video_fails_if_frames_are_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     imageio_ffmpeg = pytest.importorskip("imageio_ffmpeg")
     monkeypatch.setattr(imageio_ffmpeg, "count_frames_and_secs", lambda path: (2, 0.1))
-    with pytest.raises(WorkFailed, match=r"^ffmpeg wrote 2 of 3 pictures$"):
-        write_film(tmp_path / "film.mp4", pictures(3), "mp4", 15)
+    with pytest.raises(WorkFailed, match=r"only 2 of 3 frames"):
+        write_film(tmp_path / "video.mp4", make_frames(3), "mp4", 15)

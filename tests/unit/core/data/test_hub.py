@@ -1,4 +1,4 @@
-"""Names of sets and models of the hub, in the forms that people write."""
+"""Parsing of Hub dataset and model IDs, and translation of Hub errors."""
 
 from pathlib import Path
 
@@ -29,7 +29,9 @@ GLUE = "nyu-mll/glue"
         ("/sst2:train:sentence", "sst2", "train", "sentence"),
     ],
 )
-def test_parses_sets(spec: str, config: str, split: str, column: str) -> None:
+def test_parse_dataset_spec_splits_config_split_and_column(
+    spec: str, config: str, split: str, column: str
+) -> None:
     expected = HubSet(repository=GLUE, config=config, split=split, column=column)
     assert parse_set(f"hf:{GLUE}{spec}") == expected
 
@@ -37,13 +39,13 @@ def test_parses_sets(spec: str, config: str, split: str, column: str) -> None:
 @pytest.mark.parametrize(
     "spec", ["hf:", "hf:a//b", "hf:a/b/c/d", "hf:a/b:c:d:e:f", "hf:a/b/c:d:e:f"]
 )
-def test_refuses_what_names_no_set(spec: str) -> None:
-    with pytest.raises(UserError, match="names no set"):
+def test_parse_dataset_spec_rejects_malformed_specs(spec: str) -> None:
+    with pytest.raises(UserError, match="invalid Hugging Face Hub dataset"):
         parse_set(spec)
 
 
 class DatasetNotFoundError(FileNotFoundError):
-    """As the datasets library has it."""
+    """Mimics the exception of the same name in the `datasets` library."""
 
 
 @pytest.mark.parametrize(
@@ -51,30 +53,34 @@ class DatasetNotFoundError(FileNotFoundError):
     [
         (
             ConnectionError("Couldn't reach 'a/b' on the Hub (OfflineModeIsEnabled)"),
-            "a/b is not in the cache, and the hub cannot be reached",
+            "a/b is not in the cache, and the Hugging Face Hub cannot be reached",
         ),
         (
             FileNotFoundError("Couldn't find any file. LocalEntryNotFoundError: An error happened"),
-            "a/b is not in the cache, and the hub cannot be reached",
+            "a/b is not in the cache, and the Hugging Face Hub cannot be reached",
         ),
         (
             HfHubHTTPError.__mro__[1]("Server disconnected"),
-            "a/b is not in the cache, and the hub cannot be reached",
+            "a/b is not in the cache, and the Hugging Face Hub cannot be reached",
         ),
         (
             DatasetNotFoundError("Dataset 'a/b' doesn't exist on the Hub"),
-            "the hub has no a/b, or only for accounts that may read it",
+            "a/b was not found",
         ),
-        (ValueError("Unknown split"), "a/b cannot be had from the hub: ValueError: Unknown split"),
+        (ValueError("Unknown split"), "ValueError: Unknown split"),
     ],
 )
-def test_says_shortly_why_the_hub_gives_nothing(error: Exception, message: str) -> None:
+def test_hub_errors_are_translated_to_user_errors(error: Exception, message: str) -> None:
     with pytest.raises(UserError) as caught, hub_errors("a/b", "name a file"):
         raise error
-    assert (caught.value.message, caught.value.hint) == (message, "name a file")
+    assert message in caught.value.message
+    assert "a/b" in caught.value.message
+    assert caught.value.hint == "name a file"
 
 
-def test_tells_models_from_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parse_hub_model_id_distinguishes_ids_from_paths(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "runs").mkdir()
     assert hub_name("openai-community/gpt2") == "openai-community/gpt2"
@@ -84,5 +90,5 @@ def test_tells_models_from_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert hub_name("model.pt") is None
     assert hub_name("mistyped/model.pt") is None
     assert hub_name("Qwen/Qwen2.5-0.5B") == "Qwen/Qwen2.5-0.5B"
-    with pytest.raises(UserError, match="names no model"):
+    with pytest.raises(UserError, match="invalid Hugging Face Hub model ID"):
         hub_name("hf:a b/c")

@@ -1,7 +1,4 @@
-"""Images of the hub, with a local set in its place: the pixels of files, and none before its turn.
-
-Shape letters: none but those of `mlscale.core.data.hub_images`.
-"""
+"""Lazy decoding of Hub image datasets, tested with a local dataset."""
 
 import io
 from pathlib import Path
@@ -19,10 +16,10 @@ from mlscale.core.errors import UserError
 FEATURES = {"image": datasets.Image(), "label": datasets.ClassLabel(names=["ant", "wolf"])}
 
 
-def encoded(seed: int, **saved: object) -> bytes:
+def encode_image(seed: int, **save_options: object) -> bytes:
     pixels = np.random.default_rng(seed).integers(0, 256, (9, 12, 3)).astype(np.uint8)
     file = io.BytesIO()
-    Image.fromarray(pixels).save(file, **saved)  # type: ignore[arg-type]
+    Image.fromarray(pixels).save(file, **save_options)  # type: ignore[arg-type]
     return file.getvalue()
 
 
@@ -31,7 +28,9 @@ def load(monkeypatch: pytest.MonkeyPatch):
     """Return a function that loads images as if they were on the hub."""
 
     def load(files: list, labels: list, **features: object) -> HubImages:
-        rows = [{"bytes": one, "path": None} if isinstance(one, bytes) else one for one in files]
+        rows = [
+            {"bytes": file, "path": None} if isinstance(file, bytes) else file for file in files
+        ]
         columns = {"image": rows, "label": labels}
         split = datasets.Dataset.from_dict(columns, datasets.Features(FEATURES | features))
         asked = {("someone/animals", None, "train"): split}
@@ -41,10 +40,10 @@ def load(monkeypatch: pytest.MonkeyPatch):
     return load
 
 
-def test_images_are_those_of_the_same_files(load, tmp_path: Path) -> None:
+def test_hub_images_match_images_read_from_files(load, tmp_path: Path) -> None:
     exif = Image.Exif()
-    exif[0x0112] = 6  # the camera was turned, which nothing looks at
-    files = [encoded(0, format="PNG"), encoded(1, format="JPEG", exif=exif)]
+    exif[0x0112] = 6  # EXIF orientation, which is ignored.
+    files = [encode_image(0, format="PNG"), encode_image(1, format="JPEG", exif=exif)]
     images = load([*files, {"bytes": None, "path": str(tmp_path / "1")}], [1, 0, 1])
     assert images.labels_N.tolist() == [1, 0, 1]
     assert images.classes == ("ant", "wolf")
@@ -55,29 +54,31 @@ def test_images_are_those_of_the_same_files(load, tmp_path: Path) -> None:
     assert (images.square(2, 8, 0.9) == images.square(1, 8, 0.9)).all()
 
 
-def test_an_image_is_decoded_when_it_is_asked_for(load, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hub_images_are_decoded_lazily(load, monkeypatch: pytest.MonkeyPatch) -> None:
     opened = []
     original = Image.open
     monkeypatch.setattr(Image, "open", lambda *given: opened.append(1) or original(*given))
-    images = load([encoded(seed, format="PNG") for seed in range(5)], [0] * 5)
+    images = load([encode_image(seed, format="PNG") for seed in range(5)], [0] * 5)
     assert opened == []
     images.square(3, 4, 1.0)
     assert opened == [1]
 
 
-def test_a_damaged_image_is_named(load) -> None:
-    images = load([b"not an image", encoded(0, format="PNG")[:200]], [0, 0])
+def test_hub_images_error_names_corrupt_image(load) -> None:
+    images = load([b"not an image", encode_image(0, format="PNG")[:200]], [0, 0])
     for number in (0, 1):
         text = f"^image {number} of train of someone/animals cannot be read as an image"
         with pytest.raises(UserError, match=text):
             images.square(number, 4, 1.0)
 
 
-def test_what_is_no_set_of_labeled_images_is_refused(load) -> None:
-    with pytest.raises(UserError, match="has no column 'label' of classes") as raised:
-        load([encoded(0, format="PNG")], [0], label=datasets.Value("int64"))
-    assert raised.value.hint == "its columns are image, label"
-    with pytest.raises(UserError, match="has no column 'image' of images"):
+def test_load_hub_images_rejects_invalid_columns_and_labels(load) -> None:
+    with pytest.raises(UserError, match="has no class label column named 'label'") as raised:
+        load([encode_image(0, format="PNG")], [0], label=datasets.Value("int64"))
+    assert raised.value.hint == "available columns: image, label"
+    with pytest.raises(UserError, match="has no image column named 'image'"):
         load(["a file"], [0], image=datasets.Value("string"))
-    with pytest.raises(UserError, match="train of someone/animals has images without a class"):
-        load([encoded(0, format="PNG")] * 2, [0, -1])
+    with pytest.raises(
+        UserError, match="train of someone/animals contains images without a valid class"
+    ):
+        load([encode_image(0, format="PNG")] * 2, [0, -1])

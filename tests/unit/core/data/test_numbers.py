@@ -1,4 +1,4 @@
-"""Numbers as people write them, and what marks decimals in a table."""
+"""Locale-tolerant number parsing and detection of the decimal separator."""
 
 import pytest
 
@@ -31,7 +31,9 @@ from mlscale.core.data.numbers import find_decimal, parse_number
         (float("nan"), ".", None),
     ],
 )
-def test_parses(cell: object, decimal: str, expected: float | None) -> None:
+def test_parse_number_handles_locale_formats_and_missing_values(
+    cell: object, decimal: str, expected: float | None
+) -> None:
     assert parse_number(cell, decimal) == expected  # type: ignore[arg-type]
 
 
@@ -39,8 +41,8 @@ def test_parses(cell: object, decimal: str, expected: float | None) -> None:
     ("cell", "decimal"),
     [("1_000", "."), ("12,5", "."), ("12.5", ","), ("1.234", "?"), ("12\u00b2", ".")],
 )
-def test_refuses_what_is_none_or_may_be_two(cell: str, decimal: str) -> None:
-    with pytest.raises(ValueError, match=r"is not a number|can be over a thousand"):
+def test_parse_number_rejects_invalid_and_ambiguous_cells(cell: str, decimal: str) -> None:
+    with pytest.raises(ValueError, match=r"is not a (valid )?number|is ambiguous"):
         parse_number(cell, decimal)  # type: ignore[arg-type]
 
 
@@ -55,5 +57,7 @@ def test_refuses_what_is_none_or_may_be_two(cell: str, decimal: str) -> None:
         (["1,234"], False, "."),
     ],
 )
-def test_finds_what_marks_decimals(cells: list[str], semicolons: bool, expected: str) -> None:
+def test_detect_decimal_separator_from_sample_cells(
+    cells: list[str], semicolons: bool, expected: str
+) -> None:
     assert find_decimal(cells, semicolons=semicolons) == expected

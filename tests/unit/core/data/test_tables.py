@@ -1,4 +1,4 @@
-"""One small table as people and spreadsheets save it: always the same cells."""
+"""The table reader returns the same cells for every format and dialect of one small table."""
 
 import gzip
 import io
@@ -23,38 +23,38 @@ PLAIN = 'text{0}label{0}score\n"so, ""it"" is"{0}good{0}1234.5\ncafé{0}bad{0}-2
 RECORDS = [{"text": text, "label": label, "score": score} for text, label, score in ROWS]
 
 
-def zipped(content: bytes) -> bytes:
-    packed = io.BytesIO()
-    with zipfile.ZipFile(packed, "w") as archive:
+def zip_bytes(content: bytes) -> bytes:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
         archive.writestr("folder/t.csv", content)
-    return packed.getvalue()
+    return buffer.getvalue()
 
 
-def read(path: Path, **options: object) -> list[list[object]]:
+def read_rows(path: Path, **options: object) -> list[list[object]]:
     with open_table(path, known=KNOWN, **options) as table:
-        found = table.places({"text": ["text"], "label": ["label"], "score": ["score"]})
-        places = found["text"], found["label"], found["score"]
+        columns = table.places({"text": ["text"], "label": ["label"], "score": ["score"]})
+        indices = columns["text"], columns["label"], columns["score"]
         return [
             [
-                cells[places[0]].strip(),
-                cells[places[1]].strip(),
-                table.number(cells[places[2]], "score", line),
+                cells[indices[0]].strip(),
+                cells[indices[1]].strip(),
+                table.number(cells[indices[2]], "score", line),
             ]
             for line, cells in table.rows()
         ]
 
 
-SAVED = {
+TABLE_VARIANTS = {
     "clean": CLEAN.encode(),
-    "mark": CLEAN.encode("utf-8-sig"),
+    "UTF-8 with BOM": CLEAN.encode("utf-8-sig"),
     "utf-16": CLEAN.encode("utf-16"),
-    "utf-16 without a mark": CLEAN.replace("é", "e").encode("utf-16-le"),
+    "utf-16 without BOM": CLEAN.replace("é", "e").encode("utf-16-le"),
     "windows-1252": CLEAN.encode("cp1252"),
     "carriage returns": CLEAN.replace("\n", "\r\n").encode(),
     "old Mac": CLEAN.replace("\n", "\r").encode(),
     "semicolons": PLAIN.format(";").encode(),
     "tabs": PLAIN.format("\t").encode(),
-    "bars": PLAIN.format("|").encode(),
+    "pipes": PLAIN.format("|").encode(),
     "Markdown": b"| text | label | score |\n|:--|---|--:|\n"
     + '| so, "it" is | good | 1234.5 |\n| café | bad | -20.5 |\n'.encode(),
     "decimal commas": PLAIN.format(";").replace(".", ",").encode(),
@@ -65,7 +65,7 @@ SAVED = {
     "trailing commas": CLEAN.replace("\n", ",,\n").encode(),
     "a title": b"Ratings of 2024\n\n" + CLEAN.encode(),
     "a title in a sheet": b'"Ratings, all",,\n,,\n' + CLEAN.encode(),
-    "comments": b'# made by hand, "twice"\n' + CLEAN.encode(),
+    "comment line": b'# made by hand, "twice"\n' + CLEAN.encode(),
     "an index": "".join(f"{k},{x}\n" for k, x in enumerate(CLEAN.splitlines())).encode()[1:],
     "row names of R": CLEAN.replace('\n"so', '\n1,"so').replace("\ncaf", "\n2,caf").encode(),
     "header in capitals": CLEAN.replace("text,label", " TEXT , Label ").encode(),
@@ -76,27 +76,27 @@ SAVED = {
     "Markdown under a quotation": b'"M": a million, "k\n\n| text | label | score |\n|-|-|-|\n'
     + '| so, "it" is | good | 1234.5 |\n| café | bad | -20.5 |\n'.encode(),
     "gzip": gzip.compress(CLEAN.encode()),
-    "zip": zipped(CLEAN.encode()),
+    "zip": zip_bytes(CLEAN.encode()),
     "JSON": json.dumps(RECORDS).encode(),
-    "JSON with a mark": json.dumps(RECORDS, ensure_ascii=False, indent=1).encode("utf-8-sig"),
+    "JSON with BOM": json.dumps(RECORDS, ensure_ascii=False, indent=1).encode("utf-8-sig"),
     "JSON lines": "\n\n".join(map(json.dumps, RECORDS)).encode(),
     "JSON lines of an old Mac": "\r".join(map(json.dumps, RECORDS)).encode(),
     "JSON by columns": json.dumps(
-        {key: {str(k): one[key] for k, one in enumerate(RECORDS)} for key in KNOWN}
+        {key: {str(k): record[key] for k, record in enumerate(RECORDS)} for key in KNOWN}
     ).encode(),
     "JSON, split": json.dumps({"columns": KNOWN, "index": [0, 1], "data": ROWS}).encode(),
 }
 
 
-@pytest.mark.parametrize("form", SAVED)
-def test_reads_the_same_however_it_was_saved(form: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("form", TABLE_VARIANTS)
+def test_open_table_reads_every_variant_identically(form: str, tmp_path: Path) -> None:
     path = tmp_path / "table"
-    path.write_bytes(SAVED[form])
-    expected = ROWS if form != "utf-16 without a mark" else [ROWS[0], ["cafe", "bad", -20.5]]
-    assert read(path) == expected
+    path.write_bytes(TABLE_VARIANTS[form])
+    expected = ROWS if form != "utf-16 without BOM" else [ROWS[0], ["cafe", "bad", -20.5]]
+    assert read_rows(path) == expected
 
 
-def test_reads_parquet_and_workbooks(tmp_path: Path) -> None:
+def test_open_table_reads_parquet_and_excel(tmp_path: Path) -> None:
     import openpyxl
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -106,10 +106,10 @@ def test_reads_parquet_and_workbooks(tmp_path: Path) -> None:
     for row in (["Ratings"], [], KNOWN, *ROWS, []):
         book.active.append(row)
     book.save(tmp_path / "t.xlsx")
-    assert read(tmp_path / "t.parquet") == read(tmp_path / "t.xlsx") == ROWS
+    assert read_rows(tmp_path / "t.parquet") == read_rows(tmp_path / "t.xlsx") == ROWS
 
 
-def test_leaves_out_rows_of_a_workbook_that_have_no_cells(tmp_path: Path) -> None:
+def test_open_table_skips_workbook_rows_without_cells(tmp_path: Path) -> None:
     import openpyxl
 
     book, path = openpyxl.Workbook(), tmp_path / "t.xlsx"
@@ -124,10 +124,10 @@ def test_leaves_out_rows_of_a_workbook_that_have_no_cells(tmp_path: Path) -> Non
         for name, content in parts.items():
             archive.writestr(name, content)
     assert b'<row r="3"></row>' in parts[sheet]
-    assert read(path) == ROWS
+    assert read_rows(path) == ROWS
 
 
-def test_finds_columns_of_json_that_begin_far_down(tmp_path: Path) -> None:
+def test_open_table_finds_json_columns_beyond_sample(tmp_path: Path) -> None:
     path = tmp_path / "t.jsonl"
     path.write_text('{"text": "a"}\n' * 1_500 + '{"text": "b", "label": "good"}\n')
     with open_table(path, known=KNOWN) as table:
@@ -135,23 +135,23 @@ def test_finds_columns_of_json_that_begin_far_down(tmp_path: Path) -> None:
         assert [cells for _, cells in table.rows()][-2:] == [["a", None], ["b", "good"]]
 
 
-REFUSED = {
-    "an unquoted comma": ("text,label\nfine,a\nwell, well,b\n", "line 3: 3 cells"),
-    "a quote never closed": ('text,label\nfine,a\n"well,b\nx,y\n', "line 3: a quote opens"),
-    "text after a quote": ('text,label\n"Great" film,a\n', "line 2: there is text after"),
-    "a key twice": ('[{"text": "a", "label": 1, "label": 2}]', "entry 1.*'label' is given twice"),
-    "broken JSON lines": ('{"text": "a"}\n{"text": \n', "line 2: not JSON"),
-    "a list that is cut": ('[{"text": "a"}, {"te', "entry 2: not JSON"),
+INVALID_TABLES = {
+    "an unquoted comma": ("text,label\nfine,a\nwell, well,b\n", "line 3: row has 3 cells"),
+    "a quote never closed": ('text,label\nfine,a\n"well,b\nx,y\n', "line 3: an opening quote"),
+    "text after a quote": ('text,label\n"Great" film,a\n', "line 2: unexpected text after"),
+    "a key twice": ('[{"text": "a", "label": 1, "label": 2}]', "entry 1.*'label' appears twice"),
+    "broken JSON lines": ('{"text": "a"}\n{"text": \n', "line 2: invalid JSON"),
+    "a truncated array": ('[{"text": "a"}, {"te', "entry 2: invalid JSON"),
     "deep JSON": ('{"text": ' + "[" * 100_000, "nested too deep"),
     "nothing": ("\n\n", "is empty"),
     "a binary file": ("a,b\n\0\1", "binary file"),
-    "two encodings": ("text\ncafé öäü\n", "line 3: this is not UTF-8"),
+    "two encodings": ("text\ncafé öäü\n", "line 3: invalid UTF-8"),
 }
 
 
-@pytest.mark.parametrize("fault", REFUSED)
-def test_names_line_and_cause(fault: str, tmp_path: Path) -> None:
-    content, expected = REFUSED[fault]
+@pytest.mark.parametrize("fault", INVALID_TABLES)
+def test_open_table_errors_give_line_and_cause(fault: str, tmp_path: Path) -> None:
+    content, expected = INVALID_TABLES[fault]
     path = tmp_path / "table"
     path.write_bytes(content.encode() + (b"caf\xe9,\n" if fault == "two encodings" else b""))
     with pytest.raises(UserError, match=expected), open_table(path, known=KNOWN) as table:
@@ -159,7 +159,7 @@ def test_names_line_and_cause(fault: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("first", ["comment,rating", "reader,read", "a,b"])
-def test_a_text_that_is_a_known_name_is_no_header(first: str, tmp_path: Path) -> None:
+def test_open_table_does_not_mistake_data_cell_for_header(first: str, tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text(f"{first}\ngood,1\ntext,0\nbad,0\n")
     with open_table(path, known=KNOWN) as table:
@@ -167,24 +167,24 @@ def test_a_text_that_is_a_known_name_is_no_header(first: str, tmp_path: Path) ->
         assert [cells[0] for _, cells in table.rows()] == ["good", "text", "bad"]
 
 
-def test_names_a_file_that_is_cut_in_a_character(tmp_path: Path) -> None:
+def test_open_table_rejects_file_truncated_mid_character(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_bytes("text,label\na,b\n".encode("utf-16")[:-1])
-    with pytest.raises(UserError, match="is not UTF-16 to its end"):
-        read(path)
+    with pytest.raises(UserError, match="is not valid UTF-16"):
+        read_rows(path)
 
 
-def test_keeps_quotes_that_are_text(tmp_path: Path) -> None:
+def test_open_table_keeps_literal_quotes_in_tsv(tmp_path: Path) -> None:
     path = tmp_path / "t.tsv"
     path.write_text('text\tlabel\n"Great" film\ta\n"so"\tb\n')
-    with open_table(path, known=KNOWN) as table:  # a quote that goes on: none of them is markup
+    with open_table(path, known=KNOWN) as table:  # One stray quote makes all quotes literal.
         assert [cells[0] for _, cells in table.rows()] == ['"Great" film', '"so"']
     path.write_text('text\tlabel\n"so"\tb\n')
     with open_table(path, known=KNOWN, quotes=False) as table:
         assert [cells[0] for _, cells in table.rows()] == ['"so"']
 
 
-def test_says_what_it_assumed_and_what_stood_above(tmp_path: Path) -> None:
+def test_open_table_reports_encoding_note_and_preamble(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_bytes('#{"env": "a"}\ntext\nöl\n'.encode("cp1252"))
     with open_table(path, known=KNOWN) as table:
@@ -193,7 +193,7 @@ def test_says_what_it_assumed_and_what_stood_above(tmp_path: Path) -> None:
         assert [cells for _, cells in table.rows()] == [["öl"]]
 
 
-def test_takes_names_for_files_without_a_header(tmp_path: Path) -> None:
+def test_open_table_accepts_names_for_headerless_file(tmp_path: Path) -> None:
     path = tmp_path / "t.txt"
     path.write_text("fine, really\ta\nbad\n")
     with open_table(path, names=("text", "label")) as table:
@@ -201,7 +201,7 @@ def test_takes_names_for_files_without_a_header(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["t.csv", "t.csv.gz", "t.jsonl", "t.json", "t.parquet"])
-def test_gives_chosen_columns_and_says_how_far_it_is(name: str, tmp_path: Path) -> None:
+def test_table_rows_selects_columns_and_reports_progress(name: str, tmp_path: Path) -> None:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -217,15 +217,15 @@ def test_gives_chosen_columns_and_says_how_far_it_is(name: str, tmp_path: Path) 
         path.write_bytes(gzip.compress(content["t.csv"].encode()))
     else:
         path.write_text(content[name], encoding="utf-8")
-    told: list[int] = []
+    progress: list[int] = []
     with open_table(path, known=KNOWN) as table:
-        rows = [tuple(cells) for _, cells in table.rows([1, 0], told.append)]
+        rows = [tuple(cells) for _, cells in table.rows([1, 0], progress.append)]
     assert rows == [("good", ROWS[0][0]), ("bad", "café")] * 5_000
-    assert told == sorted(told)
-    assert told[-1] == path.stat().st_size
+    assert progress == sorted(progress)
+    assert progress[-1] == path.stat().st_size
 
 
-def test_reads_a_part_of_a_file(tmp_path: Path) -> None:
+def test_text_file_reads_byte_range(tmp_path: Path) -> None:
     path = tmp_path / "t.jsonl"
     path.write_text('{"a": 1}\n{"a": 2}\n{"a": 3}\n{"a": 4}\n')
     part = TextFile(path, "t", "utf-8", begin=9, end=27)
@@ -234,11 +234,14 @@ def test_reads_a_part_of_a_file(tmp_path: Path) -> None:
         assert stream.read() == '{"a": 2}\n{"a": 3}\n'
 
 
-CELLS = st.text(st.characters(codec="utf-8", exclude_characters="\0\r"), max_size=8)
+CELL_STRATEGY = st.text(st.characters(codec="utf-8", exclude_characters="\0\r"), max_size=8)
 
 
-@given(rows=st.lists(st.tuples(CELLS, CELLS), min_size=1), delimiter=st.sampled_from(",;\t|"))
-def test_reads_back_what_the_library_writes(
+@given(
+    rows=st.lists(st.tuples(CELL_STRATEGY, CELL_STRATEGY), min_size=1),
+    delimiter=st.sampled_from(",;\t|"),
+)
+def test_open_table_round_trips_csv_module_output(
     rows: list[tuple[str, str]], delimiter: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     import csv
@@ -249,6 +252,6 @@ def test_reads_back_what_the_library_writes(
         writer.writerows([("text", "label"), *rows])
     expected = [list(row) for row in rows if "".join(row).strip()]
     if delimiter == "\t" and any("\t" in cell for row in expected for cell in row):
-        return  # such a quote is taken to be text
+        return  # Quotes around tabs are treated as literal text.
     with open_table(path, known=KNOWN) as table:
         assert [list(cells) for _, cells in table.rows()] == expected

@@ -1,4 +1,4 @@
-"""Texts: which files, where the test begins, documentation strings of a source file."""
+"""Text datasets: file selection, the test split, docstring extraction and WikiText-2."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from mlscale.core.data.texts import collect_numpy_docstrings, docstrings, load_t
 from mlscale.core.errors import UserError
 
 
-def test_the_end_of_each_file_is_the_test_s(tmp_path: Path) -> None:
+def test_text_dataset_holds_out_last_tenth_of_each_file(tmp_path: Path) -> None:
     (tmp_path / "sub").mkdir()
     (tmp_path / "b.txt").write_bytes(bytes(range(100, 120)))
     (tmp_path / "sub" / "a.MD").write_bytes(b"0123456789")
@@ -21,7 +21,7 @@ def test_the_end_of_each_file_is_the_test_s(tmp_path: Path) -> None:
     assert loaded.source.origin == f"folder {tmp_path}"
 
 
-def test_the_hash_is_of_the_bytes_not_of_the_place(tmp_path: Path) -> None:
+def test_text_dataset_hash_depends_on_content_not_location(tmp_path: Path) -> None:
     hashes = []
     for folder, content in (("one", b"same"), ("two", b"same"), ("three", b"other")):
         (tmp_path / folder).mkdir()
@@ -30,13 +30,13 @@ def test_the_hash_is_of_the_bytes_not_of_the_place(tmp_path: Path) -> None:
     assert hashes[0] == hashes[1] != hashes[2]
 
 
-def test_documentation_strings_come_in_the_order_of_the_source() -> None:
+def test_extract_docstrings_keeps_source_order() -> None:
     source = '"""Module."""\nclass A:\n    """Class."""\n    def f(self):\n        "Method."\n'
     source += "def g():\n    x = 'no documentation'\nasync def h():\n    '''Last.'''\n"
     assert docstrings(source) == ["Module.", "Class.", "Method.", "Last."]
 
 
-def test_without_a_folder_numpy_s_documentation_is_read(tmp_path: Path, monkeypatch) -> None:
+def test_text_dataset_defaults_to_numpy_docstrings(tmp_path: Path, monkeypatch) -> None:
     import numpy as np
 
     (tmp_path / "tests").mkdir()
@@ -51,16 +51,16 @@ def test_without_a_folder_numpy_s_documentation_is_read(tmp_path: Path, monkeypa
 
 
 @pytest.mark.slow
-def test_numpy_s_documentation_is_a_megabyte() -> None:
+def test_numpy_docstrings_exceed_one_megabyte() -> None:
     assert sum(map(len, collect_numpy_docstrings())) > 1_000_000
 
 
 @pytest.mark.parametrize("form", ["raw", "tokens"])
-def test_wikitext_is_read_from_a_folder(tmp_path: Path, form: str) -> None:
-    with pytest.raises(UserError, match=r"has no wiki.train.raw"):
+def test_load_wikitext2_reads_local_directory(tmp_path: Path, form: str) -> None:
+    with pytest.raises(UserError, match=r"wiki.train.raw not found"):
         load_wikitext2(tmp_path)
     (tmp_path / f"wiki.train.{form}").write_text("one two")
-    with pytest.raises(UserError, match=rf"has no wiki.test.{form}"):
+    with pytest.raises(UserError, match=rf"wiki.test.{form} not found"):
         load_wikitext2(tmp_path)
     (tmp_path / f"wiki.test.{form}").write_text("three")
     loaded = load_wikitext2(tmp_path)
@@ -68,7 +68,7 @@ def test_wikitext_is_read_from_a_folder(tmp_path: Path, form: str) -> None:
     assert loaded.source.name == f"WikiText-2 ({form})"
 
 
-def test_both_parts_of_wikitext_are_of_one_form(tmp_path: Path) -> None:
+def test_load_wikitext2_uses_one_variant_for_both_splits(tmp_path: Path) -> None:
     for form in ("raw", "tokens"):
         (tmp_path / f"wiki.train.{form}").write_text(f"{form} train")
     (tmp_path / "wiki.test.tokens").write_text("tokens test")
@@ -78,19 +78,19 @@ def test_both_parts_of_wikitext_are_of_one_form(tmp_path: Path) -> None:
     assert load_wikitext2(tmp_path, "tokens").test == (b"tokens test",)
 
 
-def test_wikitext_of_the_hub_is_that_of_its_files(hub, tmp_path: Path) -> None:
+def test_load_wikitext2_from_hub_matches_local_files(hub, tmp_path: Path) -> None:
     hub.splits.update(train=[{"text": ""}, {"text": " one \n"}, {"text": " zwei ü \n"}], test=[])
     loaded = load_wikitext2(None)
     assert loaded.train == (" \n one \n zwei ü \n".encode(),)
-    assert hub.asked[0] == ("Salesforce/wikitext", "wikitext-2-raw-v1", "train")
+    assert hub.requests[0] == ("Salesforce/wikitext", "wikitext-2-raw-v1", "train")
     load_wikitext2(None, "tokens")
-    assert hub.asked[-1] == ("Salesforce/wikitext", "wikitext-2-v1", "test")
+    assert hub.requests[-1] == ("Salesforce/wikitext", "wikitext-2-v1", "test")
     (tmp_path / "wiki.train.raw").write_bytes(" \n one \n zwei ü \n".encode())
     (tmp_path / "wiki.test.raw").write_bytes(b"")
     assert load_wikitext2(tmp_path).source.sha256 == loaded.source.sha256
 
 
-def test_a_folder_without_text_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="has no text files") as caught:
+def test_text_dataset_rejects_directory_without_text_files(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="no text files found") as caught:
         load_text(tmp_path)
     assert all(suffix in caught.value.hint for suffix in texts.TEXT_SUFFIXES)

@@ -1,12 +1,12 @@
-"""Work that jobs do in other processes, and a local engine that does it."""
+"""Work functions for the engine tests, and a fixture that runs them on a local engine."""
 
 import pytest
 
 from mlscale.core.engine.jobs import Job
 from mlscale.core.engine.local import LocalEngine
 
-# Jobs run in other processes, which must be able to import their work by name.
-WORKS = r'''
+# Jobs run in other processes, which must be able to import their work functions by name.
+WORK_MODULE_SOURCE = r'''
 import os, signal, sys, time
 from pathlib import Path
 
@@ -47,12 +47,12 @@ def about(payload, finished):
 
 
 def shout(payload, finished):
-    os.write(1, b"to stdout\n")  # in one piece, whatever PYTHONUNBUFFERED says
+    os.write(1, b"to stdout\n")  # a single write, regardless of PYTHONUNBUFFERED
     yield {}
 
 
 def die(payload, finished):
-    """Die after each record until `lives` of them exist, then count on to the end."""
+    """Die after each record until `lives` of them exist, then count to the end."""
     for i in range(len(finished), payload["num"]):
         yield {"i": i}
         if i < payload["lives"]:
@@ -83,7 +83,7 @@ def hang(payload, finished):
     yield {"pid": os.getpid()}
     if payload["where"] == "sleep":
         time.sleep(1000)
-    if payload["where"] == "c":  # never lets another thread have the interpreter
+    if payload["where"] == "c":  # never releases the GIL
         sum(range(10**15))
     if payload["where"] == "stop":
         os.kill(os.getpid(), signal.SIGSTOP)
@@ -116,7 +116,7 @@ def clock(payload, finished):
 @pytest.fixture(scope="session")
 def works_dir(tmp_path_factory):
     folder = tmp_path_factory.mktemp("works")
-    (folder / "mlscale_test_works.py").write_text(WORKS)
+    (folder / "mlscale_test_works.py").write_text(WORK_MODULE_SOURCE)
     (folder / "mlscale_test_broken.py").write_text("raise RuntimeError('broken module')\n")
     return folder
 

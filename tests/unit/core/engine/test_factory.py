@@ -1,4 +1,4 @@
-"""Engines by name."""
+"""Creation of engines by name and from job settings."""
 
 import sys
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ from mlscale.core.environment import default_workers
 from mlscale.core.errors import UserError
 
 
-def test_engines_by_name():
+def test_make_engine_creates_local_engine_with_defaults():
     engine = make_engine("local", threads_per_worker=2, preload=("json",))
     assert engine == LocalEngine(
         num_workers=default_workers(2), threads_per_worker=2, preload=("json",)
@@ -23,22 +23,22 @@ def test_engines_by_name():
     assert default_workers(10**6) == 1
 
 
-def test_an_unknown_engine():
+def test_make_engine_rejects_unknown_name():
     with pytest.raises(UserError, match="unknown engine 'rya'") as caught:
         make_engine("rya")
-    assert caught.value.hint == "did you mean 'ray'? the engines are local, ray"
+    assert caught.value.hint == "did you mean 'ray'? available engines: local, ray"
 
 
-def test_ray_that_is_not_installed(monkeypatch):
+def test_ray_engine_requires_ray_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
-    with pytest.raises(UserError, match="engine 'ray' needs the extra 'ray'") as caught:
+    with pytest.raises(UserError, match="requires the 'ray' extra") as caught:
         list(make_engine("ray").run("m:f", [Job("a", {})], {}))
     assert caught.value.hint == "pip install 'mlscale[ray]'"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings(Seeded, JobSettings):
-    """As a study has them."""
+    """A minimal study config with job settings."""
 
 
 @pytest.mark.parametrize(
@@ -49,6 +49,6 @@ class Settings(Seeded, JobSettings):
         (None, ("cpu",), default_workers(1)),
     ],
 )
-def test_jobs_share_the_gpus_or_the_cores(workers, devices, expected):
+def test_default_worker_count_follows_gpus_or_cpu_cores(workers, devices, expected):
     engine = engine_for(Settings(workers=workers, silence_limit_s=5.0), devices)
     assert (engine.num_workers, engine.silence_limit_s) == (expected, 5.0)

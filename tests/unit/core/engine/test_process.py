@@ -1,4 +1,4 @@
-"""Processes of jobs: how they start, what they inherit, and that none outlives its caller."""
+"""Worker processes: startup, inherited state, and cleanup when the driver exits."""
 
 import contextlib
 import os
@@ -13,9 +13,9 @@ import pytest
 
 import mlscale
 from mlscale.core.engine import process
-from mlscale.core.engine.jobs import Lost, Progressed
+from mlscale.core.engine.jobs import Finished, Lost, Progressed, Recorded
 
-linux = pytest.mark.skipif(sys.platform != "linux", reason="looks processes up in /proc")
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 
 
 def is_running(pid):
@@ -29,25 +29,25 @@ def is_running(pid):
 def wait_until(condition, limit_s=300.0):
     deadline_s = time.monotonic() + limit_s
     while not condition():
-        assert time.monotonic() < deadline_s, "it did not happen in time"
+        assert time.monotonic() < deadline_s, "timed out waiting for the condition"
         time.sleep(0.01)
 
 
-@linux
-def test_the_death_of_the_fork_server_only_costs_attempts(run):
+@linux_only
+def test_job_is_retried_after_fork_server_dies(run):
     with contextlib.closing(run("hang", {"where": "sleep"})) as events:
         first = next(events).record["pid"]
         os.kill(int(Path(f"/proc/{first}/stat").read_text().rpartition(")")[2].split()[1]), 9)
         assert next(events).attempt == 1
-        # A second one goes where the system is slow to tell that the server is dead.
+        # A second attempt may be lost if the server's death is noticed late.
         second = next(event for event in events if not isinstance(event, Lost))
         assert second.record["pid"] != first
         wait_until(lambda: not is_running(first))
 
 
-@linux
+@linux_only
 @pytest.mark.parametrize("where", ["sleep", "c"])
-def test_closing_early_kills_every_job(run, where):
+def test_closing_event_stream_kills_all_workers(run, where):
     events = run("hang", {"where": where}, {"where": where})
     pids = [next(events).record["pid"], next(events).record["pid"]]
     assert all(map(is_running, pids))
@@ -55,8 +55,8 @@ def test_closing_early_kills_every_job(run, where):
     assert not any(map(is_running, pids))
 
 
-@linux
-def test_closing_early_does_not_wait_for_a_full_pipe(run):
+@linux_only
+def test_closing_event_stream_does_not_block_on_full_pipe(run):
     events = run("hang", {"where": "pipe"})
     pid = next(events).record["pid"]
     time.sleep(0.1)
@@ -64,10 +64,10 @@ def test_closing_early_does_not_wait_for_a_full_pipe(run):
     assert not is_running(pid)
 
 
-SCRIPT = """
+DRIVER_SCRIPT = """
 import sys
 sys.path[:0] = {paths}
-from mlscale.core.engine.jobs import Job, Recorded
+from mlscale.core.engine.jobs import Job
 from mlscale.core.engine.local import LocalEngine
 WHOSE = "the caller's"
 engine = LocalEngine(num_workers=2, silence_limit_s=1.0 if {brief} else 600.0)
@@ -79,13 +79,13 @@ events = engine.run("{work}", jobs, {{}})
 
 @pytest.fixture
 def script(works_dir, tmp_path):
-    """Start a script without a main guard, as a console script is one, in its own session."""
+    """Start a driver script in its own session. Like a console script, it has no main guard."""
 
     @contextlib.contextmanager
     def start(function, payload, body, *, module="mlscale_test_works", brief=False):
         path = tmp_path / "script.py"
         paths = [str(Path(mlscale.__file__).parents[1]), str(works_dir)]
-        text = SCRIPT.format(
+        text = DRIVER_SCRIPT.format(
             paths=paths, work=f"{module}:{function}", payload=payload, body=body, brief=brief
         )
         path.write_text(text)
@@ -109,10 +109,10 @@ def script(works_dir, tmp_path):
     return start
 
 
-@linux
+@linux_only
 @pytest.mark.parametrize("where", ["sleep", "c"])
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
-def test_no_process_outlives_a_killed_caller(script, tmp_path, where, how):
+def test_workers_and_fork_server_exit_when_driver_is_killed(script, tmp_path, where, how):
     pids = tmp_path / "pids"
     pids.mkdir()
     with script("hang", {"where": where, "pids": str(pids)}, "list(events)") as caller:
@@ -125,9 +125,9 @@ def test_no_process_outlives_a_killed_caller(script, tmp_path, where, how):
         wait_until(lambda: not any(map(is_running, [*jobs, server])))
 
 
-@linux
+@linux_only
 @pytest.mark.parametrize("where", ["engine", "loop"])
-def test_ctrl_c_ends_an_unclosed_iterator_wherever_it_strikes(script, where):
+def test_ctrl_c_stops_workers_of_unclosed_event_stream(script, where):
     body = "print(next(events).record['pid'], next(events).record['pid'], flush=True)\n"
     body += "list(events)" if where == "engine" else "import time; time.sleep(1000)"
     with script("hang", {"where": "sleep"}, body) as caller:
@@ -139,15 +139,15 @@ def test_ctrl_c_ends_an_unclosed_iterator_wherever_it_strikes(script, where):
         assert not any(map(is_running, pids))
 
 
-def test_ctrl_c_is_not_the_jobs_business(run):
+def test_worker_ignores_sigint(run):
     with contextlib.closing(run("hang", {"where": "pipe"})) as events:
         os.kill(next(events).record["pid"], signal.SIGINT)
         for _ in range(3000):  # more than a pipe holds
             assert isinstance(next(events), Progressed)
 
 
-def test_jobs_find_modules_preloaded_and_do_not_run_the_script_again(script):
-    body = "print([e.record[k] for e in events if isinstance(e, Recorded)"
+def test_workers_use_preloaded_modules_and_do_not_rerun_main(script):
+    body = "print([e.record[k] for e in events if hasattr(e, 'record')"
     body += " for k in ('imported_here', 'main')])"
     with script("about", {}, body) as caller:
         output, errors = caller.communicate(timeout=300)
@@ -156,7 +156,7 @@ def test_jobs_find_modules_preloaded_and_do_not_run_the_script_again(script):
     assert output == f"{[imported_here, None] * 2}\n"
 
 
-def test_a_broken_module_is_the_jobs_failure_not_the_fork_servers(script):
+def test_failing_preload_import_fails_job_but_not_fork_server(script):
     body = "print(*[event.error.message for event in events], sep='\\n')"
     with script("f", {}, body, module="mlscale_test_broken") as caller:
         output, errors = caller.communicate(timeout=300)
@@ -164,8 +164,8 @@ def test_a_broken_module_is_the_jobs_failure_not_the_fork_servers(script):
     assert output == "RuntimeError: broken module\n" * 2
 
 
-@linux
-def test_a_suspended_caller_does_not_take_its_own_absence_for_the_jobs(script):
+@linux_only
+def test_suspending_driver_does_not_trigger_heartbeat_timeout(script):
     body = "print('started', *[type(e).__name__ for e in events])"
     with script(
         "beat", {"num": 5, "every_s": 0.1}, f"print(flush=True)\n{body}", brief=True
@@ -177,17 +177,19 @@ def test_a_suspended_caller_does_not_take_its_own_absence_for_the_jobs(script):
         os.killpg(caller.pid, signal.SIGCONT)
         output, errors = caller.communicate(timeout=300)
     assert errors == ""
-    assert sorted(output.split()) == ["Finished"] * 2 + ["Recorded"] * 2 + ["started"]
+    assert sorted(output.split()) == sorted(
+        [Finished.__name__, Recorded.__name__] * 2 + ["started"]
+    )
 
 
-def test_what_a_job_prints_is_kept_off_stdout(script):
+def test_worker_stdout_is_redirected_to_stderr(script):
     with script("shout", {}, "print(len(list(events)))") as caller:
         output, errors = caller.communicate(timeout=300)
     assert output == "4\n"
     assert errors == "to stdout\n" * 2
 
 
-def test_a_job_has_the_callers_environment_and_its_own_threads(run, monkeypatch):
+def test_worker_inherits_environment_and_gets_thread_limit(run, monkeypatch):
     monkeypatch.setenv("MLSCALE_TEST_EXTRA", "seen")
     monkeypatch.delenv("PYTHONPATH", raising=False)
     record = next(run("about", {}, threads_per_worker=3)).record
@@ -197,8 +199,8 @@ def test_a_job_has_the_callers_environment_and_its_own_threads(run, monkeypatch)
     assert record["pid"] != os.getpid()
 
 
-def test_jobs_import_nothing_from_the_working_directory(monkeypatch):
-    """A run goes on where it was started, which may be a folder of others, with a queue.py."""
+def test_fork_server_does_not_import_from_working_directory(monkeypatch):
+    """A run resumes in its original directory, which may be untrusted and contain a queue.py."""
     seen = {}
     monkeypatch.setattr(process, "_uses_fork_server", lambda: True)
     monkeypatch.setattr(process.forkserver, "set_forkserver_preload", lambda modules: None)

@@ -8,7 +8,7 @@ from mlscale.core.engine import ray as ray_engine
 from mlscale.core.errors import WorkFailed
 
 
-def test_connect_times_out_on_frozen_head(monkeypatch):
+def test_ray_connect_times_out_on_frozen_head(monkeypatch):
     monkeypatch.setattr(ray_engine, "_CONNECT_TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as head:
         address = f"127.0.0.1:{head.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""What a worker does with a job: its threads, and what it says."""
+"""Worker-side job execution: thread limits and the sequence of messages."""
 
 import importlib.util
 import os
@@ -9,7 +9,7 @@ from mlscale.core.engine.tries import JobAttempts
 from mlscale.core.engine.work import DoneMessage, limit_threads, perform
 
 
-def test_torch_obeys_the_thread_limit_when_it_is_loaded_already(monkeypatch):
+def test_limit_threads_applies_to_already_imported_torch(monkeypatch):
     calls = []
 
     class FakeTorch:
@@ -24,16 +24,17 @@ def test_torch_obeys_the_thread_limit_when_it_is_loaded_already(monkeypatch):
     assert os.environ["OMP_NUM_THREADS"] == os.environ["MKL_NUM_THREADS"] == "2"
 
 
-def test_a_worker_says_its_last_word_and_nothing_after_it(works_dir, monkeypatch):
+def test_job_attempts_ignores_messages_after_done(works_dir, monkeypatch):
     monkeypatch.syspath_prepend(works_dir)
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr("mlscale.core.engine.work.limit_threads", lambda num_threads: None)
     assert importlib.util.find_spec("mlscale_test_works") is not None
     messages = list(perform("mlscale_test_works:count", {"num": 2}, [{"i": 0}], 1))
     assert messages == [None, {"i": 1}, DoneMessage()]
-    tries = JobAttempts(Job("a", {}), [], 3)
+    attempts = JobAttempts(Job("a", {}), [], 3)
     assert [
-        type(tries.handle_message(message)) for message in [*messages, {"late": 1}, DoneMessage()]
+        type(attempts.handle_message(message))
+        for message in [*messages, {"late": 1}, DoneMessage()]
     ] == [
         type(None),
         Recorded,
@@ -41,4 +42,4 @@ def test_a_worker_says_its_last_word_and_nothing_after_it(works_dir, monkeypatch
         type(None),
         type(None),
     ]
-    assert tries.records == [{"i": 1}]
+    assert attempts.records == [{"i": 1}]

@@ -1,4 +1,4 @@
-"""What a page holds of a run, and the files of its tables."""
+"""Report metadata and the exported table files."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,15 +16,15 @@ class WithoutSeed:
     width: int = 1
 
 
-def table(cell: str) -> SortableTable:
+def make_table(cell: str) -> SortableTable:
     return SortableTable(caption="", columns=(Column("a"),), rows=((cell,),))
 
 
-def test_every_table_has_files_of_its_own(tmp_path: Path) -> None:
+def test_exported_tables_get_unique_file_names(tmp_path: Path) -> None:
     sections = (
-        Section("By game", (table("first"), table("second"))),
-        Section("by game!", (table("third"),)),
-        Section("%", (table("fourth"),)),
+        Section("By game", (make_table("first"), make_table("second"))),
+        Section("by game!", (make_table("third"),)),
+        Section("%", (make_table("fourth"),)),
     )
     run = open_run("t.study", Seeded(), out=tmp_path / "run")
     write_page(run, Report(title="t", sections=sections))
@@ -37,7 +37,13 @@ def test_every_table_has_files_of_its_own(tmp_path: Path) -> None:
     }
 
 
-def test_the_column_of_names_is_as_wide_as_the_longest() -> None:
+def test_section_export_name_overrides_table_file_name(tmp_path: Path) -> None:
+    section = Section("New title", (make_table("first"),), export_name="old_title")
+    write_page(open_run("t.study", Seeded(), out=tmp_path), Report(title="t", sections=(section,)))
+    assert [path.name for path in (tmp_path / "tables").glob("*.csv")] == ["old_title.csv"]
+
+
+def test_heat_map_name_column_fits_longest_name() -> None:
     heat_map = HeatMap(
         caption="",
         corner="",
@@ -49,6 +55,6 @@ def test_the_column_of_names_is_as_wide_as_the_longest() -> None:
     assert "--name:5ch" in render_html(Report(title="t", sections=(Section("s", (heat_map,)),)))
 
 
-def test_what_a_run_does_not_have_is_no_fact() -> None:
+def test_report_omits_seed_for_config_without_seed() -> None:
     report = report_on(Run("t.study", WithoutSeed()), Result(study="t.study"), title="t")
     assert list(report.facts.entries) == ["study", "date", "versions", "command"]

@@ -1,4 +1,4 @@
-"""Runs side by side: their names, what differs in nested settings, and whose curves are drawn."""
+"""Run comparison: run labels, differing nested settings and the plotted curves."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,62 +10,65 @@ from mlscale.core.runs import open_run
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rise:
-    steps: int = opt(10, help="Of the learning rate.")
+class WarmupConfig:
+    steps: int = opt(10, help="Warmup steps.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Optim:
-    lr: float = opt(0.1, help="Step size.")
-    betas: tuple[float, ...] = opt((0.9, 0.99), help="Of Adam.")
-    rise: Rise = opt(Rise(), help="Of the learning rate.")
+    lr: float = opt(0.1, help="Learning rate.")
+    betas: tuple[float, ...] = opt((0.9, 0.99), help="Adam betas.")
+    warmup: WarmupConfig = opt(WarmupConfig(), help="Learning rate warmup.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config(Seeded):
-    lr: float = opt(1.0, help="Of something else.")
+    lr: float = opt(1.0, help="A top-level field with the same name as a nested one.")
     optim: Optim = opt(Optim(), help="Optimizer.")
 
 
-def stored(path: Path, config: Config, **numbers: float) -> Path:
-    """Return a finished run that logged multiples of these numbers in two steps."""
+def write_run(path: Path, config: Config, **metrics: float) -> Path:
+    """Write a finished run that logs multiples of the given metrics for two steps."""
     run = open_run("t.study", config, out=path)
     for step in (1, 2):
-        run.log({"step": step} | {name: step * value for name, value in numbers.items()})
+        run.log({"step": step} | {name: step * value for name, value in metrics.items()})
     run.finish(Result(study="t.study"))
     return path
 
 
-def test_runs_of_one_name_are_told_apart_by_their_paths(tmp_path: Path) -> None:
-    paths = [stored(tmp_path / folder / "run", Config(), loss=1.0) for folder in "ab"]
+def test_compare_runs_labels_same_named_runs_by_path(tmp_path: Path) -> None:
+    paths = [write_run(tmp_path / folder / "run", Config(), loss=1.0) for folder in "ab"]
     result = compare_runs(open_run("runs.compare", Seeded(), out=tmp_path / "both"), paths, None)
     assert [row["run"] for row in result.tables["runs"]] == list(map(str, paths))
 
 
-def test_nested_settings_that_differ_have_the_names_of_their_flags(tmp_path: Path) -> None:
-    other = Config(optim=Optim(lr=0.00012345, betas=(0.9, 0.5), rise=Rise(steps=20)))
-    paths = [stored(tmp_path / "a", Config(), loss=1.0), stored(tmp_path / "b", other, loss=1.0)]
+def test_compare_runs_lists_differing_nested_settings_with_dotted_names(tmp_path: Path) -> None:
+    other = Config(optim=Optim(lr=0.00012345, betas=(0.9, 0.5), warmup=WarmupConfig(steps=20)))
+    paths = [
+        write_run(tmp_path / "a", Config(), loss=1.0),
+        write_run(tmp_path / "b", other, loss=1.0),
+    ]
     result = compare_runs(open_run("runs.compare", Seeded(), out=tmp_path / "both"), paths, None)
     assert result.tables["runs"][0]["settings"] == {
         "optim.lr": 0.1,
         "optim.betas": [0.9, 0.99],
-        "optim.rise.steps": 10,
+        "optim.warmup.steps": 10,
     }
     table = (tmp_path / "both" / "tables" / "settings_that_differ.csv").read_text()
     assert table.splitlines() == [
         "name,a,b",
         "optim.lr,0.1,0.00012345",
         'optim.betas,"0.9, 0.99","0.9, 0.5"',
-        "optim.rise.steps,10,20",
+        "optim.warmup.steps,10,20",
     ]
 
 
-def test_runs_that_share_no_number_have_their_own_curves(tmp_path: Path) -> None:
+def test_compare_runs_plots_all_curves_if_none_are_shared(tmp_path: Path) -> None:
     paths = [
-        stored(tmp_path / "a", Config(), loss=1.0),
-        stored(tmp_path / "b", Config(), reward=2.0),
+        write_run(tmp_path / "a", Config(), loss=1.0),
+        write_run(tmp_path / "b", Config(), reward=2.0),
     ]
     compare_runs(open_run("runs.compare", Seeded(), out=tmp_path / "both"), paths, None)
-    drawn = (tmp_path / "both" / "figures" / "curves.svg").read_text()
-    assert "Loss" in drawn
-    assert "Reward" in drawn
+    svg = (tmp_path / "both" / "figures" / "curves.svg").read_text()
+    assert "Loss" in svg
+    assert "Reward" in svg

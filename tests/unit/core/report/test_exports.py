@@ -1,4 +1,4 @@
-"""Tables as text."""
+"""Export of tables as CSV, Markdown and LaTeX."""
 
 import csv
 import io
@@ -19,13 +19,13 @@ TABLE = Table(
 )
 
 
-def test_csv_keeps_every_digit_and_leaves_missing_cells_blank() -> None:
+def test_to_csv_keeps_full_precision_and_blank_missing_cells() -> None:
     assert to_csv(TABLE) == (
         "game,a_1,frames\nQ*bert,0.125,200000000\nTom & Jerry|50%,,-3\nmean,-1234.567,\n"
     )
 
 
-def test_markdown() -> None:
+def test_to_markdown_formats_and_escapes_cells() -> None:
     assert to_markdown(TABLE) == (
         "| game | a_1 | frames |\n"
         "| --- | ---: | ---: |\n"
@@ -35,7 +35,7 @@ def test_markdown() -> None:
     )
 
 
-def test_latex() -> None:
+def test_to_latex_formats_and_escapes_cells() -> None:
     assert to_latex(TABLE, num_digits=1) == (
         "% needs \\usepackage{booktabs}\n"
         "\\begin{tabular}{lrr}\n"
@@ -51,11 +51,11 @@ def test_latex() -> None:
     )
 
 
-def test_no_footer_no_second_rule() -> None:
+def test_to_latex_omits_footer_rule_without_footer() -> None:
     assert to_latex(Table(("a",), ((1,),))).count("midrule") == 1
 
 
-def test_latex_escapes_each_special_letter_once() -> None:
+def test_to_latex_escapes_each_special_character_once() -> None:
     text = to_latex(Table(("x",), ((r"\&%$#_{}~^<>|",),)))
     escaped = (
         r"\textbackslash{}\&\%\$\#\_\{\}\textasciitilde{}\textasciicircum{}"
@@ -64,7 +64,7 @@ def test_latex_escapes_each_special_letter_once() -> None:
     assert text.splitlines()[5] == escaped
 
 
-def test_a_cell_stays_on_one_line() -> None:
+def test_exports_replace_newlines_in_cells() -> None:
     table = Table(("a\nb",), (("c\r\nd",),))
     assert to_csv(table) == "a b\nc d\n"
     assert to_markdown(table) == "| a b |\n| --- |\n| c d |\n"
@@ -72,7 +72,7 @@ def test_a_cell_stays_on_one_line() -> None:
     assert "c d \\\\\n" in to_latex(table)
 
 
-def test_names_stay_text() -> None:
+def test_exports_escape_formulas_markup_and_control_characters() -> None:
     table = Table(("a",), (("=1+1",), ("-1",), ("\x1b[1m\u202e",), ("~~s~~ _d_ a_b $x$ &lt; & b",)))
     assert to_csv(table).splitlines()[1:4] == ["'=1+1", "-1", r"\x1b[1m\u202e"]
     assert to_markdown(table).splitlines()[4:] == [
@@ -86,31 +86,31 @@ def test_names_stay_text() -> None:
     ]
 
 
-def test_zero_from_below_has_no_sign() -> None:
+def test_to_markdown_omits_sign_of_negative_zero() -> None:
     assert to_markdown(Table(("x",), ((-0.001,),))).splitlines()[2] == "| 0.00 |"
 
 
-def test_records_give_a_column_for_every_key() -> None:
+def test_table_from_records_has_column_for_every_key() -> None:
     table = Table.from_records([{"game": "pong", "a": 1}, {"game": "qbert", "b": 2.0}], [{"b": 3}])
     assert table.columns == ("game", "a", "b")
     assert table.rows == (("pong", 1, None), ("qbert", None, 2.0))
     assert table.footer == ((None, None, 3),)
 
 
-def test_a_row_of_another_length_is_a_bug() -> None:
+def test_export_table_rejects_row_of_wrong_length() -> None:
     with pytest.raises(ValueError, match="1 cells for 2 columns"):
         Table(("a", "b"), ((1,),))
 
 
 @given(st.lists(st.tuples(st.text(), st.floats(allow_nan=False)), min_size=1))
-def test_csv_round_trip(rows: list[tuple[str, float]]) -> None:
+def test_to_csv_round_trips(rows: list[tuple[str, float]]) -> None:
     text = to_csv(Table(("name", "value"), tuple(rows)))
     read = list(csv.reader(io.StringIO(text, newline="")))[1:]
     expected = [(csv_cell(re.sub("[\r\n]+", " ", name)), value) for name, value in rows]
     assert [(name, float(value)) for name, value in read] == expected
 
 
-def test_a_table_of_a_page_is_exported_as_it_is_read() -> None:
+def test_export_table_rounds_markdown_and_latex_but_not_csv() -> None:
     table = SortableTable(
         caption="",
         columns=(Column("graph"), Column("accuracy, %", "percent", 1), Column("95 %")),

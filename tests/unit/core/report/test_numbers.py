@@ -1,4 +1,4 @@
-"""Where numbers change their form: at a thousand, at a million, at a billion."""
+"""Number formatting at the thresholds where the notation changes."""
 
 import pytest
 
@@ -20,5 +20,5 @@ from mlscale.core.report.numbers import MINUS, compact, headline, magnitude
         (compact(1e12), "1T"),
     ],
 )
-def test_numbers_at_their_bounds(text: str, expected: str) -> None:
+def test_number_formatters_at_notation_thresholds(text: str, expected: str) -> None:
     assert text == expected

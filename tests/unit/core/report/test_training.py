@@ -1,4 +1,4 @@
-"""The page of a training run: which curves come first, and what can be done next."""
+"""The training report: panel order, section order and suggested commands."""
 
 from html import unescape
 from pathlib import Path
@@ -11,7 +11,7 @@ from mlscale.core.results import Metric, Result
 from mlscale.core.runs import open_run
 
 
-def test_a_page_begins_with_the_numbers_that_matter_and_ends_with_commands(tmp_path: Path) -> None:
+def test_training_report_orders_panels_and_suggests_runnable_commands(tmp_path: Path) -> None:
     run = open_run("t.train", Seeded(), out=tmp_path / "run")
     for step in (1, 2):
         run.log({"step": step, "loss": 1 / step, "reward": step})
@@ -33,4 +33,4 @@ def test_a_page_begins_with_the_numbers_that_matter_and_ends_with_commands(tmp_p
     assert "OTHER_RUN" not in page
     assert page.index("Training curves") < page.index("Extra section") < page.index("Next steps")
     assert "60,000" in page
-    assert page.index("Best reward") < page.index("0.9877") < page.index("points")
+    assert page.index("Best reward") < page.index("0.9877") < page.index(">points<")

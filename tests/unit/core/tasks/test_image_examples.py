@@ -1,4 +1,4 @@
-"""Images as bytes in memory, against NumPy's mean and deviation."""
+"""In-memory image datasets: normalization, subset sampling and augmentation."""
 
 import numpy as np
 import pytest
@@ -16,7 +16,7 @@ from mlscale.core.tasks.image_examples import (
 )
 
 
-def test_standardized_channels_have_mean_0_and_deviation_1(monkeypatch) -> None:
+def test_standard_normalizer_gives_zero_mean_and_unit_std(monkeypatch) -> None:
     monkeypatch.setattr(image_examples, "HISTOGRAM_CHUNK_IMAGES", 7)
     pixels = np.random.default_rng(0).integers(0, 256, (20, 3, 5, 4)).astype(np.uint8)
     pixels[:, 1] //= 3
@@ -29,7 +29,7 @@ def test_standardized_channels_have_mean_0_and_deviation_1(monkeypatch) -> None:
     assert x.std(dim=(0, 2, 3), correction=0).numpy() == pytest.approx(1, abs=1e-5)
 
 
-def test_a_channel_that_never_varies_stays_finite() -> None:
+def test_standard_normalizer_handles_constant_channel() -> None:
     pixels = np.full((3, 1, 2, 2), 8, np.uint8)
     x, _ = InMemoryImages(
         LabeledImages(pixels, np.zeros(3, np.int64)), fit_standard_normalizer(pixels)
@@ -37,7 +37,7 @@ def test_a_channel_that_never_varies_stays_finite() -> None:
     assert (x == 0).all()
 
 
-def test_pixels_are_scaled_to_one() -> None:
+def test_unit_range_normalizer_scales_pixels_to_unit_interval() -> None:
     pixels = np.array([0, 4, 16], np.uint8).reshape(3, 1, 1, 1)
     x, y = InMemoryImages(
         LabeledImages(pixels, np.array([2, 1, 0])), make_unit_range_normalizer(16)
@@ -46,24 +46,24 @@ def test_pixels_are_scaled_to_one() -> None:
     assert y.tolist() == [0, 1]
 
 
-def test_some_examples_are_drawn_once_each() -> None:
+def test_sample_subset_indices_is_sorted_unique_and_seeded() -> None:
     assert (
         sample_subset_indices(5, None, 0).tolist()
         == sample_subset_indices(5, 9, 0).tolist()
         == [0, 1, 2, 3, 4]
     )
-    drawn = sample_subset_indices(100, 30, 0)
-    assert len(set(drawn.tolist())) == 30
-    assert (np.diff(drawn) > 0).all()
-    assert (drawn == sample_subset_indices(100, 30, 0)).all()
-    assert (drawn != sample_subset_indices(100, 30, 1)).any()
+    indices = sample_subset_indices(100, 30, 0)
+    assert len(set(indices.tolist())) == 30
+    assert (np.diff(indices) > 0).all()
+    assert (indices == sample_subset_indices(100, 30, 0)).all()
+    assert (indices != sample_subset_indices(100, 30, 1)).any()
 
 
-def rng(seed: int = 0) -> torch.Generator:
+def make_generator(seed: int = 0) -> torch.Generator:
     return torch.Generator().manual_seed(seed)
 
 
-def shifted(image: torch.Tensor, down: int, right: int, *, mirrored: bool) -> torch.Tensor:
+def shift_image(image: torch.Tensor, down: int, right: int, *, mirrored: bool) -> torch.Tensor:
     _, height, width = image.shape
     out = torch.zeros_like(image)
     for row in range(height):
@@ -74,44 +74,46 @@ def shifted(image: torch.Tensor, down: int, right: int, *, mirrored: bool) -> to
     return out.flip(2) if mirrored else out
 
 
-def test_every_crop_is_one_of_the_possible_ones_and_all_come() -> None:
+def test_random_crop_and_flip_produces_exactly_the_possible_crops() -> None:
     image = torch.arange(1.0, 61.0).reshape(3, 4, 5)
     choices = [
-        shifted(image, down, right, mirrored=mirrored)
+        shift_image(image, down, right, mirrored=mirrored)
         for down in (-1, 0, 1)
         for right in (-1, 0, 1)
         for mirrored in (False, True)
     ]
-    cropped = RandomCropAndFlip(1)(image.expand(300, 3, 4, 5), rng())
-    seen = {next(i for i, each in enumerate(choices) if torch.equal(each, one)) for one in cropped}
+    cropped = RandomCropAndFlip(1)(image.expand(300, 3, 4, 5), make_generator())
+    seen = {
+        next(i for i, choice in enumerate(choices) if torch.equal(choice, crop)) for crop in cropped
+    }
     assert seen == set(range(18))
 
 
 @pytest.mark.parametrize("augment", [RandomCropAndFlip(2), RandomResizedCrop(6)])
-def test_the_generator_alone_decides_and_leading_axes_make_no_difference(augment) -> None:
+def test_augmentation_depends_only_on_generator_not_leading_axes(augment) -> None:
     x = torch.rand(2, 4, 3, 8, 8)
-    first = augment(x, rng())
-    assert torch.equal(augment(x, rng()), first)
-    assert torch.equal(augment(x.flatten(0, 1), rng()), first.flatten(0, 1))
-    assert not torch.equal(augment(x, rng(1)), first)
+    first = augment(x, make_generator())
+    assert torch.equal(augment(x, make_generator()), first)
+    assert torch.equal(augment(x.flatten(0, 1), make_generator()), first.flatten(0, 1))
+    assert not torch.equal(augment(x, make_generator(1)), first)
     assert first.shape[:3] == (2, 4, 3)
 
 
-def test_a_part_of_a_ramp_is_a_ramp_within_it() -> None:
+def test_random_resized_crop_stays_within_area_ratio_and_image_bounds() -> None:
     size = 32
-    places = torch.arange(size).float()
-    x = torch.stack([places.expand(size, size), places[:, None].expand(size, size)])  # column, row
-    cut = RandomResizedCrop(16)(x.expand(200, 2, size, size), rng())
-    assert cut.shape == (200, 2, 16, 16)
-    assert cut.min() >= 0
-    assert cut.max() <= size - 1
-    steps_x, steps_y = cut[:, 0, 8].diff(dim=1)[:, 4:11], cut[:, 1, :, 8].diff(dim=1)[:, 4:11]
-    # Within the part, both channels go in even steps: columns either way, rows downwards.
+    ramp = torch.arange(size).float()
+    x = torch.stack([ramp.expand(size, size), ramp[:, None].expand(size, size)])  # column, row
+    crops = RandomResizedCrop(16)(x.expand(200, 2, size, size), make_generator())
+    assert crops.shape == (200, 2, 16, 16)
+    assert crops.min() >= 0
+    assert crops.max() <= size - 1
+    steps_x, steps_y = crops[:, 0, 8].diff(dim=1)[:, 4:11], crops[:, 1, :, 8].diff(dim=1)[:, 4:11]
+    # Both ramps stay linear within a crop. Columns may be flipped, but rows may not.
     for steps in (steps_x, steps_y):
         assert (steps - steps.mean(1, keepdim=True)).abs().max() < 1e-4
     assert (steps_y > 0).all()
-    # Edges of the part, half a step outside its first and last pixel, lie within the image's.
-    for middle, steps in ((cut[:, 0, 8, 7], steps_x), (cut[:, 1, 7, 8], steps_y)):
+    # The crop's edges, half a step beyond its first and last pixel, lie within the image.
+    for middle, steps in ((crops[:, 0, 8, 7], steps_x), (crops[:, 1, 7, 8], steps_y)):
         step = steps.mean(1)
         for edge in (middle - 7.5 * step, middle + 8.5 * step):
             assert edge.min() > -0.501
@@ -126,20 +128,20 @@ def test_a_part_of_a_ramp_is_a_ramp_within_it() -> None:
     assert 1.25 < ratio.max() < 1.34
 
 
-def test_a_part_is_as_bright_at_its_edges() -> None:
+def test_random_resized_crop_does_not_darken_edges() -> None:
     ones = torch.ones(100, 1, 8, 8)
-    torch.testing.assert_close(RandomResizedCrop(8)(ones, rng()), ones)
+    torch.testing.assert_close(RandomResizedCrop(8)(ones, make_generator()), ones)
 
 
-def test_the_whole_of_an_image_is_the_image() -> None:
+def test_random_resized_crop_of_full_area_is_identity_up_to_flip() -> None:
     x = torch.rand(5, 3, 8, 8)
-    whole = RandomResizedCrop(8, min_area=1.0, max_ratio=1.0)(x, rng())
+    whole = RandomResizedCrop(8, min_area=1.0, max_ratio=1.0)(x, make_generator())
     for before, after in zip(x, whole, strict=True):
         assert min((after - before).abs().max(), (after - before.flip(2)).abs().max()) < 1e-5
 
 
-def test_no_change_draws_nothing() -> None:
-    generator, x = rng(), torch.rand(2, 3)
+def test_no_augmentation_consumes_no_random_numbers() -> None:
+    generator, x = make_generator(), torch.rand(2, 3)
     before = generator.get_state()
     assert no_augmentation(x, generator) is x
     assert torch.equal(generator.get_state(), before)

@@ -1,4 +1,4 @@
-"""The digits, Fashion-MNIST and CIFAR-10, each with its models."""
+"""The digits, Fashion-MNIST, CIFAR-10 and ImageNet tasks with their models."""
 
 import gzip
 import math
@@ -26,33 +26,33 @@ def task() -> Task:
     return make_task("digits")
 
 
-def test_every_image_is_in_one_of_the_parts_scaled_to_one(task: Task) -> None:
+def test_digits_splits_partition_the_scaled_dataset(task: Task) -> None:
     from sklearn.datasets import load_digits
 
     assert (len(task.train), len(task.test)) == (1442, 355)
     x_train, y_train = task.train.take(np.arange(1442))
     x_test, y_test = task.test.take(np.arange(355))
-    ours = np.concatenate([x_train.numpy(), x_test.numpy()]).reshape(-1, 64)
-    theirs = load_digits()
+    pixels = np.concatenate([x_train.numpy(), x_test.numpy()]).reshape(-1, 64)
+    reference = load_digits()
     assert x_train.dtype == torch.float32
-    assert sorted(map(tuple, ours)) == sorted(map(tuple, theirs.data.astype(np.float32) / 16))
+    assert sorted(map(tuple, pixels)) == sorted(map(tuple, reference.data.astype(np.float32) / 16))
     all_y = np.concatenate([y_train, y_test])
-    assert np.bincount(all_y).tolist() == np.bincount(theirs.target).tolist()
-    shares = np.bincount(y_test) / np.bincount(all_y)
-    assert (abs(shares - 0.2) < 0.01).all()
+    assert np.bincount(all_y).tolist() == np.bincount(reference.target).tolist()
+    test_fractions = np.bincount(y_test) / np.bincount(all_y)
+    assert (abs(test_fractions - 0.2) < 0.01).all()
 
 
-def test_an_index_of_two_dimensions_gives_a_batch_per_rank(task: Task) -> None:
+def test_take_with_2d_index_returns_batch_per_rank(task: Task) -> None:
     index = np.arange(12).reshape(3, 4)
     x, y = task.train.take(index)
     assert (x.shape, y.shape) == ((3, 4, 1, 8, 8), (3, 4))
-    one, label = task.train.take(np.array([6]))
-    assert torch.equal(x[1, 2], one[0])
+    single, label = task.train.take(np.array([6]))
+    assert torch.equal(x[1, 2], single[0])
     assert y[1, 2] == label[0] == task.train.labels[6]
 
 
 @pytest.mark.parametrize("name", ["digits", "digits-cnn"])
-def test_a_seed_gives_the_same_weights_and_disturbs_no_stream(name: str) -> None:
+def test_make_model_is_seeded_and_preserves_global_rng(name: str) -> None:
     task = make_task(name, max_train=20)
     torch.manual_seed(5)
     expected = torch.rand(3)
@@ -64,25 +64,25 @@ def test_a_seed_gives_the_same_weights_and_disturbs_no_stream(name: str) -> None
     assert not any(torch.equal(a, c) for a, _, c in pairs)
 
 
-def test_the_perceptron_has_64_64_10_units(task: Task) -> None:
+def test_digits_mlp_has_64_64_10_units(task: Task) -> None:
     num_parameters = sum(p.numel() for p in task.make_model(0).parameters())
     assert num_parameters == 64 * 64 + 64 + 64 * 10 + 10
 
 
-def test_loss_and_count_by_hand(task: Task) -> None:
+def test_task_loss_and_correct_match_expected_values(task: Task) -> None:
     outputs, y = torch.tensor([[0.0, math.log(3)], [0.0, 0.0]]), torch.tensor([1, 1])
     assert task.loss(outputs, y).item() == pytest.approx((math.log(4 / 3) + math.log(2)) / 2)
     assert task.correct(outputs, torch.tensor([1, 1])).item() == 1  # a tie goes to the first
 
 
-def test_loss_of_tokens_is_the_mean_over_all_of_them(task: Task) -> None:
+def test_task_loss_averages_over_all_tokens(task: Task) -> None:
     outputs, y = torch.randn(3, 5, 7), torch.randint(0, 7, (3, 5))
     slow = [-outputs[b, t].log_softmax(0)[y[b, t]] for b in range(3) for t in range(5)]
     assert task.loss(outputs, y).item() == pytest.approx(float(sum(slow)) / 15, rel=1e-5)
 
 
 @pytest.mark.parametrize("name", ["digits", "digits-cnn"])
-def test_vmap_gives_every_replica_its_own_gradient(name: str) -> None:
+def test_vmap_gradients_match_per_replica_gradients(name: str) -> None:
     task = make_task(name, max_train=20)
     models = [task.make_model(seed) for seed in range(3)]
     weights, buffers = stack_module_state(models)
@@ -92,7 +92,7 @@ def test_vmap_gives_every_replica_its_own_gradient(name: str) -> None:
         return task.loss(functional_call(models[0], (weights, buffers), (x,)), y)
 
     with warnings.catch_warnings():
-        warnings.simplefilter("error")  # vmap warns where it goes one by one
+        warnings.simplefilter("error")  # vmap warns if it falls back to a loop.
         stacked = vmap(grad(loss))(weights, buffers, x, y)
     for rank, model in enumerate(models):
         task.loss(model(x[rank]), y[rank]).backward()
@@ -100,7 +100,7 @@ def test_vmap_gives_every_replica_its_own_gradient(name: str) -> None:
             torch.testing.assert_close(stacked[key][rank], parameter.grad, rtol=1e-4, atol=1e-6)
 
 
-def test_a_perceptron_learns_the_digits(task: Task) -> None:
+def test_mlp_reaches_90_percent_accuracy_on_digits(task: Task) -> None:
     model = task.make_model(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     x, y = task.train.take(np.arange(len(task.train)))
@@ -112,7 +112,7 @@ def test_a_perceptron_learns_the_digits(task: Task) -> None:
     assert task.correct(model(x_test), y_test).item() / len(task.test) > 0.9
 
 
-def test_fewer_training_examples_are_drawn_from_the_seed() -> None:
+def test_max_train_subset_is_determined_by_seed() -> None:
     first, same, other = (make_task("digits", max_train=50, seed=s) for s in (0, 0, 1))
     index = np.arange(50)
     assert len(first.train) == len(other.train) == 50
@@ -121,7 +121,7 @@ def test_fewer_training_examples_are_drawn_from_the_seed() -> None:
     assert not torch.equal(first.train.take(index)[0], other.train.take(index)[0])
 
 
-def test_the_source_says_where_from(task: Task) -> None:
+def test_digits_source_records_origin_and_version(task: Task) -> None:
     source = task.source.to_json()
     assert source["origin"] == "package scikit-learn"
     assert len(source["sha256"]) == 64
@@ -129,19 +129,19 @@ def test_the_source_says_where_from(task: Task) -> None:
     assert task.source.sentence().startswith("data: digits from package scikit-learn ")
 
 
-def test_errors_say_what_would_be_right(tmp_path) -> None:
+def test_make_task_rejects_invalid_arguments(tmp_path) -> None:
     with pytest.raises(UserError, match="unknown task 'digit'") as caught:
         make_task("digit")
     assert "did you mean 'digits'?" in caught.value.hint
     assert all(name in caught.value.hint for name in TASKS)
-    with pytest.raises(UserError, match="reads no folder"):
+    with pytest.raises(UserError, match="does not use --data-dir"):
         make_task("digits", data_dir=tmp_path)
     with pytest.raises(UserError, match="at least one training example"):
         make_task("digits", max_train=0)
 
 
 @pytest.fixture
-def clothes(tmp_path: Path) -> Path:
+def fashion_mnist_dir(tmp_path: Path) -> Path:
     rng = np.random.default_rng(0)
     for part, count in (("train", 12), ("t10k", 4)):
         for name, shape, top in (
@@ -156,7 +156,7 @@ def clothes(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def cifar(tmp_path: Path) -> Path:
+def cifar_dir(tmp_path: Path) -> Path:
     rng = np.random.default_rng(0)
     for name in (*TRAIN_BATCH_FILES, TEST_BATCH_FILE):
         rows = rng.integers(0, 256, (3, 3073)).astype(np.uint8)
@@ -166,7 +166,7 @@ def cifar(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def image_dir(tmp_path: Path) -> Path:
     rng = np.random.default_rng(0)
     for part, count in (("train", 3), ("val", 2)):
         for name in ("cat", "dog"):
@@ -177,8 +177,8 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def takes_a_step(task: Task) -> None:
-    """Check that a step on one batch lowers its loss."""
+def assert_step_lowers_loss(task: Task) -> None:
+    """Check that one gradient step on a batch lowers its loss."""
     model = task.make_model(0)
     index = np.arange(min(4, len(task.train)))
     x, y = task.train.take(index)
@@ -192,41 +192,47 @@ def takes_a_step(task: Task) -> None:
 
 
 @pytest.mark.parametrize("name", ["fashion_mnist", "fashion_mnist-resnet8"])
-def test_clothes(clothes: Path, name: str) -> None:
-    task = make_task(name, data_dir=clothes)
+def test_fashion_mnist_task_is_normalized_and_trainable(fashion_mnist_dir: Path, name: str) -> None:
+    task = make_task(name, data_dir=fashion_mnist_dir)
     x, y = task.train.take(np.arange(12).reshape(3, 4))
     assert (x.shape, y.shape) == ((3, 4, 1, 28, 28), (3, 4))
     assert abs(float(x.mean())) < 1e-5
-    assert task.source.origin == f"folder {clothes}"
+    assert task.source.origin == f"folder {fashion_mnist_dir}"
     assert task.vmap_safe == (name == "fashion_mnist")
-    takes_a_step(task)
+    assert_step_lowers_loss(task)
 
 
-def test_the_scale_is_that_of_all_training_images_few_as_may_be_kept(clothes: Path) -> None:
-    whole, few = (make_task("fashion_mnist", data_dir=clothes, max_train=m) for m in (None, 2))
-    assert len(few.train) == 2
-    every = np.arange(4)
-    assert torch.equal(whole.test.take(every)[0], few.test.take(every)[0])
-    assert whole.source.sha256 == few.source.sha256
+def test_normalization_uses_full_training_split_with_max_train(fashion_mnist_dir: Path) -> None:
+    full, subset = (
+        make_task("fashion_mnist", data_dir=fashion_mnist_dir, max_train=m) for m in (None, 2)
+    )
+    assert len(subset.train) == 2
+    index = np.arange(4)
+    assert torch.equal(full.test.take(index)[0], subset.test.take(index)[0])
+    assert full.source.sha256 == subset.source.sha256
 
 
 @pytest.mark.parametrize(
     ("name", "num_parameters"), [("cifar10", 269_722), ("cifar10-cnn", 25_578)]
 )
-def test_cifar(cifar: Path, name: str, num_parameters: int) -> None:
-    task = make_task(name, data_dir=cifar)
+def test_cifar10_task_is_normalized_augmented_and_trainable(
+    cifar_dir: Path, name: str, num_parameters: int
+) -> None:
+    task = make_task(name, data_dir=cifar_dir)
     assert (len(task.train), len(task.test)) == (15, 3)
     x, _ = task.train.take(np.arange(15))
     assert x.mean(dim=(0, 2, 3)).abs().max() < 1e-5
     assert task.augment == RandomCropAndFlip(4)
-    assert sum(one.numel() for one in task.make_model(0).parameters()) == num_parameters
+    assert sum(param.numel() for param in task.make_model(0).parameters()) == num_parameters
     assert task.vmap_safe == (name == "cifar10-cnn")
-    takes_a_step(task)
+    assert_step_lowers_loss(task)
 
 
 @pytest.mark.parametrize("name", ["fashion_mnist", "cifar10-cnn"])
-def test_vmap_is_silent_where_a_task_says_it_is_safe(name: str, request) -> None:
-    data_dir = request.getfixturevalue("cifar" if name.startswith("cifar") else "clothes")
+def test_vmap_safe_tasks_run_without_fallback_warning(name: str, request) -> None:
+    data_dir = request.getfixturevalue(
+        "cifar_dir" if name.startswith("cifar") else "fashion_mnist_dir"
+    )
     task = make_task(name, data_dir=data_dir)
     assert task.vmap_safe
     models = [task.make_model(seed) for seed in range(2)]
@@ -244,8 +250,8 @@ def test_vmap_is_silent_where_a_task_says_it_is_safe(name: str, request) -> None
         torch.testing.assert_close(stacked[key][1], parameter.grad, rtol=1e-3, atol=1e-5)
 
 
-def test_an_image_folder(folder: Path) -> None:
-    task = make_task("imagenet", data_dir=folder)
+def test_imagenet_task_reads_image_directory(image_dir: Path) -> None:
+    task = make_task("imagenet", data_dir=image_dir)
     assert (len(task.train), len(task.test), task.num_classes) == (6, 4, 2)
     assert task.train.labels.tolist() == [0, 0, 0, 1, 1, 1]
     x, y = task.train.take(np.array([[0, 3], [5, 2]]))
@@ -254,24 +260,26 @@ def test_an_image_folder(folder: Path) -> None:
     x_test, _ = task.test.take(np.array([1]))
     assert x_test.shape == (1, 3, 224, 224)
     shift, scale = (torch.tensor(v)[:, None, None] for v in (IMAGENET_MEAN, IMAGENET_STD))
-    colours = x_test[0] * scale + shift
-    assert -1e-5 < colours.min() < colours.max() < 1 + 1e-5
-    few = make_task("imagenet", data_dir=folder, max_train=3, seed=1)
-    assert len(few.train) == len(few.train.labels) == 3
+    pixels = x_test[0] * scale + shift
+    assert -1e-5 < pixels.min() < pixels.max() < 1 + 1e-5
+    subset = make_task("imagenet", data_dir=image_dir, max_train=3, seed=1)
+    assert len(subset.train) == len(subset.train.labels) == 3
     everything, labels = task.train.take(np.arange(6))
-    for image, label in zip(*few.train.take(np.arange(3)), strict=True):
-        (number,) = [place for place, one in enumerate(everything) if torch.equal(one, image)]
+    for image, label in zip(*subset.train.take(np.arange(3)), strict=True):
+        (number,) = [
+            index for index, candidate in enumerate(everything) if torch.equal(candidate, image)
+        ]
         assert label == labels[number]
 
 
-def test_a_test_image_is_the_middle_of_its_square(folder: Path) -> None:
+def test_imagenet_test_images_are_center_cropped(image_dir: Path) -> None:
     framed = np.full((256, 256, 3), 255, np.uint8)
     framed[16:-16, 16:-16] = 0
     for part in ("train", "val"):
-        Image.fromarray(framed).save(folder / part / "cat" / "0.png")
-    task = make_task("imagenet", data_dir=folder)
+        Image.fromarray(framed).save(image_dir / part / "cat" / "0.png")
+    task = make_task("imagenet", data_dir=image_dir)
     black = torch.tensor(
-        [-mean / one for mean, one in zip(IMAGENET_MEAN, IMAGENET_STD, strict=True)]
+        [-mean / std for mean, std in zip(IMAGENET_MEAN, IMAGENET_STD, strict=True)]
     )
     x_test, x_train = (part.take(np.array([0]))[0][0] for part in (task.test, task.train))
     torch.testing.assert_close(x_test, black[:, None, None].expand(3, 224, 224))
@@ -279,12 +287,12 @@ def test_a_test_image_is_the_middle_of_its_square(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_resnet50_learns_a_folder(folder: Path) -> None:
-    takes_a_step(make_task("imagenet", data_dir=folder))
+def test_resnet50_step_lowers_loss_on_image_directory(image_dir: Path) -> None:
+    assert_step_lowers_loss(make_task("imagenet", data_dir=image_dir))
 
 
 @pytest.mark.slow
-def test_the_colors_of_imagenet_are_those_of_transformers() -> None:
+def test_imagenet_statistics_match_transformers() -> None:
     from transformers.image_utils import IMAGENET_DEFAULT_MEAN, IMAGENET_DEFAULT_STD
 
     assert list(IMAGENET_MEAN) == list(IMAGENET_DEFAULT_MEAN)
@@ -292,14 +300,14 @@ def test_the_colors_of_imagenet_are_those_of_transformers() -> None:
 
 
 @pytest.fixture
-def hub(folder: Path, monkeypatch) -> dict[str, datasets.Dataset]:
-    """Put the folder's images where the hub's would be; return them by split."""
+def hub(image_dir: Path, monkeypatch) -> dict[str, datasets.Dataset]:
+    """Serve the directory's images as a fake Hub dataset, and return its splits."""
     features = datasets.Features(
         {"image": datasets.Image(), "label": datasets.ClassLabel(names=["cat", "dog"])}
     )
     splits = {}
     for split, part in (("train", "train"), ("validation", "val")):
-        paths = sorted((folder / part).glob("*/*.png"))
+        paths = sorted((image_dir / part).glob("*/*.png"))
         columns = {
             "image": [{"bytes": path.read_bytes(), "path": None} for path in paths],
             "label": [path.parent.name for path in paths],
@@ -311,24 +319,24 @@ def hub(folder: Path, monkeypatch) -> dict[str, datasets.Dataset]:
 
 
 @pytest.mark.parametrize("max_train", [None, 4])
-def test_imagenet_of_the_hub_is_that_of_its_files(hub, folder: Path, max_train) -> None:
+def test_imagenet_from_hub_matches_image_directory(hub, image_dir: Path, max_train) -> None:
     from_hub, from_files = (
         make_task("imagenet", data_dir=data_dir, max_train=max_train, seed=1)
-        for data_dir in (None, folder)
+        for data_dir in (None, image_dir)
     )
     for part in ("train", "test"):
         examples, expected = getattr(from_hub, part), getattr(from_files, part)
         index = np.arange(len(expected))[::-1].reshape(-1, 2)
         assert len(examples) == len(expected)
         assert examples.labels.tolist() == expected.labels.tolist()
-        for found, right in zip(examples.take(index), expected.take(index), strict=True):
-            assert torch.equal(found, right)
+        for actual, reference in zip(examples.take(index), expected.take(index), strict=True):
+            assert torch.equal(actual, reference)
     assert from_hub.num_classes == 2
     assert from_hub.source.name == "ImageNet"
     assert from_hub.source.origin == "hub ILSVRC/imagenet-1k"
 
 
-def test_the_hash_of_imagenet_changes_with_a_class(hub, monkeypatch) -> None:
+def test_imagenet_hash_changes_with_a_label(hub, monkeypatch) -> None:
     before = make_task("imagenet").source
     assert make_task("imagenet", max_train=2).source == before
     rows = hub["train"].to_list()
@@ -339,35 +347,35 @@ def test_the_hash_of_imagenet_changes_with_a_class(hub, monkeypatch) -> None:
     assert make_task("imagenet").source.sha256 != before.sha256
 
 
-def test_parts_of_the_hub_with_other_classes_are_refused(hub, monkeypatch) -> None:
+def test_imagenet_rejects_hub_splits_with_different_classes(hub, monkeypatch) -> None:
     names = datasets.ClassLabel(names=["cat", "wolf"])
     splits = hub | {"validation": hub["validation"].cast_column("label", names)}
     monkeypatch.setattr(hub_images, "load_split", lambda *which: splits[which[2]])
-    with pytest.raises(UserError, match="train and validation of ILSVRC/imagenet-1k do not have"):
+    with pytest.raises(UserError, match="ILSVRC/imagenet-1k have different classes"):
         make_task("imagenet")
 
 
-def test_without_the_hub_one_line_says_so(monkeypatch) -> None:
-    def refuse(*_: object, **__: object) -> None:
+def test_imagenet_reports_unreachable_hub_in_one_line(monkeypatch) -> None:
+    def fail_to_connect(*_: object, **__: object) -> None:
         raise ConnectionError("no route to the hub\nsecond line")
 
-    monkeypatch.setattr(datasets, "load_dataset", refuse)
-    text = "^ILSVRC/imagenet-1k cannot be had from the hub: ConnectionError: no route to the hub$"
+    monkeypatch.setattr(datasets, "load_dataset", fail_to_connect)
+    text = "^cannot download ILSVRC/imagenet-1k .*: ConnectionError: no route to the hub$"
     with pytest.raises(UserError, match=text) as raised:
         make_task("imagenet")
-    assert raised.value.hint == "give a folder that holds it with --data-dir DIR"
+    assert "--data-dir" in raised.value.hint
 
 
-def test_the_hash_of_a_folder_changes_with_a_file(folder: Path) -> None:
-    before = make_task("imagenet", data_dir=folder).source
+def test_image_directory_hash_changes_with_a_file(image_dir: Path) -> None:
+    before = make_task("imagenet", data_dir=image_dir).source
     assert before.hashed == "names and sizes of all files"
-    Image.new("RGB", (4, 4)).save(folder / "train" / "cat" / "0.png")
-    assert make_task("imagenet", data_dir=folder).source.sha256 != before.sha256
+    Image.new("RGB", (4, 4)).save(image_dir / "train" / "cat" / "0.png")
+    assert make_task("imagenet", data_dir=image_dir).source.sha256 != before.sha256
 
 
-def test_wrong_folders_are_refused(folder: Path) -> None:
-    with pytest.raises(UserError, match="nothing is not a folder"):
-        make_task("imagenet", data_dir=folder / "nothing")
-    (folder / "val" / "dog").rename(folder / "val" / "wolf")
-    with pytest.raises(UserError, match=r"train and val in .* differ in class 'dog'"):
-        make_task("imagenet", data_dir=folder)
+def test_imagenet_rejects_invalid_directories(image_dir: Path) -> None:
+    with pytest.raises(UserError, match="nothing is not a directory"):
+        make_task("imagenet", data_dir=image_dir / "nothing")
+    (image_dir / "val" / "dog").rename(image_dir / "val" / "wolf")
+    with pytest.raises(UserError, match=r"class 'dog' is in only one"):
+        make_task("imagenet", data_dir=image_dir)

@@ -1,4 +1,4 @@
-"""Texts in blocks, byte by byte and word by word, and the models that predict them."""
+"""Byte-level and word-level language modeling tasks and their models."""
 
 import math
 from collections.abc import Iterator
@@ -26,21 +26,21 @@ from mlscale.core.tasks.text_models import Block, ByteGPT, ByteLSTM, WordLSTM
 SOURCE = Source(name="", origin="folder x", version="", licence="", sha256="", hashed="")
 
 
-def blocks(*texts: bytes, positions: int) -> TokenBlocks:
+def make_blocks(*texts: bytes, positions: int) -> TokenBlocks:
     return TokenBlocks([np.frombuffer(text, np.uint8) for text in texts], positions)
 
 
-def test_blocks_by_hand() -> None:
-    found = blocks(b"abc", b"defgh", positions=3)  # h would begin to be predicted by a third
-    assert len(found) == 2
-    x, y = found.take(np.array([0, 1]))
+def test_token_blocks_yield_shifted_inputs_and_targets() -> None:
+    dataset = make_blocks(b"abc", b"defgh", positions=3)  # "h" would need a third block.
+    assert len(dataset) == 2
+    x, y = dataset.take(np.array([0, 1]))
     assert [bytes(row.tolist()) for row in x] == [b"abc", b"def"]
     assert [bytes(row.tolist()) for row in y] == [b"bcd", b"efg"]
-    assert found.labels.tolist() == [0, 1]
-    assert found.take(np.zeros((2, 5), np.int64))[0].shape == (2, 5, 3)
+    assert dataset.labels.tolist() == [0, 1]
+    assert dataset.take(np.zeros((2, 5), np.int64))[0].shape == (2, 5, 3)
 
 
-def test_every_token_but_the_first_is_predicted_once() -> None:
+def test_token_blocks_predict_every_token_but_the_first_once() -> None:
     text = np.arange(31, dtype=np.int32) + 100_000
     _, y = TokenBlocks([text], 5).take(np.arange(6))
     assert y.flatten().tolist() == list(range(100_001, 100_031))
@@ -48,13 +48,13 @@ def test_every_token_but_the_first_is_predicted_once() -> None:
     assert len(TokenBlocks([], 5)) == 0
 
 
-def test_empty_texts_have_no_blocks() -> None:
-    assert blocks(b"", b"abcd", b"", b"efgh", positions=2).labels.tolist() == [1, 1, 3]
+def test_token_block_labels_skip_empty_texts() -> None:
+    assert make_blocks(b"", b"abcd", b"", b"efgh", positions=2).labels.tolist() == [1, 1, 3]
 
 
-def test_a_text_of_blocks_shorter_than_a_block_is_refused() -> None:
+def test_make_token_blocks_rejects_text_shorter_than_one_block() -> None:
     texts = [np.arange(2), np.arange(1)]
-    text = "^3 words of test text are too few for one block of 4$"
+    text = "test text is too short: it has 3 words, but one block needs 4$"
     with pytest.raises(UserError, match=text) as raised:
         make_token_blocks(texts, 3, split="test", unit="words", source=SOURCE)
     assert raised.value.hint == "the text was read from the folder x"
@@ -62,7 +62,7 @@ def test_a_text_of_blocks_shorter_than_a_block_is_refused() -> None:
 
 
 @pytest.mark.parametrize("make", [ByteLSTM, lambda: ByteGPT(12)], ids=["lstm", "gpt"])
-def test_no_output_depends_on_later_bytes(make) -> None:
+def test_byte_language_models_are_causal(make) -> None:
     torch.manual_seed(0)
     model = make()
     x = torch.randint(0, 256, (2, 12))
@@ -74,7 +74,7 @@ def test_no_output_depends_on_later_bytes(make) -> None:
     assert (before[:, 7:] - after[:, 7:]).abs().amax(dim=(0, 2)).min() > 1e-6
 
 
-def test_attention_equals_a_slow_loop() -> None:
+def test_attention_matches_reference_loop() -> None:
     torch.manual_seed(0)
     block, x = Block(8, 2), torch.randn(1, 5, 8)
     q, k, v = block.attend(x)[0].split(8, dim=1)
@@ -86,7 +86,7 @@ def test_attention_equals_a_slow_loop() -> None:
     torch.testing.assert_close(block._attention(x)[0], slow)
 
 
-def test_each_part_of_a_block_is_added_to_its_input() -> None:
+def test_transformer_block_is_identity_with_zero_output_projections() -> None:
     torch.manual_seed(0)
     block, x = Block(8, 2), torch.randn(2, 5, 8)
     for part in (block.mix, block.narrow):
@@ -95,31 +95,31 @@ def test_each_part_of_a_block_is_added_to_its_input() -> None:
     assert torch.equal(block(x), x)
 
 
-def test_weights_into_the_residual_stream_are_drawn_smaller() -> None:
+def test_gpt_scales_down_residual_projection_init() -> None:
     torch.manual_seed(0)
     weights = dict(ByteGPT(12, num_layers=2).named_parameters())
     for name, deviation in (
         ("embed", 0.02),
         ("blocks.1.widen", 0.02),
-        ("blocks.1.mix", 0.01),  # over the root of two parts in each of two blocks
+        ("blocks.1.mix", 0.01),  # 0.02 / sqrt(2 sublayers * 2 blocks)
         ("blocks.1.narrow", 0.01),
     ):
         assert float(weights[f"{name}.weight"].detach().std()) == pytest.approx(deviation, rel=0.05)
 
 
-def test_gpt_starts_from_nothing_known() -> None:
+def test_gpt_initial_loss_is_near_uniform() -> None:
     torch.manual_seed(0)
     x = torch.randint(0, 256, (8, 64))
     loss = nn.functional.cross_entropy(ByteGPT(64)(x).flatten(0, 1), x.flatten())
     assert loss.item() == pytest.approx(math.log(256), rel=0.05)
 
 
-def test_bits_per_byte_of_a_guess_are_eight() -> None:
+def test_bits_per_byte_of_uniform_prediction_is_eight() -> None:
     assert compute_bits_per_byte(math.log(256)) == {"bits_per_byte": pytest.approx(8.0)}
 
 
 @pytest.fixture
-def texts(tmp_path: Path) -> Path:
+def text_dir(tmp_path: Path) -> Path:
     (tmp_path / "a.txt").write_text("the cat sat on the mat. " * 80)
     (tmp_path / "b.md").write_text("one two three four five. " * 80)
     for part in ("train", "test"):
@@ -136,8 +136,10 @@ def texts(tmp_path: Path) -> Path:
         ("wikitext2-gpt", b"a small wiki", ByteGPT),
     ],
 )
-def test_a_text_is_learned(texts: Path, name: str, begin: bytes, kind: type[nn.Module]) -> None:
-    task = make_task(name, data_dir=texts)
+def test_byte_language_model_overfits_one_batch(
+    text_dir: Path, name: str, begin: bytes, kind: type[nn.Module]
+) -> None:
+    task = make_task(name, data_dir=text_dir)
     x, y = task.train.take(np.arange(2))
     assert x.shape == y.shape == (2, BYTE_SEQ_LEN)
     assert bytes(x[0].tolist()).startswith(begin)
@@ -157,40 +159,40 @@ def test_a_text_is_learned(texts: Path, name: str, begin: bytes, kind: type[nn.M
     assert task.num_classes == 256
 
 
-def test_fewer_blocks_are_kept_with_their_labels(texts: Path) -> None:
-    whole, few = (make_task("text-gpt", data_dir=texts, max_train=m) for m in (None, 5))
-    assert len(few.train) == len(few.train.labels) == 5
-    x_all = whole.train.take(np.arange(len(whole.train)))[0].tolist()
+def test_max_train_subsamples_blocks_and_labels(text_dir: Path) -> None:
+    full, subset = (make_task("text-gpt", data_dir=text_dir, max_train=m) for m in (None, 5))
+    assert len(subset.train) == len(subset.train.labels) == 5
+    x_all = full.train.take(np.arange(len(full.train)))[0].tolist()
     for number in range(5):
-        x, _ = few.train.take(np.array([number]))
+        x, _ = subset.train.take(np.array([number]))
         assert x[0].tolist() in x_all
-    assert set(whole.train.labels.tolist()) == {0, 1}
-    other = make_task("text-gpt", data_dir=texts, max_train=5, seed=1)
-    assert not torch.equal(few.train.take(np.arange(5))[0], other.train.take(np.arange(5))[0])
+    assert set(full.train.labels.tolist()) == {0, 1}
+    other = make_task("text-gpt", data_dir=text_dir, max_train=5, seed=1)
+    assert not torch.equal(subset.train.take(np.arange(5))[0], other.train.take(np.arange(5))[0])
 
 
-def test_a_text_of_bytes_shorter_than_a_block_is_refused(tmp_path: Path) -> None:
+def test_byte_task_rejects_text_shorter_than_one_block(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("x" * 400)
-    with pytest.raises(UserError, match="40 bytes of test text are too few for one block of 129"):
+    with pytest.raises(UserError, match="has 40 bytes, but one block needs 129"):
         make_task("text-gpt", data_dir=tmp_path)
     (tmp_path / "a.txt").write_text("x")
-    with pytest.raises(UserError, match="1 bytes of training text are too few"):
+    with pytest.raises(UserError, match="training text is too short: it has 1 bytes"):
         make_task("text-lstm", data_dir=tmp_path)
 
 
-NAME = "wikitext2-word-lstm"
+WORD_TASK = "wikitext2-word-lstm"
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    line = " the cat sat on the mat . \n"  # eight words with its end, six of them different
+def wikitext_dir(tmp_path: Path) -> Path:
+    line = " the cat sat on the mat . \n"  # Eight tokens including <eos>, and six distinct words.
     (tmp_path / "wiki.train.tokens").write_text(line * 40)
     (tmp_path / "wiki.test.tokens").write_text(line.replace("mat", "sofa") * 10)
     return tmp_path
 
 
-def test_blocks_are_of_35_words(folder: Path) -> None:
-    task = make_task(NAME, data_dir=folder)
+def test_word_task_has_blocks_of_35_words(wikitext_dir: Path) -> None:
+    task = make_task(WORD_TASK, data_dir=wikitext_dir)
     assert WORD_SEQ_LEN == 35
     assert (len(task.train), len(task.test)) == (319 // 35, 79 // 35)
     assert task.num_classes == 8  # with <unk>, which the training text does not have
@@ -203,12 +205,12 @@ def test_blocks_are_of_35_words(folder: Path) -> None:
     x_test, _ = task.test.take(np.array([0]))
     assert x_test[0, :9].tolist() == [2, 4, 7, 6, 2, 0, 3, 1, 2]
     assert not task.vmap_safe
-    few = make_task(NAME, data_dir=folder, max_train=2)
-    assert (len(few.train), few.num_classes) == (2, 8)
+    subset = make_task(WORD_TASK, data_dir=wikitext_dir, max_train=2)
+    assert (len(subset.train), subset.num_classes) == (2, 8)
 
 
-def test_the_text_is_learned(folder: Path) -> None:
-    task = make_task(NAME, data_dir=folder)
+def test_word_lstm_overfits_one_batch(wikitext_dir: Path) -> None:
+    task = make_task(WORD_TASK, data_dir=wikitext_dir)
     model = task.make_model(0)
     x, y = task.train.take(np.arange(2))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
@@ -224,7 +226,7 @@ def test_the_text_is_learned(folder: Path) -> None:
     assert 0 < task.correct(model(x), y) <= y.numel()
 
 
-def test_no_output_depends_on_later_words() -> None:
+def test_word_lstm_is_causal() -> None:
     torch.manual_seed(0)
     model = WordLSTM(50)
     x = torch.randint(0, 50, (2, 12))
@@ -236,7 +238,7 @@ def test_no_output_depends_on_later_words() -> None:
     assert (before[:, 7:] - after[:, 7:]).abs().amax(dim=(0, 2)).min() > 1e-6
 
 
-def test_output_weights_are_the_embedding() -> None:
+def test_word_lstm_ties_output_weights_to_embedding() -> None:
     torch.manual_seed(0)
     model = WordLSTM(11, width=4, num_layers=1)
     x = torch.randint(0, 11, (1, 3))
@@ -246,38 +248,38 @@ def test_output_weights_are_the_embedding() -> None:
     hidden, _ = model.lstm(model.embed(x))
     torch.testing.assert_close(model(x), head(hidden))
     gates = 4 * (4 * 4 + 4 * 4 + 2 * 4)
-    assert sum(one.numel() for one in model.parameters()) == 11 * 4 + 11 + gates
+    assert sum(param.numel() for param in model.parameters()) == 11 * 4 + 11 + gates
     assert WordLSTM(11).lstm.num_layers == 2
     assert WordLSTM(11).embed.weight.shape == (11, 200)
 
 
-def test_evaluation_computes_few_outputs_at_a_time(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_evaluate_models_limits_logits_per_batch_for_sequences(
+    wikitext_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    task, sizes = make_task(NAME, data_dir=folder), []
+    task, sizes = make_task(WORD_TASK, data_dir=wikitext_dir), []
     _, y = task.test.take(np.arange(len(task.test)))
-    share = float((y == 0).float().mean())  # equal logits choose the first word
-    assert 0 < share < 1
+    expected_accuracy = float((y == 0).float().mean())  # equal logits choose the first word
+    assert 0 < expected_accuracy < 1
 
     def outputs(x_BT: torch.Tensor) -> Iterator[torch.Tensor]:
         sizes.append(len(x_BT))
         yield torch.zeros(*x_BT.shape, task.num_classes)
 
-    for most, size in ((2 * 35 * 8, 2), (2 * 35 * 8 - 1, 1)):
-        monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_LOGITS", most)
-        losses, rights = evaluate(task, task.test, outputs, 1)
+    for max_logits, size in ((2 * 35 * 8, 2), (2 * 35 * 8 - 1, 1)):
+        monkeypatch.setattr("mlscale.core.tasks.base.MAX_EVAL_LOGITS", max_logits)
+        losses, accuracies = evaluate(task, task.test, outputs, 1)
         assert losses == pytest.approx([math.log(8)])
-        assert rights == pytest.approx([share])
+        assert accuracies == pytest.approx([expected_accuracy])
         assert (max(sizes), sum(sizes)) == (size, 2)
         sizes.clear()
 
 
-def test_the_perplexity_of_a_guess_is_the_number_of_words() -> None:
+def test_perplexity_of_uniform_prediction_equals_vocab_size() -> None:
     assert compute_perplexity(math.log(33_000)) == {"perplexity": pytest.approx(33_000)}
     assert compute_perplexity(1e4) == {"perplexity": math.inf}
 
 
-def test_a_text_of_words_shorter_than_a_block_is_refused(folder: Path) -> None:
-    (folder / "wiki.test.tokens").write_text("a b \n")
-    with pytest.raises(UserError, match="3 words of test text are too few for one block of 36"):
-        make_task(NAME, data_dir=folder)
+def test_word_task_rejects_text_shorter_than_one_block(wikitext_dir: Path) -> None:
+    (wikitext_dir / "wiki.test.tokens").write_text("a b \n")
+    with pytest.raises(UserError, match="has 3 words, but one block needs 36"):
+        make_task(WORD_TASK, data_dir=wikitext_dir)
