@@ -1,18 +1,19 @@
-"""Exploration alone on Atari: how many different screens random and model-based actions reach.
+"""Pure exploration on Atari: screen coverage of random and model-based actions.
 
 Run: python benchmarks/atari_exploration.py [--games freeway ...] [--policies "random 1" ...]
      [--steps 8000] [--seeds 2]
 
-Nothing is learned from rewards: every action of the training's own loop is exploratory, under the
-saber protocol (18 actions, sticky 0.25), with 8 emulators side by side. `random d` draws actions
-uniformly and holds each for d agent steps; the others are `dqn_mbe` with a density and a hold.
-The Q-network's encoder, whose features the model and the density see, stays as it was drawn.
+There is no Q-learning: every action of the training loop is exploratory. It uses the saber protocol
+(18 actions, sticky probability 0.25) and 8 parallel environments. `random d` samples actions
+uniformly and repeats each for d agent steps. The other policies are `dqn_mbe` with the given
+novelty estimator and repeat length. The Q-network's encoder, which provides the latents, keeps its
+random initialization.
 
-Cells are Go-Explore's: frames shrunk to 11 x 8 by area and 8 gray levels, counted once each over
-all emulators. They are too coarse for games whose player is small, where points show more: the
-other figure is agent steps with a positive reward.
+Coverage is counted in Go-Explore cells: distinct frames over all environments, after area
+downscaling to 11 x 8 pixels and 8 gray levels. Cells are too coarse for games with a small player
+sprite, so the script also counts agent steps with a positive reward.
 
-Shape letters: L lanes; H = W = 84.
+Shape suffixes: L environments; H = W = 84.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from mlscale.rl.dqn.training.environments import Step
-    from mlscale.rl.dqn.training.parts import Experience
+    from mlscale.rl.dqn.training.components import ExperienceCollector
+    from mlscale.rl.dqn.training.environments import VectorStep
 
 GAMES = (
     "freeway",
@@ -44,34 +45,34 @@ GAMES = (
 CELL_ROWS, CELL_COLUMNS, CELL_LEVELS = 8, 11, 8
 
 
-class Policy(NamedTuple):
-    """What is compared: how actions are chosen and for how many agent steps each is held."""
+class ExplorationPolicy(NamedTuple):
+    """An action selection method and the number of agent steps that each action is repeated."""
 
     kind: str
     hold_steps: int
 
     def __str__(self) -> str:
-        """Return it as a table shows it."""
+        """Return the policy's table label."""
         return f"{self.kind} {self.hold_steps}"
 
 
 POLICIES = (
-    Policy("random", 1),
-    Policy("random", 4),
-    Policy("low_rank", 4),
-    Policy("neighbours", 4),
+    ExplorationPolicy("random", 1),
+    ExplorationPolicy("random", 4),
+    ExplorationPolicy("low_rank", 4),
+    ExplorationPolicy("neighbours", 4),
 )
 
 
-class Reached(NamedTuple):
-    """What a policy reached."""
+class Coverage(NamedTuple):
+    """The number of distinct cells and of rewarded steps that a policy reached."""
 
     cells: int
     rewards: int
 
 
-def area_weights(num_in: int, num_out: int) -> NDArray[np.float32]:
-    """Return the matrix (num_out, num_in) that shrinks a side by averaging what it covers."""
+def compute_area_weights(num_in: int, num_out: int) -> NDArray[np.float32]:
+    """Compute the (num_out, num_in) matrix that downscales one axis by area averaging."""
     edges = np.linspace(0, num_in, num_out + 1)
     left, right = np.arange(num_in), np.arange(1, num_in + 1)
     overlap = np.minimum(edges[1:, None], right) - np.maximum(edges[:-1, None], left)
@@ -79,25 +80,21 @@ def area_weights(num_in: int, num_out: int) -> NDArray[np.float32]:
     return np.asarray(weights / weights.sum(axis=1, keepdims=True), np.float32)
 
 
-class Watched:
-    """An experience that counts cells and rewards as it goes by.
+class CoverageTracker:
+    """Wraps an experience collector to count distinct cells and rewarded steps."""
 
-    Args:
-        experience: What is watched.
-    """
-
-    def __init__(self, experience: Experience) -> None:
+    def __init__(self, experience: ExperienceCollector) -> None:
         self._experience = experience
-        self._rows = area_weights(84, CELL_ROWS)
-        self._columns = area_weights(84, CELL_COLUMNS).T
+        self._rows = compute_area_weights(84, CELL_ROWS)
+        self._columns = compute_area_weights(84, CELL_COLUMNS).T
         self._cells: set[bytes] = set()
         self._rewards = 0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._experience, name)
 
-    def step(self, a_L: NDArray[np.int64]) -> Step:
-        """Step the experience, and count."""
+    def step(self, a_L: NDArray[np.int64]) -> VectorStep:
+        """Step the wrapped collector and update the counts."""
         step = self._experience.step(a_L)
         frames_LHW = step.s_t_LD[:, -1].astype(np.float32)
         shrunk = self._rows @ frames_LHW @ self._columns
@@ -107,41 +104,41 @@ class Watched:
         return step
 
     @property
-    def reached(self) -> Reached:
-        """What was reached so far."""
-        return Reached(len(self._cells), self._rewards)
+    def coverage(self) -> Coverage:
+        """The coverage so far."""
+        return Coverage(len(self._cells), self._rewards)
 
 
-def explore(game: str, policy: Policy, seed: int, num_steps: int) -> Reached:
-    """Explore alone for so many agent steps of all lanes together."""
+def measure_coverage(game: str, policy: ExplorationPolicy, seed: int, num_steps: int) -> Coverage:
+    """Run pure exploration for `num_steps` agent steps, summed over all environments."""
+    from mlscale.rl.dqn.atari.components import make_replay_components
     from mlscale.rl.dqn.atari.config import AtariTrainConfig
-    from mlscale.rl.dqn.atari.parts import atari_parts
-    from mlscale.rl.dqn.training.trainer import Trainer
+    from mlscale.rl.dqn.training.trainer import DqnTrainer
 
     agent: Any = "dqn" if policy.kind == "random" else "dqn_mbe"
     config = AtariTrainConfig(agent=agent, game=game, seed=seed)
     learn = dataclasses.replace(config.learn, start_steps=num_steps + 1, replay_steps=num_steps)
-    only = dataclasses.replace(
+    schedule = dataclasses.replace(
         config.explore, only_steps=num_steps, baselines_too=True, hold_steps=policy.hold_steps
     )
-    config = dataclasses.replace(config, learn=learn, explore=only)
+    config = dataclasses.replace(config, learn=learn, explore=schedule)
     if policy.kind != "random":
         density: Any = policy.kind
         config = dataclasses.replace(config, mbe=dataclasses.replace(config.mbe, density=density))
-    parts = atari_parts(config, "cpu", lambda done, total: None)
-    watched: Any = Watched(parts.experience)
-    trainer = Trainer(config, agent, parts._replace(experience=watched))
+    components = make_replay_components(config, "cpu", lambda done, total: None)
+    tracker: Any = CoverageTracker(components.experience)
+    trainer = DqnTrainer(config, agent, components._replace(experience=tracker))
     try:
         while trainer.step < num_steps:
             trainer.advance()
     finally:
         trainer.close()
-    reached: Reached = watched.reached
-    print(f"{game}, {policy}, seed {seed}: {reached}", file=sys.stderr, flush=True)
-    return reached
+    coverage: Coverage = tracker.coverage
+    print(f"{game}, {policy}, seed {seed}: {coverage}", file=sys.stderr, flush=True)
+    return coverage
 
 
-def show(game: str, results: dict[Policy, list[Reached]]) -> None:
+def print_coverage_table(game: str, results: dict[ExplorationPolicy, list[Coverage]]) -> None:
     """Print a game's table: cells and rewards by seed, and cells as a ratio to the first policy's.
 
     Ratios are taken seed by seed and averaged.
@@ -151,8 +148,8 @@ def show(game: str, results: dict[Policy, list[Reached]]) -> None:
     print("| --- | ---: | ---: | ---: |")
     first = np.array([reached.cells for reached in results[baseline]])
     for policy, reached in results.items():
-        cells = [one.cells for one in reached]
-        rewards = ", ".join(str(one.rewards) for one in reached)
+        cells = [coverage.cells for coverage in reached]
+        rewards = ", ".join(str(coverage.rewards) for coverage in reached)
         ratio = float(np.mean(cells / first))
         print(f"| {policy} | {', '.join(map(str, cells))} | {ratio:.2f} | {rewards} |", flush=True)
 
@@ -164,7 +161,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--games", nargs="+", default=GAMES)
     parser.add_argument("--policies", nargs="+", choices=list(map(str, POLICIES)))
-    parser.add_argument("--steps", type=int, default=8_000, help="agent steps, all lanes together")
+    parser.add_argument(
+        "--steps", type=int, default=8_000, help="Agent steps, summed over all environments."
+    )
     parser.add_argument("--seeds", type=int, default=2)
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
@@ -172,10 +171,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     policies = [policy for policy in POLICIES if str(policy) in chosen]
     for game in options.games:
         results = {
-            policy: [explore(game, policy, seed, options.steps) for seed in range(options.seeds)]
+            policy: [
+                measure_coverage(game, policy, seed, options.steps) for seed in range(options.seeds)
+            ]
             for policy in policies
         }
-        show(game, results)
+        print_coverage_table(game, results)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
-"""Memory of replayed frames: mlscale against Stable-Baselines3.
+"""Replay buffer memory use on Atari frames: mlscale vs. Stable-Baselines3.
 
 Run: python benchmarks/dqn_memory.py
 
-Each replay, in a process of its own, takes in 100,000 transitions of eight environments whose
-states are four stacked frames, every frame another. Printed are the bytes of its arrays and by how
-much the process' largest resident memory grew, both as a multiple of 100,000 frames of 84 x 84
-bytes.
+Each buffer, in its own process, stores 100,000 transitions from eight environments with stacks of
+four distinct frames. The script prints the size of the buffer's arrays and the growth in peak
+resident memory, both as multiples of 100,000 frames of 84 x 84 bytes.
 """
 
 from __future__ import annotations
@@ -27,33 +26,33 @@ FRAME_SHAPE = (84, 84)
 FRAMES_BYTES = TRANSITIONS * FRAME_SHAPE[0] * FRAME_SHAPE[1]
 
 
-class Memory(NamedTuple):
-    """A replay.
+class BufferAdapter(NamedTuple):
+    """A common interface to a replay buffer.
 
     Attributes:
-        add: Takes in states (8, 4, 84, 84) before and after a step.
-        num_bytes: Returns the bytes of its arrays.
+        add: Stores the states (8, 4, 84, 84) before and after a step.
+        num_bytes: Returns the total size of the buffer's arrays.
     """
 
     add: Callable[[NDArray[np.uint8], NDArray[np.uint8]], Any]
     num_bytes: Callable[[], int]
 
 
-def mlscale_replay() -> Memory:
-    """Return mlscale's."""
-    from mlscale.rl.dqn.atari.frames import FrameReplay
+def make_mlscale_buffer() -> BufferAdapter:
+    """Create mlscale's frame replay buffer."""
+    from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
 
-    replay = FrameReplay(TRANSITIONS, NUM_ENVS)
+    replay = FrameReplayBuffer(TRANSITIONS, NUM_ENVS)
     actions, rewards = np.zeros(NUM_ENVS, np.int64), np.zeros(NUM_ENVS, np.float32)
     never = np.zeros(NUM_ENVS, np.bool_)
-    return Memory(
+    return BufferAdapter(
         lambda before, after: replay.add(before, actions, rewards, after, never, never),
         lambda: replay.nbytes,
     )
 
 
-def sb3_replay(*, optimize_memory_usage: bool) -> Memory:
-    """Return Stable-Baselines3's; what it calls optimized leaves out the states after steps."""
+def make_sb3_buffer(*, optimize_memory_usage: bool) -> BufferAdapter:
+    """Create a Stable-Baselines3 replay buffer; the optimized one omits next states."""
     from gymnasium.spaces import Box, Discrete
     from stable_baselines3.common.buffers import ReplayBuffer
 
@@ -64,47 +63,47 @@ def sb3_replay(*, optimize_memory_usage: bool) -> Memory:
         "cpu",
         NUM_ENVS,
         optimize_memory_usage=optimize_memory_usage,
-        handle_timeout_termination=not optimize_memory_usage,  # it cannot do both
+        handle_timeout_termination=not optimize_memory_usage,  # SB3 does not support both
     )
     actions, rewards, never = (np.zeros(NUM_ENVS) for _ in range(3))
     no_infos: list[dict[str, Any]] = [{}] * NUM_ENVS
-    return Memory(
+    return BufferAdapter(
         lambda before, after: replay.add(before, after, actions, rewards, never, no_infos),
         lambda: sum(x.nbytes for x in vars(replay).values() if isinstance(x, np.ndarray)),
     )
 
 
-def sb3_optimised_replay() -> Memory:
-    """Return Stable-Baselines3's that keeps every stack once."""
-    return sb3_replay(optimize_memory_usage=True)
+def make_sb3_optimized_buffer() -> BufferAdapter:
+    """Create the Stable-Baselines3 buffer that stores each frame stack once."""
+    return make_sb3_buffer(optimize_memory_usage=True)
 
 
-def sb3_default_replay() -> Memory:
-    """Return Stable-Baselines3's as it is by default."""
-    return sb3_replay(optimize_memory_usage=False)
+def make_sb3_default_buffer() -> BufferAdapter:
+    """Create the Stable-Baselines3 buffer with default settings."""
+    return make_sb3_buffer(optimize_memory_usage=False)
 
 
-REPLAYS: dict[str, Callable[[], Memory]] = {
-    "mlscale": mlscale_replay,
-    "Stable-Baselines3, optimize_memory_usage": sb3_optimised_replay,
-    "Stable-Baselines3": sb3_default_replay,
+BUFFER_FACTORIES: dict[str, Callable[[], BufferAdapter]] = {
+    "mlscale": make_mlscale_buffer,
+    "Stable-Baselines3, optimize_memory_usage": make_sb3_optimized_buffer,
+    "Stable-Baselines3": make_sb3_default_buffer,
 }
 
 
-def fill(make: Callable[[], Memory]) -> tuple[int, int]:
-    """Fill a replay; return its bytes and those that resident memory grew by."""
-    import torch  # noqa: F401 - its own memory is not that of a replay
+def measure_buffer(make: Callable[[], BufferAdapter]) -> tuple[int, int]:
+    """Fill a buffer; return its array bytes and the growth in peak resident memory."""
+    import torch  # noqa: F401 - exclude PyTorch's memory from the measurement
 
     rng = np.random.default_rng(0)
-    memory = make()
+    buffer = make()
     states = rng.integers(0, 256, (2, NUM_ENVS, 4, *FRAME_SHAPE), np.uint8)
     before_bytes = _peak_bytes()
     for number in range(TRANSITIONS // NUM_ENVS):
         before, after = states[number % 2], states[1 - number % 2]
         after[:, :-1] = before[:, 1:]
         after[:, -1] = rng.integers(0, 256, (NUM_ENVS, *FRAME_SHAPE), np.uint8)
-        memory.add(before, after)
-    return memory.num_bytes(), _peak_bytes() - before_bytes
+        buffer.add(before, after)
+    return buffer.num_bytes(), _peak_bytes() - before_bytes
 
 
 def _peak_bytes() -> int:
@@ -112,10 +111,10 @@ def _peak_bytes() -> int:
 
 
 def main() -> None:
-    """Fill every replay and print its memory."""
-    for name, make in REPLAYS.items():
+    """Fill every replay buffer and print its memory use."""
+    for name, make in BUFFER_FACTORIES.items():
         with ProcessPoolExecutor(1, get_context("spawn")) as process:
-            num_bytes, resident_bytes = process.submit(fill, make).result()
+            num_bytes, resident_bytes = process.submit(measure_buffer, make).result()
         print(
             f"{name:42} {num_bytes / FRAMES_BYTES:6.3f}x frames"
             f"   resident {resident_bytes / FRAMES_BYTES:6.3f}x"

@@ -1,7 +1,7 @@
-"""Contenders of the Pong task of `dqn.py`, each in a process of its own.
+"""The implementations for the Pong task of `dqn.py`, each in its own process.
 
-So none gains or loses by another's threads or by how another has set the C library's allocator.
-CleanRL's contender is its script as it is, stopped while others train.
+Separate processes isolate their thread pools and allocator settings. CleanRL's script runs
+unmodified and is paused while the others train.
 """
 
 from __future__ import annotations
@@ -26,65 +26,59 @@ STEPS_PER_UPDATE = 4
 BATCH, DISCOUNT, LR, MAX_GRAD_NORM, EPSILON = 32, 0.99, 2.5e-4, 10.0, 0.05
 TARGET_EVERY_STEPS = 2_000
 REPLAY_STEPS = 10_000
-START_STEPS = REPLAY_STEPS + NUM_ENVS  # without an update, so that the replay is full by then
-CLEANRL_STEPS = 1_024  # between two reports of its script
+START_STEPS = REPLAY_STEPS + NUM_ENVS  # no updates until the replay buffer is full
+CLEANRL_STEPS = 1_024  # steps between CleanRL's progress reports
 
 
-class Training(NamedTuple):
-    """One contender's training, in its process.
+class TrainingHandle(NamedTuple):
+    """Controls one implementation's training inside its process.
 
     Attributes:
-        train: Trains for so many environment steps more.
-        num_updates: Returns how many updates were ever done.
+        train: Trains for the given number of additional environment steps.
+        num_updates: Returns the total number of gradient updates.
     """
 
     train: Callable[[int], Any]
     num_updates: Callable[[], int]
 
 
-class Contender:
-    """A training in a process of its own that has filled its replay.
+class ReplayDqnProcess:
+    """Runs `make(*arguments, **options)` in its own process and prefills its replay buffer."""
 
-    Args:
-        make: Makes it, there.
-        arguments: For `make`.
-        options: For `make`.
-    """
-
-    def __init__(self, make: Callable[..., Training], *arguments: str, **options: Any) -> None:
-        begin = partial(_begin, partial(make, *arguments, **options))
+    def __init__(
+        self, make: Callable[..., TrainingHandle], *arguments: str, **options: Any
+    ) -> None:
+        begin = partial(_init_worker, partial(make, *arguments, **options))
         self._process = ProcessPoolExecutor(1, get_context("spawn"), begin)
         self._process.submit(_train, START_STEPS).result()
 
     def __call__(self, steps: int) -> None:
-        """Train for so many environment steps more.
+        """Train for `steps` more environment steps.
 
         Raises:
-            RuntimeError: There were more or fewer updates than one in four steps.
+            RuntimeError: The number of updates was not one per four steps.
         """
         updates = self._process.submit(_train, steps).result()
         if updates * STEPS_PER_UPDATE != steps:
-            raise RuntimeError(f"{updates} updates in {steps} steps")
+            raise RuntimeError(
+                f"expected one update per {STEPS_PER_UPDATE} steps, got {updates} in {steps} steps"
+            )
 
 
-class Parallel:
-    """A training of mlscale's parallel learner in a process of its own.
-
-    Args:
-        options: For `mlscale_parallel`.
-    """
+class PqnProcess:
+    """Runs mlscale's PQN learner in its own process; `options` override its config."""
 
     def __init__(self, **options: Any) -> None:
-        begin = partial(_begin, partial(mlscale_parallel, **options))
+        begin = partial(_init_worker, partial(make_mlscale_pqn, **options))
         self._process = ProcessPoolExecutor(1, get_context("spawn"), begin)
 
     def __call__(self, steps: int) -> None:
-        """Train for so many environment steps more."""
+        """Train for `steps` more environment steps."""
         self._process.submit(_train, steps).result()
 
 
-class CleanRL:
-    """CleanRL's script for parallel Q-learning, on Pong with its own settings.
+class CleanRlProcess:
+    """Runs CleanRL's PQN script on Pong with its own settings.
 
     Args:
         script: `cleanrl/pqn_atari_envpool.py` of https://github.com/vwxyzjn/cleanrl.
@@ -99,48 +93,52 @@ class CleanRL:
         self._wait_for(1)
 
     def _wait_for(self, reports: int) -> None:
-        """Let it train until it has reported its speed some times more, then stop it."""
+        """Resume the script until it has printed `reports` more throughput lines, then pause it."""
         self._process.send_signal(signal.SIGCONT)
         for line in self._process.stdout or ():
             reports -= line.startswith("SPS:")
             if not reports:
                 break
         if reports:
-            raise RuntimeError("CleanRL's script ended: run it by itself to see why")
+            raise RuntimeError("CleanRL's script exited early; run it directly to see the error")
         self._process.send_signal(signal.SIGSTOP)
 
     def __call__(self, steps: int) -> None:
-        """Train for so many environment steps more, a multiple of those between two reports."""
+        """Train for `steps` more environment steps, a multiple of the reporting interval."""
         self._wait_for(steps // CLEANRL_STEPS)
 
     def __del__(self) -> None:
         self._process.kill()
 
 
-def contenders(cleanrl: Path | None, *, variants: bool) -> dict[str, Callable[[int], None]]:
-    """Return who trains on Pong: CleanRL's script where it is given, variants where asked for."""
+def make_implementations(
+    cleanrl: Path | None, *, variants: bool
+) -> dict[str, Callable[[int], None]]:
+    """Create the Pong implementations, optionally with CleanRL and the replay DQN variants."""
     others: dict[str, Callable[[int], None]] = {}
     if cleanrl is not None:
-        others["CleanRL, PQN"] = CleanRL(cleanrl)
+        others["CleanRL, PQN"] = CleanRlProcess(cleanrl)
     if variants:
         others |= {
-            "mlscale dqn, float32": Contender(mlscale_pong, "dqn", number_format="float32"),
-            "mlscale dqn_mbe": Contender(mlscale_pong, "dqn_mbe"),
-            "mlscale dqn_rnd": Contender(mlscale_pong, "dqn_rnd"),
-            "SB3, SubprocVecEnv": Contender(sb3_pong, subprocesses=True),
+            "mlscale dqn, float32": ReplayDqnProcess(
+                make_mlscale_dqn, "dqn", number_format="float32"
+            ),
+            "mlscale dqn_mbe": ReplayDqnProcess(make_mlscale_dqn, "dqn_mbe"),
+            "mlscale dqn_rnd": ReplayDqnProcess(make_mlscale_dqn, "dqn_rnd"),
+            "SB3, SubprocVecEnv": ReplayDqnProcess(make_sb3_dqn, subprocesses=True),
         }
     return {
-        "mlscale dqn, parallel": Parallel(agent="dqn"),
-        "mlscale dqn_mbe, parallel": Parallel(agent="dqn_mbe"),
-        "mlscale dqn, parallel, nature": Parallel(agent="dqn", network="nature"),
-        "mlscale dqn": Contender(mlscale_pong, "dqn"),
+        "mlscale dqn, parallel": PqnProcess(agent="dqn"),
+        "mlscale dqn_mbe, parallel": PqnProcess(agent="dqn_mbe"),
+        "mlscale dqn, parallel, nature": PqnProcess(agent="dqn", network="nature"),
+        "mlscale dqn": ReplayDqnProcess(make_mlscale_dqn, "dqn"),
         **others,
-        f"Stable-Baselines3 {version('stable-baselines3')}": Contender(sb3_pong),
+        f"Stable-Baselines3 {version('stable-baselines3')}": ReplayDqnProcess(make_sb3_dqn),
     }
 
 
-def _begin(make: Callable[[], Training]) -> None:
-    global training  # the one thing that this process is for
+def _init_worker(make: Callable[[], TrainingHandle]) -> None:
+    global training  # each worker process runs one training
     import torch
     from threadpoolctl import threadpool_limits
 
@@ -150,19 +148,19 @@ def _begin(make: Callable[[], Training]) -> None:
 
 
 def _train(steps: int) -> int:
-    """Train for so many environment steps more and return how many updates there were."""
+    """Train for `steps` more environment steps and return the number of updates."""
     before = training.num_updates()
     training.train(steps)
     return training.num_updates() - before
 
 
-def mlscale_pong(agent: str, *, number_format: str = "auto") -> Training:
-    """Return mlscale's training of an agent."""
+def make_mlscale_dqn(agent: str, *, number_format: str = "auto") -> TrainingHandle:
+    """Create mlscale's replay DQN training for an agent on Pong."""
     from mlscale.core.allocator import keep_freed_memory
+    from mlscale.rl.dqn.atari.components import make_replay_components
     from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
-    from mlscale.rl.dqn.atari.parts import atari_parts
     from mlscale.rl.dqn.config import ExploreConfig, LearnerConfig
-    from mlscale.rl.dqn.training.trainer import Trainer
+    from mlscale.rl.dqn.training.trainer import DqnTrainer
 
     keep_freed_memory()  # as `mlscale atari train` does
     learn = LearnerConfig(
@@ -189,43 +187,43 @@ def mlscale_pong(agent: str, *, number_format: str = "auto") -> Training:
         lanes=NUM_ENVS,
         learn=learn,
         explore=explore,
-        mbe=LatentMbeConfig(fit_from_steps=START_STEPS),  # or it takes minutes to fill the replay
+        mbe=LatentMbeConfig(fit_from_steps=START_STEPS),  # keeps the prefill fast
     )
-    parts = atari_parts(config, "cpu", lambda _done, _total: None)
-    trainer = Trainer(config, agent, parts)
+    components = make_replay_components(config, "cpu", lambda _done, _total: None)
+    trainer = DqnTrainer(config, agent, components)
 
     def train(steps: int) -> None:
         for _ in range(steps // NUM_ENVS):
             trainer.advance()
 
-    return Training(train, lambda: int(parts.learner.saved()["adam/0/step"]))
+    return TrainingHandle(train, lambda: int(components.learner.state_dict()["adam/0/step"]))
 
 
-def mlscale_parallel(**settings: str) -> Training:
-    """Return mlscale's training from many emulators at once, past its first exploration."""
+def make_mlscale_pqn(**settings: str) -> TrainingHandle:
+    """Create mlscale's PQN training on Pong, with epsilon already at its final value."""
     import dataclasses
 
     from mlscale.core.allocator import keep_freed_memory
-    from mlscale.rl.dqn.atari.parts import parallel_parts
-    from mlscale.rl.dqn.atari.presets import parallel
-    from mlscale.rl.dqn.training.parallel import ParallelTrainer
+    from mlscale.rl.dqn.atari.components import make_pqn_components
+    from mlscale.rl.dqn.atari.presets import make_parallel_preset
+    from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
 
     keep_freed_memory()
-    defaults = parallel()
+    defaults = make_parallel_preset()
     explore = dataclasses.replace(defaults.explore, linear_steps=1)
     config = dataclasses.replace(defaults, explore=explore, protocol="nature", **settings)
-    parts = parallel_parts(config, "cpu")
-    trainer = ParallelTrainer(config, parts)
+    components = make_pqn_components(config, "cpu")
+    trainer = PqnTrainer(config, components)
 
     def train(steps: int) -> None:
         for _ in range(steps // config.steps_at_once):
             trainer.advance()
 
-    return Training(train, lambda: trainer.step)
+    return TrainingHandle(train, lambda: trainer.step)
 
 
-def sb3_pong(*, subprocesses: bool = False) -> Training:
-    """Return the training of Stable-Baselines3's DQN."""
+def make_sb3_dqn(*, subprocesses: bool = False) -> TrainingHandle:
+    """Create Stable-Baselines3's DQN training on Pong."""
     from stable_baselines3 import DQN
     from stable_baselines3.common.env_util import make_atari_env
     from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecFrameStack
@@ -255,6 +253,6 @@ def sb3_pong(*, subprocesses: bool = False) -> Training:
         device="cpu",
         seed=0,
     )
-    return Training(
+    return TrainingHandle(
         lambda steps: model.learn(steps, reset_num_timesteps=False), lambda: model._n_updates
     )

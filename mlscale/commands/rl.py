@@ -26,13 +26,16 @@ TRAIN = Command(
         panels=(
             Panel("Episode return", {"return": "return"}),
             Panel("TD loss", {"loss": "loss"}),
+            Panel("Episode length (steps)", {"length": "length"}),
+            Panel("Exploration rate", {"epsilon": "epsilon"}),
+            Panel("Novelty score", {"novelty": "novelty"}),
         ),
         next_commands=("mlscale rl eval RUN", "mlscale rl watch RUN"),
     ),
 )
 EVAL = Command(
     name="rl.eval",
-    summary="Evaluate the agent of a training run.",
+    summary="Evaluate a trained DQN agent.",
     examples=("mlscale rl eval runs/cartpole --episodes 20",),
     config_type=EvalConfig,
     run="mlscale.rl.dqn.evaluate:run",
@@ -42,7 +45,7 @@ EVAL = Command(
 )
 WATCH = Command(
     name="rl.watch",
-    summary="Record a video of the agent of a training run.",
+    summary="Record a video of a trained DQN agent.",
     examples=("mlscale rl watch runs/cartpole",),
     config_type=WatchConfig,
     run="mlscale.rl.dqn.watch:run",
@@ -62,7 +65,7 @@ EXPLORE = Command(
 )
 STUDY = Command(
     name="rl.study",
-    summary="Train and compare several agents over several seeds.",
+    summary="Compare DQN exploration strategies over several seeds.",
     examples=("mlscale rl study --env MountainCar-v0 --agents dqn,dqn_mbe --seeds 5",),
     config_type=StudyConfig,
     run="mlscale.rl.dqn.study.run:run",

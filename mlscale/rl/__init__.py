@@ -1,1 +1,1 @@
-"""Studies of scale in reinforcement learning."""
+"""Reinforcement learning studies: Atari, DQN, legged locomotion and quality-diversity."""

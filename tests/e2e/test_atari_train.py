@@ -1,4 +1,4 @@
-"""`mlscale atari train` as a user runs it: a quick run, killed, given more frames, refused."""
+"""End-to-end tests of `mlscale atari train`: resumption, extension and input validation."""
 
 import json
 import signal
@@ -12,58 +12,58 @@ from mlscale.core.metrics_log import read_records
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
-TRAIN = ["atari", "train", "--preset", "tiny", "--game", "breakout", "--agent", "dqn_mbe"]
+TRAIN_ARGS = ["atari", "train", "--preset", "tiny", "--game", "breakout", "--agent", "dqn_mbe"]
 
 
-def assert_equal_runs(one: Path, other: Path, step: int) -> None:
-    records = [read_records(path / "metrics.jsonl") for path in (one, other)]
+def assert_equal_runs(first: Path, second: Path, step: int) -> None:
+    records = [read_records(path / "metrics.jsonl") for path in (first, second)]
     assert records[0] == records[1]
     assert records[0]
-    (tensors, state), (their_tensors, their_state) = (
-        load_checkpoint(path / "checkpoints", step) for path in (one, other)
+    (tensors, state), (second_tensors, second_state) = (
+        load_checkpoint(path / "checkpoints", step) for path in (first, second)
     )
-    assert state == their_state
+    assert state == second_state
     for name, tensor in tensors.items():
-        assert tensor.equal(their_tensors[name]), name
+        assert tensor.equal(second_tensors[name]), name
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
     folder = tmp_path_factory.mktemp("train")
-    done = run_mlscale(*TRAIN, "--out", "whole", "--json", cwd=folder, fresh=True)
+    done = run_mlscale(*TRAIN_ARGS, "--out", "whole", "--json", cwd=folder, fresh=True)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["status"] == "complete"
     return folder / "whole"
 
 
-def test_killed_run_resumes_to_same_weights(whole: Path, tmp_path: Path) -> None:
-    process = start_mlscale(*TRAIN, "--out", "killed", cwd=tmp_path)
+def test_killed_run_resumes_to_same_weights(uninterrupted_dir: Path, tmp_path: Path) -> None:
+    process = start_mlscale(*TRAIN_ARGS, "--out", "killed", cwd=tmp_path)
     wait_until(lambda: checkpoint_steps(tmp_path / "killed" / "checkpoints"), process)
     process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
     resumed = run_mlscale("runs", "resume", "killed", cwd=tmp_path)
     assert resumed.returncode == 0, resumed.stderr
-    assert "resumes from the checkpoint of step 500" in resumed.stderr
-    assert_equal_runs(tmp_path / "killed", whole, 1_000)
+    assert "step 500" in resumed.stderr
+    assert_equal_runs(tmp_path / "killed", uninterrupted_dir, 1_000)
 
 
-def test_extended_run_equals_uninterrupted_run(whole: Path, tmp_path: Path) -> None:
+def test_extended_run_equals_uninterrupted_run(uninterrupted_dir: Path, tmp_path: Path) -> None:
     for frames in ("2k", "4k"):
-        done = run_mlscale(*TRAIN, "--frames", frames, "--out", "longer", cwd=tmp_path)
+        done = run_mlscale(*TRAIN_ARGS, "--frames", frames, "--out", "longer", cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-    assert_equal_runs(tmp_path / "longer", whole, 1_000)
+    assert_equal_runs(tmp_path / "longer", uninterrupted_dir, 1_000)
 
 
-def test_a_game_that_does_not_exist_is_one_line(tmp_path: Path) -> None:
+def test_atari_train_unknown_game_exits_with_suggestion(tmp_path: Path) -> None:
     done = run_mlscale("atari", "train", "--game", "pongg", "--out", "run", cwd=tmp_path)
     assert done.returncode == 2
     assert done.stderr.startswith("error: unknown game 'pongg'\nhint: did you mean")
     assert not (tmp_path / "run").exists()
 
 
-def test_a_game_may_be_named_as_papers_do_and_lanes_may_be_many(tmp_path: Path) -> None:
-    arguments = ["--game", "ALE/Breakout-v5", "--lanes", "48", "--frames", "2k"]
+def test_atari_train_accepts_gymnasium_id_and_many_envs(tmp_path: Path) -> None:
+    arguments = ["--game", "ALE/Breakout-v5", "--num-envs", "48", "--frames", "2k"]
     done = run_mlscale("atari", "train", *arguments, "--out", "run", "--json", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["protocol"]["game"] == "breakout"

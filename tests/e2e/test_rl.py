@@ -1,4 +1,4 @@
-"""`mlscale rl` as a user runs it: every command's tiny preset, killed, interrupted, diverged."""
+"""End-to-end tests of `mlscale rl`: tiny presets, kills, interrupts and divergence."""
 
 import json
 import signal
@@ -12,7 +12,7 @@ from mlscale.core.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 
-TRAIN = ["rl", "train", "--preset", "tiny", "--checkpoint-every-steps", "500"]
+TRAIN_ARGS = ["rl", "train", "--preset", "tiny", "--checkpoint-every-steps", "500"]
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,9 @@ TRAIN = ["rl", "train", "--preset", "tiny", "--checkpoint-every-steps", "500"]
         (["study", "--seeds", "1"], {"report.html", "figures"}),
     ],
 )
-def test_tiny_runs(arguments: list[str], files: set[str], tmp_path: Path) -> None:
+def test_rl_tiny_preset_completes_and_writes_files(
+    arguments: list[str], files: set[str], tmp_path: Path
+) -> None:
     done = run_mlscale("rl", *arguments, "--preset", "tiny", "--json", "--out", "run", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["status"] == "complete"
@@ -32,35 +34,39 @@ def test_tiny_runs(arguments: list[str], files: set[str], tmp_path: Path) -> Non
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def uninterrupted_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run."""
     folder = tmp_path_factory.mktemp("train")
-    done = run_mlscale(*TRAIN, "--out", "whole", cwd=folder, fresh=True)
+    done = run_mlscale(*TRAIN_ARGS, "--out", "whole", cwd=folder, fresh=True)
     assert done.returncode == 0, done.stderr
     return folder / "whole"
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
+@pytest.mark.parametrize(("signal_number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
 @pytest.mark.usefixtures("blank_figures")
 def test_stopped_training_resumes_to_uninterrupted_result(
-    number: int, code: int, whole: Path, tmp_path: Path
+    signal_number: int, code: int, uninterrupted_dir: Path, tmp_path: Path
 ) -> None:
     stopped = tmp_path / "stopped"
-    process = start_mlscale(*TRAIN, "--out", "stopped", cwd=tmp_path)
+    process = start_mlscale(*TRAIN_ARGS, "--out", "stopped", cwd=tmp_path)
     wait_until(lambda: checkpoint_steps(stopped / "checkpoints"), process)
-    process.send_signal(number)
+    process.send_signal(signal_number)
     _, stderr = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == code
-    if number == signal.SIGINT:
+    if signal_number == signal.SIGINT:
         assert "mlscale runs resume stopped" in stderr
     assert run_mlscale("runs", "resume", "stopped", cwd=tmp_path).returncode == 0
-    assert read_records(stopped / "metrics.jsonl") == read_records(whole / "metrics.jsonl")
-    results = [json.loads((path / "result.json").read_text()) for path in (stopped, whole)]
+    assert read_records(stopped / "metrics.jsonl") == read_records(
+        uninterrupted_dir / "metrics.jsonl"
+    )
+    results = [
+        json.loads((path / "result.json").read_text()) for path in (stopped, uninterrupted_dir)
+    ]
     assert results[0]["metrics"] == results[1]["metrics"]
 
 
-def test_a_training_that_diverges_fails_with_its_checkpoint_kept(tmp_path: Path) -> None:
-    huge = ["--learn.lr", "1e30", "--learn.loss", "mse", "--checkpoint-every-steps", "50"]
+def test_rl_train_divergence_fails_and_keeps_checkpoint(tmp_path: Path) -> None:
+    huge = ["--lr", "1e30", "--learn.loss", "mse", "--checkpoint-every-steps", "50"]
     done = run_mlscale(
         "rl", "train", "--agent", "dqn", *huge, "--steps", "2000", "--out", "run", cwd=tmp_path
     )
@@ -70,7 +76,7 @@ def test_a_training_that_diverges_fails_with_its_checkpoint_kept(tmp_path: Path)
     assert checkpoint_steps(tmp_path / "run" / "checkpoints") == [50]
 
 
-def test_an_unknown_environment_is_one_line(tmp_path: Path) -> None:
+def test_rl_train_unknown_environment_exits_with_suggestion(tmp_path: Path) -> None:
     done = run_mlscale("rl", "train", "--env", "MountianCar-v0", "--out", "run", cwd=tmp_path)
     assert done.returncode == 2
     assert done.stderr.startswith("error: unknown environment 'MountianCar-v0'\nhint: did you mean")

@@ -1,4 +1,4 @@
-"""Training on a CUDA device: the networks live there, and a run resumes from its checkpoint."""
+"""Tests for Atari training and resumption on a CUDA device."""
 
 import dataclasses
 from pathlib import Path
@@ -8,15 +8,15 @@ import torch
 
 from mlscale.core.checkpoints import load_checkpoint
 from mlscale.core.runs import open_run
-from mlscale.rl.dqn.atari.presets import tiny
+from mlscale.rl.dqn.atari.presets import make_tiny_preset
 from mlscale.rl.dqn.atari.train import run as train
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
 
 @pytest.mark.parametrize("agent", ["dqn", "dqn_mbe", "dqn_rnd"])
-def test_a_training_runs_and_resumes_on_the_device(agent: str, tmp_path: Path) -> None:
-    whole = dataclasses.replace(tiny(), agent=agent, device="cuda")
+def test_atari_train_runs_and_resumes_on_cuda(agent: str, tmp_path: Path) -> None:
+    whole = dataclasses.replace(make_tiny_preset(), agent=agent, device="cuda")
     for frames in (whole.frames // 2, whole.frames):
         config = dataclasses.replace(whole, frames=frames)
         run = open_run("atari.train", config, out=tmp_path / "run")

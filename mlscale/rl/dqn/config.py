@@ -1,4 +1,4 @@
-"""Settings of the `mlscale rl` commands. Standard library only: `--help` imports this."""
+"""Configs of `mlscale rl`. Imported by `--help`, so this uses only the standard library."""
 
 from __future__ import annotations
 
@@ -11,276 +11,405 @@ from mlscale.core.errors import UserError
 
 AgentName = Literal["dqn", "dqn_mbe", "dqn_rnd"]
 PolicyName = Literal["random", "mbe", "oracle"]
-FirstWeights = Literal["glorot", "spread"]
+WeightInitName = Literal["glorot", "spread"]
 EngineName = Literal["local", "ray"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerConfig:
-    """How action values are learned from replayed transitions, whatever the network."""
+    """Q-learning and replay buffer settings that do not depend on the network architecture."""
 
-    lr: float = opt(1e-3, help="Learning rate of Adam.", gt=0)
-    adam_eps: float = opt(1e-8, help="Added to the denominator of Adam's step.", gt=0, flag=False)
-    max_grad_norm: float | None = opt(
-        None, help="Norm that gradients are scaled down to.", gt=0, flag=False
+    lr: float = opt(
+        1e-3, help="Adam learning rate for Q-learning from the replay buffer.", gt=0, cli_name="lr"
     )
-    batch: int = opt(64, help="Transitions per update.", ge=1)
-    discount: float = opt(0.99, help="Discount per step.", ge=0, le=1)
-    n_step: int = opt(1, help="Rewards summed before bootstrapping.", ge=1)
-    loss: Literal["huber", "mse"] = opt("huber", help="Loss of temporal-difference errors.")
-    target: Literal["plain", "double"] = opt("plain", help="Target rule: DQN or double DQN.")
+    adam_eps: float = opt(1e-8, help="Epsilon of the Q-network's Adam optimizer.", gt=0, flag=False)
+    max_grad_norm: float | None = opt(
+        None, help="Maximum global L2 norm for gradient clipping.", gt=0, flag=False
+    )
+    batch: int = opt(
+        64,
+        help="Transitions sampled from the replay buffer per update.",
+        ge=1,
+        cli_name="batch-size",
+    )
+    discount: float = opt(
+        0.99,
+        help="Discount factor for Q-learning from the replay buffer.",
+        ge=0,
+        le=1,
+        cli_name="gamma",
+    )
+    n_step: int = opt(1, help="Number of rewards in the n-step TD target.", ge=1)
+    loss: Literal["huber", "mse"] = opt("huber", help="Loss function for the TD errors.")
+    target: Literal["plain", "double"] = opt(
+        "plain", help="TD target: standard DQN (plain) or Double DQN (double)."
+    )
     head: Literal["plain", "duelling"] = opt(
-        "plain", help="Values straight from the features, or by duelling streams.", flag=False
+        "plain", help="Q-network head: a linear layer, or the dueling architecture.", flag=False
     )
     time_limits: Literal["bootstrap", "terminal"] = opt(
-        "bootstrap", help="Bootstrap at a time limit, or take it for an end.", flag=False
+        "bootstrap",
+        help="Whether to bootstrap at a time-limit truncation or treat it as terminal.",
+        flag=False,
     )
-    lives_end: bool = opt(False, help="Whether a lost life ends the return.", flag=False)
+    lives_end: bool = opt(
+        False, help="Treat the loss of a life as terminal in TD targets (Atari only).", flag=False
+    )
     shift_pixels: int = opt(
-        0, help="The furthest that pictures learned from are shifted at random.", ge=0, flag=False
+        0, help="Maximum offset of the random shift augmentation, in pixels.", ge=0, flag=False
     )
     brightness_spread: float = opt(
-        0.0, help="Spread of random factors on their brightness.", ge=0, flag=False
+        0.0,
+        help="Standard deviation of the random brightness augmentation factor.",
+        ge=0,
+        flag=False,
     )
     replay: Literal["uniform", "prioritised"] = opt(
-        "uniform", help="Draw transitions alike, or by the size of their last errors.", flag=False
+        "uniform", help="Replay sampling: uniform, or prioritized by TD error.", flag=False
     )
     priority_alpha: float = opt(
-        0.5, help="How much errors matter to the draw, from 0.", ge=0, le=1, flag=False
+        0.5, help="Priority exponent of prioritized replay; 0 is uniform.", ge=0, le=1, flag=False
     )
     priority_beta: float = opt(
-        0.4, help="Share of its bias corrected at first.", ge=0, le=1, flag=False
+        0.4,
+        help="Initial importance-sampling exponent of prioritized replay.",
+        ge=0,
+        le=1,
+        flag=False,
     )
     priority_beta_steps: int = opt(
-        80_000, help="Environment steps until all of it is.", ge=1, flag=False
+        80_000,
+        help="Environment steps over which the importance-sampling exponent is annealed to 1.",
+        ge=1,
+        flag=False,
     )
-    replay_steps: int = opt(200_000, help="Transitions kept.", ge=1, flag=False)
-    start_steps: int = opt(64, help="Steps before the first update.", ge=0, flag=False)
-    train_every_steps: int = opt(1, help="Steps between updates.", ge=1, flag=False)
-    updates: int = opt(1, help="Updates in a round.", ge=1, flag=False)
+    replay_steps: int = opt(
+        200_000, help="Replay buffer capacity in transitions.", ge=1, flag=False
+    )
+    start_steps: int = opt(64, help="Environment steps before learning starts.", ge=0, flag=False)
+    train_every_steps: int = opt(
+        1, help="Environment steps between rounds of gradient updates.", ge=1, flag=False
+    )
+    updates: int = opt(1, help="Gradient steps per round of updates.", ge=1, flag=False)
     target_every_steps: int = opt(
-        100, help="Steps between copies of the target network.", ge=1, flag=False
+        100, help="Environment steps between target network updates.", ge=1, flag=False
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
         if self.replay_steps < self.batch:
-            complaint = f"is {self.replay_steps}, less than one batch of {self.batch}"
-            raise BadValue(("replay_steps",), complaint, has_flag=False)
+            problem = f"is {self.replay_steps}, less than the batch size of {self.batch}"
+            raise BadValue(("replay_steps",), problem, has_flag=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutConfig:
-    """How action values are learned from many emulators side by side, without a replay."""
+    """Settings of PQN: Q-learning from parallel rollouts, without a replay buffer."""
 
-    steps: int = opt(32, help="Steps that every emulator plays between updates.", ge=1)
-    epochs: int = opt(2, help="Times that a rollout is learned from.", ge=1)
-    batch: int = opt(128, help="Steps per update.", ge=1)
-    lr: float = opt(5e-4, help="Learning rate of RAdam at first.", gt=0)
-    lr_last: float = opt(0.1, help="Share of it at the end.", ge=0, le=1)
-    adam_eps: float = opt(1e-8, help="Added to the denominator of its step.", gt=0)
-    max_grad_norm: float | None = opt(10.0, help="Norm that gradients are scaled down to.", gt=0)
-    discount: float = opt(0.99, help="Discount per step.", ge=0, le=1)
-    trace: float = opt(0.8, help="Lambda of the returns, from 0 for one step.", ge=0, le=1)
+    steps: int = opt(
+        32, help="Rollout length: steps per environment between learning phases.", ge=1
+    )
+    epochs: int = opt(2, help="Number of epochs over each rollout.", ge=1)
+    batch: int = opt(128, help="Minibatch size of the PQN updates.", ge=1)
+    lr: float = opt(5e-4, help="Initial RAdam learning rate.", gt=0)
+    lr_last: float = opt(
+        0.1, help="Final learning rate, as a fraction of the initial one.", ge=0, le=1
+    )
+    adam_eps: float = opt(1e-8, help="Epsilon of the RAdam optimizer.", gt=0)
+    max_grad_norm: float | None = opt(
+        10.0, help="Maximum global L2 norm for gradient clipping.", gt=0
+    )
+    discount: float = opt(0.99, help="Discount factor (gamma) of the PQN returns.", ge=0, le=1)
+    trace: float = opt(
+        0.8, help="Lambda of the Q(lambda) returns; 0 gives one-step targets.", ge=0, le=1
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LearnConfig(LearnerConfig):
-    """How a perceptron's action values are learned."""
+    """Q-learning settings for an MLP Q-network."""
 
-    hidden: tuple[int, ...] = opt((48,), help="Units of hidden layers, as in 256,256.", ge=1)
-    first_weights: FirstWeights = opt(
+    hidden: tuple[int, ...] = opt(
+        (48,), help="Comma-separated hidden layer sizes of the Q-network, e.g. 256,256.", ge=1
+    )
+    first_weights: WeightInitName = opt(
         "glorot",
-        help="First weights: Glorot's with biases of zero, or torch's with biases spread too.",
+        help=(
+            "Weight initialization: Glorot uniform with zero biases, or PyTorch's default (spread)."
+        ),
         flag=False,
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         LearnerConfig.__post_init__(self)
         if self.head == "duelling" and not self.hidden:
-            raise UserError("a duelling head needs a hidden layer", "name one with --learn.hidden")
+            raise UserError("a dueling head needs a hidden layer", "set one with --learn.hidden")
         for name in ("lives_end", "shift_pixels", "brightness_spread"):
             if getattr(self, name):
-                raise BadValue((name,), "is for Atari games", "leave it out", has_flag=False)
+                raise BadValue((name,), "applies only to Atari games", "remove it", has_flag=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExploreConfig:
-    """When an agent explores; how it does is the agent's own."""
+    """Epsilon-greedy schedule. The agent determines how exploratory actions are chosen."""
 
-    only_steps: int = opt(10_000, help="First actions that are all exploratory.", ge=0)
-    baselines_too: bool = opt(True, help="Whether dqn and dqn_rnd have that phase too.", flag=False)
+    only_steps: int = opt(
+        10_000, help="Length of the initial exploration-only phase, in environment steps.", ge=0
+    )
+    baselines_too: bool = opt(
+        True, help="Give dqn and dqn_rnd the exploration-only phase as well as dqn_mbe.", flag=False
+    )
     schedule: Literal["multiplicative", "linear"] = opt(
         "multiplicative",
-        help="How epsilon falls from 1: by a factor per action, or in a line.",
+        help="Epsilon decay from 1: exponential (multiplicative) or linear.",
         flag=False,
     )
-    epsilon_final: float = opt(0.01, help="Where epsilon ends.", ge=0, le=1)
-    decay: float = opt(0.9995, help="Factor on epsilon per action.", gt=0, le=1, flag=False)
-    linear_steps: int = opt(10_000, help="Actions until a linear fall ends.", ge=1, flag=False)
+    epsilon_final: float = opt(0.01, help="Final exploration rate (epsilon).", ge=0, le=1)
+    decay: float = opt(
+        0.9995,
+        help="Per-step decay factor of the multiplicative epsilon schedule.",
+        gt=0,
+        le=1,
+        flag=False,
+    )
+    linear_steps: int = opt(
+        10_000,
+        help="Environment steps over which the linear schedule anneals epsilon.",
+        ge=1,
+        flag=False,
+    )
     decay_from: Literal["start", "after_only"] = opt(
         "after_only",
-        help="Whether epsilon falls from the first action on, or after the `only_steps`.",
+        help="Start the epsilon decay at step 0 or after the exploration-only phase.",
         flag=False,
     )
-    hold_steps: int = opt(1, help="Steps an exploratory action is held for.", ge=1, flag=False)
+    hold_steps: int = opt(
+        1, help="Number of steps for which each exploratory action is repeated.", ge=1, flag=False
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
 
-    def only_steps_of(self, agent: str) -> int:
-        """Return the length of the exploration-only phase of an agent, in actions."""
+    def get_exploration_only_steps(self, agent: str) -> int:
+        """Return the length of an agent's exploration-only phase, in environment steps."""
         return self.only_steps if agent == "dqn_mbe" or self.baselines_too else 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MbeConfig:
-    """One-step planning with a learned model."""
+    """Settings of model-based exploration (MBE): one-step planning with a learned model."""
 
-    window: int = opt(50, help="Recent states that count as familiar.", ge=2)
+    window: int = opt(
+        50, help="Number of recent states to which the novelty Gaussian is fitted.", ge=2
+    )
     density: Literal["gaussian", "regularised"] = opt(
         "regularised",
-        help="Gaussian of recent states, as it is or with `ridge` and log densities.",
+        help=(
+            "Novelty score: Mahalanobis distance (gaussian), or negative log density with "
+            "`ridge` added to the covariance."
+        ),
         flag=False,
     )
-    ridge: float = opt(1e-6, help="Added to its variances.", ge=0, flag=False)
+    ridge: float = opt(
+        1e-6, help="Ridge term added to the diagonal of the state covariance.", ge=0, flag=False
+    )
     dynamics: Literal["direct", "difference"] = opt(
         "difference",
-        help="Next states from raw inputs, or standardised differences from one-hot actions.",
+        help=(
+            "Dynamics model target: the raw next state (direct), or the standardized state "
+            "difference given a one-hot action."
+        ),
         flag=False,
     )
-    hidden: tuple[int, ...] = opt((24, 24), help="Hidden units of the model.", ge=1, flag=False)
-    lr: float = opt(3e-3, help="Learning rate of the model.", gt=0, flag=False)
-    batch: int = opt(64, help="Transitions per update.", ge=1, flag=False)
-    fit_every_steps: int = opt(1, help="Steps between updates of the model.", ge=1, flag=False)
-    gate_mse: float | None = opt(
-        None, help="Error below which the model is used at all; always if null.", gt=0, flag=False
+    hidden: tuple[int, ...] = opt(
+        (24, 24), help="Hidden layer sizes of the dynamics model.", ge=1, flag=False
     )
-    gate_every_steps: int = opt(500, help="Steps between checks of that error.", ge=1, flag=False)
-    gate_samples: int = opt(32, help="Transitions in a check.", ge=1, flag=False)
+    lr: float = opt(3e-3, help="Adam learning rate of the dynamics model.", gt=0, flag=False)
+    batch: int = opt(64, help="Batch size of the dynamics model updates.", ge=1, flag=False)
+    fit_every_steps: int = opt(
+        1, help="Environment steps between dynamics model updates.", ge=1, flag=False
+    )
+    gate_mse: float | None = opt(
+        None,
+        help=(
+            "Use the dynamics model only once its MSE is below this threshold; null disables the "
+            "check."
+        ),
+        gt=0,
+        flag=False,
+    )
+    gate_every_steps: int = opt(
+        500, help="Environment steps between checks of the dynamics model's MSE.", ge=1, flag=False
+    )
+    gate_samples: int = opt(
+        32, help="Transitions sampled to estimate the dynamics model's MSE.", ge=1, flag=False
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RndConfig:
-    """The bonus of random network distillation."""
+    """Settings of the random network distillation (RND) exploration bonus."""
 
     scale: float = opt(
-        0.5, help="Bonus of an ordinarily novel state, in reward units.", ge=0, flag=False
+        0.5, help="Scale of the normalized RND intrinsic reward, in reward units.", ge=0, flag=False
     )
-    hidden: tuple[int, ...] = opt((48,), help="Hidden units of both networks.", ge=1, flag=False)
-    features: int = opt(16, help="Outputs of both networks.", ge=1, flag=False)
-    lr: float = opt(1e-3, help="Learning rate of the predictor.", gt=0, flag=False)
+    hidden: tuple[int, ...] = opt(
+        (48,), help="Hidden layer sizes of the RND target and predictor networks.", ge=1, flag=False
+    )
+    features: int = opt(
+        16, help="Output dimension of the RND target and predictor networks.", ge=1, flag=False
+    )
+    lr: float = opt(1e-3, help="Adam learning rate of the RND predictor network.", gt=0, flag=False)
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentConfig(Seeded):
-    """What every training run has."""
+    """Environment and agent settings shared by `rl train` and `rl study`."""
 
-    env: str = opt("MountainCar-v0", help="Gymnasium id.", metavar="ID")
-    steps: int = opt(80_000, help="Environment steps.", ge=1, may_change=True)
-    lanes: int = opt(1, help="Environments stepped side by side.", ge=1, le=256)
-    learn: LearnConfig = opt(LearnConfig(), help="How values are learned.")
-    explore: ExploreConfig = opt(ExploreConfig(), help="When to explore.")
-    mbe: MbeConfig = opt(MbeConfig(), help="How dqn_mbe explores.")
-    rnd: RndConfig = opt(RndConfig(), help="How dqn_rnd explores.", flag=False)
+    env: str = opt("MountainCar-v0", help="Gymnasium environment ID.", metavar="ID")
+    steps: int = opt(
+        80_000, help="Total environment steps per training run.", ge=1, may_change=True
+    )
+    lanes: int = opt(1, help="Number of parallel environments.", ge=1, le=256, cli_name="num-envs")
+    learn: LearnConfig = opt(LearnConfig(), help="Q-learning settings.", section="Q-learning")
+    explore: ExploreConfig = opt(
+        ExploreConfig(), help="Epsilon-greedy schedule.", section="Exploration"
+    )
+    mbe: MbeConfig = opt(
+        MbeConfig(), help="Model-based exploration settings of dqn_mbe.", section="Exploration"
+    )
+    rnd: RndConfig = opt(
+        RndConfig(), help="Random network distillation settings of dqn_rnd.", flag=False
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainConfig(AgentConfig):
-    """Settings of `mlscale rl train`."""
+    """Config of `mlscale rl train`."""
 
-    agent: AgentName = opt("dqn_mbe", help="Which agent.")
+    agent: AgentName = opt(
+        "dqn_mbe",
+        help=(
+            "Agent to train: DQN with random exploration, model-based exploration (dqn_mbe) or "
+            "an RND bonus (dqn_rnd)."
+        ),
+    )
     checkpoint_every_steps: int = opt(
-        10_000, help="Steps between checkpoints.", ge=1, may_change=True
+        10_000, help="Environment steps between checkpoints.", ge=1, may_change=True
     )
     tensorboard: bool = opt(
-        False, help="Write records for TensorBoard too (extra tensorboard).", may_change=True
+        False,
+        help="Also log metrics to TensorBoard (requires the tensorboard extra).",
+        may_change=True,
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StudyConfig(AgentConfig):
-    """Settings of `mlscale rl study`."""
+    """Config of `mlscale rl study`."""
 
     agents: tuple[AgentName, ...] = opt(
-        ("dqn", "dqn_mbe", "dqn_rnd"), help="Agents to compare, with commas."
+        ("dqn", "dqn_mbe", "dqn_rnd"), help="Comma-separated agents to compare."
     )
     seeds: int = opt(
-        10, help="Training runs of each agent: seed, seed + 1, ...", ge=1, may_change=True
+        10,
+        help="Number of training runs per agent, with consecutive seeds starting at --seed.",
+        ge=1,
+        may_change=True,
     )
-    engine: EngineName = opt("local", help="Run in local processes or on Ray.", may_change=True)
-    workers: int | None = opt(None, help="Training runs at one time.", ge=1, may_change=True)
+    engine: EngineName = opt(
+        "local",
+        help="Run the training jobs in local processes or on a Ray cluster.",
+        may_change=True,
+    )
+    workers: int | None = opt(
+        None, help="Maximum number of concurrent training runs.", ge=1, may_change=True
+    )
     silence_limit_s: float = opt(
         120.0,
-        help="Kill a training run silent for this long, in seconds.",
+        help="Heartbeat timeout in seconds, after which an unresponsive training job is killed.",
         gt=0,
         may_change=True,
         flag=False,
     )
     resamples: int = opt(
         10_000,
-        help="Ignored: intervals are t-intervals. Accepted for existing configs.",
+        help=(
+            "Ignored, because confidence intervals are t-intervals. Accepted for existing configs."
+        ),
         ge=100,
         le=1_000_000,
         flag=False,
     )
-    report: bool = opt(True, help="Draw the figure and report.html.")
+    report: bool = opt(True, help="Write the learning curve figure and report.html.")
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
         if not self.agents or len(set(self.agents)) != len(self.agents):
-            raise UserError("--agents must name one agent or more, each once")
+            raise UserError(
+                "--agents must list at least one agent without duplicates, got "
+                f"{','.join(self.agents)!r}"
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvalConfig(Seeded):
-    """Settings of `mlscale rl eval`."""
+    """Config of `mlscale rl eval`."""
 
     run: Path = opt(help="Run directory of `mlscale rl train`.", argument=True, metavar="RUN")
-    episodes: int = opt(100, help="Episodes to play.", ge=1)
-    epsilon: float = opt(0.0, help="Share of random actions.", ge=0, le=1)
+    episodes: int = opt(100, help="Number of evaluation episodes.", ge=1)
+    epsilon: float = opt(
+        0.0, help="Probability of taking a random action during evaluation.", ge=0, le=1
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExplorationConfig(Seeded):
-    """Settings of `mlscale rl explore`."""
+    """Config of `mlscale rl explore`."""
 
     policies: tuple[PolicyName, ...] = opt(
-        ("random", "mbe", "oracle"), help="Policies to compare, with commas."
+        ("random", "mbe", "oracle"), help="Comma-separated exploration policies to compare."
     )
-    env: str = opt("MountainCar-v0", help="Gymnasium id.", metavar="ID")
-    episodes: int = opt(50, help="Episodes per policy and seed.", ge=1)
-    seeds: int = opt(3, help="Seeds of each policy: seed, seed + 1, ...", ge=1)
-    mbe: MbeConfig = opt(MbeConfig(), help="How mbe and oracle explore.")
+    env: str = opt("MountainCar-v0", help="Gymnasium environment ID.", metavar="ID")
+    episodes: int = opt(50, help="Number of episodes per policy and seed.", ge=1)
+    seeds: int = opt(
+        3, help="Number of runs per policy, with consecutive seeds starting at --seed.", ge=1
+    )
+    mbe: MbeConfig = opt(
+        MbeConfig(), help="Model-based exploration settings of the mbe and oracle policies."
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
         if not self.policies or len(set(self.policies)) != len(self.policies):
-            raise UserError("--policies must name one policy or more, each once")
+            raise UserError(
+                "--policies must list at least one policy without duplicates, got "
+                f"{','.join(self.policies)!r}"
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchConfig(Seeded):
-    """Settings of `mlscale rl watch`."""
+    """Config of `mlscale rl watch`."""
 
     run: Path = opt(help="Run directory of `mlscale rl train`.", argument=True, metavar="RUN")
-    episodes: int = opt(1, help="Episodes to play.", ge=1)
-    max_steps: int = opt(10_000, help="Steps after which the film ends.", ge=1)
-    format: Literal["mp4", "gif"] = opt("mp4", help="Kind of film; both need the extra video.")
+    episodes: int = opt(1, help="Number of episodes to record.", ge=1)
+    max_steps: int = opt(10_000, help="Maximum number of environment steps in the video.", ge=1)
+    format: Literal["mp4", "gif"] = opt("mp4", help="Video file format (requires the video extra).")

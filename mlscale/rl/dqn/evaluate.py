@@ -1,6 +1,6 @@
-"""`mlscale rl eval`: plays episodes with what a training run has learned.
+"""`mlscale rl eval`: evaluates the latest checkpoint of a training run.
 
-Shape letters: L lanes (one: episodes played side by side would favor the short ones).
+Shape suffixes: L environments (always one, because parallel episodes would favor short ones).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from mlscale.core.seeding import derive_seed, generator
 from mlscale.core.stored_runs import read_run
 from mlscale.core.trust import is_of_others, resume_command
 from mlscale.rl.dqn.config import TrainConfig
-from mlscale.rl.dqn.learning.networks import NumpyNetwork, load_weights, make_value_network
-from mlscale.rl.dqn.training.environments import Lanes, success_of
+from mlscale.rl.dqn.learning.networks import NumpyNetwork, load_prefixed_state_dict, make_q_network
+from mlscale.rl.dqn.training.environments import VectorEnv, get_success_criterion
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,86 +29,91 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.rl.dqn.config import EvalConfig
-    from mlscale.rl.dqn.training.environments import Ended, Success
+    from mlscale.rl.dqn.training.environments import FinishedEpisode, SuccessCriterion
 
 
 def run(config: EvalConfig, run: Run) -> Result:
-    """Play the episodes with the newest checkpoint of a training run.
+    """Evaluate the latest checkpoint of a training run.
 
     Raises:
-        UserError: The run is no training run, or has no checkpoint yet.
+        UserError: The directory is not an `rl train` run, or it has no checkpoint.
     """
-    trained, step = find_training(config.run)
-    lanes = Lanes(trained.env, 1, derive_seed(config.seed, "eval"))
-    success = success_of(trained.env)
+    train_config, step = find_latest_checkpoint(config.run)
+    envs = VectorEnv(train_config.env, 1, derive_seed(config.seed, "eval"))
+    success = get_success_criterion(train_config.env)
     run.rewind(0)
     try:
-        values = load_values(config.run, step, trained, lanes.num_values, lanes.num_actions)
-        for number, ended in enumerate(_play(config, lanes, values)):
+        q_network = load_q_network(config.run, step, train_config, envs.obs_dim, envs.num_actions)
+        for index, ended in enumerate(_run_episodes(config, envs, q_network)):
             run.log(
                 {
-                    "episode": number,
+                    "episode": index,
                     "return": ended.episode_return,
                     "length": ended.length,
                     "success": success(ended.episode_return, terminated=ended.terminated),
                 }
             )
-            run.reporter.progress(number + 1, config.episodes, f"return {ended.episode_return:g}")
+            run.reporter.progress(index + 1, config.episodes, f"return {ended.episode_return:g}")
     finally:
-        lanes.close()
-    return _result(config, run, trained, step, success)
+        envs.close()
+    return _build_result(config, run, train_config, step, success)
 
 
-def _play(config: EvalConfig, lanes: Lanes, values: NumpyNetwork) -> Iterator[Ended]:
-    """Yield each episode as it ends."""
+def _run_episodes(
+    config: EvalConfig, envs: VectorEnv, q_network: NumpyNetwork
+) -> Iterator[FinishedEpisode]:
+    """Run the epsilon-greedy policy and yield each finished episode."""
     rng = generator(config.seed, "act")
     num_played = 0
     while num_played < config.episodes:
-        a_L: NDArray[np.int64] = values(lanes.s_LD).argmax(axis=1)
+        a_L: NDArray[np.int64] = q_network(envs.s_LD).argmax(axis=1)
         if config.epsilon and rng.random() < config.epsilon:
-            a_L = rng.integers(0, lanes.num_actions, 1)
-        for ended in lanes.step(a_L).ended:
+            a_L = rng.integers(0, envs.num_actions, 1)
+        for ended in envs.step(a_L).ended:
             num_played += 1
             yield ended
 
 
-def _result(
-    config: EvalConfig, run: Run, trained: TrainConfig, step: int, success: Success
+def _build_result(
+    config: EvalConfig, run: Run, train_config: TrainConfig, step: int, success: SuccessCriterion
 ) -> Result:
     returns_N = np.array([float(record["return"]) for record in run.records])
-    num = len(returns_N)
+    num_episodes = len(returns_N)
     metrics = {
-        "mean_return": Metric(float(returns_N.mean()), "return", num, mean_interval(returns_N)),
-        "std_return": Metric(float(returns_N.std()), "return", num),
-        "best_return": Metric(float(returns_N.max()), "return", num),
+        "mean_return": Metric(
+            float(returns_N.mean()), "return", num_episodes, mean_interval(returns_N)
+        ),
+        "std_return": Metric(float(returns_N.std()), "return", num_episodes),
+        "best_return": Metric(float(returns_N.max()), "return", num_episodes),
         "mean_length": Metric(
-            float(np.mean([record["length"] for record in run.records])), "steps", num
+            float(np.mean([record["length"] for record in run.records])), "steps", num_episodes
         ),
     }
-    successes = [bool(one["success"]) for one in run.records if one["success"] is not None]
+    successes = [bool(record["success"]) for record in run.records if record["success"] is not None]
     if successes:
-        metrics["successes"] = Metric(sum(successes), "episodes", num)
+        metrics["successes"] = Metric(sum(successes), "episodes", num_episodes)
     protocol = {
-        "env": trained.env,
-        "agent": trained.agent,
+        "env": train_config.env,
+        "agent": train_config.agent,
         "trained_steps": step,
         "epsilon": config.epsilon,
         "success": success.describe(),
-        "interval": "95% t-interval over the episodes of this one training run",
+        "interval": "95% t-interval over the evaluation episodes of one training run",
     }
     return Result(study=run.study, metrics=metrics, protocol=protocol)
 
 
-def find_training(path: Path) -> tuple[TrainConfig, int]:
-    """Return the settings of a training run and the step of its newest checkpoint.
+def find_latest_checkpoint(path: Path) -> tuple[TrainConfig, int]:
+    """Return the config of a training run and the step of its latest checkpoint.
 
     Raises:
-        UserError: The run is no training run, or has no checkpoint yet.
+        UserError: The directory is not an `rl train` run, or it has no checkpoint.
     """
     stored = read_run(path)
     if stored.study != "rl.train":
         raise UserError(
-            f"{path} is a run of {stored.study}, not of rl.train", "train with `mlscale rl train`"
+            f"{path} is a run of {stored.study}, expected rl.train",
+            "train an agent with `mlscale rl train`",
         )
     steps = checkpoint_steps(path / "checkpoints")
     if not steps:
@@ -119,29 +124,24 @@ def find_training(path: Path) -> tuple[TrainConfig, int]:
     config = from_dict(TrainConfig, stored.config, where=str(path / "config.json"))
     if ":" in config.env and is_of_others(config.env, path / "config.json"):
         raise UserError(
-            f"{path} names an environment whose code came with it: {config.env}",
-            "if you trust it, install its package, or move it to a folder of yours",
+            f"{path} uses the environment {config.env}, whose untrusted code is bundled with the "
+            "run",
+            "if you trust the code, install it as a package or move it to one of your own "
+            "directories",
         )
     return config, steps[-1]
 
 
-def load_values(
-    path: Path, step: int, trained: TrainConfig, num_values: int, num_actions: int
+def load_q_network(
+    path: Path, step: int, train_config: TrainConfig, obs_dim: int, num_actions: int
 ) -> NumpyNetwork:
-    """Return the action values of a checkpoint.
-
-    Args:
-        path: The run directory.
-        step: The checkpoint.
-        trained: Its settings.
-        num_values: Values of an observation.
-        num_actions: Actions of the environment.
+    """Load the online Q-network from the checkpoint at `step` in the run directory `path`.
 
     Raises:
-        UserError: The checkpoint is damaged.
+        UserError: The checkpoint is corrupt.
     """
     rng = generator(0, "overwritten")
-    network = make_value_network(num_values, num_actions, trained.learn, rng)
+    network = make_q_network(obs_dim, num_actions, train_config.learn, rng)
     tensors, _ = load_checkpoint(path / "checkpoints", step)
-    load_weights(network, "online", tensors)
+    load_prefixed_state_dict(network, "online", tensors)
     return NumpyNetwork(network)

@@ -1,6 +1,6 @@
-"""`mlscale rl explore`: exploration alone, nothing but exploratory actions.
+"""`mlscale rl explore`: compares exploration policies without any Q-learning.
 
-Shape letters: D observation values.
+Shape suffixes: D observation dimensions.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from mlscale.core.devices import use_threads
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import generator
 from mlscale.rl.dqn.exploration.base import UniformExplorer
-from mlscale.rl.dqn.exploration.dynamics import make_dynamics, true_dynamics
+from mlscale.rl.dqn.exploration.dynamics import make_dynamics, make_oracle_dynamics
 from mlscale.rl.dqn.exploration.mbe import ModelBasedExplorer
-from mlscale.rl.dqn.replay.memory import Replay
-from mlscale.rl.dqn.training.environments import Lanes, success_of
-from mlscale.rl.dqn.training.parts import FlatExperience
+from mlscale.rl.dqn.replay.buffer import ReplayBuffer
+from mlscale.rl.dqn.training.components import VectorObsCollector
+from mlscale.rl.dqn.training.environments import VectorEnv, get_success_criterion
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,16 +28,16 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.config import ExplorationConfig
     from mlscale.rl.dqn.exploration.base import Explorer
 
-REPLAY_STEPS = 200_000
-CELLS = 40
-"""Cells along each of the first two observation values, within the environment's bounds."""
+REPLAY_BUFFER_SIZE = 200_000
+COVERAGE_GRID_SIZE = 40
+"""Number of grid cells along each of the first two observation dimensions."""
 
 
 def run(config: ExplorationConfig, run: Run) -> Result:
-    """Play the episodes of every policy and seed that are missing.
+    """Run each exploration policy with each seed that has no record yet.
 
     Raises:
-        UserError: The environment is unknown or of the wrong kind, or has no oracle.
+        UserError: The environment is unknown or unsupported, or it has no oracle dynamics.
     """
     use_threads()
     pairs = [
@@ -47,53 +47,53 @@ def run(config: ExplorationConfig, run: Run) -> Result:
     ]
     done = {(record["policy"], record["seed"]) for record in run.records}
     total = len(pairs) * config.episodes
-    for number, (policy, seed) in enumerate(pairs):
+    for index, (policy, seed) in enumerate(pairs):
         if (policy, seed) not in done:
-            before = number * config.episodes
+            offset = index * config.episodes
 
-            def show(episode: int, policy: str = policy, before: int = before) -> None:
-                run.reporter.progress(before + episode, total, policy)
+            def report_progress(episode: int, policy: str = policy, offset: int = offset) -> None:
+                run.reporter.progress(offset + episode, total, policy)
 
-            run.log({"policy": policy, "seed": seed, **explore(config, policy, seed, show)})
-    return _result(config, run)
+            run.log(
+                {
+                    "policy": policy,
+                    "seed": seed,
+                    **run_exploration_policy(config, policy, seed, report_progress),
+                }
+            )
+    return _build_result(config, run)
 
 
-def explore(
-    config: ExplorationConfig, policy: str, seed: int, show: Callable[[int], None]
+def run_exploration_policy(
+    config: ExplorationConfig, policy: str, seed: int, on_episode: Callable[[int], None]
 ) -> dict[str, Any]:
-    """Play one policy's episodes with one seed.
-
-    Args:
-        config: The settings.
-        policy: random, mbe or oracle.
-        seed: Seed of everything drawn.
-        show: Called with the number of episodes played.
+    """Run one exploration policy with one seed, calling `on_episode` with the episode count.
 
     Returns:
-        goals, the successful episodes; first_goal, the number of the first one from 0 or None;
-        cells, the visited cells of a grid over the first two observation values, or None where
-        they have no bounds.
+        `goals`, the number of successful episodes; `first_goal`, the zero-based index of the first
+        one, or None; `cells`, the number of visited grid cells, or None if the observations are
+        unbounded.
     """
-    lanes = Lanes(config.env, 1, seed)
+    envs = VectorEnv(config.env, 1, seed)
     try:
-        explorer = _make_policy(config, policy, lanes, generator(seed, "explore"))
-        experience = FlatExperience(lanes, Replay(REPLAY_STEPS, 1, lanes.num_values))
-        success = success_of(config.env)
-        cells = Cells(*lanes.bounds)
+        explorer = _make_policy(config, policy, envs, generator(seed, "explore"))
+        experience = VectorObsCollector(envs, ReplayBuffer(REPLAY_BUFFER_SIZE, 1, envs.obs_dim))
+        success = get_success_criterion(config.env)
+        cells = StateCoverage(*envs.bounds)
         outcomes: list[bool] = []
         step = 0
         while len(outcomes) < config.episodes:
-            took = experience.step(explorer.act(lanes.s_LD))
-            explorer.observe(took.s_tm1_LD, took.s_t_LD)
+            transition = experience.step(explorer.act(envs.s_LD))
+            explorer.observe(transition.s_tm1_LD, transition.s_t_LD)
             step += 1
-            explorer.learn(experience.memory, step)
-            cells.add(took.s_t_LD[0])
-            for ended in took.ended:
+            explorer.learn(experience.buffer, step)
+            cells.add(transition.s_t_LD[0])
+            for ended in transition.ended:
                 succeeded = success(ended.episode_return, terminated=ended.terminated)
                 outcomes.append(bool(succeeded))
-                show(len(outcomes))
+                on_episode(len(outcomes))
     finally:
-        lanes.close()
+        envs.close()
     return {
         "goals": sum(outcomes),
         "first_goal": outcomes.index(True) if any(outcomes) else None,
@@ -101,12 +101,12 @@ def explore(
     }
 
 
-class Cells:
-    """Counts the cells of a grid over the first two observation values that were visited.
+class StateCoverage:
+    """Counts the visited cells of a grid over the first two observation dimensions.
 
     Args:
-        low_D: (D,) smallest observation values.
-        high_D: (D,) largest.
+        low_D: (D,) lower bounds of the observation space.
+        high_D: (D,) upper bounds of the observation space.
     """
 
     def __init__(self, low_D: NDArray[np.float32], high_D: NDArray[np.float32]) -> None:
@@ -115,31 +115,38 @@ class Cells:
         self._visited: set[tuple[int, ...]] = set()
 
     def add(self, s_D: NDArray[np.float32]) -> None:
-        """Visit a state (D,)."""
+        """Mark the grid cell of a state (D,) as visited."""
         if self._is_bounded:
-            share = (s_D[:2] - self._low) / self._range
-            self._visited.add(tuple((share * CELLS).astype(int).clip(0, CELLS - 1).tolist()))
+            fraction = (s_D[:2] - self._low) / self._range
+            self._visited.add(
+                tuple(
+                    (fraction * COVERAGE_GRID_SIZE)
+                    .astype(int)
+                    .clip(0, COVERAGE_GRID_SIZE - 1)
+                    .tolist()
+                )
+            )
 
     @property
     def count(self) -> int | None:
-        """How many cells were visited; None where the values have no bounds."""
+        """The number of visited cells, or None if the observations are unbounded."""
         return len(self._visited) if self._is_bounded else None
 
 
 def _make_policy(
-    config: ExplorationConfig, policy: str, lanes: Lanes, rng: np.random.Generator
+    config: ExplorationConfig, policy: str, envs: VectorEnv, rng: np.random.Generator
 ) -> Explorer:
-    num_actions, num_values = lanes.num_actions, lanes.num_values
+    num_actions, obs_dim = envs.num_actions, envs.obs_dim
     if policy == "random":
         return UniformExplorer(num_actions, rng)
     if policy == "oracle":
-        dynamics: Any = true_dynamics(config.env)
+        dynamics: Any = make_oracle_dynamics(config.env)
     else:
-        dynamics = make_dynamics(num_values, num_actions, config.mbe, rng)
-    return ModelBasedExplorer(num_actions, num_values, dynamics, config.mbe, rng)
+        dynamics = make_dynamics(obs_dim, num_actions, config.mbe, rng)
+    return ModelBasedExplorer(num_actions, obs_dim, dynamics, config.mbe, rng)
 
 
-def _result(config: ExplorationConfig, run: Run) -> Result:
+def _build_result(config: ExplorationConfig, run: Run) -> Result:
     rows: list[dict[str, Any]] = [
         {
             "policy": policy,
@@ -161,7 +168,7 @@ def _result(config: ExplorationConfig, run: Run) -> Result:
         protocol={
             "env": config.env,
             "episodes": config.episodes,
-            "success": success_of(config.env).describe(),
+            "success": get_success_criterion(config.env).describe(),
         },
         tables={"policies": rows},
     )

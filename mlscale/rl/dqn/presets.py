@@ -1,4 +1,4 @@
-"""Named settings of training: the paper's, the same corrected, tuned ones and a quick one."""
+"""Presets of `mlscale rl`: the paper's settings, corrected and tuned ones, and a smoke test."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from mlscale.rl.dqn.config import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-FAITHFUL_MBE = MbeConfig(
+FAITHFUL_MBE_CONFIG = MbeConfig(
     density="gaussian", dynamics="direct", lr=0.02, fit_every_steps=25, gate_mse=0.0003
 )
 
 
-class Settings(TypedDict, total=False):
-    """What a preset decides, whichever command it is for."""
+class PresetOverrides(TypedDict, total=False):
+    """The config fields that a preset sets, for both `rl train` and `rl study`."""
 
     env: str
     steps: int
@@ -32,9 +32,9 @@ class Settings(TypedDict, total=False):
     mbe: MbeConfig
 
 
-def faithful() -> Settings:
-    """Return the settings of Gou and Liu's paper and, where it says more, of their code."""
-    return Settings(
+def make_faithful_preset() -> PresetOverrides:
+    """Return the settings of Gou and Liu 2019, completed from the authors' code."""
+    return PresetOverrides(
         learn=LearnConfig(
             lr=0.05,
             batch=16,
@@ -44,21 +44,21 @@ def faithful() -> Settings:
             target_every_steps=8,
         ),
         explore=ExploreConfig(baselines_too=False, decay_from="start"),
-        mbe=FAITHFUL_MBE,
+        mbe=FAITHFUL_MBE_CONFIG,
     )
 
 
-def fixed() -> Settings:
-    """Return the same agent with its mistakes corrected: these are the defaults."""
-    return Settings(learn=LearnConfig(), explore=ExploreConfig(), mbe=MbeConfig())
+def make_fixed_preset() -> PresetOverrides:
+    """Return the default settings: the paper's agent with its flaws corrected."""
+    return PresetOverrides(learn=LearnConfig(), explore=ExploreConfig(), mbe=MbeConfig())
 
 
-def tuned() -> Settings:
-    """Return settings of our own that solve MountainCar-v0 with dqn_mbe.
+def make_tuned_preset() -> PresetOverrides:
+    """Return settings tuned to solve MountainCar-v0 with dqn_mbe.
 
-    They began as rl-baselines3-zoo's for DQN: its batch and gradient clipping stayed.
+    The batch size and gradient clipping come from the DQN settings of rl-baselines3-zoo.
     """
-    return Settings(
+    return PresetOverrides(
         env="MountainCar-v0",
         steps=100_000,
         learn=LearnConfig(
@@ -78,13 +78,13 @@ def tuned() -> Settings:
     )
 
 
-def tuned_lunar() -> Settings:
+def make_tuned_lunar_preset() -> PresetOverrides:
     """Return settings that solve LunarLander-v3 with dqn.
 
-    They are rl-baselines3-zoo's for DQN, but for double targets, three-step returns, a memory
-    twice as large, half as many steps more, and a smaller epsilon in the end.
+    They differ from the DQN settings of rl-baselines3-zoo in using Double DQN targets, three-step
+    returns, twice the replay buffer size, 50% more steps and a lower final epsilon.
     """
-    return Settings(
+    return PresetOverrides(
         env="LunarLander-v3",
         steps=150_000,
         learn=LearnConfig(
@@ -106,33 +106,33 @@ def tuned_lunar() -> Settings:
     )
 
 
-def tiny() -> Settings:
-    """Return a training run that ends in seconds: a quick look that everything works."""
-    return Settings(steps=2_000, explore=ExploreConfig(only_steps=1_000))
+def make_tiny_preset() -> PresetOverrides:
+    """Return settings for a smoke test that trains in a few seconds."""
+    return PresetOverrides(steps=2_000, explore=ExploreConfig(only_steps=1_000))
 
 
-PIECES: dict[str, Callable[[], Settings]] = {
-    "faithful": faithful,
-    "fixed": fixed,
-    "tuned": tuned,
-    "tuned_lunar": tuned_lunar,
-    "tiny": tiny,
+PRESET_FACTORIES: dict[str, Callable[[], PresetOverrides]] = {
+    "faithful": make_faithful_preset,
+    "fixed": make_fixed_preset,
+    "tuned": make_tuned_preset,
+    "tuned_lunar": make_tuned_lunar_preset,
+    "tiny": make_tiny_preset,
 }
 
 
-def _train(name: str) -> Callable[[], AgentConfig]:
-    return lambda: TrainConfig(**PIECES[name]())
+def _make_train_factory(name: str) -> Callable[[], AgentConfig]:
+    return lambda: TrainConfig(**PRESET_FACTORIES[name]())
 
 
-def _study(name: str) -> Callable[[], AgentConfig]:
-    few: dict[str, Any] = {"seeds": 3} if name == "tiny" else {}
-    return lambda: StudyConfig(**PIECES[name](), **few)
+def _make_study_factory(name: str) -> Callable[[], AgentConfig]:
+    overrides: dict[str, Any] = {"seeds": 3} if name == "tiny" else {}
+    return lambda: StudyConfig(**PRESET_FACTORIES[name](), **overrides)
 
 
-TRAIN_PRESETS = {name: _train(name) for name in PIECES}
-STUDY_PRESETS = {name: _study(name) for name in PIECES}
+TRAIN_PRESETS = {name: _make_train_factory(name) for name in PRESET_FACTORIES}
+STUDY_PRESETS = {name: _make_study_factory(name) for name in PRESET_FACTORIES}
 EXPLORE_PRESETS: dict[str, Callable[[], ExplorationConfig]] = {
-    "faithful": lambda: ExplorationConfig(mbe=FAITHFUL_MBE),
+    "faithful": lambda: ExplorationConfig(mbe=FAITHFUL_MBE_CONFIG),
     "fixed": ExplorationConfig,
     "tiny": lambda: ExplorationConfig(episodes=4, seeds=1),
 }

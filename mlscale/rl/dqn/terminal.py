@@ -11,26 +11,28 @@ from mlscale.core.summary import (
     plain_table,
     short_table,
 )
+from mlscale.rl.dqn.end_reasons import format_end_reason
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+METRIC_LABELS = {"first_success_step": "steps to first success", "std_return": "return std"}
+
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the numbers of a training run."""
-    yield metrics_table(document["metrics"], show_intervals=True)
+    """Summarize the episode metrics of an `rl train` run."""
+    yield metrics_table(document["metrics"], show_intervals=True, labels=METRIC_LABELS)
     protocol = document["protocol"]
-    yield f"a success: {protocol['success']}; returns {protocol['returns']}"
+    yield f"success criterion: {protocol['success']}"
+    yield f"returns: {protocol['returns']}"
 
 
 def summarize_atari_train(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the numbers of a training run on a game."""
-    yield metrics_table(document["metrics"], show_intervals=True)
+    """Summarize the episode metrics of an `atari train` run."""
+    yield metrics_table(document["metrics"], show_intervals=True, labels=METRIC_LABELS)
     protocol = document["protocol"]
-    yield (
-        f"{protocol['game']} under {protocol['conditions']}, {protocol['frames']:,} frames; "
-        f"returns: {protocol['returns']}"
-    )
+    yield f"{protocol['game']}, {protocol['conditions']} protocol, {protocol['frames']:,} frames"
+    yield f"returns: {protocol['returns']}"
 
 
 def summarize_atari_study(document: Document) -> Iterator[SummaryBlock]:
@@ -44,39 +46,33 @@ def summarize_atari_study(document: Document) -> Iterator[SummaryBlock]:
     if tables["differences"]:
         yield ""
         yield short_table(differences_table(tables["differences"]))
-    yield (
-        f"{protocol['frames']:,} frames under {protocol['conditions']}; "
-        f"returns: {protocol['returns']}"
-    )
+    yield f"{protocol['conditions']} protocol, {protocol['frames']:,} frames per run"
+    yield f"returns: {protocol['returns']}"
 
 
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize an evaluation."""
-    yield metrics_table(document["metrics"], show_intervals=True)
+    """Summarize the metrics of an `rl eval` run."""
+    yield metrics_table(document["metrics"], show_intervals=True, labels=METRIC_LABELS)
     protocol = document["protocol"]
-    yield (
-        f"{protocol['agent']} on {protocol['env']} after {protocol['trained_steps']:,} steps; "
-        f"a success: {protocol['success']}"
-    )
+    yield f"{protocol['agent']} on {protocol['env']} after {protocol['trained_steps']:,} steps"
+    yield f"success criterion: {protocol['success']}"
 
 
 def summarize_explore(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what each policy came to, seed by seed."""
+    """Summarize each exploration policy's goals and state coverage, per seed."""
     protocol = document["protocol"]
-    table = plain_table("policy", "goals by seed", "first", "cells visited")
+    table = plain_table("policy", "goals per seed", "first goal", "cells visited")
     for row in document["tables"]["policies"]:
         table.add_row(
-            row["policy"], *(_listed(row[key]) for key in ("goals", "first_goal", "cells"))
+            row["policy"], *(_format_per_seed(row[key]) for key in ("goals", "first_goal", "cells"))
         )
     yield table
-    yield (
-        f"{protocol['env']}, goals of {protocol['episodes']} episodes: {protocol['success']}; "
-        "first: number of the episode, from 0"
-    )
+    yield f"{protocol['env']}, {protocol['episodes']} episodes per seed"
+    yield f"success criterion: {protocol['success']}; first goal: zero-based episode index"
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the measures of the agents, then the differences between agents."""
+    """Summarize each agent's metrics, then the paired differences between agents."""
     from mlscale.rl.dqn.study.report import agents_table, differences_table
 
     tables, protocol = document["tables"], document["protocol"]
@@ -86,36 +82,34 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
     if tables["differences"]:
         yield ""
         yield short_table(differences_table(tables["differences"]))
-    yield (
-        f"{protocol['env']}, {protocol['steps']:,} steps; a success: {protocol['success']}; "
-        "a seed without one counts with the whole budget"
-    )
+    yield f"{protocol['env']}, {protocol['steps']:,} steps; success: {protocol['success']}"
+    yield "a seed that never succeeds counts as the full step budget"
     yield f"intervals: {protocol['interval']}"
 
 
-def _listed(values: list[float | None]) -> str:
+def _format_per_seed(values: list[float | None]) -> str:
     return ", ".join("never" if value is None else f"{value:,}" for value in values)
 
 
 def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the episodes and what the film is like."""
+    """Summarize the recorded episodes and the video's length and frame rate."""
     episodes = document["tables"].get("episodes")
     if not episodes:
         return
     table = plain_table(*episodes[0], right=[column for column in episodes[0] if column != "end"])
     for row in episodes:
-        table.add_row(*(_cell(value) for value in row.values()))
+        table.add_row(*(_format_cell(value) for value in row.values()))
     yield table
-    film = document["tables"]["film"]
+    video = document["tables"]["film"]
     yield (
-        f"{document['artifacts'][0]}: {film['length_s']:.1f} s, "
-        f"{film['pictures']:,} pictures at {film['pictures_per_s']:g} a second"
+        f"{document['artifacts'][0]}: {video['length_s']:.1f} s, "
+        f"{video['pictures']:,} frames at {video['pictures_per_s']:g} fps"
     )
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return f"{value:,}" if isinstance(value, int) else f"{value}"
+    return f"{value:,}" if isinstance(value, int) else format_end_reason(f"{value}")

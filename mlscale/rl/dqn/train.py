@@ -1,4 +1,4 @@
-"""`mlscale rl train`: trains one agent, with checkpoints to resume from exactly."""
+"""`mlscale rl train`: trains one DQN agent, with checkpoints for exact resumption."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.devices import choice_in_words, use_threads
 from mlscale.core.results import Result
-from mlscale.rl.dqn.replay.memory import note_scarce_memory
-from mlscale.rl.dqn.training.environments import success_of
-from mlscale.rl.dqn.training.episodes import metrics_of
-from mlscale.rl.dqn.training.loop import Budget, train
-from mlscale.rl.dqn.training.parts import flat_parts
-from mlscale.rl.dqn.training.trainer import Trainer
+from mlscale.rl.dqn.replay.buffer import warn_if_buffer_exceeds_ram
+from mlscale.rl.dqn.training.components import make_vector_obs_components
+from mlscale.rl.dqn.training.environments import get_success_criterion
+from mlscale.rl.dqn.training.episodes import compute_episode_metrics
+from mlscale.rl.dqn.training.loop import TrainingBudget, train_agent
+from mlscale.rl.dqn.training.trainer import DqnTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,43 +22,43 @@ if TYPE_CHECKING:
 
 
 def run(config: TrainConfig, run: Run) -> Result:
-    """Train up to `config.steps` environment steps, from the last checkpoint where there is one.
+    """Train for `config.steps` environment steps, resuming from the latest checkpoint if any.
 
     Raises:
-        UserError: The environment is unknown or of the wrong kind, or the replay too large.
-        WorkFailed: A loss became NaN or infinite; the checkpoints before it are kept.
+        UserError: The environment is unknown or unsupported, or the replay buffer does not fit in
+            memory.
+        WorkFailed: A loss became NaN or infinite. Earlier checkpoints are kept.
     """
     use_threads()
-
-    # The training run, from its parts
-    parts = flat_parts(config, config.agent)
-    note_scarce_memory(parts.experience.memory, config.steps, run)
-    trainer = Trainer(config, config.agent, parts)
+    components = make_vector_obs_components(config, config.agent)
+    warn_if_buffer_exceeds_ram(components.experience.buffer, config.steps, run)
+    trainer = DqnTrainer(config, config.agent, components)
     run.reporter.note(choice_in_words("float32", run.device))
 
-    # Train it, from the last checkpoint where there is one
-    budget = Budget(
+    budget = TrainingBudget(
         steps=config.steps,
         checkpoint_every_steps=config.checkpoint_every_steps,
         steps_at_once=config.lanes,
     )
 
-    def result(status: Status) -> Result:
-        return result_of(config, run, status, budget.describe(trainer.step, config.steps))
+    def make_result(status: Status) -> Result:
+        return build_result(config, run, status, budget.describe(trainer.step, config.steps))
 
-    return train(trainer, budget, run, result)
+    return train_agent(trainer, budget, run, make_result)
 
 
-def result_of(config: TrainConfig, run: Run, status: Status, trained: Mapping[str, int]) -> Result:
-    """Return the result of the episodes recorded, `trained` saying how long training was."""
+def build_result(
+    config: TrainConfig, run: Run, status: Status, trained: Mapping[str, int]
+) -> Result:
+    """Build the result from the logged episodes; `trained` describes the training length."""
     return Result(
         study=run.study,
-        metrics=metrics_of(run.records),
+        metrics=compute_episode_metrics(run.records),
         protocol={
             "env": config.env,
             **trained,
-            "success": success_of(config.env).describe(),
-            "returns": "of training episodes, exploratory actions included",
+            "success": get_success_criterion(config.env).describe(),
+            "returns": "training episodes, including exploratory actions",
         },
         status=status,
     )

@@ -1,6 +1,6 @@
-"""`mlscale rl watch`: plays episodes greedily with what a training run has learned, and films them.
+"""`mlscale rl watch`: records a video of a trained agent's greedy policy.
 
-Shape letters: L lanes (one); D observation values; H height, W width, C colors.
+Shape suffixes: L environments (always one); D observation dimensions; H height; W width; C colors.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from mlscale.core.errors import UserError
 from mlscale.core.results import Metric, Result
 from mlscale.core.seeding import derive_seed
 from mlscale.core.video import add_film, check_format, with_caption
-from mlscale.rl.dqn.evaluate import find_training, load_values
-from mlscale.rl.dqn.training.environments import make_environment, success_of
+from mlscale.rl.dqn.end_reasons import EndReason, format_end_reason
+from mlscale.rl.dqn.evaluate import find_latest_checkpoint, load_q_network
+from mlscale.rl.dqn.training.environments import get_success_criterion, make_environment
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,22 +29,22 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.config import TrainConfig, WatchConfig
     from mlscale.rl.dqn.learning.networks import NumpyNetwork
 
-DEFAULT_PICTURES_PER_S = 30.0  # where an environment does not say how fast it is
+DEFAULT_FPS = 30.0  # for environments without `render_fps` metadata
 
 
-class Scene(NamedTuple):
-    """An environment after a step, or before the first of an episode.
+class RenderedStep(NamedTuple):
+    """A rendered environment after a reset or a step.
 
     Attributes:
-        picture_HWC: (H, W, 3) as the environment draws itself, 0..255.
-        episode: Number of the episode, from 0.
+        frame_HWC: (H, W, 3) RGB frame with values in 0..255.
+        episode: Zero-based episode index.
         episode_return: Undiscounted return so far.
-        length: Steps so far.
-        terminated: Whether this is a terminal state.
-        end: What ended the episode, or nothing.
+        length: Number of steps so far.
+        terminated: Whether the state is terminal.
+        end: The `EndReason` if the episode has ended, otherwise "".
     """
 
-    picture_HWC: NDArray[np.uint8]
+    frame_HWC: NDArray[np.uint8]
     episode: int
     episode_return: float
     length: int
@@ -52,33 +53,32 @@ class Scene(NamedTuple):
 
 
 def run(config: WatchConfig, run: Run) -> Result:
-    """Play the episodes that `rl eval` with the same seed plays first, and film them.
+    """Record a video of the first episodes that `rl eval` would run with the same seed.
 
     Raises:
-        UserError: The run is no training run or has no checkpoint yet, the environment draws no
-            pictures, or the extra `video` is missing.
-        WorkFailed: The film could not be written.
+        UserError: The directory is not an `rl train` run or has no checkpoint, the environment
+            cannot render, or the `video` extra is missing.
+        WorkFailed: The video could not be written.
     """
     check_format(config.format)
-
-    # The newest checkpoint, and an environment that draws itself
-    trained, step = find_training(config.run)
-    env = _make_drawn(trained.env)
+    train_config, step = find_latest_checkpoint(config.run)
+    env = _make_renderable_env(train_config.env)
     run.rewind(0)
     try:
         space: Any = env.action_space
         observations: Any = env.observation_space
-        num_values = int(observations.shape[0])
-        values = load_values(config.run, step, trained, num_values, int(space.n))
-        pictures_per_s = float(env.metadata.get("render_fps", DEFAULT_PICTURES_PER_S))
-        pictures = _draw(_play(config, env, values), config, trained, run, pictures_per_s)
-        film = add_film(run, pictures, config.format, pictures_per_s)
+        obs_dim = int(observations.shape[0])
+        q_network = load_q_network(config.run, step, train_config, obs_dim, int(space.n))
+        fps = float(env.metadata.get("render_fps", DEFAULT_FPS))
+        frames = _caption_frames(
+            _run_episodes(config, env, q_network), config, train_config, run, fps
+        )
+        video = add_film(run, frames, config.format, fps)
     finally:
         env.close()
-    if run.records[-1]["end"] == "end of the film":
-        run.note(f"the film ends after {config.max_steps:,} steps (--max-steps)")
+    if run.records[-1]["end"] == EndReason.VIDEO_LIMIT:
+        run.note(f"the video was truncated after {config.max_steps:,} steps (--max-steps)")
 
-    # What came of the episodes
     returns = [float(record["return"]) for record in run.records]
     lengths = [int(record["length"]) for record in run.records]
     return Result(
@@ -88,29 +88,29 @@ def run(config: WatchConfig, run: Run) -> Result:
             "mean_length": Metric(float(np.mean(lengths)), "steps", len(returns)),
         },
         protocol={
-            "env": trained.env,
-            "agent": trained.agent,
+            "env": train_config.env,
+            "agent": train_config.agent,
             "trained_steps": step,
-            "success": success_of(trained.env).describe(),
+            "success": get_success_criterion(train_config.env).describe(),
         },
-        tables={"episodes": run.records, "film": film.described(pictures_per_s)},
+        tables={"episodes": run.records, "film": video.described(fps)},
     )
 
 
-def _make_drawn(env_id: str) -> gymnasium.Env[Any, Any]:
-    """Return an environment that draws pictures of itself.
+def _make_renderable_env(env_id: str) -> gymnasium.Env[Any, Any]:
+    """Create an environment with `render_mode="rgb_array"`.
 
     Raises:
-        UserError: It draws none, or needs a package for it that is not installed.
+        UserError: The environment does not support that mode, or its renderer is not installed.
     """
     from gymnasium.error import DependencyNotInstalled
 
-    os.environ.setdefault("SDL_VIDEODRIVER", "dummy")  # pygame draws in memory: no screen needed
-    plain = make_environment(env_id)
-    modes = plain.metadata.get("render_modes", [])
-    plain.close()
+    os.environ.setdefault("SDL_VIDEODRIVER", "dummy")  # lets pygame render without a display
+    probe_env = make_environment(env_id)
+    modes = probe_env.metadata.get("render_modes", [])
+    probe_env.close()
     if "rgb_array" not in modes:
-        raise UserError(f"{env_id} draws no pictures of itself", "it has no mode 'rgb_array'")
+        raise UserError(f"cannot record video: {env_id} does not support render_mode='rgb_array'")
     env = make_environment(env_id, render_mode="rgb_array")
     try:
         env.reset(seed=0)
@@ -118,73 +118,73 @@ def _make_drawn(env_id: str) -> gymnasium.Env[Any, Any]:
     except DependencyNotInstalled:
         env.close()
         raise UserError(
-            f"pictures of {env_id} need the extra 'video'", "pip install 'mlscale[video]'"
+            f"rendering {env_id} requires the 'video' extra", "pip install 'mlscale[video]'"
         ) from None
     return env
 
 
-def _play(
-    config: WatchConfig, env: gymnasium.Env[Any, Any], values: NumpyNetwork
-) -> Iterator[Scene]:
-    """Yield every scene of the episodes, as far as the film goes."""
+def _run_episodes(
+    config: WatchConfig, env: gymnasium.Env[Any, Any], q_network: NumpyNetwork
+) -> Iterator[RenderedStep]:
+    """Run the greedy policy and yield each rendered step, up to `config.max_steps` steps."""
     space: Any = env.action_space
     num_steps = 0
     for episode in range(config.episodes):
         seed = derive_seed(derive_seed(config.seed, "eval"), "env", 0, episode)
         s_D, _ = env.reset(seed=seed)
         episode_return, length, end = 0.0, 0, ""
-        yield Scene(_picture(env), episode, episode_return, length)
+        yield RenderedStep(_render_frame(env), episode, episode_return, length)
         while not end:
             s_LD = np.asarray(s_D, np.float32)[None]
-            action = int(values(s_LD).argmax())
+            action = int(q_network(s_LD).argmax())
             s_D, reward, terminated, truncated, _ = env.step(action + int(space.start))
             episode_return += float(reward)
             length, num_steps = length + 1, num_steps + 1
             if terminated:
-                end = "terminal state"
+                end = EndReason.TERMINATED
             elif truncated:
-                end = "time limit"
+                end = EndReason.TRUNCATED
             elif num_steps == config.max_steps:
-                end = "end of the film"
-            yield Scene(_picture(env), episode, episode_return, length, terminated, end)
+                end = EndReason.VIDEO_LIMIT
+            yield RenderedStep(_render_frame(env), episode, episode_return, length, terminated, end)
         if num_steps == config.max_steps:
             return
 
 
-def _picture(env: gymnasium.Env[Any, Any]) -> NDArray[np.uint8]:
-    picture_HWC: Any = env.render()
-    return np.asarray(picture_HWC, np.uint8)
+def _render_frame(env: gymnasium.Env[Any, Any]) -> NDArray[np.uint8]:
+    frame_HWC: Any = env.render()
+    return np.asarray(frame_HWC, np.uint8)
 
 
-def _draw(
-    scenes: Iterator[Scene],
+def _caption_frames(
+    steps: Iterator[RenderedStep],
     config: WatchConfig,
-    trained: TrainConfig,
+    train_config: TrainConfig,
     run: Run,
-    pictures_per_s: float,
+    fps: float,
 ) -> Iterator[NDArray[np.uint8]]:
-    """Yield the pictures of the film, the last of an episode for a second; log the episodes."""
-    success = success_of(trained.env)
-    for scene in scenes:
-        now = scene.end or f"step {scene.length:,}"
-        number = f"  episode {scene.episode + 1} of {config.episodes}"
-        picture = with_caption(
-            scene.picture_HWC,
+    """Yield captioned video frames and log each episode, holding its last frame for one second."""
+    success = get_success_criterion(train_config.env)
+    for step in steps:
+        status = format_end_reason(step.end) or f"step {step.length:,}"
+        counter = f"  episode {step.episode + 1} of {config.episodes}"
+        frame = with_caption(
+            step.frame_HWC,
             [
-                (trained.env, f"return {scene.episode_return:.4g}"),
-                (trained.agent + (number if config.episodes > 1 else ""), now),
+                (train_config.env, f"return {step.episode_return:.4g}"),
+                (train_config.agent + (counter if config.episodes > 1 else ""), status),
             ],
         )
-        yield picture
-        if scene.end:
+        yield frame
+        if step.end:
             run.log(
                 {
-                    "episode": scene.episode,
-                    "return": scene.episode_return,
-                    "length": scene.length,
-                    "success": success(scene.episode_return, terminated=scene.terminated),
-                    "end": scene.end,
+                    "episode": step.episode,
+                    "return": step.episode_return,
+                    "length": step.length,
+                    "success": success(step.episode_return, terminated=step.terminated),
+                    "end": step.end,
                 }
             )
-            run.reporter.progress(scene.episode + 1, config.episodes, "episodes")
-            yield from itertools.repeat(picture, round(pictures_per_s))
+            run.reporter.progress(step.episode + 1, config.episodes, "episodes")
+            yield from itertools.repeat(frame, round(fps))

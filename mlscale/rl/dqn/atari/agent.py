@@ -1,10 +1,9 @@
-"""A trained value network as a player of episodes, and the file of its weights.
+"""Evaluation agents for trained Q-networks, and their safetensors weight files.
 
-A trained network acts with its weights rounded to float16, as they ship, also where its own run is
-evaluated. So a score of the run is a score of the shipped file, and the digest of its bytes names
-both.
+A trained network always acts with its weights rounded to float16, the dtype of the bundled weights.
+A run's score is therefore also the score of its bundled file, and one SHA-256 identifies both.
 
-Letters: N lanes, F stacked frames, H height, W width, A actions.
+Shape suffixes: N environments; F stacked frames; H height; W width; A actions.
 """
 
 from __future__ import annotations
@@ -30,106 +29,102 @@ if TYPE_CHECKING:
     Weights = Mapping[str, NDArray[np.float32]]
 
 EVALUATION_EPSILON = 0.01
-"""Share of random actions: without any, a deterministic policy can wait for ever (for FIRE)."""
+"""Probability of a random action. A deterministic policy can wait forever, e.g. without FIRE."""
 
 
-def value_agent(
+def make_epsilon_greedy_agent(
     network: Callable[[Tensor], Tensor],
     trained_ids: Sequence[int],
     task: Task,
     *,
     epsilon: float = EVALUATION_EPSILON,
 ) -> SamplingAgent:
-    """Return a player that takes the action of the highest value, now and then a random one.
+    """Create an epsilon-greedy evaluation agent from a Q-network.
 
     Args:
-        network: Maps (N, 4, 84, 84) uint8 frames to (N, A) values, on the task's device.
-        trained_ids: The ALE action behind each of the A values, as in training.
-        task: What to play.
-        epsilon: Share of random actions.
+        network: Maps (N, 4, 84, 84) uint8 frames to (N, A) Q-values, on the task's device.
+        trained_ids: The ALE action ID of each of the A outputs.
+        task: The game and protocol to evaluate on.
+        epsilon: Probability of a random action.
 
     Raises:
-        UserError: The task offers other actions than training did.
+        UserError: The task's action set differs from the training action set.
     """
     check_action_set(trained_ids, task)
     return SamplingAgent(network, trained_ids, task, epsilon)
 
 
 def check_action_set(trained_ids: Sequence[int], task: Task) -> None:
-    """Refuse a task that offers other actions than those trained with.
+    """Check that a task has the action set that the network was trained with.
 
     Raises:
-        UserError: The sets differ; the hint names the protocols that offer the trained one.
+        UserError: The sets differ. The hint lists the protocols that match.
     """
     if set(trained_ids) == set(task.action_ids):
         return
-    fitting = [
+    matching = [
         name
         for name, protocol in PROTOCOLS.items()
         if set(offered_actions(task.game, protocol)) == set(trained_ids)
     ]
     raise UserError(
-        f"the weights for {task.game} were trained with {len(trained_ids)} actions; this protocol "
-        f"offers {task.num_actions}",
-        f"play with --protocol {' or '.join(fitting)}" if fitting else None,
+        f"the weights for {task.game} were trained with {len(trained_ids)} actions, but this "
+        f"protocol has {task.num_actions}",
+        f"use --protocol {' or '.join(matching)}" if matching else None,
     )
 
 
-def make_value_agent(
+def make_agent_from_weights(
     weights: Mapping[str, NDArray[np.float32]], kind: str, trained_ids: Sequence[int], task: Task
 ) -> SamplingAgent:
-    """Return the player of a trained network.
+    """Create an epsilon-greedy evaluation agent from trained Q-network weights.
 
     Args:
-        weights: By name in the network's state.
-        kind: The network's name, as `make_network` takes it.
-        trained_ids: The ALE action behind each value.
-        task: What to play.
+        weights: The network's state dict, as NumPy arrays.
+        kind: Architecture name, as accepted by `make_atari_q_network`.
+        trained_ids: The ALE action ID of each network output.
+        task: The game and protocol to evaluate on.
 
     Raises:
-        UserError: The weights are not those of such a network, or the task offers other actions.
+        UserError: The weights do not match the architecture, or the action sets differ.
     """
     import torch
 
-    from mlscale.rl.dqn.atari.networks import make_network
+    from mlscale.rl.dqn.atari.networks import make_atari_q_network
 
     check_action_set(trained_ids, task)
     head = "duelling" if any(name.startswith("head.value.") for name in weights) else "plain"
-    network = make_network(kind, len(trained_ids), head=head)
+    network = make_atari_q_network(kind, len(trained_ids), head=head)
     try:
         network.load_state_dict({name: torch.from_numpy(weights[name]) for name in weights})
     except RuntimeError:
         raise UserError(
-            f"the weights for {task.game} are not those of a {kind!r} network of "
-            f"{len(trained_ids)} actions"
+            f"the weights for {task.game} do not match a {kind!r} network with {len(trained_ids)} "
+            "actions"
         ) from None
-    return value_agent(network.eval().to(task.device), trained_ids, task)
+    return make_epsilon_greedy_agent(network.eval().to(task.device), trained_ids, task)
 
 
-def to_bytes(weights: Mapping[str, NDArray[np.generic]], where: str) -> bytes:
-    """Return the file of a network's weights.
-
-    Args:
-        weights: By name in the network's state; rounded to float16.
-        where: Whose weights they are, for the error.
+def serialize_weights(weights: Mapping[str, NDArray[np.generic]], source: str) -> bytes:
+    """Serialize a state dict as a float16 safetensors file; `source` names it in errors.
 
     Raises:
-        UserError: A weight is not finite, or beyond float16's range of 65504.
+        UserError: A weight is not finite or exceeds the float16 maximum of 65504.
     """
     from safetensors.numpy import save
 
     with np.errstate(over="ignore"):
         rounded = {name: weights[name].astype(np.float16) for name in sorted(weights)}
     if not all(np.isfinite(array).all() for array in rounded.values()):
-        raise UserError(f"{where}: a weight is no finite number of at most 65504")
+        raise UserError(f"{source}: a weight is not finite or exceeds the float16 maximum of 65504")
     return save(rounded)
 
 
-def from_bytes(data: bytes, where: str) -> Weights:
-    """Return the weights in a file, as float32.
+def deserialize_weights(data: bytes, source: str) -> Weights:
+    """Read a safetensors file's bytes as a float32 state dict; `source` names it in errors.
 
     Raises:
-        UserError: The file is no safetensors file.
+        UserError: The bytes are not a valid safetensors file.
     """
     from safetensors import SafetensorError
     from safetensors.numpy import load
@@ -137,10 +132,10 @@ def from_bytes(data: bytes, where: str) -> Weights:
     try:
         arrays = load(data)
     except SafetensorError as error:
-        raise UserError(f"{where} is damaged: {error}", "install mlscale again") from None
+        raise UserError(f"weights file {source} is corrupt: {error}", "reinstall mlscale") from None
     return {name: array.astype(np.float32) for name, array in arrays.items()}
 
 
-def digest(data: bytes) -> str:
+def compute_sha256(data: bytes) -> str:
     """Return the SHA-256 of a file's bytes in hexadecimal."""
     return hashlib.sha256(data).hexdigest()

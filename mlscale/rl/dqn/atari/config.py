@@ -1,4 +1,4 @@
-"""Settings of `mlscale atari train`. Standard library only: `--help` imports this."""
+"""Config of `mlscale atari train`. Imported by `--help`, so it uses only the standard library."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mlscale.rl.dqn.config import (
 )
 
 FRAME_SKIP = 4
-ATARI_LEARN = LearnerConfig(
+ATARI_LEARNER_CONFIG = LearnerConfig(
     lr=5e-4,
     adam_eps=1.5e-4,
     batch=32,
@@ -28,88 +28,133 @@ ATARI_LEARN = LearnerConfig(
     train_every_steps=4,
     target_every_steps=2_000,
 )
-ATARI_EXPLORE = ExploreConfig(
+ATARI_EXPLORE_CONFIG = ExploreConfig(
     only_steps=2_000,
     schedule="linear",
     epsilon_final=0.02,
     linear_steps=25_000,
     hold_steps=4,
 )
-ATARI_RND = RndConfig(scale=0.01, hidden=(256,), features=64, lr=1e-4)
+ATARI_RND_CONFIG = RndConfig(scale=0.01, hidden=(256,), features=64, lr=1e-4)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LatentMbeConfig:
-    """One-step planning among latents of frames."""
+    """Settings of model-based exploration in the latent space of the Q-network's encoder."""
 
     density: Literal["neighbours", "low_rank"] = opt(
-        "neighbours", help="How familiarity is measured.", flag=False
+        "neighbours",
+        help="Latent novelty estimator: k-nearest-neighbor distance, or a low-rank Gaussian.",
+        flag=False,
     )
-    window: int = opt(400, help="Recent latents that count as familiar.", ge=2, flag=False)
-    hidden: int = opt(256, help="Hidden units of the model.", ge=1, flag=False)
-    lr: float = opt(1e-3, help="Learning rate of the model.", gt=0, flag=False)
-    batch: int = opt(64, help="Transitions per update.", ge=1, flag=False)
-    fits_per_action: int = opt(1, help="Updates per exploratory action.", ge=1, flag=False)
-    fit_from_steps: int = opt(400, help="Steps before the first update.", ge=1, flag=False)
+    window: int = opt(
+        400, help="Number of recent latents against which novelty is measured.", ge=2, flag=False
+    )
+    hidden: int = opt(256, help="Hidden size of the latent dynamics model.", ge=1, flag=False)
+    lr: float = opt(1e-3, help="Adam learning rate of the latent dynamics model.", gt=0, flag=False)
+    batch: int = opt(64, help="Batch size of the latent dynamics model updates.", ge=1, flag=False)
+    fits_per_action: int = opt(
+        1, help="Latent dynamics model updates per exploratory action.", ge=1, flag=False
+    )
+    fit_from_steps: int = opt(
+        400,
+        help="Environment steps before the first latent dynamics model update.",
+        ge=1,
+        flag=False,
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AtariAgentConfig(Seeded):
-    """What every training run on a game has."""
+    """Training settings shared by `atari train` and `atari study`."""
 
     frames: int = opt(
-        400_000, help="Emulator frames, four to a step, as in 400k.", ge=4, may_change=True
+        400_000,
+        help="Training budget in emulator frames (four per agent step), e.g. 400k.",
+        ge=4,
+        may_change=True,
     )
-    protocol: ProtocolName = opt("saber", help="Conditions an episode is played under.")
+    protocol: ProtocolName = opt(
+        "saber",
+        help="Atari protocol for training episodes: sticky actions, action set and time limits.",
+    )
     learner: Literal["replay", "parallel"] = opt(
-        "replay", help="Learn from replayed steps, or from those of many emulators as they come."
+        "replay",
+        help=(
+            "Learning algorithm: DQN with a replay buffer (replay), or PQN on rollouts from "
+            "parallel environments (parallel)."
+        ),
     )
     network: Literal["compact", "small", "nature", "impala"] = opt(
-        "small", help="Encoder and its width."
+        "small", help="Convolutional encoder architecture of the Q-network."
     )
     number_format: Literal["auto", "float32", "bfloat16"] = opt(
-        "auto", help="What the encoder computes in; auto: bfloat16 where that is faster."
+        "auto",
+        help="Compute dtype of the encoder; auto uses bfloat16 if it is faster.",
+        cli_name="dtype",
     )
-    lanes: int = opt(8, help="Emulators stepped side by side.", ge=1, le=256)
-    threads: int = opt(1, help="Torch threads.", ge=1)
-    learn: LearnerConfig = opt(ATARI_LEARN, help="How values are learned from a replay.")
+    lanes: int = opt(
+        8, help="Number of parallel Atari environments.", ge=1, le=256, cli_name="num-envs"
+    )
+    threads: int = opt(1, help="Number of PyTorch CPU threads per training run.", ge=1)
+    learn: LearnerConfig = opt(
+        ATARI_LEARNER_CONFIG,
+        help="Q-learning settings of the replay learner.",
+        section="Replay learner",
+    )
     rollout: RolloutConfig = opt(
-        RolloutConfig(), help="How values are learned from many emulators.", flag=False
+        RolloutConfig(), help="PQN settings of the parallel learner.", flag=False
     )
-    explore: ExploreConfig = opt(ATARI_EXPLORE, help="When to explore.")
-    mbe: LatentMbeConfig = opt(LatentMbeConfig(), help="How dqn_mbe explores.", flag=False)
-    rnd: RndConfig = opt(ATARI_RND, help="How dqn_rnd explores.", flag=False)
+    explore: ExploreConfig = opt(
+        ATARI_EXPLORE_CONFIG, help="Epsilon-greedy schedule.", section="Exploration"
+    )
+    mbe: LatentMbeConfig = opt(
+        LatentMbeConfig(), help="Model-based exploration settings of dqn_mbe.", flag=False
+    )
+    rnd: RndConfig = opt(
+        ATARI_RND_CONFIG, help="Random network distillation settings of dqn_rnd.", flag=False
+    )
     checkpoint_every_frames: int = opt(
-        100_000, help="Frames between checkpoints.", ge=4, may_change=True, flag=False
+        100_000, help="Emulator frames between checkpoints.", ge=4, may_change=True, flag=False
     )
-    device: str = opt("cpu", help="auto, cpu, cuda, cuda:N or mps.", may_change=True)
+    device: str = opt(
+        "cpu", help="Training device: auto, cpu, cuda, cuda:N or mps.", may_change=True
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the config fields."""
         check_fields(self)
         check_device_name(self.device)
 
     @property
     def steps(self) -> int:
-        """Environment steps of the budget."""
+        """The training budget in environment steps."""
         return self.frames // FRAME_SKIP
 
     @property
     def steps_at_once(self) -> int:
-        """Environment steps that are always taken together."""
+        """The number of environment steps per vectorized step, or per rollout for PQN."""
         return self.lanes * (self.rollout.steps if self.learner == "parallel" else 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AtariTrainConfig(AtariAgentConfig):
-    """Settings of `mlscale atari train`."""
+    """Config of `mlscale atari train`."""
 
-    agent: AgentName = opt("dqn_mbe", help="Which agent.")
-    game: str = opt(help="Game, as in pong or ms_pacman.", metavar="GAME")
+    agent: AgentName = opt(
+        "dqn_mbe",
+        help=(
+            "Agent to train: DQN with random exploration, model-based exploration (dqn_mbe) or "
+            "an RND bonus (dqn_rnd)."
+        ),
+    )
+    game: str = opt(help="Atari game to train on, e.g. pong or ms_pacman.", metavar="GAME")
     tensorboard: bool = opt(
-        False, help="Write records for TensorBoard too (extra tensorboard).", may_change=True
+        False,
+        help="Also log metrics to TensorBoard (requires the tensorboard extra).",
+        may_change=True,
     )

@@ -1,11 +1,10 @@
-"""How unfamiliar latents are beside the last ones visited.
+"""Novelty estimators that compare latent vectors with the most recently visited ones.
 
-`Neighbours` takes the distance to the nearest ones. `LowRankGaussian` takes a regularized
-Gaussian: with fewer latents than features the covariance has their rank at most, and everything is
-done between the latents; else between the features. Either way in single precision: the ridge
-bounds the condition of what is inverted by 1 + D / ridge.
+`KnnNovelty` uses the distance to the nearest neighbors. `LowRankGaussian` uses a regularized
+Gaussian; it solves in sample space if there are fewer latents than features, and in feature space
+otherwise. float32 suffices, because the ridge bounds the condition number by 1 + D / ridge.
 
-Shape letters: N latents in question; F latents kept; L lanes; D features; S the smaller of F, D.
+Shape suffixes: N queries; F stored latents; L environments; D features; S = min(F, D).
 """
 
 from __future__ import annotations
@@ -20,42 +19,38 @@ if TYPE_CHECKING:
 
     FloatArray = NDArray[np.float32]
 
-SMALLEST_VARIANCE = 1e-12
-"""Stands in for the mean variance of latents that do not vary at all."""
+MIN_LATENT_VARIANCE = 1e-12
+"""Lower bound on the mean variance, for latents that do not vary at all."""
 
 
-class Density(Protocol):
-    """Knows the latents visited and says how unfamiliar others are.
+class NoveltyEstimator(Protocol):
+    """Stores visited latents and scores the novelty of new ones.
 
-    Novelties may be equal: whoever takes the largest should break ties at random.
+    Scores can tie, so callers that take the maximum should break ties at random.
     """
 
     @property
     def num_seen(self) -> int:
-        """Latents taken in so far; `novelty` needs two."""
+        """The number of latents added so far; `novelty` needs at least two."""
 
     def add(self, z_LD: FloatArray) -> None:
-        """Take in visited latents (L, D)."""
+        """Add visited latents (L, D)."""
 
     def novelty(self, x_ND: FloatArray) -> NDArray[np.float64]:
-        """Return how unfamiliar latents (N, D) are, (N,): the higher, the less familiar."""
+        """Compute the novelty (N,) of latents (N, D); higher means less familiar."""
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return tensors and plain values that `load` needs, for a checkpoint."""
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the checkpoint state as tensors and JSON-serializable values."""
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the checkpoint state returned by `state_dict`."""
 
 
 class LatentWindow:
-    """The last latents visited, across lanes and the ends of episodes.
-
-    Args:
-        capacity: F, the latents kept.
-        num_features: D.
+    """A ring buffer of the `capacity` most recent latents, across environments and episodes.
 
     Attributes:
-        num_seen: Latents taken in so far, forgotten ones included.
+        num_seen: Total number of latents added, including overwritten ones.
     """
 
     def __init__(self, capacity: int, num_features: int) -> None:
@@ -63,107 +58,90 @@ class LatentWindow:
         self.num_seen = 0
 
     def add(self, z_LD: FloatArray) -> None:
-        """Take in latents (L, D), no more than F at once."""
+        """Add latents (L, D), overwriting the oldest; L must not exceed the capacity."""
         slots_L = (self.num_seen + np.arange(len(z_LD))) % len(self._ring_FD)
         self._ring_FD[slots_L] = z_LD
         self.num_seen += len(z_LD)
 
     @property
     def latents(self) -> FloatArray:
-        """The latents there are, in no particular order."""
+        """The latents in the window, in no particular order."""
         return self._ring_FD[: self.num_seen]
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return the latents and their number, for a checkpoint."""
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the window's latents and insertion count for a checkpoint."""
         import torch
 
         return {"recent": torch.from_numpy(self._ring_FD.copy())}, {"num_seen": self.num_seen}
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the checkpoint state returned by `state_dict`."""
         self._ring_FD[:] = tensors["recent"].numpy()
         self.num_seen = int(state["num_seen"])
 
 
-def mean_distance(
-    recent_FD: FloatArray, x_ND: FloatArray, num_neighbours: int
+def compute_knn_distance(
+    recent_FD: FloatArray, x_ND: FloatArray, num_neighbors: int
 ) -> NDArray[np.float64]:
-    """Return mean Euclidean distances to the nearest recent latents.
+    """Compute each query's mean Euclidean distance (N,) to its nearest recent latents.
 
-    Args:
-        recent_FD: (F, D) recent latents, at least one.
-        x_ND: (N, D) latents in question.
-        num_neighbours: How many of the nearest are averaged; all there are when fewer.
-
-    Returns:
-        (N,) distances in units of the latents.
+    There must be at least one recent latent. All are used if there are fewer than `num_neighbors`.
     """
-    mean_D = recent_FD.mean(axis=0)  # taken out, so that fewer digits cancel below
+    mean_D = recent_FD.mean(axis=0)  # centering reduces cancellation error below
     r_FD, y_ND = recent_FD - mean_D, x_ND - mean_D
     squares_NF = y_ND @ (-2.0 * r_FD).T
     squares_NF += np.einsum("fd,fd->f", r_FD, r_FD)
     squares_NF += np.einsum("nd,nd->n", y_ND, y_ND)[:, None]
-    if num_neighbours < len(r_FD):
-        squares_NF.partition(num_neighbours - 1, axis=1)
-    nearest_NK = squares_NF[:, :num_neighbours]
+    if num_neighbors < len(r_FD):
+        squares_NF.partition(num_neighbors - 1, axis=1)
+    nearest_NK = squares_NF[:, :num_neighbors]
     distances_N: NDArray[np.float64] = np.sqrt(nearest_NK.clip(0.0)).mean(axis=1, dtype=np.float64)
     return distances_N
 
 
-class Neighbours(LatentWindow):
-    """Novelty as the mean distance to the nearest of the last latents.
+class KnnNovelty(LatentWindow):
+    """Scores novelty as the mean distance to the k nearest of the last `window` latents."""
 
-    Args:
-        window: F, the latents kept.
-        num_features: D.
-        num_neighbours: How many of the nearest are averaged.
-    """
-
-    def __init__(self, window: int, num_features: int, num_neighbours: int) -> None:
+    def __init__(self, window: int, num_features: int, num_neighbors: int) -> None:
         super().__init__(window, num_features)
-        self._num_neighbours = num_neighbours
+        self._num_neighbors = num_neighbors
 
     def novelty(self, x_ND: FloatArray) -> NDArray[np.float64]:
-        """Return mean distances (N,) of latents (N, D)."""
-        return mean_distance(self.latents, x_ND, self._num_neighbours)
+        """Compute the mean nearest-neighbor distances (N,) of latents (N, D)."""
+        return compute_knn_distance(self.latents, x_ND, self._num_neighbors)
 
 
-def ridged_mahalanobis(
+def compute_ridge_mahalanobis(
     recent_FD: FloatArray, x_ND: FloatArray, ridge: float
 ) -> NDArray[np.float64]:
-    """Return squared Mahalanobis distances under a covariance with a ridge.
+    """Compute squared Mahalanobis distances (N,) under a ridge-regularized covariance.
 
-    The covariance is XᵀX / (F - 1) + λI, with X the recent latents less their mean, and λ =
-    `ridge` times the mean of their D variances. The order is that of negative log densities.
+    The covariance is XᵀX / (F - 1) + λI, where X holds the centered recent latents (at least two)
+    and λ is `ridge` (at least 0.001) times their mean variance. The distances rank the queries like
+    negative log densities.
 
-    Args:
-        recent_FD: (F, D) recent latents, at least two.
-        x_ND: (N, D) latents in question.
-        ridge: Share of the mean variance added to every variance; from 0.001 up.
-
-    Returns:
-        (N,) squared distances, in squared standard deviations.
-
-    Source: Gou and Liu 2019, section 3, with a ridge; the small form is Woodbury's identity.
+    Source: Gou and Liu 2019, section 3, plus a ridge; the low-rank form is the Woodbury identity.
     """
     mean_D = recent_FD.mean(axis=0)
     x_FD, y_ND = recent_FD - mean_D, x_ND - mean_D
-    num, width = x_FD.shape
-    variance = float(np.einsum("fd,fd->", x_FD, x_FD)) / ((num - 1) * width)
-    added = ridge * max(variance, SMALLEST_VARIANCE)
-    if num > width:
-        covariance_DD = x_FD.T @ x_FD / (num - 1)
-        return _squares_through(covariance_DD, added, y_ND.T)
+    num_recent, width = x_FD.shape
+    variance = float(np.einsum("fd,fd->", x_FD, x_FD)) / ((num_recent - 1) * width)
+    regularizer = ridge * max(variance, MIN_LATENT_VARIANCE)
+    if num_recent > width:
+        covariance_DD = x_FD.T @ x_FD / (num_recent - 1)
+        return _compute_inverse_quadratic_form(covariance_DD, regularizer, y_ND.T)
     # With K = XXᵀ + (F-1)λI, the inverse covariance is (I - XᵀK⁻¹X) / λ.
-    explained_N = _squares_through(x_FD @ x_FD.T, (num - 1) * added, x_FD @ y_ND.T)
+    explained_N = _compute_inverse_quadratic_form(
+        x_FD @ x_FD.T, (num_recent - 1) * regularizer, x_FD @ y_ND.T
+    )
     length_N = np.einsum("nd,nd->n", y_ND, y_ND, dtype=np.float64)
-    return np.asarray((length_N - explained_N) / added)
+    return np.asarray((length_N - explained_N) / regularizer)
 
 
-def _squares_through(
+def _compute_inverse_quadratic_form(
     matrix_SS: FloatArray, ridge: float, columns_SN: FloatArray
 ) -> NDArray[np.float64]:
-    """Return c' (M + ridge I)⁻¹ c (N,) of each column c."""
+    """Compute c' (M + ridge I)⁻¹ c (N,) for each column c, using a Cholesky factorization."""
     import torch
 
     matrix_SS.flat[:: len(matrix_SS) + 1] += ridge
@@ -174,12 +152,9 @@ def _squares_through(
 
 
 class LowRankGaussian(LatentWindow):
-    """Novelty as the squared Mahalanobis distance from the last latents.
+    """Scores novelty as the squared Mahalanobis distance from the last `window` latents.
 
-    Args:
-        window: F, the latents kept.
-        num_features: D.
-        ridge: Share of the mean variance added to every variance.
+    `ridge` is the fraction of the mean variance that is added to every variance.
     """
 
     def __init__(self, window: int, num_features: int, ridge: float) -> None:
@@ -187,5 +162,5 @@ class LowRankGaussian(LatentWindow):
         self._ridge = ridge
 
     def novelty(self, x_ND: FloatArray) -> NDArray[np.float64]:
-        """Return squared distances (N,) of latents (N, D)."""
-        return ridged_mahalanobis(self.latents, x_ND, self._ridge)
+        """Compute the squared Mahalanobis distances (N,) of latents (N, D)."""
+        return compute_ridge_mahalanobis(self.latents, x_ND, self._ridge)

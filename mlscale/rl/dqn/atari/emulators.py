@@ -1,14 +1,14 @@
-"""Emulators stepped side by side in training, each a function of its seeds and actions alone.
+"""Parallel Atari emulators for replay-based training, deterministic given seeds and actions.
 
-Seeding an emulator costs about as much as two hundred steps, so only a lane's first episode and
-those that begin after `STRETCH_STEPS` further steps are seeded; an episode in between continues
-the random draws of the one before. A lane's state is therefore the seed of its present stretch
-and the actions since.
+Seeding an emulator costs about as much as 200 steps. An environment is therefore reseeded only at
+its first episode and at the first episode after each further `RESEED_INTERVAL_STEPS` steps; the
+episodes in between continue the same random stream. The steps between two seedings form a segment,
+and an environment's state is its segment's seed plus the actions since.
 
-A checkpoint holds these, one byte an action, and resuming plays them again: a frame memory of
-100,000 steps would be 0.7 GB.
+A checkpoint stores these at one byte per action, and resuming replays them. The frames of a
+100,000-step replay buffer would take 0.7 GB.
 
-Shape letters: L lanes; T rows, one a step of all lanes; F = 4 stacked frames; H = W = 84.
+Shape suffixes: L environments; T rows (one per vectorized step); F = 4 stacked frames; H = W = 84.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from mlscale.core.seeding import derive_seed
 from mlscale.rl.atari.agents.actions import offered_actions
 from mlscale.rl.atari.play.lanes import make_emulator
 from mlscale.rl.atari.play.score import EpisodeScore
-from mlscale.rl.dqn.training.environments import Ended, Step
-from mlscale.rl.dqn.training.parts import Experience
+from mlscale.rl.dqn.training.components import ExperienceCollector
+from mlscale.rl.dqn.training.environments import FinishedEpisode, VectorStep
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,25 +33,20 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.atari.play.protocols import Protocol
-    from mlscale.rl.dqn.atari.frames import FrameReplay
+    from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
 
-FRAME_SHAPE = (4, 84, 84)
-STRETCH_STEPS = 5_000
+OBSERVATION_SHAPE = (4, 84, 84)
+RESEED_INTERVAL_STEPS = 5_000
 REPORT_EVERY_ROWS = 500
 
 
-class EmulatorLane:
-    """One emulator and the episode it is playing.
-
-    Args:
-        game: ALE ROM id.
-        protocol: The conditions to play under.
-        seed: Seed of the lane.
+class AsyncEmulator:
+    """One Atari emulator that steps in its own thread, and its current episode.
 
     Attributes:
-        stretch: Number of the present stretch, from 0.
-        started_at: Step of the lane at which that began.
-        steps: Steps taken so far.
+        stretch: Zero-based index of the current seed segment.
+        started_at: The environment's step count when that segment began.
+        steps: Number of steps taken so far.
     """
 
     def __init__(self, game: str, protocol: Protocol, seed: int) -> None:
@@ -59,21 +54,21 @@ class EmulatorLane:
         self._score = EpisodeScore(game, protocol)
         self._seed = seed
         self._action_1 = np.zeros(1, np.int64)
-        self.stretch, self.started_at, self.steps = 0, 0, 0
+        self.segment, self.started_at, self.steps = 0, 0, 0
 
-    def begin(self, stretch: int, step: int) -> NDArray[np.uint8]:
-        """Seed the emulator for a stretch that begins at `step`; return the first observation."""
-        self.stretch, self.started_at, self.steps = stretch, step, step
-        seed_1 = np.array([derive_seed(self._seed, stretch)])
-        return self._first(*self._env.reset(seed=seed_1))
+    def begin(self, segment: int, step: int) -> NDArray[np.uint8]:
+        """Reseed the emulator for a segment that starts at `step`; return the first observation."""
+        self.segment, self.started_at, self.steps = segment, step, step
+        seed_1 = np.array([derive_seed(self._seed, segment)])
+        return self._start_episode(*self._env.reset(seed=seed_1))
 
     def next_episode(self) -> NDArray[np.uint8]:
-        """Begin the episode after one that ended; return its first observation (F, H, W)."""
-        if self.steps - self.started_at >= STRETCH_STEPS:
-            return self.begin(self.stretch + 1, self.steps)
-        return self._first(*self._env.reset())
+        """Reset after a finished episode, reseeding if due; return the observation (F, H, W)."""
+        if self.steps - self.started_at >= RESEED_INTERVAL_STEPS:
+            return self.begin(self.segment + 1, self.steps)
+        return self._start_episode(*self._env.reset())
 
-    def _first(
+    def _start_episode(
         self, observation_1FHW: NDArray[np.uint8], info: dict[str, Any]
     ) -> NDArray[np.uint8]:
         self._score.begin()
@@ -82,193 +77,190 @@ class EmulatorLane:
         return first_FHW
 
     def send(self, action: int) -> None:
-        """Start one step: the emulator's thread plays it while the caller continues."""
+        """Start an asynchronous step in the emulator's thread."""
         self._action_1[0] = action
         self._env.send(self._action_1)
 
     def receive(self) -> tuple[NDArray[np.uint8], int, bool, bool, bool]:
-        """Wait for the step and return what came of it.
+        """Wait for the asynchronous step to finish.
 
         Returns:
-            Observation (F, H, W); points; whether the game is over; whether the episode is cut off;
-            whether a life is lost.
+            The observation (F, H, W), the unclipped reward, and whether the episode terminated, was
+            truncated, or lost a life.
         """
         observation_1FHW, reward_1, terminated_1, truncated_1, info = self._env.recv()
         reward = self._score.take(int(reward_1[0]), int(info["episode_frame_number"][0]))
         self.steps += 1
         self._length += 1
         terminated = bool(terminated_1[0])
-        cut = bool(truncated_1[0]) or self._score.is_stuck
-        before, self._lives = self._lives, int(info["lives"][0])
-        is_cut = not terminated and cut
-        return observation_1FHW[0], reward, terminated, is_cut, self._lives < before
+        hit_limit = bool(truncated_1[0]) or self._score.is_stuck
+        previous_lives, self._lives = self._lives, int(info["lives"][0])
+        truncated = not terminated and hit_limit
+        return observation_1FHW[0], reward, terminated, truncated, self._lives < previous_lives
 
-    def ended(self, lane: int, *, terminated: bool) -> Ended:
-        """Return what came of the episode that has just ended."""
-        return Ended(lane, float(self._score.score), self._length, terminated)
+    def get_finished_episode(self, env_index: int, *, terminated: bool) -> FinishedEpisode:
+        """Return the statistics of the episode that has just finished."""
+        return FinishedEpisode(env_index, float(self._score.score), self._length, terminated)
 
     def close(self) -> None:
         """Stop the emulator's thread."""
         self._env.close()
 
 
-class Emulators:
-    """L emulators of one game; ended episodes start again at once.
+class AtariVectorEnv:
+    """L emulators of one game that reset automatically, each with a seed derived from `seed`.
 
-    Rewards are the signs of the points, as learning wants them; returns are in points.
-
-    Args:
-        game: ALE ROM id.
-        protocol: The conditions to play under.
-        num_lanes: L.
-        seed: Seed of the run; every lane has its own from it.
+    Rewards are clipped to their sign for learning; episode returns are raw game scores.
 
     Attributes:
-        states_LFHW: (L, 4, 84, 84) the observations that the next actions are chosen for.
-        lost_L: (L,) whether the last step lost a life.
-        action_ids: The ALE action behind each action index.
+        states_LFHW: (L, 4, 84, 84) current observations.
+        lost_L: (L,) whether a life was lost in the last step.
+        action_ids: The ALE action ID of each action index.
 
-    Source: Mnih et al. 2015, methods (signs of rewards).
+    Source: Mnih et al. 2015, methods (reward clipping).
     """
 
-    def __init__(self, game: str, protocol: Protocol, num_lanes: int, seed: int) -> None:
+    def __init__(self, game: str, protocol: Protocol, num_envs: int, seed: int) -> None:
         self.action_ids = offered_actions(game, protocol)
-        self.lanes = [
-            EmulatorLane(game, protocol, derive_seed(seed, "env", lane))
-            for lane in range(num_lanes)
+        self.emulators = [
+            AsyncEmulator(game, protocol, derive_seed(seed, "env", env_index))
+            for env_index in range(num_envs)
         ]
-        self.states_LFHW = np.zeros((num_lanes, *FRAME_SHAPE), np.uint8)
-        self.lost_L = np.zeros(num_lanes, np.bool_)
-        self._step = Step.of(self.states_LFHW)
-        for number, lane in enumerate(self.lanes):
-            self.states_LFHW[number] = lane.begin(0, 0)
+        self.states_LFHW = np.zeros((num_envs, *OBSERVATION_SHAPE), np.uint8)
+        self.lost_L = np.zeros(num_envs, np.bool_)
+        self._step = VectorStep.zeros_like(self.states_LFHW)
+        for index, emulator in enumerate(self.emulators):
+            self.states_LFHW[index] = emulator.begin(0, 0)
 
-    def step(self, a_L: NDArray[np.int64], plays_L: NDArray[np.bool_] | None = None) -> Step:
-        """Take one action in every lane, or in those that play, and return what came of it.
-
-        Args:
-            a_L: (L,) action indices.
-            plays_L: (L,) which lanes play; all of them when None.
-        """
-        step, lanes = self._step, self.lanes
-        playing = range(len(lanes)) if plays_L is None else np.flatnonzero(plays_L).tolist()
+    def step(self, a_L: NDArray[np.int64], active_L: NDArray[np.bool_] | None = None) -> VectorStep:
+        """Step the environments with action indices (L,); only those in `active_L`, if given."""
+        step, emulators = self._step, self.emulators
+        active = range(len(emulators)) if active_L is None else np.flatnonzero(active_L).tolist()
         step.s_tm1_LD[:] = self.states_LFHW
         step.terminated_L[:] = step.truncated_L[:] = self.lost_L[:] = False
         step.ended.clear()
-        for number in playing:
-            lanes[number].send(int(a_L[number]))
-        for number in playing:
-            state, reward, terminated, truncated, lost = lanes[number].receive()
-            step.s_t_LD[number] = state
-            step.r_t_L[number] = np.sign(reward)
-            step.terminated_L[number], step.truncated_L[number] = terminated, truncated
-            self.lost_L[number] = lost
+        for index in active:
+            emulators[index].send(int(a_L[index]))
+        for index in active:
+            state, reward, terminated, truncated, lost = emulators[index].receive()
+            step.s_t_LD[index] = state
+            step.r_t_L[index] = np.sign(reward)
+            step.terminated_L[index], step.truncated_L[index] = terminated, truncated
+            self.lost_L[index] = lost
             if terminated or truncated:
-                step.ended.append(lanes[number].ended(number, terminated=terminated))
-                state = lanes[number].next_episode()
-            self.states_LFHW[number] = state
+                step.ended.append(
+                    emulators[index].get_finished_episode(index, terminated=terminated)
+                )
+                state = emulators[index].next_episode()
+            self.states_LFHW[index] = state
         return step
 
     def close(self) -> None:
         """Stop all emulators."""
-        for lane in self.lanes:
-            lane.close()
+        for emulator in self.emulators:
+            emulator.close()
 
 
-class FrameExperience(Experience):
-    """Emulators stepped side by side, whose frames are kept.
+class FrameCollector(ExperienceCollector):
+    """Collects Atari transitions into a frame replay buffer.
 
     Args:
-        emulators: The emulators.
-        replay: Their memory.
-        report: Called with the rows played again, and all of them, while a checkpoint is loaded.
-        lives_end: Whether a lost life ends the return, though not the episode.
+        emulators: The vectorized environments.
+        replay: The replay buffer to fill.
+        report: Called with the number of replayed rows and their total while loading a checkpoint.
+        lives_end: Whether a lost life is terminal for TD targets, while the episode continues.
     """
 
     def __init__(
         self,
-        emulators: Emulators,
-        replay: FrameReplay,
+        emulators: AtariVectorEnv,
+        replay: FrameReplayBuffer,
         report: Callable[[int, int], None],
         *,
         lives_end: bool = False,
     ) -> None:
         self._emulators, self._replay, self._report = emulators, replay, report
-        self.memory, self.states = replay, emulators.states_LFHW
+        self.buffer, self.states = replay, emulators.states_LFHW
         self._lost_L = emulators.lost_L if lives_end else None
         self._actions = bytearray()  # of rows from `_first_row` on, L bytes each
         self._first_row, self._num_rows = 0, 0
-        self._stretches = [[(0, 0)] for _ in emulators.lanes]  # their numbers and first rows
+        self._segments = [
+            [(0, 0)] for _ in emulators.emulators
+        ]  # (index, first row) of each segment
 
-    def step(self, a_L: NDArray[np.int64]) -> Step:
-        """Take one action (L,) in every lane, keep the transitions and return them."""
+    def step(self, a_L: NDArray[np.int64]) -> VectorStep:
+        """Step every environment with actions (L,), then store and return the transitions."""
         step = self._emulators.step(a_L)
-        self._keep(a_L, step)
+        self._store(a_L, step)
         return step
 
-    def _keep(self, a_L: NDArray[np.int64], step: Step) -> None:
+    def _store(self, a_L: NDArray[np.int64], step: VectorStep) -> None:
         ends = step.terminated_L, step.truncated_L, self._lost_L
         self._replay.add(step.s_tm1_LD, a_L, step.r_t_L, step.s_t_LD, *ends)
         self._actions += a_L.astype(np.uint8).tobytes()
         self._num_rows += 1
         for ended in step.ended:
-            lane, stretches = self._emulators.lanes[ended.lane], self._stretches[ended.lane]
-            if lane.stretch != stretches[-1][0]:
-                stretches.append((lane.stretch, lane.started_at))
+            emulator, segments = (
+                self._emulators.emulators[ended.env_index],
+                self._segments[ended.env_index],
+            )
+            if emulator.segment != segments[-1][0]:
+                segments.append((emulator.segment, emulator.started_at))
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return the actions that the memory and the present states come from."""
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the actions and seed segments that reproduce the buffer and the current states."""
         import torch
 
-        self._forget()
-        actions_TL = np.frombuffer(bytes(self._actions), np.uint8).reshape(-1, len(self._stretches))
+        self._drop_old_actions()
+        actions_TL = np.frombuffer(bytes(self._actions), np.uint8).reshape(-1, len(self._segments))
         state = {
             "first_row": self._first_row,
-            "stretches": [list(stretches[0]) for stretches in self._stretches],
+            "stretches": [list(segments[0]) for segments in self._segments],
             "checksum": self._checksum(),
         }
         return {"actions": torch.from_numpy(actions_TL.copy())}, state
 
-    def _forget(self) -> None:
-        """Drop the actions that nothing in the memory comes from any more."""
+    def _drop_old_actions(self) -> None:
+        """Drop the actions that are no longer needed to reproduce the replay buffer."""
         oldest = max(0, self._num_rows - self._replay.num_rows)
-        for stretches in self._stretches:
-            while len(stretches) > 1 and stretches[1][1] <= oldest:
-                stretches.pop(0)
-        first_row = min(stretches[0][1] for stretches in self._stretches)
-        del self._actions[: (first_row - self._first_row) * len(self._stretches)]
+        for segments in self._segments:
+            while len(segments) > 1 and segments[1][1] <= oldest:
+                segments.pop(0)
+        first_row = min(segments[0][1] for segments in self._segments)
+        del self._actions[: (first_row - self._first_row) * len(self._segments)]
         self._first_row = first_row
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Play the actions of a checkpoint again.
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Rebuild the replay buffer and the emulator states by replaying a checkpoint's actions.
 
         Raises:
-            WorkFailed: The emulators did not come to the same states again.
+            WorkFailed: The replay did not reproduce the checkpoint's observations.
         """
         actions_TL = tensors["actions"].numpy().astype(np.int64)
         self._first_row = self._num_rows = int(state["first_row"])
         self._actions.clear()
-        self._stretches = [[(int(number), int(row))] for number, row in state["stretches"]]
+        self._segments = [[(int(index), int(row))] for index, row in state["stretches"]]
         self._replay.skip_to(self._first_row)
-        starts_L = np.array([stretches[0][1] for stretches in self._stretches])
-        for number, a_L in enumerate(actions_TL):
-            self._play_again(a_L, starts_L)
-            if number % REPORT_EVERY_ROWS == 0:
-                self._report(number, len(actions_TL))
+        starts_L = np.array([segments[0][1] for segments in self._segments])
+        for index, a_L in enumerate(actions_TL):
+            self._replay_row(a_L, starts_L)
+            if index % REPORT_EVERY_ROWS == 0:
+                self._report(index, len(actions_TL))
         if self._checksum() != state["checksum"]:
             raise WorkFailed(
-                "the emulators did not come to the checkpoint's states again",
-                "was ale-py updated in between? Start again in another directory",
+                "cannot resume: replaying the actions did not reproduce the checkpoint's "
+                "emulator states",
+                "ale-py may have changed since the checkpoint; start over in a new directory",
             )
 
-    def _play_again(self, a_L: NDArray[np.int64], starts_L: NDArray[np.int64]) -> None:
-        """Play one row again in the lanes that have begun; the others' rows are never sampled."""
+    def _replay_row(self, a_L: NDArray[np.int64], starts_L: NDArray[np.int64]) -> None:
+        """Replay one row in the environments whose segment has begun; others are never sampled."""
         emulators, row = self._emulators, self._num_rows
-        for number in np.flatnonzero(starts_L == row):
-            stretch, _ = self._stretches[number][0]
-            emulators.states_LFHW[number] = emulators.lanes[number].begin(stretch, row)
+        for index in np.flatnonzero(starts_L == row):
+            segment, _ = self._segments[index][0]
+            emulators.states_LFHW[index] = emulators.emulators[index].begin(segment, row)
         step = emulators.step(a_L, starts_L <= row)
-        self._keep(a_L, step)
+        self._store(a_L, step)
 
     def _checksum(self) -> int:
         return zlib.crc32(self._emulators.states_LFHW.tobytes())

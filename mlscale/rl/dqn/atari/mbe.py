@@ -1,6 +1,6 @@
-"""Model-based exploration from pixels: among latents, go where the least familiar one is.
+"""Model-based exploration from pixels: take the action with the most novel predicted latent.
 
-Shape letters: L lanes; B transitions; A actions; D features of a latent; H hidden units.
+Shape suffixes: L environments; B batch size; A actions; D latent features; H hidden units.
 """
 
 from __future__ import annotations
@@ -12,83 +12,89 @@ import numpy as np
 
 from mlscale.core.errors import WorkFailed
 from mlscale.rl.dqn.exploration.base import Explorer
-from mlscale.rl.dqn.exploration.moments import DecayingMoments
+from mlscale.rl.dqn.exploration.moments import EmaMeanStd
 from mlscale.rl.dqn.learning.gradients import FusedAdam
-from mlscale.rl.dqn.learning.networks import glorot_bound, load_weights, tensors_of
+from mlscale.rl.dqn.learning.networks import (
+    compute_glorot_bound,
+    get_prefixed_state_dict,
+    load_prefixed_state_dict,
+)
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor, nn
 
     from mlscale.rl.dqn.atari.config import LatentMbeConfig
-    from mlscale.rl.dqn.atari.density import Density
-    from mlscale.rl.dqn.replay.memory import Memory
+    from mlscale.rl.dqn.atari.density import NoveltyEstimator
+    from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer
 
     FloatArray = NDArray[np.float32]
 
-VISITED_DECAY = 0.999
-"""Per step of all lanes."""
-CANDIDATES = 8
-"""Stretches drawn for each one fitted: with values acting, few are of one action."""
-STATISTICS_DECAY = 0.99
-"""Per fit."""
-SMALLEST_SCALE = np.float32(1e-6)
-"""Of changes, in standard deviations of the latents: nothing may have moved in a batch."""
+VISITED_STATS_DECAY = 0.999
+"""EMA decay of the visited latents' statistics, per vectorized step."""
+CANDIDATES_PER_SAMPLE = 8
+"""Sequences sampled per training example; under the greedy policy, few repeat one action."""
+MODEL_STATS_DECAY = 0.99
+"""EMA decay of the dynamics model's normalization statistics, per update."""
+MIN_CHANGE_SCALE = np.float32(1e-6)
+"""Lower bound on the RMS latent change, in standard deviations; a batch may have no motion."""
 
 
-class Encoder(Protocol):
-    """Latents of states: those that a network makes of frames."""
+class LatentEncoder(Protocol):
+    """Encodes frame stacks as latent vectors."""
 
-    def of(self, frames_NFHW: Tensor) -> Tensor:
-        """Return the latents (N, D) of states."""
+    def encode(self, frames_NFHW: Tensor) -> Tensor:
+        """Encode a tensor of states as latents (N, D)."""
 
     def __call__(self, frames_NFHW: NDArray[Any]) -> NDArray[np.float32]:
-        """Return the latents (N, D) of states."""
+        """Encode a NumPy array of states as latents (N, D)."""
 
 
-class AsTheyAre:
-    """Latents of states that are latents already, since acting needed them."""
+class IdentityEncoder:
+    """The encoder for states that are already latents, because acting computed them."""
 
-    def of(self, frames_NFHW: Tensor) -> Tensor:
-        """Return the latents (N, D) given."""
+    def encode(self, frames_NFHW: Tensor) -> Tensor:
+        """Return a tensor of latents (N, D) unchanged."""
         return frames_NFHW
 
     def __call__(self, frames_NFHW: NDArray[Any]) -> NDArray[np.float32]:
-        """Return the latents (N, D) given."""
+        """Return a NumPy array of latents (N, D) unchanged."""
         return frames_NFHW
 
 
 class LatentExplorer(Explorer):
-    """Of the actions' predicted next latents takes the least familiar one.
+    """Takes the action whose predicted next latent is most novel.
 
-    An exploratory action is held for some steps, and the model is one of the whole hold: a single
-    step of four frames moves a latent too little to tell the actions apart. It is fitted to
-    replayed stretches in which one action was held, by whichever policy, once or more for every
-    action asked for: where few are, it may lag behind the encoder, and little is lost. What the
-    density sees is standardized by the features of the last thousands of steps: those that hardly
-    vary tell where one is, too. Actions are random until the model was fitted and there are
-    latents to compare with; equally unfamiliar ones are chosen among at random.
+    An exploratory action is repeated for several steps, and the dynamics model predicts the effect
+    of the whole repeat: one step of four frames changes a latent too little to distinguish actions.
+    The model trains on replayed sequences in which any policy repeated one action, at least once
+    per exploratory action. If those are rare, it may lag behind the encoder, but then it also
+    matters little.
+
+    Latents are standardized with statistics of the last few thousand steps before scoring, because
+    low-variance features also carry information about the state. Actions are random until the model
+    has been updated and two latents have been seen. Ties are broken at random.
 
     Args:
-        num_actions: A.
-        num_features: D.
-        latents: From frames to latents.
-        dynamics: Predicts next latents.
-        density: Knows the latents visited.
-        config: When and how the model is fitted.
-        hold_steps: Steps an exploratory action is held for.
-        rng: Draws random actions and the transitions to fit.
+        num_actions: Number of discrete actions A.
+        num_features: Latent dimension D.
+        latents: Encodes frame stacks as latents.
+        dynamics: Predicts the next latents.
+        density: Scores novelty against the visited latents.
+        config: Batch size and schedule of the dynamics model updates.
+        hold_steps: Number of steps for which an exploratory action is repeated.
+        rng: RNG for random actions and training batches.
 
-    Source: Gou and Liu 2019, algorithm 1, on latents instead of states.
+    Source: Gou and Liu 2019, algorithm 1, applied to latents instead of states.
     """
 
     def __init__(
         self,
         num_actions: int,
         num_features: int,
-        latents: Encoder,
+        latents: LatentEncoder,
         dynamics: LatentDynamics,
-        density: Density,
+        density: NoveltyEstimator,
         config: LatentMbeConfig,
         hold_steps: int,
         rng: np.random.Generator,
@@ -96,16 +102,16 @@ class LatentExplorer(Explorer):
         self._num_actions, self._latents = num_actions, latents
         self._dynamics, self._density, self._config = dynamics, density, config
         self._hold_steps, self._rng = hold_steps, rng
-        self._visited = DecayingMoments(num_features, VISITED_DECAY)
-        self._num_due = 0  # updates; none when a state is saved: the trainer acts, then learns
+        self._visited = EmaMeanStd(num_features, VISITED_STATS_DECAY)
+        self._num_due = 0  # pending updates; always 0 at a checkpoint, which follows `learn`
 
     def act(self, s_LD: NDArray[Any]) -> NDArray[np.int64]:
-        """Return the action (L,) with the least familiar predicted next latent of each state."""
+        """Return the action (L,) with the most novel predicted next latent for each state."""
         self._num_due += len(s_LD) * self._config.fits_per_action
         if self._density.num_seen < 2 or not self._dynamics.num_fits:
             return self._rng.integers(0, self._num_actions, len(s_LD))
         next_LAD = self._dynamics.predict(self._latents(s_LD))
-        next_ND = self._standardise(next_LAD.reshape(-1, next_LAD.shape[-1]))
+        next_ND = self._standardize(next_LAD.reshape(-1, next_LAD.shape[-1]))
         novelty_LA = self._density.novelty(next_ND).reshape(next_LAD.shape[:2])
         best_L1 = novelty_LA.max(axis=1, keepdims=True)
         tie_break_LA = np.where(novelty_LA == best_L1, self._rng.random(novelty_LA.shape), -1.0)
@@ -114,68 +120,60 @@ class LatentExplorer(Explorer):
         return a_L
 
     def observe(self, s_tm1_LD: NDArray[Any], s_t_LD: NDArray[Any]) -> None:
-        """Take in the states (L, 4, 84, 84) before and after a step."""
+        """Encode the new states (L, 4, 84, 84) and add them to the visited latents."""
         z_LD = self._latents(s_t_LD)
         self._visited = self._visited.with_batch(z_LD)
-        self._density.add(self._standardise(z_LD))
+        self._density.add(self._standardize(z_LD))
 
-    def _standardise(self, z_ND: NDArray[np.float32]) -> NDArray[np.float32]:
+    def _standardize(self, z_ND: NDArray[np.float32]) -> NDArray[np.float32]:
         return (z_ND - self._visited.mean) / self._visited.std
 
-    def learn(self, memory: Memory, step: int) -> None:
-        """Fit the model as often as actions were chosen since."""
+    def learn(self, buffer: BaseReplayBuffer, step: int) -> None:
+        """Run the dynamics model updates owed for the exploratory actions since the last call."""
         config = self._config
         num_fits, self._num_due = self._num_due, 0
-        if step >= config.fit_from_steps and len(memory):
+        if step >= config.fit_from_steps and len(buffer):
             for _ in range(num_fits):
-                self._fit(memory)
+                self._fit(buffer)
 
-    def _fit(self, memory: Memory) -> None:
+    def _fit(self, buffer: BaseReplayBuffer) -> None:
         config = self._config
-        index_N = memory.steps.draw(CANDIDATES * config.batch, self._rng)
-        index_N = index_N[memory.steps.held(index_N, self._hold_steps)]
+        index_N = buffer.steps.sample_indices(CANDIDATES_PER_SAMPLE * config.batch, self._rng)
+        index_N = index_N[buffer.steps.is_single_action(index_N, self._hold_steps)]
         if not len(index_N):
             return
-        batch = memory.take(np.resize(index_N, config.batch), n_step=self._hold_steps)
-        z_tm1_BD, z_t_BD = self._latents.of(batch.s_tm1_BD), self._latents.of(batch.s_t_BD)
+        batch = buffer.take(np.resize(index_N, config.batch), n_step=self._hold_steps)
+        z_tm1_BD, z_t_BD = self._latents.encode(batch.s_tm1_BD), self._latents.encode(batch.s_t_BD)
         self._dynamics.fit(z_tm1_BD, batch.a_tm1_B, z_t_BD)
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return model, density and generator."""
-        dynamics_tensors, dynamics = self._dynamics.saved()
-        density_tensors, density = self._density.saved()
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the state of the dynamics model, novelty estimator, statistics and RNG."""
+        dynamics_tensors, dynamics = self._dynamics.state_dict()
+        density_tensors, density = self._density.state_dict()
         return {**dynamics_tensors, **density_tensors}, {
             "dynamics": dynamics,
             "density": density,
-            "visited": self._visited.saved(),
+            "visited": self._visited.state_dict(),
             "rng": self._rng.bit_generator.state,
             "novelty": self.novelty,
         }
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put model, density and generator back."""
-        self._dynamics.load(tensors, state["dynamics"])
-        self._density.load(tensors, state["density"])
-        self._visited = DecayingMoments.loaded(state["visited"])
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the state of the dynamics model, novelty estimator, statistics and RNG."""
+        self._dynamics.load_state_dict(tensors, state["dynamics"])
+        self._density.load_state_dict(tensors, state["density"])
+        self._visited = EmaMeanStd.from_state_dict(state["visited"])
         self._rng.bit_generator.state = state["rng"]
         self.novelty = state["novelty"]
 
 
 class LatentDynamics:
-    """Predicts the next latent of every action from the latent of a state.
+    """Predicts the next latent of every action with a one-hidden-layer MLP.
 
-    A perceptron with one hidden layer sees standardized features, and gives the changes in units
-    of those standard deviations times the running root mean square of such changes. Without that
-    it would learn next to nothing of an untrained encoder, whose features hardly vary beside what
-    is constant in them. The first layer is a product with the latent plus a row per action, so
-    that all actions of a state share one product.
-
-    Args:
-        num_features: D.
-        num_actions: A.
-        hidden: H.
-        lr: Learning rate of Adam.
-        rng: Draws the first weights.
+    The inputs are standardized. The outputs are changes, in units of the input standard deviations
+    times the running RMS of such changes. Without this scaling the model would learn almost nothing
+    from an untrained encoder, whose features are nearly constant. The first layer is a linear map
+    of the latent plus an action embedding, so all actions of a state share one matmul.
     """
 
     def __init__(
@@ -183,41 +181,40 @@ class LatentDynamics:
     ) -> None:
         self._network = _make_network(num_features, num_actions, hidden, rng)
         self._adam = FusedAdam(self._network, lr)
-        # NumPy on the very memory of the weights, which Adam updates in place.
+        # NumPy views of the weights, which Adam updates in place.
         self._weights = {
             name: parameter.detach().numpy() for name, parameter in self._network.named_parameters()
         }
-        self._latents = DecayingMoments(num_features, STATISTICS_DECAY)
-        self._changes = DecayingMoments(1, STATISTICS_DECAY)
+        self._latents = EmaMeanStd(num_features, MODEL_STATS_DECAY)
+        self._changes = EmaMeanStd(1, MODEL_STATS_DECAY)
 
     @property
     def num_fits(self) -> int:
-        """Updates so far."""
+        """The number of gradient steps taken so far."""
         return self._latents.num_added
 
     def fit(self, z_tm1_BD: Tensor, a_B: Tensor, z_t_BD: Tensor) -> float:
-        """Take one step of Adam and return the loss before it.
+        """Take one Adam step on latent transitions and return the loss from before the step.
 
         Args:
-            z_tm1_BD: (B, D) latents before; no gradient reaches what they came from.
-            a_B: (B,) actions taken, as indices.
-            z_t_BD: (B, D) latents after.
+            z_tm1_BD: (B, D) latents; no gradient flows back to the encoder.
+            a_B: (B,) action indices.
+            z_t_BD: (B, D) next latents.
 
         Returns:
-            The mean squared error of the changes, in squares of their root mean square: about 1
-            is what predicting no change would give.
+            The MSE of the normalized changes. Predicting no change gives about 1.
 
         Raises:
-            WorkFailed: The loss is NaN or infinite; nothing was changed.
+            WorkFailed: The loss is NaN or infinite. The model is unchanged.
         """
         import torch
 
         z_BD, next_BD = z_tm1_BD.detach().numpy(), z_t_BD.detach().numpy()
-        with np.errstate(invalid="ignore", over="ignore"):  # the loss shows them
+        with np.errstate(invalid="ignore", over="ignore"):  # detected in the loss below
             latents = self._latents.with_batch(z_BD)
             changes_BD = (next_BD - z_BD) / latents.std
             changes = self._changes.with_batch(changes_BD.reshape(-1, 1))
-            scale = max(changes.root_mean_square, SMALLEST_SCALE)
+            scale = max(changes.root_mean_square, MIN_CHANGE_SCALE)
             target_BD = torch.from_numpy(changes_BD / scale)
         x_BD = torch.from_numpy((z_BD - latents.mean) / latents.std)
         network: Any = self._network
@@ -225,50 +222,50 @@ class LatentDynamics:
         loss = (network.out(hidden_BH) - target_BD).square().mean()
         value = float(loss.item())
         if not math.isfinite(value):
-            raise WorkFailed(f"the latent model diverged: its loss became {value}")
+            raise WorkFailed(f"the latent dynamics model diverged: its loss became {value}")
         self._adam.step(torch.autograd.grad(loss, list(self._network.parameters())))
         self._latents, self._changes = latents, changes
         return value
 
     def predict(self, z_LD: FloatArray) -> FloatArray:
-        """Return the next latents (L, A, D) of all actions, of latents (L, D).
+        """Predict the next latent (L, A, D) of every action from latents (L, D).
 
-        Before the first fit these are the latents as they are.
+        Before the first update, the prediction equals the input.
         """
         weights, latents = self._weights, self._latents
         x_LD = (z_LD - latents.mean) / latents.std
         of_latent_LH = x_LD @ weights["of_latent.weight"].T + weights["of_latent.bias"]
         hidden_LAH = of_latent_LH[:, None] + weights["of_action.weight"]
         np.maximum(hidden_LAH, 0.0, out=hidden_LAH)
-        num_lanes, num_actions, hidden = hidden_LAH.shape
+        num_envs, num_actions, hidden = hidden_LAH.shape
         change_ND = hidden_LAH.reshape(-1, hidden) @ weights["out.weight"].T
         change_ND += weights["out.bias"]
         change_ND *= latents.std * self._changes.root_mean_square
-        next_LAD: FloatArray = change_ND.reshape(num_lanes, num_actions, -1)
+        next_LAD: FloatArray = change_ND.reshape(num_envs, num_actions, -1)
         next_LAD += z_LD[:, None]
         return next_LAD
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return weights, the optimizer's state and the statistics, for a checkpoint."""
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the weights, optimizer state and normalization statistics for a checkpoint."""
         tensors = {
-            **tensors_of(self._network, "latent_model"),
-            **self._adam.saved("latent_adam"),
+            **get_prefixed_state_dict(self._network, "latent_model"),
+            **self._adam.state_dict("latent_adam"),
         }
-        statistics = {"latents": self._latents.saved(), "changes": self._changes.saved()}
+        statistics = {"latents": self._latents.state_dict(), "changes": self._changes.state_dict()}
         return tensors, statistics
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
-        load_weights(self._network, "latent_model", tensors)
-        self._adam.load("latent_adam", tensors)
-        self._latents = DecayingMoments.loaded(state["latents"])
-        self._changes = DecayingMoments.loaded(state["changes"])
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the checkpoint state returned by `state_dict`."""
+        load_prefixed_state_dict(self._network, "latent_model", tensors)
+        self._adam.load_state_dict("latent_adam", tensors)
+        self._latents = EmaMeanStd.from_state_dict(state["latents"])
+        self._changes = EmaMeanStd.from_state_dict(state["changes"])
 
 
 def _make_network(
     num_features: int, num_actions: int, hidden: int, rng: np.random.Generator
 ) -> nn.Module:
-    """Return layers of_latent (D to H), of_action (a row of H per action) and out (H to D)."""
+    """Create the layers `of_latent` (D to H), `of_action` (H-dim embedding) and `out` (H to D)."""
     import torch
     from torch import nn
 
@@ -279,8 +276,12 @@ def _make_network(
             "out": nn.Linear(hidden, num_features),
         }
     )
-    first = glorot_bound(num_features + num_actions, hidden)
-    bounds = {"of_latent": first, "of_action": first, "out": glorot_bound(hidden, num_features)}
+    first = compute_glorot_bound(num_features + num_actions, hidden)
+    bounds = {
+        "of_latent": first,
+        "of_action": first,
+        "out": compute_glorot_bound(hidden, num_features),
+    }
     with torch.no_grad():
         for name, layer in network.items():
             weight: Any = layer.weight

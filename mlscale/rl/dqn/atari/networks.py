@@ -1,44 +1,45 @@
-"""Networks from four gray frames to action values: an encoder, then a head.
+"""Atari Q-networks: a convolutional encoder of four grayscale frames, followed by a head.
 
-Frames come as uint8 and are scaled here. `CompactNetwork`, made to learn from many emulators at
-once, sees them at half the size and less the game's still picture. In bfloat16 the encoder computes
-under autocast, about twice as fast on CPUs that have the instructions; the head stays in float32,
-because action values often differ by less than bfloat16 can tell apart.
+Frames are passed as uint8 and scaled here. `CompactNetwork`, designed for PQN, uses half-resolution
+frames with the static background subtracted. In bfloat16 the encoder runs under autocast, which is
+about twice as fast on CPUs with native support. The head stays in float32, because Q-values often
+differ by less than the resolution of bfloat16.
 
-Letters: N rows, F = 4 stacked frames, H = W = 84, C channels, D features, A actions.
+Shape suffixes: N batch size; F = 4 stacked frames; H = W = 84; C channels; D features; A actions.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+
+from mlscale.rl.dqn.learning.dueling import DuelingHead
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     import numpy as np
-    import torch
     from numpy.typing import NDArray
-    from torch import Tensor
 
-STACK = 4
-COMPACT_SIZE = 42
-"""Pixels of a side of the frames that a compact network sees."""
-COMPACT_SHAPE = (32, 32)
-SMALL_SHAPE = (16, 32, 32)
-NATURE_SHAPE = (32, 64, 64)
-IMPALA_SHAPE = (16, 32, 32)
+FRAME_STACK_SIZE = 4
+COMPACT_FRAME_SIZE = 42
+"""Side length, in pixels, of the compact network's input frames."""
+COMPACT_CHANNELS = (32, 32)
+SMALL_CHANNELS = (16, 32, 32)
+NATURE_CHANNELS = (32, 64, 64)
+IMPALA_CHANNELS = (16, 32, 32)
 
 
-class ValueNetwork(nn.Module):
-    """Action values of stacked frames.
+class AtariQNetwork(nn.Module):
+    """Computes Q-values from stacked frames.
 
     Args:
-        encoder: From (N, 4, 84, 84) in 0..1 to (N, D) features.
-        head: From (N, D) to (N, A).
-        bfloat16: Whether the encoder computes in bfloat16.
-        channels_last: Whether the encoder is faster on CPUs with channels last in memory.
+        encoder: Maps (N, 4, 84, 84) frames in [0, 1] to (N, D) features.
+        head: Maps (N, D) features to (N, A) Q-values.
+        bfloat16: Whether to run the encoder in bfloat16.
+        channels_last: Whether the encoder is faster on CPUs in channels-last memory format.
     """
 
     def __init__(
@@ -53,65 +54,57 @@ class ValueNetwork(nn.Module):
         self.encoder, self.head = encoder, head
         self._bfloat16, self._channels_last = bfloat16, channels_last
 
-    def scaled(self, frames_NFHW: Tensor, dtype: torch.dtype) -> Tensor:
-        """Return uint8 frames in 0..1, in the order in memory that the encoder is fastest with."""
-        import torch
-
+    def preprocess(self, frames_NFHW: Tensor, dtype: torch.dtype) -> Tensor:
+        """Scale uint8 frames to [0, 1] and convert them to the encoder's fastest memory format."""
         x_NFHW = frames_NFHW.to(dtype).div_(255)
-        # In float32 the gradient of an encoder's first weights takes a third of the time with
-        # channels last. Measured on CPUs, so elsewhere the order is left as it is.
-        is_recorded_float32 = torch.is_grad_enabled() and dtype == torch.float32
-        if x_NFHW.device.type == "cpu" and (self._channels_last or is_recorded_float32):
+        # In float32, the first layer's weight gradient is three times faster with channels last.
+        # This was measured on CPUs, so other devices keep the default memory format.
+        needs_float32_grad = torch.is_grad_enabled() and dtype == torch.float32
+        if x_NFHW.device.type == "cpu" and (self._channels_last or needs_float32_grad):
             x_NFHW = x_NFHW.contiguous(memory_format=torch.channels_last)
         return x_NFHW
 
     def features(self, frames_NFHW: Tensor) -> Tensor:
         """Return the encoder's features (N, D) of uint8 frames, in float32."""
-        import torch
-
-        x_NFHW = self.scaled(frames_NFHW, torch.bfloat16 if self._bfloat16 else torch.float32)
+        x_NFHW = self.preprocess(frames_NFHW, torch.bfloat16 if self._bfloat16 else torch.float32)
         with torch.autocast(frames_NFHW.device.type, torch.bfloat16, enabled=self._bfloat16):
             features_ND: Tensor = self.encoder(x_NFHW)
         return features_ND.float()
 
     def forward(self, frames_NFHW: Tensor) -> Tensor:
-        """Return the values (N, A) of uint8 frames (N, 4, 84, 84)."""
+        """Compute the Q-values (N, A) of uint8 frames (N, 4, 84, 84)."""
         values_NA: Tensor = self.head(self.features(frames_NFHW))
         return values_NA
 
 
-class CompactNetwork(ValueNetwork):
-    """Action values of frames at half the size, less the game's still picture.
+class CompactNetwork(AtariQNetwork):
+    """A Q-network for half-resolution frames with the game's static background subtracted.
 
-    Frames of 84 pixels are averaged over squares of two, which gives what an emulator's screen
-    shrunk to 42 pixels is. Without the still picture, layer normalization makes a ball of one
-    pixel as strong a signal as a background.
+    84-pixel frames are average-pooled by 2, which matches downscaling the emulator screen to 42
+    pixels. With the background removed, layer normalization makes a one-pixel ball as strong a
+    signal as a whole background.
 
     Attributes:
-        background: (42, 42) the still picture, set before training.
+        background: (42, 42) median frame of the game, set before training.
 
-    Source: Gallici et al. 2024 (layer normalization in place of a target network); the size and
-    the background are ours.
+    Source: Gallici et al. 2024 for layer normalization in place of a target network. The resolution
+    and the background subtraction are not from the paper.
     """
 
     background: Tensor
 
     def __init__(self, encoder: nn.Module, head: nn.Module, *, bfloat16: bool = False) -> None:
-        import torch
-
         super().__init__(encoder, head, bfloat16=bfloat16, channels_last=True)
-        self.register_buffer("background", torch.zeros(COMPACT_SIZE, COMPACT_SIZE))
+        self.register_buffer("background", torch.zeros(COMPACT_FRAME_SIZE, COMPACT_FRAME_SIZE))
 
-    def scaled(self, frames_NFHW: Tensor, dtype: torch.dtype) -> Tensor:
-        """Return uint8 frames of 84 or 42 pixels less the still picture, in -1..1."""
-        import torch
-
-        x_NFHW = frames_NFHW.to(torch.float32)  # keeps an order in memory that is channels last
-        if x_NFHW.shape[-1] != COMPACT_SIZE:
+    def preprocess(self, frames_NFHW: Tensor, dtype: torch.dtype) -> Tensor:
+        """Downscale uint8 frames to 42 pixels, subtract the background and scale to [-1, 1]."""
+        x_NFHW = frames_NFHW.to(torch.float32)  # preserves a channels-last layout
+        if x_NFHW.shape[-1] != COMPACT_FRAME_SIZE:
             x_NFHW = nn.functional.avg_pool2d(x_NFHW, 2)
-        # One picture laid out as the frames are: broadcast over channels, the sum is not vectorized
-        still_1FHW = torch.empty_like(x_NFHW[:1]).copy_(self.background / -255)
-        x_NFHW = torch.add(still_1FHW, x_NFHW, alpha=1 / 255)
+        # Match the frames' memory layout: an add that broadcasts over channels is not vectorized.
+        background_1FHW = torch.empty_like(x_NFHW[:1]).copy_(self.background / -255)
+        x_NFHW = torch.add(background_1FHW, x_NFHW, alpha=1 / 255)
         return x_NFHW.to(dtype).contiguous(memory_format=torch.channels_last)
 
 
@@ -119,16 +112,16 @@ class ChannelNorm(nn.LayerNorm):
     """Layer normalization over the channels of each position."""
 
     def forward(self, x_NCHW: Tensor) -> Tensor:
-        """Return a tensor of the shape of the input."""
-        x_NHWC = x_NCHW.permute(0, 2, 3, 1)  # a view where channels are last in memory
+        """Normalize an (N, C, H, W) tensor over its channels."""
+        x_NHWC = x_NCHW.permute(0, 2, 3, 1)  # contiguous if the input is channels-last
         return super().forward(x_NHWC).permute(0, 3, 1, 2)
 
 
-def compact_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
-    """Return two convolutions and a linear layer, each with layer normalization."""
+def make_compact_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
+    """Create an encoder of two convolutions and a linear layer, each with layer normalization."""
     first, second = channels
     return nn.Sequential(
-        nn.Conv2d(STACK, first, 6, stride=3),
+        nn.Conv2d(FRAME_STACK_SIZE, first, 6, stride=3),
         ChannelNorm(first),
         nn.ReLU(),
         nn.Conv2d(first, second, 3, stride=2),
@@ -141,14 +134,14 @@ def compact_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequenti
     )
 
 
-def nature_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
-    """Return three convolutions and a linear layer.
+def make_nature_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
+    """Create the Nature DQN encoder: three convolutions and a linear layer.
 
     Source: Mnih et al. 2015, methods, with 32, 64 and 64 channels and 512 features.
     """
     first, second, third = channels
     return nn.Sequential(
-        nn.Conv2d(STACK, first, 8, stride=4),
+        nn.Conv2d(FRAME_STACK_SIZE, first, 8, stride=4),
         nn.ReLU(),
         nn.Conv2d(first, second, 4, stride=2),
         nn.ReLU(),
@@ -160,8 +153,8 @@ def nature_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequentia
     )
 
 
-class Residual(nn.Module):
-    """Two convolutions whose output is added to their input."""
+class ResidualBlock(nn.Module):
+    """The IMPALA residual block: two convolutions and a skip connection."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
@@ -173,24 +166,24 @@ class Residual(nn.Module):
         )
 
     def forward(self, x_NCHW: Tensor) -> Tensor:
-        """Return a tensor of the shape of the input."""
+        """Apply the residual block, preserving the (N, C, H, W) shape."""
         y_NCHW: Tensor = x_NCHW + self.body(x_NCHW)
         return y_NCHW
 
 
-def impala_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
-    """Return three stages of a convolution, a pooling and two residual blocks, then a linear layer.
+def make_impala_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequential:
+    """Create the IMPALA encoder: three convolution, pooling and residual stages, then a linear.
 
     Source: Espeholt et al. 2018, figure 3, the larger architecture without its LSTM.
     """
     layers: list[nn.Module] = []
-    num_in = STACK
+    num_in = FRAME_STACK_SIZE
     for num_out in channels:
         layers += [
             nn.Conv2d(num_in, num_out, 3, padding=1),
             nn.MaxPool2d(3, stride=2, padding=1),
-            Residual(num_out),
-            Residual(num_out),
+            ResidualBlock(num_out),
+            ResidualBlock(num_out),
         ]
         num_in = num_out
     size = 11  # 84 halved three times, rounded up
@@ -198,14 +191,14 @@ def impala_encoder(channels: tuple[int, ...], num_features: int) -> nn.Sequentia
     return nn.Sequential(*layers)
 
 
-class Size(NamedTuple):
-    """A network by name.
+class EncoderSpec(NamedTuple):
+    """The architecture of a named Atari encoder.
 
     Attributes:
-        encoder: Makes its encoder.
-        channels: Channels of its stages.
-        num_features: D.
-        channels_last: As for `ValueNetwork`.
+        encoder: Creates the encoder from `channels` and `num_features`.
+        channels: Output channels of each stage.
+        num_features: Number of output features D.
+        channels_last: Whether the encoder is faster on CPUs in channels-last memory format.
     """
 
     encoder: Callable[[tuple[int, ...], int], nn.Sequential]
@@ -214,58 +207,52 @@ class Size(NamedTuple):
     channels_last: bool = False
 
 
-SIZES = {
-    "compact": Size(compact_encoder, COMPACT_SHAPE, 256, channels_last=True),
-    "small": Size(nature_encoder, SMALL_SHAPE, 256),
-    "nature": Size(nature_encoder, NATURE_SHAPE, 512),
-    "impala": Size(impala_encoder, IMPALA_SHAPE, 256, channels_last=True),
+ENCODER_SPECS = {
+    "compact": EncoderSpec(make_compact_encoder, COMPACT_CHANNELS, 256, channels_last=True),
+    "small": EncoderSpec(make_nature_encoder, SMALL_CHANNELS, 256),
+    "nature": EncoderSpec(make_nature_encoder, NATURE_CHANNELS, 512),
+    "impala": EncoderSpec(make_impala_encoder, IMPALA_CHANNELS, 256, channels_last=True),
 }
 
 
-def make_network(
+def make_atari_q_network(
     kind: str,
     num_actions: int,
     seed: int = 0,
     *,
     head: str = "plain",
     bfloat16: bool = False,
-) -> ValueNetwork:
-    """Return a new network with torch's default first weights.
+) -> AtariQNetwork:
+    """Create a randomly initialized Atari Q-network.
 
     Args:
-        kind: compact, small, nature or impala.
-        num_actions: A.
-        seed: Draws the first weights.
-        head: plain or dueling; the streams of a dueling head begin after the encoder's last
-            layer, where Wang et al. 2016 begin them before it, so that features stay few.
-        bfloat16: Whether the encoder computes in bfloat16.
+        kind: Encoder name: compact, small, nature or impala.
+        num_actions: Number of discrete actions A.
+        seed: Seed of the initial weights.
+        head: "plain" or "duelling". The dueling streams start after the encoder's last layer, not
+            before it as in Wang et al. 2016, to keep the feature vector small.
+        bfloat16: Whether to run the encoder in bfloat16.
     """
-    import torch
-
-    from mlscale.rl.dqn.learning.dueling import DuellingHead
-
-    size = SIZES[kind]
+    spec = ENCODER_SPECS[kind]
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        encoder = size.encoder(size.channels, size.num_features)
-        last: nn.Module = nn.Linear(size.num_features, num_actions)
+        encoder = spec.encoder(spec.channels, spec.num_features)
+        head_module: nn.Module = nn.Linear(spec.num_features, num_actions)
         if head == "duelling":
-            last = DuellingHead(size.num_features, size.num_features, num_actions)
+            head_module = DuelingHead(spec.num_features, spec.num_features, num_actions)
         if kind == "compact":
-            _start_even(encoder, last)
-            return CompactNetwork(encoder, last, bfloat16=bfloat16)
-    return ValueNetwork(encoder, last, bfloat16=bfloat16, channels_last=size.channels_last)
+            _init_kaiming(encoder, head_module)
+            return CompactNetwork(encoder, head_module, bfloat16=bfloat16)
+    return AtariQNetwork(encoder, head_module, bfloat16=bfloat16, channels_last=spec.channels_last)
 
 
-def _start_even(encoder: nn.Module, head: nn.Module) -> None:
-    """Draw weights that keep the size of signals, and small first values.
+def _init_kaiming(encoder: nn.Module, head: nn.Module) -> None:
+    """Apply Kaiming normal initialization, and shrink the last layer for small initial Q-values.
 
     Source: He et al. 2015, equation 10.
     """
-    import torch
-
-    layers = [one for one in encoder.modules() if isinstance(one, nn.Conv2d | nn.Linear)]
-    layers += [one for one in head.modules() if isinstance(one, nn.Linear)]
+    layers = [module for module in encoder.modules() if isinstance(module, nn.Conv2d | nn.Linear)]
+    layers += [module for module in head.modules() if isinstance(module, nn.Linear)]
     for layer in layers:
         nn.init.kaiming_normal_(layer.weight, nonlinearity="relu")
         if layer.bias is not None:
@@ -274,32 +261,24 @@ def _start_even(encoder: nn.Module, head: nn.Module) -> None:
         layers[-1].weight.mul_(0.1)
 
 
-class Latents:
-    """A network's features, always in float32; no gradient leads back into it.
+class FeatureExtractor:
+    """Computes a Q-network's encoder features in float32, without gradients.
 
-    In bfloat16 what a small moving thing changes in the features is rounded away: exploration
-    alone then never crossed the road in Freeway.
-
-    Args:
-        network: Its encoder gives the features.
-        device: Torch device of the network.
+    bfloat16 rounds away the feature changes caused by small moving objects. With it, pure
+    exploration never crossed the road in Freeway.
     """
 
-    def __init__(self, network: ValueNetwork, device: str = "cpu") -> None:
+    def __init__(self, network: AtariQNetwork, device: str = "cpu") -> None:
         self._network, self._device = network, device
 
-    def of(self, frames_NFHW: Tensor) -> Tensor:
-        """Return the latents (N, D) of uint8 frames, on the CPU."""
-        import torch
-
+    def encode(self, frames_NFHW: Tensor) -> Tensor:
+        """Encode a tensor of uint8 frames as latents (N, D) on the CPU."""
         with torch.no_grad():
-            x_NFHW = self._network.scaled(frames_NFHW.to(self._device), torch.float32)
+            x_NFHW = self._network.preprocess(frames_NFHW.to(self._device), torch.float32)
             features_ND: Tensor = self._network.encoder(x_NFHW)
         return features_ND.cpu()
 
     def __call__(self, frames_NFHW: NDArray[Any]) -> NDArray[np.float32]:
-        """Return the latents (N, D) of uint8 frames (N, 4, 84, 84)."""
-        import torch
-
-        latents_ND: NDArray[np.float32] = self.of(torch.from_numpy(frames_NFHW)).numpy()
+        """Encode a NumPy array of uint8 frames (N, 4, 84, 84) as latents (N, D)."""
+        latents_ND: NDArray[np.float32] = self.encode(torch.from_numpy(frames_NFHW)).numpy()
         return latents_ND

@@ -1,13 +1,12 @@
-"""Learning from a rollout's pictures, with each distinct patch computed once.
+"""Faster CPU training on a rollout's frames by convolving each distinct patch only once.
 
-Most of an Atari screen is the same in many samples of a batch. A convolution's output at a position
-depends on the patch under it alone, and so does what a compact network does next: normalization
-over channels, and ReLU. So both convolutions run on the distinct patches of a batch, a tenth to a
-half of all. Values and gradients are the network's own, to rounding.
+Most of an Atari screen is identical across the samples of a batch. A convolution's output at a
+position depends only on the patch under it, and so do the compact network's channel normalization
+and ReLU. Both convolutions therefore run only on the distinct patches of a batch, which are 10% to
+50% of all patches. Q-values and gradients equal those of the network, up to rounding.
 
-Shape letters: N samples of a rollout; B of a batch; H, W rows and columns of positions; F stacked
-frames; U distinct patches; K positions or numbers of a patch; P positions of a sample; C channels;
-A actions.
+Shape suffixes: N rollout samples; B batch size; H, W positions; F stacked frames; U distinct
+patches; K elements per patch; P positions per sample; C channels; A actions.
 """
 
 from __future__ import annotations
@@ -28,17 +27,17 @@ if TYPE_CHECKING:
 
     Index = NDArray[np.int64]
 
-MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
-"""Of the hash of a patch: 2**64 over the golden ratio, which is odd."""
+PATCH_HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
+"""The odd multiplier of the patch hash: 2**64 divided by the golden ratio."""
 
 
-class Patches(NamedTuple):
-    """The distinct patches of some pictures.
+class DistinctPatches(NamedTuple):
+    """The deduplicated convolution patches of a set of images.
 
     Attributes:
-        ids_NHW: (N, H, W) which of them lies at each position of each picture.
-        content_UK: (U, K) what each holds, row by row.
-        position_U: (U,) where each lies, counted row by row.
+        ids_NHW: (N, H, W) ID of the patch at each position of each image.
+        content_UK: (U, K) values of each distinct patch, in row-major order.
+        position_U: (U,) row-major position of each distinct patch.
     """
 
     ids_NHW: Index
@@ -46,59 +45,61 @@ class Patches(NamedTuple):
     position_U: Index
 
 
-def distinct_patches(pictures_NHW: NDArray[np.integer[Any]], size: int, stride: int) -> Patches:
-    """Return the distinct patches at each position of a convolution without padding.
-
-    Patches are told apart by a hash of 64 bits.
+def find_distinct_patches(
+    images_NHW: NDArray[np.integer[Any]], size: int, stride: int
+) -> DistinctPatches:
+    """Deduplicate the patches at each position of an unpadded convolution, by a 64-bit hash.
 
     Args:
-        pictures_NHW: (N, H, W) a whole number for each pixel.
-        size: Pixels of a side of a patch.
-        stride: Pixels between two patches.
+        images_NHW: (N, H, W) images with one integer per pixel.
+        size: Kernel size.
+        stride: Convolution stride.
     """
-    # Samples last, so that every operation runs along rows of N numbers
-    pictures_HWN = np.ascontiguousarray(pictures_NHW.transpose(1, 2, 0))
-    keys_WHN = _hashed(_hashed(pictures_HWN, size, stride).swapaxes(0, 1), size, stride)
-    width, height, num = keys_WHN.shape
-    keys_PN = keys_WHN.swapaxes(0, 1).reshape(-1, num)
+    # Put the sample axis last, so that every operation is vectorized over N.
+    images_HWN = np.ascontiguousarray(images_NHW.transpose(1, 2, 0))
+    keys_WHN = _hash_row_windows(
+        _hash_row_windows(images_HWN, size, stride).swapaxes(0, 1), size, stride
+    )
+    width, height, num_samples = keys_WHN.shape
+    keys_PN = keys_WHN.swapaxes(0, 1).reshape(-1, num_samples)
 
-    # Number the runs of equal keys at each position
-    order_PN = keys_PN.argsort(axis=1) + num * np.arange(len(keys_PN))[:, None]
+    # Assign an ID to each run of equal hashes at each position.
+    order_PN = keys_PN.argsort(axis=1) + num_samples * np.arange(len(keys_PN))[:, None]
     sorted_PN = keys_PN.take(order_PN)
     is_new_PN = np.ones(keys_PN.shape, np.bool_)
     is_new_PN[:, 1:] = sorted_PN[:, 1:] != sorted_PN[:, :-1]
     ids = np.empty(keys_PN.size, np.int64)
     ids[order_PN.ravel()] = is_new_PN.cumsum() - 1
 
-    position_U, sample_U = np.divmod(order_PN[is_new_PN], num)
-    content = _windows(pictures_NHW, size, stride)[sample_U, *np.divmod(position_U, width)]
-    ids_NHW = ids.reshape(height, width, num).transpose(2, 0, 1)
-    return Patches(ids_NHW, content.reshape(len(content), -1), position_U)
+    position_U, sample_U = np.divmod(order_PN[is_new_PN], num_samples)
+    content = _view_patches(images_NHW, size, stride)[sample_U, *np.divmod(position_U, width)]
+    ids_NHW = ids.reshape(height, width, num_samples).transpose(2, 0, 1)
+    return DistinctPatches(ids_NHW, content.reshape(len(content), -1), position_U)
 
 
-def _hashed(x_HWN: NDArray[Any], size: int, stride: int) -> NDArray[np.uint64]:
-    """Return a hash of each stretch of `size` rows, one every `stride` rows."""
+def _hash_row_windows(x_HWN: NDArray[Any], size: int, stride: int) -> NDArray[np.uint64]:
+    """Hash each window of `size` consecutive rows, with the given stride."""
     starts = range(0, len(x_HWN) - size + 1, stride)
     keys = np.zeros((len(starts), *x_HWN.shape[1:]), np.uint64)
     for key_WN, start in zip(keys, starts, strict=True):  # one at a time stays in the cache
         for row_WN in x_HWN[start : start + size]:
             key_WN ^= row_WN.astype(np.uint64, copy=False)
-            key_WN *= MULTIPLIER
+            key_WN *= PATCH_HASH_MULTIPLIER
         key_WN ^= key_WN >> np.uint64(32)
     return keys
 
 
-def _windows(x_NHW: NDArray[Any], size: int, stride: int) -> NDArray[Any]:
+def _view_patches(x_NHW: NDArray[Any], size: int, stride: int) -> NDArray[Any]:
     """Return a view (N, H', W', size, size) of all patches."""
     return sliding_window_view(x_NHW, (size, size), axis=(1, 2))[:, ::stride, ::stride]
 
 
-class PatchValues:
-    """Action values of batches of a rollout's states, recorded for gradients; for CPUs.
+class DeduplicatedQFunction:
+    """Computes differentiable Q-values of a rollout's minibatches from distinct patches, on CPU.
 
     Args:
-        network: Computes in float32; updates in place are seen.
-        frames_NFHW: (N, 4, 42, 42) uint8 states; fastest with the frames last in memory.
+        network: A float32 compact network; in-place weight updates are visible.
+        frames_NFHW: (N, 4, 42, 42) uint8 states; fastest in channels-last memory format.
     """
 
     def __init__(self, network: CompactNetwork, frames_NFHW: Tensor) -> None:
@@ -107,32 +108,38 @@ class PatchValues:
         self._rest = [*layers[6:], network.head]
         first, second = ((conv.kernel_size[0], conv.stride[0]) for conv in (layers[0], layers[3]))
 
-        # The four frames of a pixel are one number, as the id of a patch is to the next layer
+        # Pack a pixel's four frames into one integer; patch IDs play that role for the next layer.
         frames_NHWF = frames_NFHW.permute(0, 2, 3, 1).contiguous().numpy()
-        self._pixels = distinct_patches(frames_NHWF.view(np.uint32)[..., 0], *first)
-        self._features = distinct_patches(self._pixels.ids_NHW, *second)
-        still = _windows(network.background.numpy()[None], *first).reshape(-1, first[0] ** 2)
-        self._still_PK = still.repeat(frames_NHWF.shape[-1], axis=1)
+        self._pixels = find_distinct_patches(frames_NHWF.view(np.uint32)[..., 0], *first)
+        self._features = find_distinct_patches(self._pixels.ids_NHW, *second)
+        background = _view_patches(network.background.numpy()[None], *first).reshape(
+            -1, first[0] ** 2
+        )
+        self._background_PK = background.repeat(frames_NHWF.shape[-1], axis=1)
 
     def __call__(self, index_B: Tensor) -> Tensor:
-        """Return the values (B, A) of the states with these indices (B,)."""
-        # From the last layer down: which patches does the batch need?
+        """Compute the Q-values (B, A) of the rollout states at the given indices (B,)."""
+        # Work backward from the second convolution to find the patches that this batch needs.
         pixels, features = self._pixels, self._features
-        needed_U, rows_BHW = _needed(features.ids_NHW[index_B.numpy()], len(features.content_UK))
-        needed_U, rows_UK = _needed(features.content_UK.take(needed_U, 0), len(pixels.content_UK))
+        needed_U, rows_BHW = _unique_with_inverse(
+            features.ids_NHW[index_B.numpy()], len(features.content_UK)
+        )
+        needed_U, rows_UK = _unique_with_inverse(
+            features.content_UK.take(needed_U, 0), len(pixels.content_UK)
+        )
 
         x_UK = pixels.content_UK.take(needed_U, 0).view(np.uint8).astype(np.float32)
-        x_UK -= self._still_PK.take(pixels.position_U[needed_U], 0)
-        y_UC = _convolved(torch.from_numpy(x_UK), *self._first, scale=1 / 255)
-        y_UC = _convolved(_rows(y_UC, rows_UK).flatten(1), *self._second)
-        y = _rows(y_UC, rows_BHW).permute(0, 3, 1, 2)
+        x_UK -= self._background_PK.take(pixels.position_U[needed_U], 0)
+        y_UC = _apply_conv_block(torch.from_numpy(x_UK), *self._first, scale=1 / 255)
+        y_UC = _apply_conv_block(_gather_rows(y_UC, rows_UK).flatten(1), *self._second)
+        y = _gather_rows(y_UC, rows_BHW).permute(0, 3, 1, 2)
         for layer in self._rest:
             y = layer(y)
         return y
 
 
-def _needed(ids: Index, num_ids: int) -> tuple[Index, Index]:
-    """Return the distinct ids and where each id is among them: `np.unique` without its sort."""
+def _unique_with_inverse(ids: Index, num_ids: int) -> tuple[Index, Index]:
+    """Return the distinct IDs and the inverse indices, like `np.unique` but without sorting."""
     is_needed = np.zeros(num_ids, np.bool_)
     is_needed[ids] = True
     needed_U = np.flatnonzero(is_needed)
@@ -141,15 +148,17 @@ def _needed(ids: Index, num_ids: int) -> tuple[Index, Index]:
     return needed_U, rows.take(ids)
 
 
-def _convolved(x_UK: Tensor, conv: nn.Conv2d, norm: nn.LayerNorm, scale: float = 1.0) -> Tensor:
-    """Return a stage's output (U, C) for `scale` times some patches, whose channels come last."""
+def _apply_conv_block(
+    x_UK: Tensor, conv: nn.Conv2d, norm: nn.LayerNorm, scale: float = 1.0
+) -> Tensor:
+    """Apply convolution, layer norm and ReLU to `scale` times channels-last patches (U, K)."""
     weight_CK = conv.weight.permute(0, 2, 3, 1).flatten(1) * scale
     y_UC = nn.functional.linear(x_UK, weight_CK, conv.bias)
     return torch.layer_norm(y_UC, norm.normalized_shape, norm.weight, norm.bias, norm.eps).relu_()
 
 
-class _Rows(torch.autograd.Function):
-    """`table[rows]`, with a gradient summed by a sparse product."""
+class _GatherRows(torch.autograd.Function):
+    """Computes `table[rows]`, accumulating the gradient with a sparse matrix product."""
 
     @staticmethod
     def forward(ctx: Any, table_UC: Tensor, rows: Index) -> Tensor:
@@ -166,4 +175,4 @@ class _Rows(torch.autograd.Function):
         return torch.from_numpy(summed_UC), None
 
 
-_rows: Callable[[Tensor, Index], Tensor] = _Rows.apply
+_gather_rows: Callable[[Tensor, Index], Tensor] = _GatherRows.apply

@@ -1,4 +1,4 @@
-"""Named settings of `mlscale atari train`. Standard library only: `--help` imports this."""
+"""Presets of `mlscale atari train`. Imported by `--help`, so only the standard library is used."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import dataclasses
 from typing import TYPE_CHECKING, Any
 
 from mlscale.rl.dqn.atari.config import (
-    ATARI_EXPLORE,
-    ATARI_LEARN,
+    ATARI_EXPLORE_CONFIG,
+    ATARI_LEARNER_CONFIG,
     AtariTrainConfig,
     LatentMbeConfig,
 )
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
 
-GAME = "pong"  # every preset needs one; `--game` names another
+DEFAULT_GAME = "pong"  # every preset needs a game; `--game` overrides it
 
 
-def parallel() -> AtariTrainConfig:
-    """Return the defaults: many emulators on one CPU core, as the shipped agents were trained.
+def make_parallel_preset() -> AtariTrainConfig:
+    """Return the default preset: PQN on one CPU core, as used for the bundled agents.
 
-    Source: Gallici et al. 2024 (PQN); sizes and rates are ours, for one core.
+    Source: Gallici et al. 2024 (PQN), with sizes and learning rates tuned for one core.
     """
     return AtariTrainConfig(
-        game=GAME,
+        game=DEFAULT_GAME,
         frames=4_000_000,
         learner="parallel",
         network="compact",
@@ -44,39 +44,40 @@ def parallel() -> AtariTrainConfig:
     )
 
 
-def atari100k() -> AtariTrainConfig:
-    """Return settings of our own for 400k frames on one CPU core, under sticky actions."""
-    return AtariTrainConfig(game=GAME)
+def make_atari100k_preset() -> AtariTrainConfig:
+    """Return a replay DQN preset for 400k frames on one CPU core, with sticky actions."""
+    return AtariTrainConfig(game=DEFAULT_GAME)
 
 
-def note_benchmark(config: AtariTrainConfig, run: Run) -> None:
-    """Say so where settings are those of `atari100k`, which its name promises too much of."""
-    own = atari100k()
+def note_atari100k_deviation(config: AtariTrainConfig, run: Run) -> None:
+    """Add a note if the run uses the atari100k preset, which deviates from that benchmark."""
+    preset = make_atari100k_preset()
     if (config.learner, config.frames, config.protocol, config.learn) == (
-        own.learner,
-        own.frames,
-        own.protocol,
-        own.learn,
+        preset.learner,
+        preset.frames,
+        preset.protocol,
+        preset.learn,
     ):
         run.note(
-            "these settings are our own, with the budget of the Atari 100k benchmark but with "
-            "sticky actions: for its conditions and a recipe made for them, add --preset drq"
+            "these settings use the Atari 100k frame budget, but with sticky actions and "
+            "mlscale's own hyperparameters; for the benchmark's protocol and a published recipe, "
+            "add --preset drq"
         )
 
 
-def drq() -> AtariTrainConfig:
-    """Return DrQ(eps), a data-efficient DQN, under the conditions of the Atari 100k benchmark.
+def make_drq_preset() -> AtariTrainConfig:
+    """Return DrQ(eps), a data-efficient DQN, with the Atari 100k protocol.
 
-    Double Q-learning is the authors' too, though with a target copy every step it changes nothing.
-    Ours are: a hidden layer in each stream of the dueling head, frames from before a lost life
-    that stay in the stacks after it, and a memory that holds 100,000 steps.
+    The authors also use Double DQN, although it has no effect when the target network is updated at
+    every step. Deviations: each dueling stream has a hidden layer, frame stacks are not cleared
+    after a lost life, and the replay buffer holds 100,000 steps.
 
-    Source: Kostrikov, Yarats and Fergus 2021 (DrQ) as set in Dopamine's
+    Source: Kostrikov, Yarats and Fergus 2021 (DrQ), as configured in Dopamine's
     `labs/atari_100k/configs/DrQ_eps.gin` for Agarwal et al. 2021.
     """
     return AtariTrainConfig(
         agent="dqn",
-        game=GAME,
+        game=DEFAULT_GAME,
         protocol="atari100k",
         network="nature",
         number_format="float32",
@@ -101,16 +102,16 @@ def drq() -> AtariTrainConfig:
     )
 
 
-def nature() -> AtariTrainConfig:
-    """Return the settings of Mnih et al. 2015, with Adam in place of RMSProp.
+def make_nature_preset() -> AtariTrainConfig:
+    """Return the Nature DQN settings, with Adam in place of RMSProp.
 
-    Training episodes end with the game, not with a life.
+    Training episodes end at game over, not at the loss of a life.
 
-    Source: Mnih et al. 2015, extended data table 1; one emulator, as there.
+    Source: Mnih et al. 2015, extended data table 1, including the single environment.
     """
     return AtariTrainConfig(
         agent="dqn",
-        game=GAME,
+        game=DEFAULT_GAME,
         frames=200_000_000,
         protocol="nature",
         network="nature",
@@ -135,34 +136,33 @@ def nature() -> AtariTrainConfig:
     )
 
 
-def tiny() -> AtariTrainConfig:
-    """Return a training run that ends in seconds: a quick look that everything works."""
+def make_tiny_preset() -> AtariTrainConfig:
+    """Return a smoke-test preset that trains in a few seconds."""
     return AtariTrainConfig(
-        game=GAME,
+        game=DEFAULT_GAME,
         frames=4_000,
         lanes=2,
-        learn=dataclasses.replace(ATARI_LEARN, start_steps=400, train_every_steps=16),
-        explore=dataclasses.replace(ATARI_EXPLORE, only_steps=400, linear_steps=400),
+        learn=dataclasses.replace(ATARI_LEARNER_CONFIG, start_steps=400, train_every_steps=16),
+        explore=dataclasses.replace(ATARI_EXPLORE_CONFIG, only_steps=400, linear_steps=400),
         mbe=LatentMbeConfig(window=50, fit_from_steps=100),
         checkpoint_every_frames=2_000,
     )
 
 
 TRAIN_PRESETS: dict[str, Callable[[], AtariTrainConfig]] = {
-    "parallel": parallel,
-    "atari100k": atari100k,
-    "drq": drq,
-    "nature": nature,
-    "tiny": tiny,
+    "parallel": make_parallel_preset,
+    "atari100k": make_atari100k_preset,
+    "drq": make_drq_preset,
+    "nature": make_nature_preset,
+    "tiny": make_tiny_preset,
 }
 
 
 def usual_preset(given: Mapping[str, Any]) -> str:
-    """Return the preset that settings begin from where none is asked for.
+    """Return the name of the default preset, given the settings from flags and the config file.
 
-    Args:
-        given: The settings from a file and from flags. Those under `learn` are the replay's, and
-            runs stored before there were two learners have them without a `learner`.
+    Settings under `learn` imply the replay learner. Older stored runs have them without a `learner`
+    key.
     """
     learner = given.get("learner", "replay" if "learn" in given else "parallel")
     if given.get("agent") == "dqn_rnd" and "learner" not in given:

@@ -1,10 +1,10 @@
-"""Puts trained weights into the package.
+"""Bundle trained Atari weights with the package.
 
 `python -m mlscale.rl.dqn.atari.ship RUN... --evaluations RUN...`
 
-For developers of mlscale, so it is no command of the toolkit. It lives beside what reads its
-output, with which it shares the form of files and manifest. Every number in the manifest is
-copied or computed from the runs; those already shipped for other games are kept.
+This is a tool for mlscale developers, not a CLI command. It writes the files and the manifest that
+`mlscale.rl.dqn.atari.shipped` reads. Every number in the manifest is copied or computed from the
+runs. Existing entries for other games are kept.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from mlscale.rl.atari.play.protocols import PROTOCOLS
 from mlscale.rl.dqn.atari import shipped
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
-from mlscale.rl.dqn.atari.trained import read_trained
+from mlscale.rl.dqn.atari.trained import read_trained_checkpoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
 
     from _typeshed import DataclassInstance
 
-    from mlscale.rl.dqn.atari.trained import Trained
+    from mlscale.rl.dqn.atari.trained import TrainedCheckpoint
 
     Presets = Mapping[str, Callable[[], DataclassInstance]]
 
@@ -49,7 +49,7 @@ FOLDER = Path(__file__).parent / "weights"
 MAX_BYTES = 24_000_000
 Manifest = dict[str, dict[str, dict[str, Any]]]
 PLAYED = ("protocol", "episodes", "seeds", "seed", "lanes")
-"""Settings of an evaluation that its scores depend on, beside agent and game."""
+"""The evaluation settings that affect the scores, besides the agent and the game."""
 
 
 def ship(
@@ -61,109 +61,123 @@ def ship(
     fresh: bool = False,
     folder: Path = FOLDER,
 ) -> Manifest:
-    """Write the weights of some training runs, and the manifest, into the package.
+    """Write the weights of training runs and their manifest entries into the package.
 
     Args:
-        runs: Finished runs of `mlscale atari train`.
-        evaluations: Finished runs of `mlscale atari eval` that played them, together all of them.
-        protocol: The one protocol trained and evaluated under.
-        allow_dirty: Whether runs of uncommitted code are taken.
-        fresh: Whether what was shipped before is dropped.
-        folder: Where files and manifest go.
+        runs: Completed runs of `mlscale atari train`.
+        evaluations: Completed runs of `mlscale atari eval` that together cover all of `runs`.
+        protocol: The protocol that every training and evaluation run must use.
+        allow_dirty: Whether to accept runs made with uncommitted code.
+        fresh: Whether to discard the previously bundled weights.
+        folder: Output directory for the weight files and the manifest.
 
     Returns:
-        The manifest's entries by agent and game.
+        The manifest entries by agent and game.
 
     Raises:
-        UserError: A run is not fit to ship; nothing was written.
+        UserError: A run fails validation. Nothing is written in that case.
     """
-    trained = [read_trained(path) for path in runs]
-    played = [evaluation for path in evaluations for evaluation in read_evaluations(path)]
-    _check_pairs(trained, played)
+    checkpoints = [read_trained_checkpoint(path) for path in runs]
+    game_evaluations = [evaluation for path in evaluations for evaluation in read_evaluations(path)]
+    _check_pairs(checkpoints, game_evaluations)
     manifest: Manifest = {} if fresh else shipped.read_manifest(folder)
     data = {}
-    for one in trained:
-        (evaluation,) = (found for found in played if found.sha256 == one.sha256)
-        for stored in (read_run(one.run), evaluation.stored):
+    for checkpoint in checkpoints:
+        (evaluation,) = (
+            candidate for candidate in game_evaluations if candidate.sha256 == checkpoint.sha256
+        )
+        for stored in (read_run(checkpoint.run), evaluation.stored):
             _check_run(stored, protocol, allow_dirty=allow_dirty)
-        entry = _describe(one, evaluation)
-        _keep_known_build(entry, manifest.get(one.agent, {}).get(one.game))
-        data[entry["file"]] = one.data
-        manifest.setdefault(one.agent, {})[one.game] = entry
+        entry = _build_manifest_entry(checkpoint, evaluation)
+        _keep_known_build(entry, manifest.get(checkpoint.agent, {}).get(checkpoint.game))
+        data[entry["file"]] = checkpoint.data
+        manifest.setdefault(checkpoint.agent, {})[checkpoint.game] = entry
     _check_size(manifest)
     _write(folder, manifest, data)
     return manifest
 
 
-def _check_pairs(trained: Sequence[Trained], played: Sequence[Evaluation]) -> None:
-    """Refuse runs without an evaluation of these very weights, and evaluations of none of them.
+def _check_pairs(
+    checkpoints: Sequence[TrainedCheckpoint], evaluations: Sequence[Evaluation]
+) -> None:
+    """Check that each checkpoint is of a bundled agent and has exactly one evaluation.
 
-    Runs of agents that do not ship are refused as well.
-
-    An evaluation may hold further games, which are not shipped.
+    Each evaluation run must cover at least one of the checkpoints. Its other games are ignored.
     """
-    names = [(one.agent, one.game) for one in trained]
-    for one in trained:
-        if one.agent not in shipped.METHODS:
+    names = [(checkpoint.agent, checkpoint.game) for checkpoint in checkpoints]
+    for checkpoint in checkpoints:
+        if checkpoint.agent not in shipped.BUNDLED_AGENT_DESCRIPTIONS:
             raise UserError(
-                f"{one.run} trained {one.agent}, and only {', '.join(shipped.METHODS)} ship"
+                f"{checkpoint.run} trained {checkpoint.agent}, but only "
+                f"{', '.join(shipped.BUNDLED_AGENT_DESCRIPTIONS)} can be bundled"
             )
     for agent, game in names:
         if names.count((agent, game)) > 1:
-            raise UserError(f"two of the runs trained {agent} on {game}")
-    known = {one.sha256 for one in trained}
-    useful = {evaluation.stored.path for evaluation in played if evaluation.sha256 in known}
-    for evaluation in played:
-        if evaluation.stored.path not in useful:
-            raise UserError(f"{evaluation.stored.path} played other weights than those of the runs")
-    digests = [evaluation.sha256 for evaluation in played]
-    for one in trained:
-        if digests.count(one.sha256) != 1:
+            raise UserError(f"more than one run trained {agent} on {game}")
+    checkpoint_digests = {checkpoint.sha256 for checkpoint in checkpoints}
+    matched_paths = {
+        evaluation.stored.path
+        for evaluation in evaluations
+        if evaluation.sha256 in checkpoint_digests
+    }
+    for evaluation in evaluations:
+        if evaluation.stored.path not in matched_paths:
             raise UserError(
-                f"{one.run} needs one evaluation of its last checkpoint, and has "
-                f"{digests.count(one.sha256)}",
-                f"mlscale atari eval --ckpt {one.run}",
+                f"{evaluation.stored.path} evaluated weights that match none of the training runs"
+            )
+    digests = [evaluation.sha256 for evaluation in evaluations]
+    for checkpoint in checkpoints:
+        if digests.count(checkpoint.sha256) != 1:
+            raise UserError(
+                f"{checkpoint.run} needs exactly one evaluation of its last checkpoint, got "
+                f"{digests.count(checkpoint.sha256)}",
+                f"mlscale atari eval --ckpt {checkpoint.run}",
             )
 
 
 def _check_run(stored: StoredRun, protocol: str, *, allow_dirty: bool) -> None:
     environment = stored.result["environment"]
     if stored.status != "complete":
-        raise UserError(f"{stored.path} is not finished: it is {stored.status}")
+        raise UserError(f"{stored.path} is not complete: its status is {stored.status}")
     if stored.config["protocol"] != protocol:
-        raise UserError(f"{stored.path} is of protocol {stored.config['protocol']}, not {protocol}")
-    if (environment["dirty"] or not environment["git"]) and not allow_dirty:
-        raise UserError(f"{stored.path} is no run of a clean commit", "--allow-dirty takes it")
-
-
-def _describe(one: Trained, evaluation: Evaluation) -> dict[str, Any]:
-    """Return the manifest's entry."""
-    result = read_run(one.run).result
-    config = from_dict(AtariTrainConfig, result["config"], where=str(one.run))
-    if one.trained_frames < config.frames // 4 * 4:
         raise UserError(
-            f"{one.run} was trained for {one.trained_frames:,} of {config.frames:,} frames"
+            f"{stored.path} uses protocol {stored.config['protocol']}, expected {protocol}"
+        )
+    if (environment["dirty"] or not environment["git"]) and not allow_dirty:
+        raise UserError(
+            f"{stored.path} was not run from a clean Git commit", "pass --allow-dirty to accept it"
+        )
+
+
+def _build_manifest_entry(checkpoint: TrainedCheckpoint, evaluation: Evaluation) -> dict[str, Any]:
+    """Build the manifest entry of a checkpoint and its evaluation."""
+    result = read_run(checkpoint.run).result
+    config = from_dict(AtariTrainConfig, result["config"], where=str(checkpoint.run))
+    if checkpoint.trained_frames < config.frames // 4 * 4:
+        raise UserError(
+            f"{checkpoint.run} was trained for only {checkpoint.trained_frames:,} of "
+            f"{config.frames:,} frames"
         )
     environment = result["environment"]
     return {
-        "file": f"{one.agent}-{one.game}.safetensors",
-        "sha256": one.sha256,
-        "bytes": len(one.data),
-        "network": one.network,
-        "action_ids": list(offered_actions(one.game, PROTOCOLS[one.protocol])),
-        "protocol": one.protocol,
-        "frames": one.trained_frames,
-        "seed": one.seed,
+        "file": f"{checkpoint.agent}-{checkpoint.game}.safetensors",
+        "sha256": checkpoint.sha256,
+        "bytes": len(checkpoint.data),
+        "network": checkpoint.network,
+        "action_ids": list(offered_actions(checkpoint.game, PROTOCOLS[checkpoint.protocol])),
+        "protocol": checkpoint.protocol,
+        "frames": checkpoint.trained_frames,
+        "seed": checkpoint.seed,
         "training": {
             "command": command_line("mlscale atari train", config, TRAIN_PRESETS, usual_preset({}))
             or "mlscale atari train --config CONFIG.json",
             "config": result["config"],
             **{name: environment[name] for name in ("git", "dirty", "mlscale", "torch")},
-            "emulator": read_build(one.run),
+            "emulator": read_build(checkpoint.run),
             "final_return": result["metrics"].get("final_return"),
         },
-        "evaluation": evaluation.described(one.agent),
-        "random": find_game(one.game).random,
+        "evaluation": evaluation.described(checkpoint.agent),
+        "random": find_game(checkpoint.game).random,
     }
 
 
@@ -177,7 +191,9 @@ def _keep_known_build(entry: dict[str, Any], previous: Mapping[str, Any] | None)
 def _check_size(manifest: Manifest) -> None:
     total = sum(entry["bytes"] for games in manifest.values() for entry in games.values())
     if total >= MAX_BYTES:
-        raise UserError(f"the weights take {total:,} bytes in all, and {MAX_BYTES:,} is too many")
+        raise UserError(
+            f"the bundled weights would take {total:,} bytes, but must stay below {MAX_BYTES:,}"
+        )
 
 
 def _write(folder: Path, manifest: Manifest, data: Mapping[str, bytes]) -> None:
@@ -185,8 +201,8 @@ def _write(folder: Path, manifest: Manifest, data: Mapping[str, bytes]) -> None:
     for file, content in data.items():
         write_atomic(folder / file, content)
     ordered = {agent: dict(sorted(manifest[agent].items())) for agent in sorted(manifest)}
-    document = {"schema": shipped.SCHEMA, "agents": ordered}
-    write_atomic(folder / shipped.MANIFEST, to_json(document) + "\n")
+    document = {"schema": shipped.MANIFEST_SCHEMA, "agents": ordered}
+    write_atomic(folder / shipped.MANIFEST_FILE, to_json(document) + "\n")
     wanted = {entry["file"] for games in manifest.values() for entry in games.values()}
     for path in folder.glob("*.safetensors"):
         if path.name not in wanted:
@@ -194,13 +210,13 @@ def _write(folder: Path, manifest: Manifest, data: Mapping[str, bytes]) -> None:
 
 
 def table(manifest: Manifest) -> str:
-    """Return the scores as a Markdown table, for the documentation."""
-    lines = ["| agent | game | score | 95 % interval | episodes | random |", "| --- " * 6 + "|"]
+    """Format the manifest's scores as a Markdown table for the documentation."""
+    lines = ["| agent | game | score | 95% CI | episodes | random |", "| --- " * 6 + "|"]
     for agent, games in sorted(manifest.items()):
         for game, entry in sorted(games.items()):
             evaluation = entry["evaluation"]
-            ends = evaluation["ci95"]
-            interval = f"{ends[0]:,.1f} to {ends[1]:,.1f}" if ends else "-"
+            ci95 = evaluation["ci95"]
+            interval = f"{ci95[0]:,.1f} to {ci95[1]:,.1f}" if ci95 else "-"
             lines.append(
                 f"| {agent} | {find_game(game).display_name} | {evaluation['mean']:,.1f} | "
                 f"{interval} | {evaluation['episodes']} | {entry['random']:,.1f} |"
@@ -209,21 +225,36 @@ def table(manifest: Manifest) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Ship what the command line names, and print the scores; return the exit code."""
+    """Bundle the runs given on the command line, print their scores and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m mlscale.rl.dqn.atari.ship", description=__doc__.splitlines()[0]
     )
-    parser.add_argument("runs", nargs="+", type=Path, help="finished runs of mlscale atari train")
     parser.add_argument(
-        "--evaluations", nargs="+", type=Path, required=True, help="evaluations of those runs"
+        "runs", nargs="+", type=Path, help="Completed runs of `mlscale atari train`."
+    )
+    parser.add_argument(
+        "--evaluations",
+        nargs="+",
+        type=Path,
+        required=True,
+        help="Completed `mlscale atari eval` runs of those weights.",
     )
     parser.add_argument("--protocol", default="saber", choices=list(PROTOCOLS))
-    parser.add_argument("--allow-dirty", action="store_true", help="take runs of uncommitted code")
-    parser.add_argument("--fresh", action="store_true", help="drop what was shipped before")
-    parser.add_argument("--folder", type=Path, default=FOLDER, help="where to write")
-    given = vars(parser.parse_args(arguments))
+    parser.add_argument(
+        "--allow-dirty", action="store_true", help="Accept runs made with uncommitted code."
+    )
+    parser.add_argument(
+        "--fresh", action="store_true", help="Discard the previously bundled weights."
+    )
+    parser.add_argument(
+        "--folder",
+        type=Path,
+        default=FOLDER,
+        help="Output directory for the weight files and the manifest.",
+    )
+    options = vars(parser.parse_args(arguments))
     try:
-        manifest = ship(**given)
+        manifest = ship(**options)
     except MlscaleError as error:
         hint = f"\nhint: {error.hint}" if error.hint else ""
         sys.stderr.write(f"error: {error.message}{hint}\n")
@@ -234,13 +265,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
-    """A game's episodes in a finished evaluation.
+    """The episodes of one game in a completed evaluation run.
 
     Args:
-        stored: The evaluation's run.
-        game: ROM id.
-        sha256: The weights that played.
-        scores_E: (E,) game points of all episodes, every seed's.
+        stored: The evaluation run.
+        game: ROM ID.
+        sha256: SHA-256 of the evaluated weights.
+        scores_E: (E,) scores of all episodes of all seeds.
     """
 
     stored: StoredRun
@@ -249,7 +280,7 @@ class Evaluation:
     scores_E: NDArray[np.float64]
 
     def described(self, agent: str) -> dict[str, Any]:
-        """Return what the manifest says of it: score, interval, how it was played."""
+        """Build the manifest's evaluation entry: score, confidence interval and settings."""
         config, environment = self.stored.config, self.stored.result["environment"]
         settings = {name: config[name] for name in PLAYED}
         replayed = EvalConfig(agent=agent, games=self.game, **settings)
@@ -268,46 +299,48 @@ class Evaluation:
 
 
 def mean_score(scores_E: NDArray[np.float64]) -> tuple[float, list[float] | None]:
-    """Return the mean of a policy's episodes and its 95% t-interval over episodes.
+    """Return the mean of a policy's episode scores (E,) and its 95% t-interval over episodes.
 
-    The interval says how well the episodes tell this policy's score, not how training runs differ.
-
-    Args:
-        scores_E: (E,) game points.
+    The interval measures the uncertainty of this policy's score, not variation between training
+    runs.
     """
     ci95 = mean_interval(scores_E)
     return float(scores_E.mean()), list(ci95) if ci95 else None
 
 
 def read_evaluations(path: Path) -> list[Evaluation]:
-    """Return the games of a finished evaluation of trained weights.
+    """Read the per-game results of a completed evaluation of trained weights.
 
     Raises:
-        UserError: It is no such evaluation, is not finished, or had a frame cap of its own.
+        UserError: The run is not such an evaluation, is incomplete, or used `--max-frames`.
     """
     stored = read_run(path)
     if stored.study != "atari.eval":
-        raise UserError(f"{path} holds a run of {stored.study}, not an evaluation")
+        raise UserError(f"{path} is a run of {stored.study}, expected atari.eval")
     if stored.status != "complete":
-        raise UserError(f"{path} is not finished: it is {stored.status}")
+        raise UserError(f"{path} is not complete: its status is {stored.status}")
     weights = stored.result["protocol"].get("weights")
     if not weights:
-        raise UserError(f"{path} does not say which weights it played")
+        raise UserError(f"{path} does not record which weights it evaluated")
     if stored.config["max_frames"] is not None:
-        raise UserError(f"{path} was cut off by --max-frames {stored.config['max_frames']}")
+        raise UserError(
+            f"{path} has episodes truncated by --max-frames {stored.config['max_frames']}"
+        )
     records = read_records(path / "metrics.jsonl")
     return [
         Evaluation(
             stored=stored,
             game=game,
-            sha256=known["sha256"],
-            scores_E=_scores(records, game, stored),
+            sha256=weight_info["sha256"],
+            scores_E=_collect_scores(records, game, stored),
         )
-        for game, known in weights.items()
+        for game, weight_info in weights.items()
     ]
 
 
-def _scores(records: list[dict[str, Any]], game: str, stored: StoredRun) -> NDArray[np.float64]:
+def _collect_scores(
+    records: list[dict[str, Any]], game: str, stored: StoredRun
+) -> NDArray[np.float64]:
     config: Mapping[str, Any] = stored.config
     seeds = range(config["seed"], config["seed"] + config["seeds"])
     counted = {
@@ -318,55 +351,55 @@ def _scores(records: list[dict[str, Any]], game: str, stored: StoredRun) -> NDAr
         and record["episode"] < config["episodes"]
     }
     if len(counted) != config["seeds"] * config["episodes"]:
-        raise UserError(f"{stored.path} lacks episodes of {game}")
+        raise UserError(f"evaluation {stored.path} is missing episodes of {game}")
     return np.array([counted[key] for key in sorted(counted)], dtype=np.float64)
 
 
 def command_line(
     words: str, config: DataclassInstance, presets: Presets | None = None, usual: str = ""
 ) -> str | None:
-    """Return the shortest command that gives a configuration: a preset or none, then flags.
+    """Return the shortest command line, with or without a preset, that reproduces a config.
 
     Args:
-        words: The command, as in "mlscale atari train".
-        config: What it is to give.
+        words: The command, e.g. "mlscale atari train".
+        config: The config to reproduce.
         presets: The command's presets.
-        usual: The one that it starts from anyway.
+        usual: Name of the default preset.
 
     Returns:
-        The command, or None where a setting without a flag differs from every preset.
+        The command line, or None if a setting without a flag differs from every preset.
     """
     bases: dict[str, Any] = {"": type(config)}
     for name, make in (presets or {}).items():
         bases["" if name == usual else f" --preset {name}"] = make()
-    # What has no default is settled by a preset that is asked for, not by the usual one.
+    # An explicit preset supplies the required fields; the default preset does not.
     required = {
         field.name
         for field in dataclasses.fields(config)
         if field.default is field.default_factory is dataclasses.MISSING
     }
-    found = {
-        start: _differing(config, base, always=() if start else required)
+    flags_by_preset = {
+        start: _get_differing_flags(config, base, always=() if start else required)
         for start, base in bases.items()
     }
     commands = [
         words + start + "".join(f" {flag}" for flag in flags)
-        for start, flags in found.items()
+        for start, flags in flags_by_preset.items()
         if flags is not None
     ]
     return min(commands, key=len, default=None)
 
 
-def _differing(
+def _get_differing_flags(
     config: DataclassInstance, base: Any, prefix: str = "", always: Collection[str] = ()
 ) -> list[str] | None:
-    """Return the flags of the fields that differ from `base`, None when one has no flag.
+    """Return the flags of the fields that differ from `base`, or None if one has no flag.
 
     Args:
-        config: The configuration.
-        base: One of the same type, or the type itself for its defaults.
-        prefix: What nests it, as in "learn.".
-        always: Fields whose flags are needed anyway.
+        config: The config to reproduce.
+        base: A config of the same type, or the type itself to compare with its defaults.
+        prefix: Key prefix of a nested config, e.g. "learn.".
+        always: Fields whose flags are included even if they equal `base`.
     """
     flags: list[str] = []
     for field in dataclasses.fields(config):
@@ -377,18 +410,18 @@ def _differing(
         if not field.metadata.get("flag", True):
             return None
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            nested = _differing(value, other, f"{prefix}{field.name}.")
+            nested = _get_differing_flags(value, other, f"{prefix}{field.name}.")
             if nested is None:
                 return None
             flags += nested
         elif value is None:
             return None
         else:
-            flags.append(_flag(prefix + field.name, value))
+            flags.append(_format_flag(prefix + field.name, value))
     return flags
 
 
-def _flag(name: str, value: Any) -> str:
+def _format_flag(name: str, value: Any) -> str:
     if isinstance(value, bool):
         *nesting, leaf = name.split(".")
         return flag_name(name) if value else flag_name(".".join([*nesting, f"no-{leaf}"]))

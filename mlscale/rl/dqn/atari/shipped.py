@@ -1,7 +1,7 @@
-"""The trained agents that come with mlscale: what `weights/manifest.json` says, and its files.
+"""The pretrained Atari agents bundled with mlscale, described by `weights/manifest.json`.
 
-The manifest is written by `python -m mlscale.rl.dqn.atari.ship`. The entries below are what
-the entry points of `mlscale.agents` name; to make them costs reading the manifest.
+`python -m mlscale.rl.dqn.atari.ship` writes the manifest. `DQN` and `DQN_MBE` are the targets of
+the `mlscale.agents` entry points; creating them reads only the manifest.
 """
 
 from __future__ import annotations
@@ -21,88 +21,90 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.agents.base import Agent, Task
     from mlscale.rl.dqn.atari.agent import Weights
 
-SCHEMA = "mlscale.weights/1"
-MANIFEST = "manifest.json"
-FOLDER: Traversable = importlib.resources.files("mlscale.rl.dqn.atari") / "weights"
-NUM_GAMES = 57
-METHODS = {"dqn": "DQN", "dqn_mbe": "DQN with model-based exploration"}
+MANIFEST_SCHEMA = "mlscale.weights/1"
+MANIFEST_FILE = "manifest.json"
+WEIGHTS_DIR: Traversable = importlib.resources.files("mlscale.rl.dqn.atari") / "weights"
+NUM_ATARI_GAMES = 57
+BUNDLED_AGENT_DESCRIPTIONS = {"dqn": "DQN", "dqn_mbe": "DQN with model-based exploration"}
 
 
-def read_manifest(folder: Traversable = FOLDER) -> dict[str, dict[str, dict[str, Any]]]:
-    """Return what is known of every shipped file, by agent and game; nothing without a manifest.
+def read_manifest(folder: Traversable = WEIGHTS_DIR) -> dict[str, dict[str, dict[str, Any]]]:
+    """Read the manifest entries of the bundled weights by agent and game; empty if it is missing.
 
     Raises:
-        UserError: The manifest is damaged.
+        UserError: The manifest is corrupt.
     """
     try:
-        document = json.loads((folder / MANIFEST).read_text(encoding="utf-8"))
-        if document["schema"] != SCHEMA:
-            raise ValueError(f"its schema is not {SCHEMA}")
+        document = json.loads((folder / MANIFEST_FILE).read_text(encoding="utf-8"))
+        if document["schema"] != MANIFEST_SCHEMA:
+            raise ValueError(f"expected schema {MANIFEST_SCHEMA}")
         agents: dict[str, dict[str, dict[str, Any]]] = document["agents"]
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise UserError(
-            f"the manifest of the shipped weights is damaged: {error}", "install mlscale again"
+            f"the manifest of the bundled weights is corrupt: {error}", "reinstall mlscale"
         ) from None
     return agents
 
 
-def shipped_agent(name: str, folder: Traversable = FOLDER) -> AgentEntry:
-    """Return a shipped agent, which covers no game where no weights ship.
+def make_bundled_agent_entry(name: str, folder: Traversable = WEIGHTS_DIR) -> AgentEntry:
+    """Create the registry entry of a bundled agent ("dqn" or "dqn_mbe") from its manifest.
 
-    Args:
-        name: "dqn" or "dqn_mbe".
-        folder: Where manifest and files are.
+    The entry covers no games if the manifest has no weights for the agent.
 
     Raises:
-        UserError: The manifest is damaged.
+        UserError: The manifest is corrupt.
     """
     games = read_manifest(folder).get(name, {})
-    frames = sorted({int(known["frames"]) for known in games.values()})
-    coverage = f"{len(games)} of {NUM_GAMES} games"
-    budget = " to ".join(_short(count) for count in dict.fromkeys(frames[:1] + frames[-1:]))
-    num_modified = sum(_get_build(known, "training") == "modified" for known in games.values())
+    frames = sorted({int(entry["frames"]) for entry in games.values()})
+    coverage = f"{len(games)} of {NUM_ATARI_GAMES} games"
+    budget = " to ".join(
+        _format_frame_count(count) for count in dict.fromkeys(frames[:1] + frames[-1:])
+    )
+    num_modified = sum(_get_build(entry, "training") == "modified" for entry in games.values())
     modified = f"; {num_modified} trained on a modified ale-py build" if num_modified else ""
     return AgentEntry(
         name=name,
-        factory=functools.partial(_make, folder, games),
+        factory=functools.partial(_make_agent, folder, games),
         games=tuple(games),
-        description=f"{METHODS[name]}, "
+        description=f"{BUNDLED_AGENT_DESCRIPTIONS[name]}, "
         + (
-            f"{budget} frames a game, {coverage}{modified}"
+            f"{budget} frames per game, {coverage}{modified}"
             if games
             else "no weights for any game yet"
         ),
         train_frames=frames[0] if len(frames) == 1 else None,
         uses_torch=True,
-        note=f"{name} ships weights for {coverage}, trained on {budget} frames each: "
+        note=f"{name} has bundled weights for {coverage}, trained on {budget} frames each: "
         f"{', '.join(games)}{_describe_builds(games)}"
         if games
         else "",
-        other_games=f"`mlscale atari train --agent {name} --game GAME` trains one, "
-        f"`mlscale atari eval --ckpt RUN` plays it",
+        other_games=(
+            f"train one with `mlscale atari train --agent {name} --game GAME`, then evaluate it "
+            "with `mlscale atari eval --ckpt RUN`"
+        ),
         weights={
-            game: {"sha256": known["sha256"], "file": known["file"], "frames": known["frames"]}
-            for game, known in games.items()
+            game: {"sha256": entry["sha256"], "file": entry["file"], "frames": entry["frames"]}
+            for game, entry in games.items()
         },
     )
 
 
-def _get_build(known: Mapping[str, Any], stage: str) -> str:
+def _get_build(entry: Mapping[str, Any], stage: str) -> str:
     """Return the kind of ale-py build used for an entry's "training" or "evaluation"."""
-    return str(known.get(stage, {}).get("emulator", {}).get("build", "unknown"))
+    return str(entry.get(stage, {}).get("emulator", {}).get("build", "unknown"))
 
 
 def _describe_builds(games: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return sentences on the weights trained on a modified ale-py build; "" if there are none."""
+    """Describe which weights were trained on a modified ale-py build; "" if there are none."""
     groups: dict[tuple[str, str, str], list[str]] = {}
-    for game, known in games.items():
-        if _get_build(known, "training") == "modified":
-            emulator = known["training"]["emulator"]
+    for game, entry in games.items():
+        if _get_build(entry, "training") == "modified":
+            emulator = entry["training"]["emulator"]
             package = f"ale-py {emulator['ale_py'] or ''}".strip()
             check = emulator.get("comparison", "It was not compared with the official wheel.")
-            groups.setdefault((package, check, _get_build(known, "evaluation")), []).append(game)
+            groups.setdefault((package, check, _get_build(entry, "evaluation")), []).append(game)
     sentences = [
         f"Trained on a locally modified build of {package}: "
         f"{'all games' if len(names) == len(games) else ', '.join(names)}. {check}"
@@ -112,7 +114,7 @@ def _describe_builds(games: Mapping[str, Mapping[str, Any]]) -> str:
     return f". {' '.join(sentences)}" if sentences else ""
 
 
-def _short(frames: int) -> str:
+def _format_frame_count(frames: int) -> str:
     for scale, unit in ((1_000_000_000, "B"), (1_000_000, "M"), (1_000, "k")):
         if frames >= scale:
             return f"{frames / scale:.3g}{unit}"
@@ -120,35 +122,35 @@ def _short(frames: int) -> str:
 
 
 @functools.cache
-def load_shipped(folder: Traversable, file: str, sha256: str) -> Weights:
-    """Return the weights in a shipped file, read and checked once a process.
+def load_bundled_weights(folder: Traversable, file: str, sha256: str) -> Weights:
+    """Load a bundled weights file and verify its SHA-256; the result is cached per process.
 
     Raises:
-        UserError: The file is missing, or is not the one the manifest was written for.
+        UserError: The file is missing or does not match the manifest.
     """
-    from mlscale.rl.dqn.atari.agent import digest, from_bytes
+    from mlscale.rl.dqn.atari.agent import compute_sha256, deserialize_weights
 
     try:
         data = (folder / file).read_bytes()
     except OSError as error:
         raise UserError(
-            f"the shipped weights {file} cannot be read: {error.strerror}", "install mlscale again"
+            f"cannot read the bundled weights file {file}: {error.strerror}", "reinstall mlscale"
         ) from None
-    if digest(data) != sha256:
+    if compute_sha256(data) != sha256:
         raise UserError(
-            f"the shipped weights {file} are damaged: their SHA-256 is not that of the manifest",
-            "install mlscale again",
+            f"the bundled weights file {file} is corrupt: its SHA-256 does not match the manifest",
+            "reinstall mlscale",
         )
-    return from_bytes(data, file)
+    return deserialize_weights(data, file)
 
 
-def _make(folder: Traversable, games: Mapping[str, Mapping[str, Any]], task: Task) -> Agent:
-    from mlscale.rl.dqn.atari.agent import make_value_agent
+def _make_agent(folder: Traversable, games: Mapping[str, Mapping[str, Any]], task: Task) -> Agent:
+    from mlscale.rl.dqn.atari.agent import make_agent_from_weights
 
-    known = games[task.game]
-    weights = load_shipped(folder, known["file"], known["sha256"])  # type: ignore[arg-type]
-    return make_value_agent(weights, known["network"], known["action_ids"], task)
+    entry = games[task.game]
+    weights = load_bundled_weights(folder, entry["file"], entry["sha256"])  # type: ignore[arg-type]
+    return make_agent_from_weights(weights, entry["network"], entry["action_ids"], task)
 
 
-DQN = shipped_agent("dqn")
-DQN_MBE = shipped_agent("dqn_mbe")
+DQN = make_bundled_agent_entry("dqn")
+DQN_MBE = make_bundled_agent_entry("dqn_mbe")

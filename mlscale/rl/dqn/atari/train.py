@@ -1,4 +1,4 @@
-"""`mlscale atari train`: trains one agent on one game, with checkpoints to resume from exactly."""
+"""`mlscale atari train`: trains one agent on one game, with checkpoints for exact resumption."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from mlscale.core.results import Result
 from mlscale.core.safe_text import command_line
 from mlscale.rl.atari.emulator_build import record_build
 from mlscale.rl.atari.games import parse_games
+from mlscale.rl.dqn.atari.components import make_pqn_components, make_replay_components
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
-from mlscale.rl.dqn.atari.parts import atari_parts, parallel_parts
-from mlscale.rl.dqn.atari.presets import note_benchmark
-from mlscale.rl.dqn.replay.memory import note_scarce_memory
-from mlscale.rl.dqn.training.episodes import metrics_of
-from mlscale.rl.dqn.training.loop import Budget, train
-from mlscale.rl.dqn.training.parallel import ParallelTrainer
-from mlscale.rl.dqn.training.trainer import Trainer
+from mlscale.rl.dqn.atari.presets import note_atari100k_deviation
+from mlscale.rl.dqn.replay.buffer import warn_if_buffer_exceeds_ram
+from mlscale.rl.dqn.training.episodes import compute_episode_metrics
+from mlscale.rl.dqn.training.loop import TrainingBudget, train_agent
+from mlscale.rl.dqn.training.pqn_trainer import PqnTrainer
+from mlscale.rl.dqn.training.trainer import DqnTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,15 +29,15 @@ if TYPE_CHECKING:
     from mlscale.rl.dqn.atari.config import AtariTrainConfig
     from mlscale.rl.dqn.training.loop import EpisodeTrainer
 
-REPORTED = ("episodes", "mean_return", "final_return", "best_return")
+REPORTED_METRICS = ("episodes", "mean_return", "final_return", "best_return")
 
 
 def run(config: AtariTrainConfig, run: Run) -> Result:
-    """Train for `config.frames` emulator frames, from the last checkpoint where there is one.
+    """Train for `config.frames` emulator frames, resuming from the latest checkpoint if any.
 
     Raises:
-        UserError: There is no such game, or no such device here, or the replay is too large.
-        WorkFailed: A loss became NaN or infinite; the checkpoints before it are kept.
+        UserError: The game or device is unknown, or the replay buffer does not fit in memory.
+        WorkFailed: A loss became NaN or infinite. Earlier checkpoints are kept.
     """
     from threadpoolctl import threadpool_limits
 
@@ -45,48 +45,48 @@ def run(config: AtariTrainConfig, run: Run) -> Result:
     if len(games) != 1:
         study = command_line(["mlscale", "atari", "study", "--games", config.game])
         raise UserError(
-            "one game is trained on at a time",
-            f"for example --game {games[0].rom_id}; on all of them: {study}",
+            f"--game must be a single game, but {config.game!r} selects {len(games)}",
+            f"choose one, e.g. --game {games[0].rom_id}, or train on all of them with: {study}",
         )
-    config = dataclasses.replace(config, game=games[0].rom_id)  # from Pong or ALE/Pong-v5, too
-    note_benchmark(config, run)
+    config = dataclasses.replace(config, game=games[0].rom_id)  # normalizes Pong and ALE/Pong-v5
+    note_atari100k_deviation(config, run)
 
-    # Threads, device and number format
     use_threads(config.threads)
     keep_freed_memory()
     run.device = resolve_device(config.device)
-    quickest = resolve_number_format("auto", run.device)
-    if config.number_format == "bfloat16" != quickest:
-        run.note("no bfloat16 instructions are known here, and emulating them is many times slower")
+    fastest_dtype = resolve_number_format("auto", run.device)
+    if config.number_format == "bfloat16" != fastest_dtype:
+        run.note(
+            "no native bfloat16 support was detected on this device; emulating it is many times "
+            "slower"
+        )
 
     def report(done: int, total: int) -> None:
-        run.reporter.progress(done, total, "playing the checkpoint's actions again")
+        run.reporter.progress(done, total, "replaying the checkpoint's actions")
 
-    # The training run, from its parts
     trainer: EpisodeTrainer
     if config.learner == "parallel":
-        trainer = ParallelTrainer(config, parallel_parts(config, run.device))
+        trainer = PqnTrainer(config, make_pqn_components(config, run.device))
     else:
-        parts = atari_parts(config, run.device, report)
-        note_scarce_memory(parts.experience.memory, config.steps, run)
-        trainer = Trainer(config, config.agent, parts)
+        components = make_replay_components(config, run.device, report)
+        warn_if_buffer_exceeds_ram(components.experience.buffer, config.steps, run)
+        trainer = DqnTrainer(config, config.agent, components)
 
-    # Train it, from the last checkpoint where there is one
-    number_format = resolve_number_format(config.number_format, run.device)
-    run.reporter.note(choice_in_words(number_format, run.device))
-    budget = budget_of(config)
+    dtype = resolve_number_format(config.number_format, run.device)
+    run.reporter.note(choice_in_words(dtype, run.device))
+    budget = make_training_budget(config)
     record_build(run)
 
-    def result(status: Status) -> Result:
-        return result_of(config, run, status, budget.describe(trainer.step, config.frames))
+    def make_result(status: Status) -> Result:
+        return build_result(config, run, status, budget.describe(trainer.step, config.frames))
 
-    with threadpool_limits(config.threads):  # NumPy's own threads
-        return train(trainer, budget, run, result)
+    with threadpool_limits(config.threads):  # also limits NumPy's BLAS threads
+        return train_agent(trainer, budget, run, make_result)
 
 
-def budget_of(config: AtariTrainConfig) -> Budget:
-    """Return how long training is."""
-    return Budget(
+def make_training_budget(config: AtariTrainConfig) -> TrainingBudget:
+    """Create the training budget of an Atari run, reported in emulator frames."""
+    return TrainingBudget(
         steps=config.steps,
         checkpoint_every_steps=config.checkpoint_every_frames // FRAME_SKIP,
         unit="frames",
@@ -95,19 +95,19 @@ def budget_of(config: AtariTrainConfig) -> Budget:
     )
 
 
-def result_of(
+def build_result(
     config: AtariTrainConfig, run: Run, status: Status, trained: Mapping[str, int]
 ) -> Result:
-    """Return the result of the episodes recorded, `trained` saying how long training was."""
+    """Build the result from the logged episodes; `trained` describes the training length."""
     return Result(
         study=run.study,
-        metrics=metrics_of(run.records, REPORTED),
+        metrics=compute_episode_metrics(run.records, REPORTED_METRICS),
         protocol={
             "game": config.game,
             **trained,
             "conditions": config.protocol,
             "number_format": resolve_number_format(config.number_format, run.device),
-            "returns": "game points of training episodes, exploratory actions included",
+            "returns": "game score of training episodes, including exploratory actions",
         },
         status=status,
     )

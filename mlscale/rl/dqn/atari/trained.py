@@ -1,4 +1,4 @@
-"""Playing the agents of training runs: the `mlscale.agent_runs` entry point of `atari.train`."""
+"""Loads agents from `atari train` runs, for the `mlscale.agent_runs` entry point."""
 
 from __future__ import annotations
 
@@ -14,32 +14,32 @@ from mlscale.rl.atari.agents.base import AgentEntry
 from mlscale.rl.atari.agents.registry import CHECKPOINTS, find_checkpoint
 from mlscale.rl.atari.games import find_game
 from mlscale.rl.atari.play.protocols import PROTOCOLS
-from mlscale.rl.dqn.atari.agent import digest, from_bytes, to_bytes
+from mlscale.rl.dqn.atari.agent import compute_sha256, deserialize_weights, serialize_weights
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from mlscale.rl.atari.agents.base import Agent, Task
 
-STUDY = "atari.train"
-ONLINE = "online/"
-SETTINGS = ("agent", "game", "frames", "seed", "protocol", "network")
+TRAIN_STUDY_NAME = "atari.train"
+ONLINE_NETWORK_PREFIX = "online/"
+CHECKPOINT_CONFIG_KEYS = ("agent", "game", "frames", "seed", "protocol", "network")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trained:
-    """A checkpoint of a training run.
+class TrainedCheckpoint:
+    """A checkpoint of an `atari train` run, with the settings needed to evaluate it.
 
     Args:
         run: The run directory.
         step: Agent steps trained.
-        agent: Which agent.
-        game: ROM id.
-        frames: Emulator frames of the budget.
-        seed: Seed of the run.
-        protocol: The conditions trained under.
-        network: Kind of network.
-        data: The weights file.
+        agent: Agent name.
+        game: ROM ID.
+        frames: The run's budget in emulator frames.
+        seed: The run's seed.
+        protocol: Name of the training protocol.
+        network: Encoder name.
+        data: The online network's weights, as a float16 safetensors file.
     """
 
     run: Path
@@ -59,91 +59,95 @@ class Trained:
 
     @property
     def checkpoint(self) -> Path:
-        """The checkpoint's folder."""
+        """The checkpoint directory."""
         return self.run / CHECKPOINTS / str(self.step)
 
     @property
     def sha256(self) -> str:
-        """The digest that names the weights."""
-        return digest(self.data)
+        """The SHA-256 that identifies the checkpoint's weights."""
+        return compute_sha256(self.data)
 
 
-def read_trained(path: Path) -> Trained:
-    """Return the checkpoint that a path stands for.
-
-    Args:
-        path: A run directory of `mlscale atari train`, or one of its `checkpoints/STEP`.
+def read_trained_checkpoint(path: Path) -> TrainedCheckpoint:
+    """Read the checkpoint at `path`: an `atari train` run directory or its `checkpoints/STEP`.
 
     Raises:
-        UserError: It is no such run, or has no checkpoint, or a damaged one.
+        UserError: The path is not such a run, or its checkpoint is missing or corrupt.
     """
     run, step = find_checkpoint(path)
     stored = read_run(run)
-    if stored.study != STUDY:
-        raise UserError(f"{run} holds a run of {stored.study}, not of {STUDY}")
+    if stored.study != TRAIN_STUDY_NAME:
+        raise UserError(f"{run} is a run of {stored.study}, expected {TRAIN_STUDY_NAME}")
     try:
-        settings: dict[str, Any] = {name: stored.config[name] for name in SETTINGS}
+        settings: dict[str, Any] = {name: stored.config[name] for name in CHECKPOINT_CONFIG_KEYS}
     except KeyError as error:
-        raise UserError(f"{run / 'config.json'} has no {error}") from None
+        raise UserError(f"{run / 'config.json'} is missing the key {error}") from None
     settings["game"] = find_game(settings["game"]).rom_id
-    arrays = load_arrays(run / CHECKPOINTS, step, ONLINE)
-    return Trained(run=run, step=step, data=to_bytes(arrays, str(path)), **settings)
-
-
-def agent_of_runs(paths: Sequence[Path]) -> AgentEntry:
-    """Return the agent that plays the newest checkpoints of some training runs.
-
-    Args:
-        paths: Run directories or checkpoints, one a game; at least one.
-
-    Raises:
-        UserError: One of them cannot be read, two are of one game, or they are of two agents.
-    """
-    trained = [read_trained(path) for path in paths]
-    _check_distinct(trained)
-    by_game = {one.game: one for one in trained}
-    frames = {one.trained_frames for one in trained}
-    (agent,) = {one.agent for one in trained}
-    played = ", ".join(f"{one.game} after {one.trained_frames:,} frames" for one in trained)
-    return AgentEntry(
-        name=agent,
-        factory=functools.partial(_make, by_game),
-        games=tuple(by_game),
-        description=f"from {', '.join(str(one.run) for one in trained)}",
-        train_frames=frames.pop() if len(frames) == 1 else None,
-        uses_torch=True,
-        note=f"{agent} plays its training runs: {played}; weights rounded to float16, as they ship",
-        other_games=f"`mlscale atari train --agent {agent} --game GAME` trains another",
-        weights={
-            one.game: {
-                "sha256": one.sha256,
-                "run": str(one.run),
-                "step": one.step,
-                "frames": one.trained_frames,
-            }
-            for one in trained
-        },
-        checkpoints={one.game: one.checkpoint for one in trained},
+    arrays = load_arrays(run / CHECKPOINTS, step, ONLINE_NETWORK_PREFIX)
+    return TrainedCheckpoint(
+        run=run, step=step, data=serialize_weights(arrays, str(path)), **settings
     )
 
 
-def _check_distinct(trained: Sequence[Trained]) -> None:
-    agents = sorted({one.agent for one in trained})
+def agent_of_runs(paths: Sequence[Path]) -> AgentEntry:
+    """Create an agent entry from the latest checkpoints of training runs, one per game.
+
+    Raises:
+        UserError: A run cannot be read, two runs share a game, or the runs trained different
+            agents.
+    """
+    checkpoints = [read_trained_checkpoint(path) for path in paths]
+    _check_distinct(checkpoints)
+    by_game = {checkpoint.game: checkpoint for checkpoint in checkpoints}
+    frames = {checkpoint.trained_frames for checkpoint in checkpoints}
+    (agent,) = {checkpoint.agent for checkpoint in checkpoints}
+    summary = ", ".join(
+        f"{checkpoint.game} after {checkpoint.trained_frames:,} frames"
+        for checkpoint in checkpoints
+    )
+    return AgentEntry(
+        name=agent,
+        factory=functools.partial(_make_agent, by_game),
+        games=tuple(by_game),
+        description=f"from {', '.join(str(checkpoint.run) for checkpoint in checkpoints)}",
+        train_frames=frames.pop() if len(frames) == 1 else None,
+        uses_torch=True,
+        note=(
+            f"{agent} uses the checkpoints for {summary}; weights are rounded to float16, like "
+            "the bundled ones"
+        ),
+        other_games=f"train another with `mlscale atari train --agent {agent} --game GAME`",
+        weights={
+            checkpoint.game: {
+                "sha256": checkpoint.sha256,
+                "run": str(checkpoint.run),
+                "step": checkpoint.step,
+                "frames": checkpoint.trained_frames,
+            }
+            for checkpoint in checkpoints
+        },
+        checkpoints={checkpoint.game: checkpoint.checkpoint for checkpoint in checkpoints},
+    )
+
+
+def _check_distinct(checkpoints: Sequence[TrainedCheckpoint]) -> None:
+    agents = sorted({checkpoint.agent for checkpoint in checkpoints})
     if len(agents) > 1:
         raise UserError(
-            f"the runs trained different agents: {', '.join(agents)}", "evaluate one at a time"
+            f"the runs trained different agents: {', '.join(agents)}",
+            "evaluate one agent at a time",
         )
-    games = [one.game for one in trained]
+    games = [checkpoint.game for checkpoint in checkpoints]
     for game in games:
         if games.count(game) > 1:
-            raise UserError(f"two of the runs trained {game}", "name one run a game")
+            raise UserError(f"more than one run was trained on {game}", "pass one run per game")
 
 
-def _make(by_game: dict[str, Trained], task: Task) -> Agent:
+def _make_agent(by_game: dict[str, TrainedCheckpoint], task: Task) -> Agent:
     from mlscale.rl.atari.agents.actions import offered_actions
-    from mlscale.rl.dqn.atari.agent import make_value_agent
+    from mlscale.rl.dqn.atari.agent import make_agent_from_weights
 
-    one = by_game[task.game]
-    trained_ids = offered_actions(one.game, PROTOCOLS[one.protocol])
-    weights = from_bytes(one.data, str(one.checkpoint))
-    return make_value_agent(weights, one.network, trained_ids, task)
+    trained = by_game[task.game]
+    trained_ids = offered_actions(trained.game, PROTOCOLS[trained.protocol])
+    weights = deserialize_weights(trained.data, str(trained.checkpoint))
+    return make_agent_from_weights(weights, trained.network, trained_ids, task)

@@ -1,1 +1,1 @@
-"""What an agent does when it explores: one strategy a file."""
+"""Exploration strategies: uniform random, model-based exploration (MBE) and RND."""

@@ -1,6 +1,6 @@
-"""What an exploration strategy is, and the plainest one: uniformly random actions.
+"""The exploration strategy interface, and uniform random exploration.
 
-Shape letters: L lanes; D observation values; A actions.
+Shape suffixes: L environments; D observation dimensions; A actions.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor
 
-    from mlscale.rl.dqn.replay.memory import Batch, Memory
+    from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer, TransitionBatch
 
 
 class Explorer:
-    """Chooses exploratory actions; does nothing else unless a strategy says so.
+    """Base class of exploration strategies. All hooks except `act` do nothing by default.
 
     Attributes:
-        novelty: How unfamiliar the last thing was that the strategy looked at, in its own unit;
-            None for strategies that measure none.
+        novelty: The most recent novelty score, in the strategy's own unit; None if it computes
+            none.
     """
 
     novelty: float | None = None
@@ -30,29 +30,24 @@ class Explorer:
         raise NotImplementedError
 
     def observe(self, s_tm1_LD: NDArray[np.float32], s_t_LD: NDArray[np.float32]) -> None:
-        """Take in states (L, D) before and after a step."""
+        """Update the strategy's statistics with the states (L, D) before and after a step."""
 
-    def learn(self, memory: Memory, step: int) -> None:
-        """Fit whatever models the strategy has, after environment step `step`."""
+    def learn(self, buffer: BaseReplayBuffer, step: int) -> None:
+        """Update the strategy's models, if any, after environment step `step`."""
 
-    def add_bonus(self, batch: Batch) -> None:
-        """Add a bonus for novelty to the rewards of a batch, in place."""
+    def add_bonus(self, batch: TransitionBatch) -> None:
+        """Add an intrinsic reward to the rewards of a batch, in place."""
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return tensors and plain values that `load` needs, for a checkpoint."""
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the checkpoint state as tensors and JSON-serializable values."""
         return {}, {}
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the checkpoint state returned by `state_dict`."""
 
 
 class UniformExplorer(Explorer):
-    """Explores at random.
-
-    Args:
-        num_actions: Actions.
-        rng: Draws them.
-    """
+    """Explores with uniformly random actions."""
 
     def __init__(self, num_actions: int, rng: np.random.Generator) -> None:
         self._num_actions, self._rng = num_actions, rng
@@ -61,10 +56,10 @@ class UniformExplorer(Explorer):
         """Return a random action (L,) for each state (L, D)."""
         return self._rng.integers(0, self._num_actions, len(s_LD))
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return the generator's state."""
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the RNG state for a checkpoint."""
         return {}, {"rng": self._rng.bit_generator.state}
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put the generator's state back."""
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the RNG state from a checkpoint."""
         self._rng.bit_generator.state = state["rng"]

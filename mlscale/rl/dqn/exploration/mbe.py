@@ -1,6 +1,6 @@
-"""Model-based exploration: go where the model says the least familiar state is.
+"""Model-based exploration (MBE): take the action whose predicted next state is most novel.
 
-Shape letters: L lanes; A actions; D observation values; F recent states; N states in question.
+Shape suffixes: L environments; A actions; D observation dimensions; F recent states; N queries.
 """
 
 from __future__ import annotations
@@ -20,22 +20,15 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.dqn.config import MbeConfig
-    from mlscale.rl.dqn.exploration.dynamics import Dynamics
-    from mlscale.rl.dqn.replay.memory import Memory
+    from mlscale.rl.dqn.exploration.dynamics import DynamicsModel
+    from mlscale.rl.dqn.replay.buffer import BaseReplayBuffer
 
 
 class ModelBasedExplorer(Explorer):
-    """Of the actions' predicted next states takes the least likely one.
+    """Takes the action whose predicted next state is least likely given the recent states.
 
-    Actions are random until there are two states to fit a Gaussian to, the model was fitted and
-    its gate is open.
-
-    Args:
-        num_actions: A.
-        num_values: D.
-        dynamics: Predicts next states.
-        config: Window, density, fits and gate.
-        rng: Draws random actions and the transitions to fit.
+    Actions are random until there are two states to fit a Gaussian to, the dynamics model has been
+    updated, and it has passed the accuracy gate.
 
     Source: Gou and Liu 2019, algorithm 1.
     """
@@ -43,76 +36,77 @@ class ModelBasedExplorer(Explorer):
     def __init__(
         self,
         num_actions: int,
-        num_values: int,
-        dynamics: Dynamics,
+        obs_dim: int,
+        dynamics: DynamicsModel,
         config: MbeConfig,
         rng: np.random.Generator,
     ) -> None:
         self._num_actions, self._dynamics, self._config = num_actions, dynamics, config
         self._rng = rng
-        self._window = StateWindow(config.window, num_values)
-        self._novelty_of: Novelty = make_novelty(config)
-        self._gate = Gate(config.gate_mse, config.gate_every_steps)
+        self._window = StateWindow(config.window, obs_dim)
+        self._novelty_fn: NoveltyFn = make_novelty_fn(config)
+        self._gate = AccuracyGate(config.gate_mse, config.gate_every_steps)
 
     def act(self, s_LD: NDArray[np.float32]) -> NDArray[np.int64]:
-        """Return the action (L,) with the most novel predicted next state of each state (L, D)."""
+        """Return the action (L,) with the most novel predicted next state for each state (L, D)."""
         if len(self._window) < 2 or not self._gate.is_open or not self._dynamics.is_fitted:
             return self._rng.integers(0, self._num_actions, len(s_LD))
         next_LAD = self._dynamics.predict(s_LD)
-        novelty_LA = self.novelty_of(next_LAD)
+        novelty_LA = self.compute_novelty(next_LAD)
         a_L: NDArray[np.int64] = novelty_LA.argmax(axis=1)
         self.novelty = float(novelty_LA[0, a_L[0]])
         return a_L
 
-    def novelty_of(self, next_LAD: NDArray[np.floating[Any]]) -> NDArray[np.float64]:
-        """Return the novelty (L, A) of states (L, A, D) as seen from the recent ones."""
-        num_lanes, num_actions, width = next_LAD.shape
+    def compute_novelty(self, next_LAD: NDArray[np.floating[Any]]) -> NDArray[np.float64]:
+        """Compute the novelty (L, A) of candidate states (L, A, D) given the recent states."""
+        num_envs, num_actions, width = next_LAD.shape
         next_ND = next_LAD.reshape(-1, width).astype("f8")
-        novelty_N = self._novelty_of(self._window.states, next_ND)
-        return novelty_N.reshape(num_lanes, num_actions)
+        novelty_N = self._novelty_fn(self._window.states, next_ND)
+        return novelty_N.reshape(num_envs, num_actions)
 
     def observe(self, s_tm1_LD: NDArray[np.float32], s_t_LD: NDArray[np.float32]) -> None:
-        """Take in the states (L, D) before and after a step."""
+        """Add the new states (L, D) to the window and update the dynamics model's statistics."""
         self._window.add(s_t_LD)
         self._dynamics.observe(s_tm1_LD, s_t_LD)
 
-    def learn(self, memory: Memory, step: int) -> None:
-        """Fit the model, and look whether the gate opens."""
+    def learn(self, buffer: BaseReplayBuffer, step: int) -> None:
+        """Update the dynamics model and check its accuracy gate, if either is due."""
         config = self._config
-        if step % config.fit_every_steps == 0 and len(memory) >= config.batch:
-            self._dynamics.fit(memory.sample(config.batch, self._rng, n_step=1))
-        if len(memory) >= config.gate_samples:
-            self._gate.check(step, lambda: self._error(memory))
+        if step % config.fit_every_steps == 0 and len(buffer) >= config.batch:
+            self._dynamics.fit(buffer.sample(config.batch, self._rng, n_step=1))
+        if len(buffer) >= config.gate_samples:
+            self._gate.check(step, lambda: self._estimate_model_mse(buffer))
 
-    def _error(self, memory: Memory) -> float:
-        return self._dynamics.error(memory.sample(self._config.gate_samples, self._rng, n_step=1))
+    def _estimate_model_mse(self, buffer: BaseReplayBuffer) -> float:
+        return self._dynamics.compute_mse(
+            buffer.sample(self._config.gate_samples, self._rng, n_step=1)
+        )
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return model, window, gate and generator."""
-        tensors, dynamics = self._dynamics.saved()
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the state of the dynamics model, state window, accuracy gate and RNG."""
+        tensors, dynamics = self._dynamics.state_dict()
         return tensors, {
             "dynamics": dynamics,
-            "window": self._window.saved(),
+            "window": self._window.state_dict(),
             "gate_is_open": self._gate.is_open,
             "rng": self._rng.bit_generator.state,
             "novelty": self.novelty,
         }
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put model, window, gate and generator back."""
-        self._dynamics.load(tensors, state["dynamics"])
-        self._window.load(state["window"])
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the state of the dynamics model, state window, accuracy gate and RNG."""
+        self._dynamics.load_state_dict(tensors, state["dynamics"])
+        self._window.load_state_dict(state["window"])
         self._gate.is_open = bool(state["gate_is_open"])
         self._rng.bit_generator.state = state["rng"]
         self.novelty = state["novelty"]
 
 
-class Gate:
-    """Opens at the first check that passes, and stays open.
+class AccuracyGate:
+    """Enables the dynamics model permanently once its error falls below a threshold.
 
     Args:
-        threshold: Error below which it opens, in the unit of what is checked; None for a gate
-            that is always open.
+        threshold: Error below which the gate opens; None means that it is always open.
         every_steps: Environment steps between checks.
 
     Source: Gou and Liu 2019's code.
@@ -123,105 +117,89 @@ class Gate:
         self.is_open = threshold is None
 
     def check(self, step: int, error: Callable[[], float]) -> None:
-        """Look at the error when a check is due."""
+        """Evaluate the model error if a check is due, and open the gate if it is low enough."""
         if self._threshold is None or self.is_open or step % self._every_steps:
             return
         self.is_open = error() < self._threshold
 
 
 class StateWindow:
-    """A ring of the last states.
+    """A ring buffer of the `capacity` most recently visited states."""
 
-    Args:
-        capacity: F, the states kept.
-        num_values: D.
-    """
-
-    def __init__(self, capacity: int, num_values: int) -> None:
-        self._ring_FD = np.zeros((capacity, num_values))
+    def __init__(self, capacity: int, obs_dim: int) -> None:
+        self._ring_FD = np.zeros((capacity, obs_dim))
         self._added = 0
 
     def __len__(self) -> int:
-        """Return how many states there are."""
+        """Return the number of states in the window."""
         return min(self._added, len(self._ring_FD))
 
     def add(self, s_LD: NDArray[np.float32]) -> None:
-        """Take in states (L, D)."""
+        """Add states (L, D) to the window, overwriting the oldest ones."""
         for s_D in s_LD:
             self._ring_FD[self._added % len(self._ring_FD)] = s_D
             self._added += 1
 
     @property
     def states(self) -> NDArray[np.float64]:
-        """The states there are, in no particular order."""
+        """The states in the window, in no particular order."""
         return self._ring_FD[: len(self)]
 
-    def saved(self) -> dict[str, object]:
-        """Return the states and their number, for a checkpoint."""
+    def state_dict(self) -> dict[str, object]:
+        """Return the window's states and insertion count for a checkpoint."""
         return {"states": self.states.tolist(), "added": self._added}
 
-    def load(self, state: dict[str, object]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, state: dict[str, object]) -> None:
+        """Restore the checkpoint state returned by `state_dict`."""
         states_FD = np.asarray(state["states"]).reshape(-1, self._ring_FD.shape[1])
         self._ring_FD[: len(states_FD)] = states_FD
         self._added = int(str(state["added"]))
 
 
 FloatArray: TypeAlias = "NDArray[np.float64]"
-Novelty: TypeAlias = "Callable[[FloatArray, FloatArray], FloatArray]"
-"""From recent states (F, D) and states in question (N, D) to their novelty (N,)."""
+NoveltyFn: TypeAlias = "Callable[[FloatArray, FloatArray], FloatArray]"
+"""Maps recent states (F, D) and query states (N, D) to novelty scores (N,)."""
 
 
-def mahalanobis(recent_FD: FloatArray, x_ND: FloatArray) -> FloatArray:
-    """Return squared Mahalanobis distances: the least likely state has the largest.
+def compute_squared_mahalanobis(recent_FD: FloatArray, x_ND: FloatArray) -> FloatArray:
+    """Compute squared Mahalanobis distances (N,) of query states from two or more recent states.
 
-    Args:
-        recent_FD: (F, D) recent states, at least two.
-        x_ND: (N, D) states in question.
+    Directions in which the recent states do not vary are ignored (pseudo-inverse).
 
-    Returns:
-        (N,) distances in squared standard deviations; a direction in which the recent states do
-        not vary counts for nothing (pseudo-inverse).
-
-    Source: Gou and Liu 2019, section 3; the pseudo-inverse is ours.
+    Source: Gou and Liu 2019, section 3, which uses the ordinary inverse.
     """
-    mean_D, covariance_DD = _moments(recent_FD)
-    return _quadratic(x_ND - mean_D, np.linalg.pinv(covariance_DD, hermitian=True))
+    mean_D, covariance_DD = _compute_mean_and_covariance(recent_FD)
+    return _compute_quadratic_form(x_ND - mean_D, np.linalg.pinv(covariance_DD, hermitian=True))
 
 
-def surprise(recent_FD: FloatArray, x_ND: FloatArray, *, ridge: float) -> FloatArray:
-    """Return negative log densities under a Gaussian with `ridge` added to its variances.
+def compute_gaussian_nll(recent_FD: FloatArray, x_ND: FloatArray, *, ridge: float) -> FloatArray:
+    """Compute the negative log density (N,), in nats, of query states under a fitted Gaussian.
 
-    Args:
-        recent_FD: (F, D) recent states, at least two.
-        x_ND: (N, D) states in question.
-        ridge: Added to the diagonal of the covariance, in squared units of the states.
-
-    Returns:
-        (N,) negative log densities in nats.
+    The Gaussian is fitted to two or more recent states. `ridge`, in squared state units, is added
+    to the diagonal of its covariance.
     """
-    mean_D, covariance_DD = _moments(recent_FD)
+    mean_D, covariance_DD = _compute_mean_and_covariance(recent_FD)
     covariance_DD.flat[:: len(mean_D) + 1] += ridge
     _, log_determinant = np.linalg.slogdet(covariance_DD)
     constant = len(mean_D) * math.log(2 * math.pi) + log_determinant
-    distances_N = _quadratic(x_ND - mean_D, np.linalg.inv(covariance_DD))
+    distances_N = _compute_quadratic_form(x_ND - mean_D, np.linalg.inv(covariance_DD))
     return np.asarray(0.5 * (distances_N + constant))
 
 
-def make_novelty(config: MbeConfig) -> Novelty:
-    """Return the measure of novelty that the settings name."""
+def make_novelty_fn(config: MbeConfig) -> NoveltyFn:
+    """Create the novelty function that `config.density` selects."""
     if config.density == "gaussian":
-        return mahalanobis
-    return functools.partial(surprise, ridge=config.ridge)
+        return compute_squared_mahalanobis
+    return functools.partial(compute_gaussian_nll, ridge=config.ridge)
 
 
-def _moments(recent_FD: FloatArray) -> tuple[FloatArray, FloatArray]:
+def _compute_mean_and_covariance(recent_FD: FloatArray) -> tuple[FloatArray, FloatArray]:
     """Return the mean (D,) and the unbiased covariance (D, D)."""
     mean_D = np.add.reduce(recent_FD, axis=0) / len(recent_FD)
-    centred_FD = recent_FD - mean_D
-    return mean_D, centred_FD.T @ centred_FD / (len(recent_FD) - 1)
+    centered_FD = recent_FD - mean_D
+    return mean_D, centered_FD.T @ centered_FD / (len(recent_FD) - 1)
 
 
-def _quadratic(x_ND: FloatArray, matrix_DD: NDArray[np.floating[Any]]) -> FloatArray:
-    """Return x' M x (N,) for each row."""
+def _compute_quadratic_form(x_ND: FloatArray, matrix_DD: NDArray[np.floating[Any]]) -> FloatArray:
+    """Compute the quadratic form x' M x (N,) of each row x."""
     return np.asarray(((x_ND @ matrix_DD) * x_ND).sum(axis=1))

@@ -1,1 +1,1 @@
-"""How values are learned: networks, targets, losses and the optimizer."""
+"""Q-learning: networks, TD targets, losses and the optimizer."""

@@ -1,6 +1,6 @@
-"""The dueling head: a state's value and the advantages of its actions in streams of their own.
+"""The dueling Q-network head, with separate state value and advantage streams.
 
-Shape letters: B rows of a batch; I features of a state; A actions.
+Shape suffixes: B batch size; I input features; A actions.
 """
 
 from __future__ import annotations
@@ -13,17 +13,12 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-class DuellingHead(nn.Module):
-    """Action values from features by two streams of one hidden layer each.
-
-    Args:
-        num_features: I.
-        num_hidden: Units of the hidden layer of each stream.
-        num_actions: A.
+class DuelingHead(nn.Module):
+    """Computes Q-values from value and advantage streams with one hidden layer each.
 
     Attributes:
-        value: From features (B, I) to the values (B, 1) of states.
-        advantage: From features (B, I) to the advantages (B, A) of actions.
+        value: Maps features (B, I) to state values (B, 1).
+        advantage: Maps features (B, I) to action advantages (B, A).
 
     Source: Wang et al. 2016, equation 9.
     """
@@ -38,7 +33,7 @@ class DuellingHead(nn.Module):
         )
 
     def forward(self, features_BI: Tensor) -> Tensor:
-        """Return action values (B, A): the state's, and each advantage less their mean."""
+        """Compute Q-values (B, A) as the state value plus the mean-centered advantages."""
         value_B1: Tensor = self.value(features_BI)
         advantage_BA: Tensor = self.advantage(features_BI)
         return value_B1 + advantage_BA - advantage_BA.mean(dim=1, keepdim=True)

@@ -1,9 +1,9 @@
-"""Gradients of networks, and Adam that takes them.
+"""Vector-Jacobian products of networks, and a fused Adam that takes explicit gradients.
 
-Perceptrons are differentiated by the chain rule written out, others by autograd: for a small
-perceptron most of autograd's time is bookkeeping; written out, the gradient takes about half of it.
+MLPs use manual backpropagation and other networks use autograd. For a small MLP, autograd's time is
+mostly bookkeeping, and manual backpropagation takes about half as long.
 
-Shape letters: B rows of a batch; I inputs; O outputs; H hidden units.
+Shape suffixes: B batch size; I inputs; O outputs; H hidden units.
 """
 
 from __future__ import annotations
@@ -15,38 +15,37 @@ if TYPE_CHECKING:
 
     from torch import Tensor, nn
 
-PullBack: TypeAlias = "Callable[[Tensor], list[Tensor]]"
-"""From the gradient of a loss by the outputs (B, O) to its gradients by the parameters."""
+BackwardFn: TypeAlias = "Callable[[Tensor], list[Tensor]]"
+"""Maps the loss gradient with respect to the outputs (B, O) to the parameter gradients."""
 BETA1, BETA2 = 0.9, 0.999
 
 
-class Differentiable(Protocol):
-    """A network whose gradients are asked for, not recorded."""
+class DifferentiableNetwork(Protocol):
+    """A network with an explicit backward function, instead of an implicit autograd graph."""
 
     def __call__(self, x_BI: Tensor) -> Tensor:
-        """Return the outputs (B, O)."""
+        """Compute the outputs (B, O) without tracking gradients."""
 
-    def linearise(self, x_BI: Tensor) -> tuple[Tensor, PullBack]:
-        """Return the outputs (B, O) and what takes a gradient back from them."""
+    def forward_with_backward(self, x_BI: Tensor) -> tuple[Tensor, BackwardFn]:
+        """Compute the outputs (B, O) and a function that backpropagates a gradient from them."""
 
 
-def differentiable(network: nn.Module) -> Differentiable:
-    """Return a network with its gradients, the quickest way that it allows.
+def make_differentiable(network: nn.Module) -> DifferentiableNetwork:
+    """Wrap a network with the fastest supported backward pass: manual for MLPs, else autograd.
 
-    Args:
-        network: Any; its parameters are used where they lie, updates in place are seen.
+    The wrapper shares the network's parameters, so it sees in-place updates.
     """
     from torch import nn
 
     if type(network) is nn.Sequential and [type(layer) for layer in network] == [
-        nn.ReLU if number % 2 else nn.Linear for number in range(len(network) | 1)
+        nn.ReLU if index % 2 else nn.Linear for index in range(len(network) | 1)
     ]:
-        return _Perceptron(network)
-    return _Recorded(network)
+        return _ManualBackpropMlp(network)
+    return _AutogradNetwork(network)
 
 
-class _Recorded:
-    """Any network, by autograd."""
+class _AutogradNetwork:
+    """Differentiates an arbitrary network with autograd."""
 
     def __init__(self, network: nn.Module) -> None:
         self._network, self._parameters = network, list(network.parameters())
@@ -58,20 +57,20 @@ class _Recorded:
             y_BO: Tensor = self._network(x_BI)
         return y_BO
 
-    def linearise(self, x_BI: Tensor) -> tuple[Tensor, PullBack]:
+    def forward_with_backward(self, x_BI: Tensor) -> tuple[Tensor, BackwardFn]:
         import torch
 
         with torch.enable_grad():
             y_BO: Tensor = self._network(x_BI)
 
-        def pull_back(gradient_BO: Tensor) -> list[Tensor]:
+        def backward(gradient_BO: Tensor) -> list[Tensor]:
             return list(torch.autograd.grad(y_BO, self._parameters, gradient_BO))
 
-        return y_BO.detach(), pull_back
+        return y_BO.detach(), backward
 
 
-class _Perceptron:
-    """Linear layers with ReLU between them.
+class _ManualBackpropMlp:
+    """Differentiates a ReLU MLP with manually written backpropagation.
 
     Source: Rumelhart, Hinton and Williams 1986, equations 4 to 7, for ReLU.
     """
@@ -92,7 +91,7 @@ class _Perceptron:
             x_BI = torch.addmm(bias_H, x_BI, weight_IH).relu_()
         return torch.addmm(bias_O, x_BI, weight_IO)
 
-    def linearise(self, x_BI: Tensor) -> tuple[Tensor, PullBack]:
+    def forward_with_backward(self, x_BI: Tensor) -> tuple[Tensor, BackwardFn]:
         import torch
 
         *hidden, (bias_O, weight_IO) = self._layers
@@ -100,30 +99,26 @@ class _Perceptron:
         for bias_H, weight_IH in hidden:
             inputs.append(torch.addmm(bias_H, inputs[-1], weight_IH).relu_())
         y_BO = torch.addmm(bias_O, inputs[-1], weight_IO)
-        return y_BO, lambda gradient_BO: self._pull_back(inputs, gradient_BO)
+        return y_BO, lambda gradient_BO: self._backward(inputs, gradient_BO)
 
-    def _pull_back(self, inputs: list[Tensor], gradient_BO: Tensor) -> list[Tensor]:
+    def _backward(self, inputs: list[Tensor], gradient_BO: Tensor) -> list[Tensor]:
         import torch
 
-        through_relu = torch.ops.aten.threshold_backward
+        relu_backward = torch.ops.aten.threshold_backward
         gradients = []
-        for number in reversed(range(len(inputs))):
-            gradients += [gradient_BO.sum(0), torch.mm(gradient_BO.t(), inputs[number])]
-            if number:
-                gradient_BH = torch.mm(gradient_BO, self._weights[number])
-                gradient_BO = through_relu(gradient_BH, inputs[number], 0)
+        for index in reversed(range(len(inputs))):
+            gradients += [gradient_BO.sum(0), torch.mm(gradient_BO.t(), inputs[index])]
+            if index:
+                gradient_BH = torch.mm(gradient_BO, self._weights[index])
+                gradient_BO = relu_backward(gradient_BH, inputs[index], 0)
         return gradients[::-1]
 
 
 class FusedAdam:
-    """Adam by one call of the library that updates every tensor, and next to nothing around it.
+    """Adam as a single fused kernel call, with almost no Python overhead.
 
-    It does what torch.optim.Adam(fused=True) does, given the gradients.
-
-    Args:
-        network: The network whose parameters are updated in place.
-        lr: Learning rate.
-        eps: Added to the root of the second moment.
+    Equivalent to `torch.optim.Adam(fused=True)`, but takes the gradients as an argument. It updates
+    the parameters of `network` in place.
 
     Source: Kingma and Ba 2015, algorithm 1.
     """
@@ -135,26 +130,21 @@ class FusedAdam:
         self._exp_avgs = [torch.zeros_like(parameter) for parameter in self._parameters]
         self._exp_avg_sqs = [torch.zeros_like(parameter) for parameter in self._parameters]
         self._steps = torch.zeros(len(self._parameters), device=self._parameters[0].device)
-        self._step_of = list(self._steps.unbind())  # views: one addition counts for all
+        self._step_views = list(self._steps.unbind())  # one in-place add increments all
         self._lr, self._eps = lr, eps
 
     def step(self, gradients: Sequence[Tensor], lr: float | None = None) -> None:
-        """Update the parameters.
-
-        Args:
-            gradients: One for each parameter, in the network's order.
-            lr: Learning rate of this step, in place of the usual one.
-        """
+        """Take one Adam step, given one gradient per parameter; `lr` overrides the default rate."""
         import torch
 
         self._steps.add_(1)
         torch._fused_adam_(
             self._parameters,
-            [one.contiguous() for one in gradients],  # on CPUs it takes no notice of their strides
+            [gradient.contiguous() for gradient in gradients],  # the CPU kernel ignores strides
             self._exp_avgs,
             self._exp_avg_sqs,
             [],
-            self._step_of,
+            self._step_views,
             lr=self._lr if lr is None else lr,
             beta1=BETA1,
             beta2=BETA2,
@@ -164,34 +154,34 @@ class FusedAdam:
             maximize=False,
         )
 
-    def saved(self, name: str) -> dict[str, Tensor]:
-        """Return moments and step counts under `name/...`, for a checkpoint."""
+    def state_dict(self, name: str) -> dict[str, Tensor]:
+        """Return the Adam moments and step counts under the key prefix `name/`."""
         return {
-            f"{name}/{number}/{key}": value
+            f"{name}/{index}/{key}": value
             for key, values in self._state().items()
-            for number, value in enumerate(values)
+            for index, value in enumerate(values)
         }
 
-    def load(self, name: str, tensors: dict[str, Tensor]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, name: str, tensors: dict[str, Tensor]) -> None:
+        """Restore the checkpoint state returned by `state_dict`."""
         for key, values in self._state().items():
-            for number, value in enumerate(values):
-                value.copy_(tensors[f"{name}/{number}/{key}"])
+            for index, value in enumerate(values):
+                value.copy_(tensors[f"{name}/{index}/{key}"])
 
     def _state(self) -> dict[str, list[Tensor]]:
-        return {"step": self._step_of, "exp_avg": self._exp_avgs, "exp_avg_sq": self._exp_avg_sqs}
+        return {
+            "step": self._step_views,
+            "exp_avg": self._exp_avgs,
+            "exp_avg_sq": self._exp_avg_sqs,
+        }
 
 
-def clip_norm(gradients: list[Tensor], limit: float) -> None:
-    """Scale gradients down in place where their common Euclidean norm is above a limit.
-
-    Args:
-        gradients: Of all parameters.
-        limit: Largest norm.
+def clip_grad_norm(gradients: list[Tensor], max_norm: float) -> None:
+    """Clip gradients in place to a maximum global L2 norm.
 
     Source: Pascanu, Mikolov and Bengio 2013, algorithm 1.
     """
     import torch
 
     norm = torch.stack(torch._foreach_norm(gradients)).norm()
-    torch._foreach_mul_(gradients, norm.reciprocal_().mul_(limit).clamp_(max=1.0))
+    torch._foreach_mul_(gradients, norm.reciprocal_().mul_(max_norm).clamp_(max=1.0))

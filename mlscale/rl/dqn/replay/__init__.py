@@ -1,1 +1,1 @@
-"""What was experienced: memory, priorities and sampling."""
+"""Replay buffers, n-step returns, prioritized sampling and image augmentation."""

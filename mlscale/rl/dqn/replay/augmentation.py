@@ -1,7 +1,7 @@
-"""Pictures changed at random each time they are learned from, so that few of them teach more.
+"""DrQ image augmentation: random shifts and brightness changes of replayed frame stacks.
 
-Shape letters: B transitions of a batch; F frames of a stack; H, W pixels of a frame; Y, X places
-in a padded frame that a picture can be cut out at.
+Shape suffixes: B batch size; F stacked frames; H, W frame size; Y, X crop offsets in a padded
+frame.
 
 Source: Kostrikov, Yarats and Fergus 2021, "Image augmentation is all you need".
 """
@@ -16,16 +16,15 @@ from numpy.lib.stride_tricks import sliding_window_view
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-WIDEST = 2.0  # standard deviations that a draw of brightness is clipped to
+BRIGHTNESS_NOISE_CLIP = 2.0  # in standard deviations
 
 
-def shift(frames_BFHW: NDArray[np.uint8], pixels: int, rng: np.random.Generator) -> None:
-    """Shift stacks in place, each by its own way down and across, edges repeated.
+def apply_random_shift(
+    frames_BFHW: NDArray[np.uint8], pixels: int, rng: np.random.Generator
+) -> None:
+    """Shift each frame stack (B, F, H, W) in place by up to `pixels`, with edge padding.
 
-    Args:
-        frames_BFHW: (B, F, H, W) stacks, whose frames are shifted alike.
-        pixels: The furthest that a stack is shifted in each direction.
-        rng: Draws how far, uniformly.
+    Offsets are uniform in each direction, and all frames of a stack get the same offset.
     """
     edge = (pixels, pixels)
     padded_BFHW = np.pad(frames_BFHW, ((0, 0), (0, 0), edge, edge), mode="edge")
@@ -34,19 +33,19 @@ def shift(frames_BFHW: NDArray[np.uint8], pixels: int, rng: np.random.Generator)
     frames_BFHW[:] = views_BFYXHW[np.arange(len(frames_BFHW)), :, y_B, x_B]
 
 
-def vary_brightness(
+def apply_random_brightness(
     frames_BFHW: NDArray[np.uint8], spread: float, rng: np.random.Generator
 ) -> None:
-    """Multiply stacks in place, each by its own factor around 1, to whole levels up to 255.
+    """Scale each frame stack (B, F, H, W) in place by a random factor, rounding to uint8.
 
-    Args:
-        frames_BFHW: (B, F, H, W) stacks.
-        spread: Standard deviation of the factors, normal but clipped at two of these.
-        rng: Draws the factors.
+    Factors are normal with mean 1 and standard deviation `spread`, clipped at two standard
+    deviations.
 
-    Source: Dopamine's `labs/atari_100k`, which keeps fractions and values above 255.
+    Source: Dopamine's `labs/atari_100k`, which neither rounds nor clips at 255.
     """
-    noise_B = rng.standard_normal(len(frames_BFHW), np.float32).clip(-WIDEST, WIDEST)
+    noise_B = rng.standard_normal(len(frames_BFHW), np.float32).clip(
+        -BRIGHTNESS_NOISE_CLIP, BRIGHTNESS_NOISE_CLIP
+    )
     factor_B = 1 + np.float32(spread) * noise_B
     levels_BFHW = frames_BFHW * factor_B[:, None, None, None]
     levels_BFHW += 0.5  # the cast below rounds down

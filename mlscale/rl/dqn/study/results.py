@@ -13,8 +13,12 @@ import numpy as np
 from mlscale.core.comparison import INTERVAL_METHOD, curve_over_seeds, over_seeds, summarize_values
 from mlscale.core.results import Result
 from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
-from mlscale.rl.dqn.training.environments import success_of
-from mlscale.rl.dqn.training.episodes import learning_curve, make_grid, summarise
+from mlscale.rl.dqn.training.environments import get_success_criterion
+from mlscale.rl.dqn.training.episodes import (
+    compute_learning_curve,
+    make_step_grid,
+    summarize_episodes,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -88,14 +92,14 @@ def compare_agents(config: StudyConfig, run: Run, *, status: Status) -> Result:
             "env": config.env,
             "steps": config.steps,
             "seeds": config.seeds,
-            "success": success_of(config.env).describe(),
+            "success": get_success_criterion(config.env).describe(),
             "returns": "training episodes, including exploratory actions",
             "interval": INTERVAL_METHOD,
         },
         tables={
             "agents": rows,
             "differences": _compute_differences(rows),
-            "grid": make_grid(config.steps).tolist(),
+            "grid": make_step_grid(config.steps).tolist(),
         },
         status=status,
     )
@@ -103,9 +107,9 @@ def compare_agents(config: StudyConfig, run: Run, *, status: Status) -> Result:
 
 def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentRow:
     """Summarize an agent's metrics and learning curve over seeds."""
-    grid_K = make_grid(budget)
-    curves_RK = np.array([learning_curve(episodes, grid_K) for episodes in runs.values()])
-    summaries = [summarise(episodes) for episodes in runs.values()]
+    grid_K = make_step_grid(budget)
+    curves_RK = np.array([compute_learning_curve(episodes, grid_K) for episodes in runs.values()])
+    summaries = [summarize_episodes(episodes) for episodes in runs.values()]
     first_steps = [summary["first_success_step"] for summary in summaries]
     num_censored, first_success = None, None
     if summaries[0]["successes"] is not None:

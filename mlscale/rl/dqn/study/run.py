@@ -16,9 +16,9 @@ from mlscale.core.sweep import run_sweep
 from mlscale.rl.dqn.config import AgentConfig
 from mlscale.rl.dqn.study.report import write_report
 from mlscale.rl.dqn.study.results import compare_agents, make_sweep
+from mlscale.rl.dqn.training.components import make_vector_obs_components
 from mlscale.rl.dqn.training.environments import make_environment
-from mlscale.rl.dqn.training.parts import flat_parts
-from mlscale.rl.dqn.training.trainer import Trainer
+from mlscale.rl.dqn.training.trainer import DqnTrainer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -72,13 +72,13 @@ def train_job(
     config = from_dict(AgentConfig, settings, where="job settings")
     job_fields: Record = {"agent": agent, "seed": config.seed}
     num_logged = sum("episode" in record for record in finished)
-    trainer = Trainer(config, agent, flat_parts(config, agent))
+    trainer = DqnTrainer(config, agent, make_vector_obs_components(config, agent))
     progress_index = 0
     try:
         while trainer.step < config.steps:
             for episode in trainer.advance():
                 if episode.episode >= num_logged:
-                    yield {**job_fields, **episode.record()}
+                    yield {**job_fields, **episode.to_record()}
             if trainer.step // PROGRESS_INTERVAL_STEPS != progress_index:
                 progress_index = trainer.step // PROGRESS_INTERVAL_STEPS
                 yield Progress({"step": trainer.step})

@@ -1,1 +1,1 @@
-"""One training run: its environments, its parts, its steps and its loop."""
+"""DQN training: environments, trainer components and the training loop."""

@@ -1,10 +1,10 @@
-"""Environments by gymnasium id: made, stepped side by side, and what counts as a success there.
+"""Gymnasium environments: creation, vectorized stepping and success criteria.
 
-Each episode is a function of its seed and its actions alone. So its state is that seed and the
-actions so far: a checkpoint holds these, and resuming replays them. That works for any environment
-whose reset is seeded, whatever is inside.
+An episode is deterministic given its seed and actions. A checkpoint therefore stores only those,
+and resuming replays the actions. This works for any environment with a seeded reset, regardless of
+its internal state.
 
-Shape letters: L lanes; D observation values.
+Shape suffixes: L environments; D observation dimensions.
 """
 
 from __future__ import annotations
@@ -25,41 +25,45 @@ if TYPE_CHECKING:
     import gymnasium
     from numpy.typing import NDArray
 
-ATARI_HINT = "`mlscale atari train --game {game}` trains the same agents on it"
-NEEDS = "mlscale rl learns discrete actions from flat observations, as in MountainCar-v0"
-LISTING = "`python -c 'import gymnasium; gymnasium.pprint_registry()'` lists them"
+ATARI_HINT = "train the same agents on it with `mlscale atari train --game {game}`"
+SUPPORTED_SPACES_HINT = (
+    "mlscale rl needs discrete actions and vector observations, e.g. MountainCar-v0"
+)
+LIST_ENVS_HINT = (
+    "list the environments with `python -c 'import gymnasium; gymnasium.pprint_registry()'`"
+)
 GOAL_ENVIRONMENTS = ("MountainCar-v0", "Acrobot-v1")
-"""Where reaching a terminal state is reaching the goal."""
+"""Environments in which termination means that the goal was reached."""
 
 
 def make_environment(env_id: str, *, render_mode: str | None = None) -> gymnasium.Env[Any, Any]:
-    """Return a new environment.
-
-    Args:
-        env_id: A gymnasium id.
-        render_mode: How it draws itself, one of its own modes, if it is to.
+    """Create a Gymnasium environment with discrete actions and vector observations.
 
     Raises:
-        UserError: There is none of that id, it needs a package that is not installed, its
-            actions are not discrete, or its observations are not flat.
+        UserError: The ID is unknown, a required package is missing, or the action or observation
+            space is unsupported.
     """
     import gymnasium
     from gymnasium.error import DependencyNotInstalled, Error
 
     settings: dict[str, Any] = {}
-    if render_mode is not None:  # an environment that draws nothing may not even take None
+    if render_mode is not None:  # some environments do not accept render_mode at all
         settings["render_mode"] = render_mode
     try:
         with warnings.catch_warnings(), _watch_environment(env_id):
-            warnings.simplefilter("ignore")  # of ids: an error below says it, or it is no matter
+            warnings.simplefilter("ignore")  # ID warnings are harmless, or become errors below
             env = gymnasium.make(env_id, disable_env_checker=True, **settings)
     except DependencyNotInstalled as error:
         text = str(error).splitlines()[0]
         hint = "pip install 'mlscale[box2d]'" if "Box2D" in text else text
-        raise UserError(f"{env_id} needs a package that is not installed", hint) from None
+        raise UserError(
+            f"environment {env_id} requires a package that is not installed", hint
+        ) from None
     except (Error, ImportError):
-        _check_no_screen(env_id)
-        raise unknown_name("environment", env_id, gymnasium.registry, listing=LISTING) from None
+        _reject_atari_game(env_id)
+        raise unknown_name(
+            "environment", env_id, gymnasium.registry, listing=LIST_ENVS_HINT
+        ) from None
     _check_spaces(env_id, env)
     return env
 
@@ -70,15 +74,11 @@ def _watch_environment(env_id: str) -> contextlib.AbstractContextManager[None]:
     return watch_user_code(module) if has_module else contextlib.nullcontext()
 
 
-def _check_no_screen(env_id: str) -> None:
-    """Show the way where an id is that of an Atari game.
-
-    Raises:
-        UserError: It is.
-    """
+def _reject_atari_game(env_id: str) -> None:
+    """Raise a UserError that points to `mlscale atari train` if the ID is an Atari game."""
     if is_game(env_id):
         raise UserError(
-            f"{env_id} is an Atari game: its observations are screens, not a few numbers",
+            f"{env_id} is an Atari game, and `mlscale rl` does not support image observations",
             ATARI_HINT.format(game=find_game(env_id).rom_id),
         )
 
@@ -88,22 +88,27 @@ def _check_spaces(env_id: str, env: gymnasium.Env[Any, Any]) -> None:
 
     actions, observations = env.action_space, env.observation_space
     if not isinstance(actions, Discrete):
-        raise UserError(f"{env_id} has no discrete actions: {actions}", NEEDS)
+        raise UserError(
+            f"{env_id} does not have a discrete action space: {actions}", SUPPORTED_SPACES_HINT
+        )
     if not isinstance(observations, Box) or len(observations.shape) != 1:
-        _check_no_screen(env_id)
-        raise UserError(f"{env_id} has no flat observations: {observations}", NEEDS)
+        _reject_atari_game(env_id)
+        raise UserError(
+            f"{env_id} does not have a one-dimensional Box observation space: {observations}",
+            SUPPORTED_SPACES_HINT,
+        )
 
 
-class Step(NamedTuple):
-    """What one step of all lanes gave; the arrays are overwritten by the next.
+class VectorStep(NamedTuple):
+    """The result of one step of all environments. The next step overwrites the arrays.
 
     Attributes:
-        s_tm1_LD: (L, D...) states before.
+        s_tm1_LD: (L, D...) states before the step.
         r_t_L: (L,) rewards.
-        s_t_LD: (L, D...) states arrived at; of an ended episode its last.
+        s_t_LD: (L, D...) next states; for a finished episode, its final state before the reset.
         terminated_L: (L,) whether the episode reached a terminal state.
-        truncated_L: (L,) whether a time limit cut it off.
-        ended: Episodes that ended with this step.
+        truncated_L: (L,) whether a time limit truncated the episode.
+        ended: Episodes that finished at this step.
     """
 
     s_tm1_LD: NDArray[Any]
@@ -111,114 +116,115 @@ class Step(NamedTuple):
     s_t_LD: NDArray[Any]
     terminated_L: NDArray[np.bool_]
     truncated_L: NDArray[np.bool_]
-    ended: list[Ended]
+    ended: list[FinishedEpisode]
 
     @classmethod
-    def of(cls, states: NDArray[Any]) -> Step:
-        """Return one to be filled in, for states (L, D...) like these."""
+    def zeros_like(cls, states: NDArray[Any]) -> VectorStep:
+        """Allocate a zero-filled step result for states (L, D...) of the same shape and dtype."""
         before, after = np.zeros_like(states), np.zeros_like(states)
         terminated_L, truncated_L = np.zeros((2, len(states)), np.bool_)
         r_t_L = np.zeros(len(states), np.float32)
         return cls(before, r_t_L, after, terminated_L, truncated_L, [])
 
 
-class Ended(NamedTuple):
-    """An episode that is over."""
+class FinishedEpisode(NamedTuple):
+    """The environment index, return, length and termination flag of a finished episode."""
 
-    lane: int
+    env_index: int
     episode_return: float
     length: int
     terminated: bool
 
 
-class Lanes:
-    """L environments of one id; ended episodes start again at once.
+class VectorEnv:
+    """L synchronous copies of a Gymnasium environment that reset automatically.
 
-    Args:
-        env_id: A gymnasium id.
-        num_lanes: L.
-        seed: Seed of the run; every episode of every lane has its own from it.
+    Each episode of each environment gets its own seed, derived from `seed`.
 
     Attributes:
-        s_LD: (L, D) the states that the next actions are chosen for.
-        num_actions: Actions of the environment.
-        num_values: D.
-        bounds: (D,) smallest and (D,) largest observation values.
+        s_LD: (L, D) current observations.
+        num_actions: Number of discrete actions.
+        obs_dim: Observation dimension D.
+        bounds: (D,) lower and (D,) upper bounds of the observation space.
     """
 
-    def __init__(self, env_id: str, num_lanes: int, seed: int) -> None:
-        self._envs = [make_environment(env_id) for _ in range(num_lanes)]
+    def __init__(self, env_id: str, num_envs: int, seed: int) -> None:
+        self._envs = [make_environment(env_id) for _ in range(num_envs)]
         space: Any = self._envs[0].action_space
         self.num_actions, self._first_action = int(space.n), int(space.start)
         observations: Any = self._envs[0].observation_space
-        self.num_values = int(observations.shape[0])
+        self.obs_dim = int(observations.shape[0])
         self.bounds = np.asarray(observations.low), np.asarray(observations.high)
-        self.s_LD = np.zeros((num_lanes, self.num_values), np.float32)
-        self._step = Step.of(self.s_LD)
+        self.s_LD = np.zeros((num_envs, self.obs_dim), np.float32)
+        self._step = VectorStep.zeros_like(self.s_LD)
         self._seed = seed
-        self._episodes = [0] * num_lanes  # started in each lane before the present one
-        self._actions: list[list[int]] = [[] for _ in self._envs]  # of the present episodes
-        self._returns = [0.0] * num_lanes
-        for lane in range(num_lanes):
-            self._begin(lane)
+        self._episodes = [0] * num_envs  # finished episodes per environment
+        self._actions: list[list[int]] = [[] for _ in self._envs]  # of the current episodes
+        self._returns = [0.0] * num_envs
+        for env_index in range(num_envs):
+            self._reset_env(env_index)
 
-    def step(self, a_L: NDArray[np.int64]) -> Step:
-        """Take one action in every lane, (L,) counted from 0, and return what came of it."""
+    def step(self, a_L: NDArray[np.int64]) -> VectorStep:
+        """Step every environment with zero-based action indices (L,)."""
         step = self._step
         step.s_tm1_LD[:] = self.s_LD
         step.ended.clear()
-        for lane, action in enumerate(a_L.tolist()):
-            state, reward, terminated, truncated, _ = self._envs[lane].step(
+        for env_index, action in enumerate(a_L.tolist()):
+            state, reward, terminated, truncated, _ = self._envs[env_index].step(
                 action + self._first_action
             )
-            step.s_t_LD[lane] = state
-            step.r_t_L[lane] = reward
-            step.terminated_L[lane] = terminated
-            step.truncated_L[lane] = truncated
-            self._actions[lane].append(action)
-            self._returns[lane] += float(reward)
+            step.s_t_LD[env_index] = state
+            step.r_t_L[env_index] = reward
+            step.terminated_L[env_index] = terminated
+            step.truncated_L[env_index] = truncated
+            self._actions[env_index].append(action)
+            self._returns[env_index] += float(reward)
             if terminated or truncated:
-                length = len(self._actions[lane])
-                step.ended.append(Ended(lane, self._returns[lane], length, bool(terminated)))
-                self._episodes[lane] += 1
-                self._begin(lane)
+                length = len(self._actions[env_index])
+                step.ended.append(
+                    FinishedEpisode(env_index, self._returns[env_index], length, bool(terminated))
+                )
+                self._episodes[env_index] += 1
+                self._reset_env(env_index)
             else:
-                self.s_LD[lane] = state
+                self.s_LD[env_index] = state
         return step
 
-    def _begin(self, lane: int) -> None:
-        """Start the lane's next episode."""
-        seed = derive_seed(self._seed, "env", lane, self._episodes[lane])
-        self.s_LD[lane] = self._envs[lane].reset(seed=seed)[0]
-        self._actions[lane].clear()
-        self._returns[lane] = 0.0
+    def _reset_env(self, env_index: int) -> None:
+        """Reset one environment with the seed of its next episode."""
+        seed = derive_seed(self._seed, "env", env_index, self._episodes[env_index])
+        self.s_LD[env_index] = self._envs[env_index].reset(seed=seed)[0]
+        self._actions[env_index].clear()
+        self._returns[env_index] = 0.0
 
-    def saved(self) -> dict[str, Any]:
-        """Return how to get to the present states again, for a checkpoint."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the episode counts and actions needed to reproduce the current states."""
         return {
             "episodes": list(self._episodes),
             "actions": [list(actions) for actions in self._actions],
             "states": self.s_LD.tolist(),
         }
 
-    def load(self, state: dict[str, Any]) -> None:
-        """Replay the present episodes from what `saved` gave.
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the current episodes by replaying their actions.
 
         Raises:
-            WorkFailed: An environment did not come to the same state again.
+            WorkFailed: The replay did not reproduce the checkpoint's observations.
         """
         self._episodes = list(state["episodes"])
-        for lane, actions in enumerate(state["actions"]):
-            self._begin(lane)
+        for env_index, actions in enumerate(state["actions"]):
+            self._reset_env(env_index)
             for action in actions:
-                observed, reward, *_ = self._envs[lane].step(action + self._first_action)
-                self.s_LD[lane] = observed
-                self._returns[lane] += float(reward)
-            self._actions[lane] = list(actions)
+                observed, reward, *_ = self._envs[env_index].step(action + self._first_action)
+                self.s_LD[env_index] = observed
+                self._returns[env_index] += float(reward)
+            self._actions[env_index] = list(actions)
         if self.s_LD.tolist() != state["states"]:
             raise WorkFailed(
-                "the environment did not come to the checkpoint's state again",
-                "it draws on more than its seed: start again in another directory",
+                "cannot resume: replaying the actions did not reproduce the checkpoint's "
+                "environment state",
+                "the environment is not deterministic given its seed; start over in a new "
+                "directory",
             )
 
     def close(self) -> None:
@@ -228,38 +234,38 @@ class Lanes:
 
 
 @dataclass(frozen=True, slots=True)
-class Success:
-    """A rule that tells successful episodes.
+class SuccessCriterion:
+    """Decides whether an episode counts as a success.
 
     Args:
-        threshold: Return from which an episode succeeds; None where a terminal state is the goal,
-            or where nothing is known.
-        is_goal: Whether a terminal state is the goal.
+        threshold: Minimum return of a successful episode; None if termination is the goal or the
+            environment defines no threshold.
+        is_goal: Whether reaching a terminal state is the goal.
     """
 
     threshold: float | None
     is_goal: bool
 
     def __call__(self, episode_return: float, *, terminated: bool) -> bool | None:
-        """Return whether an episode succeeded; None where the environment has no rule."""
+        """Return whether an episode succeeded, or None if the environment defines no success."""
         if self.is_goal:
             return terminated
         return None if self.threshold is None else episode_return >= self.threshold
 
     def describe(self) -> str:
-        """Return the rule in words."""
+        """Describe the success criterion for reports."""
         if self.is_goal:
             return "the goal was reached"
         if self.threshold is not None:
             return f"the return was at least {self.threshold:g}"
-        return "no rule for this environment"
+        return "not defined for this environment"
 
 
-def success_of(env_id: str) -> Success:
-    """Return the rule of an environment: its goal, or else its registered reward threshold."""
+def get_success_criterion(env_id: str) -> SuccessCriterion:
+    """Return an environment's success criterion: its goal, or its registered reward threshold."""
     import gymnasium
 
     if env_id in GOAL_ENVIRONMENTS:
-        return Success(None, is_goal=True)
+        return SuccessCriterion(None, is_goal=True)
     spec = gymnasium.registry.get(env_id)
-    return Success(spec.reward_threshold if spec else None, is_goal=False)
+    return SuccessCriterion(spec.reward_threshold if spec else None, is_goal=False)

@@ -1,6 +1,6 @@
-"""Finished episodes of a training run: as records, summed up, and as a learning curve.
+"""Episode records of a training run, their summary metrics and learning curves.
 
-Shape letters: K points of a grid.
+Shape suffixes: K points of a learning curve.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-LAST = 100
-"""Episodes behind a final return."""
-UNITS = {
+FINAL_RETURN_EPISODES = 100
+"""Number of most recent episodes that the final return averages."""
+EPISODE_METRIC_UNITS = {
     "episodes": "episodes",
     "successes": "episodes",
     "first_success_step": "environment steps",
@@ -26,22 +26,22 @@ UNITS = {
     "final_return": "return, last 100 episodes at most",
     "best_return": "return",
 }
-WINDOW = 20
-NUM_POINTS = 60
+CURVE_WINDOW_EPISODES = 20
+NUM_CURVE_POINTS = 60
 
 
-class Episode(NamedTuple):
-    """One finished episode of a training run.
+class EpisodeRecord(NamedTuple):
+    """The logged statistics of one finished training episode.
 
     Attributes:
-        step: Environment steps of the run when it ended.
-        episode: Its number, from 0.
-        episode_return: Its undiscounted return.
-        length: Its steps.
-        success: Whether it succeeded; None where that is not defined.
-        epsilon: Share of exploratory actions when it ended.
-        loss: Mean loss of the updates since the episode before; None when there were none.
-        novelty: As the exploration strategy measured it last; None when it measures none.
+        step: Total environment steps when the episode ended.
+        episode: Zero-based episode index.
+        episode_return: Undiscounted return.
+        length: Episode length in steps.
+        success: Whether the episode succeeded; None if the environment defines no success.
+        epsilon: Exploration rate when the episode ended.
+        loss: Mean loss of the updates since the previous episode; None if there were none.
+        novelty: The explorer's most recent novelty score; None if it computes none.
     """
 
     step: int
@@ -53,74 +53,71 @@ class Episode(NamedTuple):
     loss: float | None
     novelty: float | None
 
-    def record(self) -> dict[str, Any]:
-        """Return it as a flat record, the return under its own name."""
+    def to_record(self) -> dict[str, Any]:
+        """Convert the episode to a log record, with `episode_return` under the key "return"."""
         record = self._asdict()
         record["return"] = record.pop("episode_return")
         return record
 
 
-def summarise(records: Sequence[Mapping[str, Any]]) -> dict[str, float | int | None]:
-    """Return the numbers of a training run.
-
-    Args:
-        records: One record per episode, in order: step, length, return, success.
+def summarize_episodes(records: Sequence[Mapping[str, Any]]) -> dict[str, float | int | None]:
+    """Compute the summary metrics of a training run from its episode records, given in order.
 
     Returns:
-        episodes; successes and first_success_step (environment steps up to and including the
-        first successful episode), None where success is not defined or never came;
-        mean_return over all episodes (the area under the learning curve by episodes);
-        final_return, the mean of the last 100 episodes; best_return.
+        `episodes`; `successes` and `first_success_step` (environment steps until the end of the
+        first successful episode), None if success is undefined or, for the latter, never occurred;
+        `mean_return` over all episodes; `final_return`, the mean of the last 100 episodes; and
+        `best_return`.
     """
     returns = [float(record["return"]) for record in records]
-    known = [record for record in records if record["success"] is not None]
-    successes = [record for record in known if record["success"]]
+    with_success_flag = [record for record in records if record["success"] is not None]
+    successes = [record for record in with_success_flag if record["success"]]
     return {
         "episodes": len(records),
-        "successes": len(successes) if known else None,
+        "successes": len(successes) if with_success_flag else None,
         "first_success_step": int(successes[0]["step"]) if successes else None,
         "mean_return": float(np.mean(returns)) if returns else None,
-        "final_return": float(np.mean(returns[-LAST:])) if returns else None,
+        "final_return": float(np.mean(returns[-FINAL_RETURN_EPISODES:])) if returns else None,
         "best_return": max(returns, default=None),
     }
 
 
-def metrics_of(
+def compute_episode_metrics(
     records: Sequence[Mapping[str, Any]], names: Sequence[str] = ()
 ) -> dict[str, Metric]:
-    """Return the numbers of `summarise` that there are, all or those named, with their units."""
-    summary = summarise(records)
+    """Compute the named episode metrics (default: all) with units, omitting undefined ones."""
+    summary = summarize_episodes(records)
     return {
-        name: Metric(value, UNITS[name], 1)
-        for name in names or UNITS
+        name: Metric(value, EPISODE_METRIC_UNITS[name], 1)
+        for name in names or EPISODE_METRIC_UNITS
         if (value := summary[name]) is not None
     }
 
 
-def make_grid(steps: int) -> NDArray[np.float64]:
-    """Return the steps (K,) at which curves are taken, the last one being `steps`."""
-    return np.linspace(0, steps, NUM_POINTS + 1)[1:]
+def make_step_grid(steps: int) -> NDArray[np.float64]:
+    """Return the (K,) evenly spaced steps at which learning curves are sampled, up to `steps`."""
+    return np.linspace(0, steps, NUM_CURVE_POINTS + 1)[1:]
 
 
-def learning_curve(
+def compute_learning_curve(
     records: Sequence[Mapping[str, Any]], grid_K: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Return the mean return of the last 20 episodes that ended by each point of a grid.
+    """Compute the mean return of the last 20 finished episodes at each step of a grid.
 
     Args:
-        records: One record per episode, in order: step, return.
-        grid_K: (K,) environment steps, ascending.
+        records: One record per episode, in order, with `step` and `return`.
+        grid_K: (K,) ascending environment steps.
 
     Returns:
-        (K,) mean returns; before the first end of an episode, that episode's return.
+        (K,) mean returns. Points before the end of the first episode get that episode's return.
 
     Raises:
-        ValueError: No episode has ended.
+        ValueError: There are no episodes.
     """
     if not records:
         raise ValueError("expected at least one finished episode, got none")
     steps_N = np.array([record["step"] for record in records])
     sums_N = np.concatenate([[0.0], np.cumsum([float(record["return"]) for record in records])])
     last_K = np.searchsorted(steps_N, grid_K, side="right").clip(1)
-    first_K = (last_K - WINDOW).clip(0)
+    first_K = (last_K - CURVE_WINDOW_EPISODES).clip(0)
     return np.asarray((sums_N[last_K] - sums_N[first_K]) / (last_K - first_K))

@@ -1,4 +1,4 @@
-"""The loop of every training command: resume, log episodes, report, save."""
+"""The shared DQN training loop: resumption, episode logging, progress and checkpoints."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result, Status
     from mlscale.core.runs import Run
-    from mlscale.rl.dqn.training.episodes import Episode
+    from mlscale.rl.dqn.training.episodes import EpisodeRecord
 
-    ResultOf = Callable[[Status], Result]
+    ResultFactory = Callable[[Status], Result]
 
 REPORT_EVERY_STEPS = 1_000
-LAST_EPISODES = 10
+PROGRESS_WINDOW_EPISODES = 10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Budget:
-    """How long training is and how that is counted.
+class TrainingBudget:
+    """The length of a training run and the unit in which it is reported.
 
     Args:
-        steps: Environment steps in all.
+        steps: Total environment steps requested.
         checkpoint_every_steps: Environment steps between checkpoints.
-        unit: What progress is counted in.
-        per_step: How many of these one environment step is.
-        steps_at_once: Environment steps that are always taken together.
+        unit: Unit of progress messages, e.g. "frames".
+        per_step: Number of those units per environment step.
+        steps_at_once: Environment steps that the trainer takes in one call.
     """
 
     steps: int
@@ -47,82 +47,82 @@ class Budget:
 
     @property
     def last_step(self) -> int:
-        """The step that training ends at: the last ones are taken together, too."""
+        """The final environment step: `steps` rounded up to a multiple of `steps_at_once`."""
         return -(-self.steps // self.steps_at_once) * self.steps_at_once
 
-    def describe(self, trained_steps: int, asked: int) -> dict[str, int]:
-        """Return, for a result, how long training was and, where it differs, was to be.
+    def describe(self, trained_steps: int, requested: int) -> dict[str, int]:
+        """Return protocol entries for the trained length and, if it differs, the requested one.
 
-        Args:
-            trained_steps: Environment steps trained.
-            asked: Units asked for.
+        `trained_steps` is in environment steps, and `requested` is in the budget's unit.
         """
         trained = self.per_step * trained_steps
-        described = {self.unit: trained}
-        return described if trained == asked else {**described, f"{self.unit}_asked": asked}
+        entries = {self.unit: trained}
+        return entries if trained == requested else {**entries, f"{self.unit}_asked": requested}
 
 
-def train(trainer: EpisodeTrainer, budget: Budget, run: Run, result_of: ResultOf) -> Result:
-    """Train to the end of a budget, from the run's last checkpoint where there is one.
+def train_agent(
+    trainer: EpisodeTrainer, budget: TrainingBudget, run: Run, make_result: ResultFactory
+) -> Result:
+    """Train until the budget is used up, resuming from the run's latest checkpoint if any.
 
     Args:
-        trainer: At its start; closed when this returns.
-        budget: How long.
-        run: Where episodes are logged and checkpoints are kept.
-        result_of: Makes the result, given how training ended.
+        trainer: A newly created trainer; it is closed on return.
+        budget: The training length and checkpoint interval.
+        run: The run that stores episodes and checkpoints.
+        make_result: Builds the result for a given status.
 
     Raises:
-        UserError: The run has been trained for longer already; it is left as it was.
-        WorkFailed: A loss became NaN or infinite; the checkpoints before it are kept.
-        KeyboardInterrupt: Ctrl-C or SIGTERM; the state of that moment is saved.
+        UserError: The run already exceeds the budget. It is left unchanged.
+        WorkFailed: A loss became NaN or infinite. Earlier checkpoints are kept.
+        KeyboardInterrupt: Ctrl-C or SIGTERM was received. A checkpoint is saved first.
     """
     try:
         _check_budget(budget, run)
         _note_rounding(budget, run)
         _note_exploration(trainer, budget, run)
-        logged = _Logged(trainer, budget, run)
+        logged = _LoggingTrainer(trainer, budget, run)
         train_steps(logged, run, budget.last_step, every_steps=budget.checkpoint_every_steps)
     except WorkFailed as error:
-        error.partial = result_of("failed")
+        error.partial = make_result("failed")
         raise
     finally:
         trainer.close()
-    return result_of("complete")
+    return make_result("complete")
 
 
 class EpisodeTrainer(Protocol):
-    """What trains an agent and tells of its episodes.
+    """Interface of trainers that step environments, learn, and return finished episodes.
 
     Attributes:
         step: Environment steps taken so far.
-        only_steps: Actions at the start that are all exploratory.
-        first_update: Environment step of the first update.
+        only_steps: Length of the initial exploration-only phase, in steps.
+        first_update: Environment step of the first gradient update.
     """
 
     step: int
     only_steps: int
     first_update: int
 
-    def advance(self) -> list[Episode]:
-        """Take the next steps and learn from them; return the episodes that ended."""
+    def advance(self) -> list[EpisodeRecord]:
+        """Step the environments, learn, and return the episodes that finished."""
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return everything that resuming from here needs: tensors, and plain values."""
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the trainer's full checkpoint state as tensors and JSON-serializable values."""
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the checkpoint state returned by `state_dict`."""
 
     def close(self) -> None:
         """Close the environments."""
 
 
-class _Logged:
-    """A trainer that logs its episodes, and reports how far and how fast it is."""
+class _LoggingTrainer:
+    """Wraps a trainer to log its episodes and report progress and throughput."""
 
-    def __init__(self, trainer: EpisodeTrainer, budget: Budget, run: Run) -> None:
+    def __init__(self, trainer: EpisodeTrainer, budget: TrainingBudget, run: Run) -> None:
         self._trainer, self._budget, self._run = trainer, budget, run
-        self._last: deque[Episode] = deque(maxlen=LAST_EPISODES)
-        self._began_step, self._began_s = trainer.step, time.monotonic()
+        self._recent: deque[EpisodeRecord] = deque(maxlen=PROGRESS_WINDOW_EPISODES)
+        self._start_step, self._start_s = trainer.step, time.monotonic()
 
     @property
     def step(self) -> int:
@@ -130,34 +130,35 @@ class _Logged:
         return self._trainer.step
 
     def advance(self) -> None:
-        """Take the next steps."""
+        """Advance the trainer, log its finished episodes and report progress if due."""
         before = self.step
         for episode in self._trainer.advance():
-            self._run.log(episode.record())
-            self._last.append(episode)
+            self._run.log(episode.to_record())
+            self._recent.append(episode)
         if self.step // REPORT_EVERY_STEPS != before // REPORT_EVERY_STEPS:
             self._report()
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return what `load` needs, for a checkpoint."""
-        return self._trainer.saved()
+        """Return the checkpoint state of the wrapped trainer."""
+        return self._trainer.state_dict()
 
     def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
-        self._trainer.load(tensors, state)
-        self._began_step, self._began_s = self.step, time.monotonic()
+        """Restore the wrapped trainer and restart the throughput measurement."""
+        self._trainer.load_state_dict(tensors, state)
+        self._start_step, self._start_s = self.step, time.monotonic()
 
     def _report(self) -> None:
         factor, unit = self._budget.per_step, self._budget.unit
-        elapsed_s = max(time.monotonic() - self._began_s, 1e-3)
-        parts = [f"{factor * (self.step - self._began_step) / elapsed_s:,.0f} {unit}/s"]
-        if self._last:
-            losses = [episode.loss for episode in self._last if episode.loss is not None]
+        elapsed_s = max(time.monotonic() - self._start_s, 1e-3)
+        parts = [f"{factor * (self.step - self._start_step) / elapsed_s:,.0f} {unit}/s"]
+        if self._recent:
+            losses = [episode.loss for episode in self._recent if episode.loss is not None]
             numbers = {
-                "return": sum(episode.episode_return for episode in self._last) / len(self._last),
-                "epsilon": self._last[-1].epsilon,
+                "return": sum(episode.episode_return for episode in self._recent)
+                / len(self._recent),
+                "epsilon": self._recent[-1].epsilon,
                 "loss": losses[-1] if losses else None,
-                "novelty": self._last[-1].novelty,
+                "novelty": self._recent[-1].novelty,
             }
             parts += [
                 f"{name} {compact(value)}" for name, value in numbers.items() if value is not None
@@ -166,41 +167,38 @@ class _Logged:
         self._run.reporter.progress(factor * self.step, total, ", ".join(parts))
 
 
-def _check_budget(budget: Budget, run: Run) -> None:
-    """Refuse a budget that ends before the last checkpoint: resuming would go by it.
-
-    Raises:
-        UserError: It does.
-    """
+def _check_budget(budget: TrainingBudget, run: Run) -> None:
+    """Raise UserError if the latest checkpoint is already past the end of the budget."""
     steps = Checkpoints(run).steps()
     if steps and steps[-1] > budget.last_step:
         done = f"{budget.per_step * steps[-1]:,} {budget.unit}"
         raise UserError(
-            f"{run.path} has been trained for {done} already",
-            "ask for at least as many, or choose another directory with --out DIR",
+            f"{run.path} has already been trained for {done}, more than requested",
+            f"set --{budget.unit} to at least that many, or choose another directory with --out "
+            "DIR",
         )
 
 
-def _note_rounding(budget: Budget, run: Run) -> None:
+def _note_rounding(budget: TrainingBudget, run: Run) -> None:
     if budget.last_step != budget.steps:
-        trained, asked = (budget.per_step * steps for steps in (budget.last_step, budget.steps))
+        trained, requested = (budget.per_step * steps for steps in (budget.last_step, budget.steps))
         run.note(
-            f"trains for {trained:,} {budget.unit}, not {asked:,}: "
-            f"{budget.steps_at_once:,} steps are taken at a time"
+            f"training for {trained:,} {budget.unit} instead of {requested:,}: the budget is "
+            f"rounded up to a multiple of {budget.steps_at_once:,} steps"
         )
 
 
-def _note_exploration(trainer: EpisodeTrainer, budget: Budget, run: Run) -> None:
-    """Say so where a budget ends before anything is learned, or acted upon."""
-    learned, acted = trainer.first_update, trainer.only_steps
-    if budget.last_step >= learned and budget.last_step > acted:
+def _note_exploration(trainer: EpisodeTrainer, budget: TrainingBudget, run: Run) -> None:
+    """Add a note if the budget ends before learning starts or before the policy is used."""
+    first_update, exploration_steps = trainer.first_update, trainer.only_steps
+    if budget.last_step >= first_update and budget.last_step > exploration_steps:
         return
-    what, begins, setting = (
-        ("the agent learns nothing", learned, "learn.start_steps in a --config file")
-        if budget.last_step < learned
-        else ("the agent does not act on what it learns", acted, "--explore.only-steps")
+    problem, start_step, setting = (
+        ("learning does not start", first_update, "learn.start_steps in a --config file")
+        if budget.last_step < first_update
+        else ("the learned policy is not used", exploration_steps, "--explore.only-steps")
     )
     run.note(
-        f"this training is all exploration: {what} before {budget.per_step * begins:,} "
-        f"{budget.unit}; ask for more --{budget.unit}, or lower {setting}"
+        f"this run only explores: {problem} before {budget.per_step * start_step:,} "
+        f"{budget.unit}; increase --{budget.unit} or lower {setting}"
     )

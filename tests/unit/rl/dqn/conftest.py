@@ -1,4 +1,4 @@
-"""Networks this small run faster on one thread."""
+"""Run the DQN tests on one thread, which is faster for networks this small."""
 
 from collections.abc import Iterator
 
@@ -7,7 +7,7 @@ import torch
 
 
 @pytest.fixture(autouse=True)
-def one_thread() -> Iterator[None]:
+def single_torch_thread() -> Iterator[None]:
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield

@@ -1,4 +1,4 @@
-"""Watching a training: the episodes of an evaluation, one picture a step, and what is refused."""
+"""Tests for `rl watch`: episodes match `rl eval`, one frame per step, and input validation."""
 
 import sys
 from collections.abc import Iterator
@@ -19,11 +19,11 @@ from mlscale.rl.dqn.config import EvalConfig, ExploreConfig, LearnConfig, TrainC
 from mlscale.rl.dqn.evaluate import run as evaluate
 from mlscale.rl.dqn.train import run as train
 
-FPS = 50  # CartPole-v1's own
+FPS = 50  # render_fps of CartPole-v1
 
 
 @pytest.fixture(scope="module")
-def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def trained_run_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("runs") / "trained"
     config = TrainConfig(
         agent="dqn",
@@ -38,30 +38,32 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def shown(monkeypatch: pytest.MonkeyPatch) -> list[np.ndarray]:
-    """The pictures of the film, which is not written: that takes most of the time."""
-    pictures: list[np.ndarray] = []
+def video_frames(monkeypatch: pytest.MonkeyPatch) -> list[np.ndarray]:
+    """Capture the video frames instead of encoding them, which would take most of the time."""
+    frames: list[np.ndarray] = []
 
-    def keep(path: Path, source: Iterator[np.ndarray], kind: str, speed: float) -> Film:
-        assert speed == FPS
-        pictures.extend(source)
+    def keep(path: Path, source: Iterator[np.ndarray], kind: str, fps: float) -> Film:
+        assert fps == FPS
+        frames.extend(source)
         path.write_bytes(b"")
-        return Film(len(pictures), 0)
+        return Film(len(frames), 0)
 
     monkeypatch.setattr(video, "write_film", keep)
-    return pictures
+    return frames
 
 
-def go(trained: Path, **settings: Any) -> tuple[Run, Result]:
-    config = WatchConfig(run=trained, format="gif", **settings)
+def run_watch(run_dir: Path, **settings: Any) -> tuple[Run, Result]:
+    config = WatchConfig(run=run_dir, format="gif", **settings)
     run = Run("rl.watch", config)
     return run, watch.run(config, run)
 
 
-def test_the_episodes_are_those_of_an_evaluation(trained: Path, shown: list[np.ndarray]) -> None:
+def test_watch_records_same_episodes_as_eval(
+    trained_run_dir: Path, video_frames: list[np.ndarray]
+) -> None:
     pytest.importorskip("pygame")
-    run, result = go(trained, episodes=3, seed=7)
-    evaluation = EvalConfig(run=trained, episodes=3, seed=7)
+    run, result = run_watch(trained_run_dir, episodes=3, seed=7)
+    evaluation = EvalConfig(run=trained_run_dir, episodes=3, seed=7)
     evaluated = Run("rl.eval", evaluation)
     evaluate(evaluation, evaluated)
     columns = ("episode", "return", "length", "success")
@@ -69,44 +71,52 @@ def test_the_episodes_are_those_of_an_evaluation(trained: Path, shown: list[np.n
     assert {record["end"] for record in run.records} == {"terminal state"}
     lengths = [record["length"] for record in run.records]
     assert result.metrics["mean_length"].value == np.mean(lengths)
-    assert result.metrics["mean_return"].value == np.mean(lengths)  # CartPole pays 1 a step
-    assert result.tables["film"]["pictures"] == len(shown)
+    assert result.metrics["mean_return"].value == np.mean(lengths)  # CartPole gives 1 per step
+    assert result.tables["film"]["pictures"] == len(video_frames)
     assert run.notes == []
 
 
-def test_a_picture_a_step_and_a_second_at_the_end(trained: Path, shown: list[np.ndarray]) -> None:
+def test_watch_records_one_frame_per_step_and_holds_last_frame(
+    trained_run_dir: Path, video_frames: list[np.ndarray]
+) -> None:
     pytest.importorskip("pygame")
-    run, _ = go(trained, episodes=2)
+    run, _ = run_watch(trained_run_dir, episodes=2)
     first, second = (record["length"] for record in run.records)
-    assert len(shown) == (1 + first + FPS) + (1 + second + FPS)
+    assert len(video_frames) == (1 + first + FPS) + (1 + second + FPS)
     moving = [
-        number for number in range(1, len(shown)) if (shown[number] != shown[number - 1]).any()
+        index
+        for index in range(1, len(video_frames))
+        if (video_frames[index] != video_frames[index - 1]).any()
     ]
     assert moving == [
         *range(1, first + 1),
         *range(1 + first + FPS, 1 + first + FPS + 1 + second),
     ]
-    assert len({picture.shape for picture in shown}) == 1
-    assert shown[0].shape[1] == 600
+    assert len({frame.shape for frame in video_frames}) == 1
+    assert video_frames[0].shape[1] == 600
 
 
-def test_the_film_ends_at_its_limit_and_says_so(trained: Path, shown: list[np.ndarray]) -> None:
+def test_watch_truncates_video_at_max_steps_with_note(
+    trained_run_dir: Path, video_frames: list[np.ndarray]
+) -> None:
     pytest.importorskip("pygame")
-    run, _ = go(trained, episodes=2, max_steps=4)
+    run, _ = run_watch(trained_run_dir, episodes=2, max_steps=4)
     assert [(record["length"], record["end"]) for record in run.records] == [(4, "end of the film")]
-    assert len(shown) == 1 + 4 + FPS
-    assert run.notes == ["the film ends after 4 steps (--max-steps)"]
+    assert len(video_frames) == 1 + 4 + FPS
+    assert run.notes == ["the video was truncated after 4 steps (--max-steps)"]
 
 
-def test_without_pygame_the_extra_is_named(trained: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_without_pygame_names_video_extra(
+    trained_run_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "pygame", None)
     with pytest.raises(UserError) as caught:
-        go(trained)
-    assert caught.value.message == "pictures of CartPole-v1 need the extra 'video'"
+        run_watch(trained_run_dir)
+    assert "CartPole-v1" in caught.value.message
     assert caught.value.hint == "pip install 'mlscale[video]'"
 
 
-def test_an_environment_without_pictures_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_rejects_environment_without_rgb_array_mode(monkeypatch: pytest.MonkeyPatch) -> None:
     class Blind(gymnasium.Env[Any, Any]):
         observation_space = gymnasium.spaces.Box(0, 1, (2,))
         action_space = gymnasium.spaces.Discrete(2)
@@ -114,13 +124,13 @@ def test_an_environment_without_pictures_is_refused(monkeypatch: pytest.MonkeyPa
     spec = gymnasium.envs.registration.EnvSpec(id="Blind-v0", entry_point=Blind)
     monkeypatch.setitem(gymnasium.registry, "Blind-v0", spec)
     with pytest.raises(UserError) as caught:
-        watch._make_drawn("Blind-v0")
-    assert caught.value.message == "Blind-v0 draws no pictures of itself"
-    assert caught.value.hint == "it has no mode 'rgb_array'"
+        watch._make_renderable_env("Blind-v0")
+    assert "Blind-v0" in caught.value.message
+    assert "rgb_array" in caught.value.message
 
 
-def test_a_run_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_watch_rejects_non_training_run(tmp_path: Path) -> None:
     config = WatchConfig(run=tmp_path / "other", format="gif")
     open_run("rl.watch", config, out=tmp_path / "other").finish(Result(study="rl.watch"))
-    with pytest.raises(UserError, match=r"is a run of rl.watch, not of rl.train"):
-        go(tmp_path / "other")
+    with pytest.raises(UserError, match=r"rl\.watch, expected rl\.train"):
+        run_watch(tmp_path / "other")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.config import opt
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
-from mlscale.rl.dqn.atari.config import ATARI_LEARN, AtariAgentConfig, AtariTrainConfig
+from mlscale.rl.dqn.atari.config import ATARI_LEARNER_CONFIG, AtariAgentConfig, AtariTrainConfig
 from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, usual_preset
 from mlscale.rl.dqn.config import AgentName, LearnerConfig
 
@@ -48,7 +48,7 @@ class AtariStudyConfig(AtariAgentConfig, JobSettings):
         may_change=True,
     )
     learn: LearnerConfig = opt(
-        ATARI_LEARN, help="Q-learning and replay buffer settings.", flag=False
+        ATARI_LEARNER_CONFIG, help="Q-learning and replay buffer settings.", flag=False
     )
 
     def __post_init__(self) -> None:

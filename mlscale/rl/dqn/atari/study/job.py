@@ -21,8 +21,8 @@ from mlscale.core.files import writing
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
 from mlscale.rl.dqn.atari.config import FRAME_SKIP, AtariTrainConfig
-from mlscale.rl.dqn.atari.train import budget_of, run
-from mlscale.rl.dqn.training.episodes import learning_curve, summarise
+from mlscale.rl.dqn.atari.train import make_training_budget, run
+from mlscale.rl.dqn.training.episodes import compute_learning_curve, summarize_episodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -68,7 +68,7 @@ class BufferedReporter:
 
 def count_training_frames(config: AtariTrainConfig) -> int:
     """Return a run's number of frames, with the budget rounded up to whole vectorized steps."""
-    return budget_of(config).last_step * FRAME_SKIP
+    return make_training_budget(config).last_step * FRAME_SKIP
 
 
 def train_job(
@@ -101,11 +101,11 @@ def train_job(
     recorded = {record.get("step") for record in finished}
     steps_K = compute_curve_steps(config.steps)
     if training_run.records:
-        returns_K = learning_curve(training_run.records, steps_K.astype(np.float64))
+        returns_K = compute_learning_curve(training_run.records, steps_K.astype(np.float64))
         for step, value in zip(steps_K.tolist(), returns_K.tolist(), strict=True):
             if step not in recorded:
                 yield {**job_fields, "step": step, "return": value}
-    summary = summarise(training_run.records)
+    summary = summarize_episodes(training_run.records)
     yield {
         **job_fields,
         "outcome": "trained",

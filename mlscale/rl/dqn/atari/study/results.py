@@ -10,7 +10,7 @@ from mlscale.core.results import Result
 from mlscale.core.sweep import SeedSweep, SeedValues, compare_paired, get_seeds, make_metric
 from mlscale.rl.dqn.atari.config import FRAME_SKIP
 from mlscale.rl.dqn.atari.study.job import compute_curve_steps
-from mlscale.rl.dqn.training.episodes import UNITS
+from mlscale.rl.dqn.training.episodes import EPISODE_METRIC_UNITS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -96,7 +96,7 @@ def compare_agents(
         study=run.study,
         metrics={
             f"{row['game']}/{row['agent']}" if has_several_agents else row["game"]: make_metric(
-                row["final_return"], UNITS["final_return"]
+                row["final_return"], EPISODE_METRIC_UNITS["final_return"]
             )
             for row in rows
         },

@@ -1,4 +1,4 @@
-"""Runs of `atari train` and `atari eval` as they lie on disk, made without training or playing."""
+"""Fixtures that write `atari train` and `atari eval` run directories without running them."""
 
 import json
 from collections.abc import Callable
@@ -13,13 +13,13 @@ from mlscale.core.results import Metric, Result
 from mlscale.core.runs import open_run
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
-from mlscale.rl.dqn.atari.networks import make_network
+from mlscale.rl.dqn.atari.networks import make_atari_q_network
 
-NUM_ACTIONS = {"saber": 18, "v5": 6}
-CLEAN = {"git": "0123abc", "dirty": False}
+NUM_ACTIONS_BY_PROTOCOL = {"saber": 18, "v5": 6}
+CLEAN_GIT_STATE = {"git": "0123abc", "dirty": False}
 
 
-def edit_result(path: Path, **environment: Any) -> None:
+def update_result_environment(path: Path, **environment: Any) -> None:
     file = path / "result.json"
     document = json.loads(file.read_text())
     document["environment"] |= environment
@@ -28,7 +28,7 @@ def edit_result(path: Path, **environment: Any) -> None:
 
 @pytest.fixture
 def train_run(tmp_path: Path) -> Callable[..., Path]:
-    """Return a function that makes a training run's directory, its network drawn from a seed."""
+    """Return a factory of training run directories with randomly initialized networks."""
 
     def make(
         name: str = "trained",
@@ -43,8 +43,8 @@ def train_run(tmp_path: Path) -> Callable[..., Path]:
         path = tmp_path / name
         run = open_run("atari.train", config, out=path)
         for step in steps:
-            network = make_network(
-                config.network, NUM_ACTIONS[config.protocol], network_seed + step
+            network = make_atari_q_network(
+                config.network, NUM_ACTIONS_BY_PROTOCOL[config.protocol], network_seed + step
             )
             tensors = {
                 f"online/{key}": scale * value for key, value in network.state_dict().items()
@@ -53,7 +53,7 @@ def train_run(tmp_path: Path) -> Callable[..., Path]:
             save_checkpoint(path / "checkpoints", step, tensors, {"step": step})
         metrics = {"final_return": Metric(-3.5, "return, last 100 episodes", 1)}
         run.finish(Result(study="atari.train", metrics=metrics, status=status))
-        edit_result(path, **CLEAN)
+        update_result_environment(path, **CLEAN_GIT_STATE)
         return path
 
     return make
@@ -61,7 +61,7 @@ def train_run(tmp_path: Path) -> Callable[..., Path]:
 
 @pytest.fixture
 def eval_run(tmp_path: Path) -> Callable[..., Path]:
-    """Return a function that makes an evaluation's directory with the scores it is given."""
+    """Return a factory of evaluation run directories with given scores."""
 
     def make(
         name: str,
@@ -90,7 +90,7 @@ def eval_run(tmp_path: Path) -> Callable[..., Path]:
         known = {game: {"sha256": sha256} for game, sha256 in weights.items()}
         protocol = {"weights": known} if status == "complete" else {}
         run.finish(Result(study="atari.eval", protocol=protocol, status=status))
-        edit_result(path, **CLEAN)
+        update_result_environment(path, **CLEAN_GIT_STATE)
         return path
 
     return make

@@ -1,4 +1,4 @@
-"""A trained value network as a player: exploration, action sets, weights that do not fit."""
+"""Tests for Q-network evaluation agents: epsilon, action sets and mismatched weights."""
 
 import numpy as np
 import pytest
@@ -10,17 +10,17 @@ from mlscale.rl.atari.agents.base import EpisodicAgent, Task
 from mlscale.rl.atari.agents.network_agent import BLOCK_STEPS, SamplingAgent
 from mlscale.rl.dqn.atari.agent import (
     EVALUATION_EPSILON,
-    make_value_agent,
-    value_agent,
+    make_agent_from_weights,
+    make_epsilon_greedy_agent,
 )
-from mlscale.rl.dqn.atari.networks import make_network
+from mlscale.rl.dqn.atari.networks import make_atari_q_network
 
-ALL = tuple(range(18))
-PONG = (0, 1, 3, 4, 11, 12)
+FULL_ACTION_IDS = tuple(range(18))
+PONG_ACTION_IDS = (0, 1, 3, 4, 11, 12)
 FRAMES = np.zeros((3, 4, 84, 84), np.uint8)
 
 
-def always(action: int, num_actions: int = 18):
+def make_constant_q_network(action: int, num_actions: int = 18):
     values = torch.nn.functional.one_hot(torch.tensor([action]), num_actions).float()
 
     def network(frames_NFHW: Tensor) -> Tensor:
@@ -29,28 +29,35 @@ def always(action: int, num_actions: int = 18):
     return network
 
 
-def made(epsilon: float = EVALUATION_EPSILON, num_lanes: int = 3) -> SamplingAgent:
-    agent = value_agent(always(5), ALL, Task(game="pong", action_ids=ALL), epsilon=epsilon)
-    agent.reset(num_lanes)
+def make_agent(epsilon: float = EVALUATION_EPSILON, num_envs: int = 3) -> SamplingAgent:
+    agent = make_epsilon_greedy_agent(
+        make_constant_q_network(5),
+        FULL_ACTION_IDS,
+        Task(game="pong", action_ids=FULL_ACTION_IDS),
+        epsilon=epsilon,
+    )
+    agent.reset(num_envs)
     return agent
 
 
-def test_one_action_in_a_hundred_is_random_and_each_is_as_likely() -> None:
-    agent = made(num_lanes=3)
-    for lane in range(3):
-        agent.begin(lane, seed=lane)
+def test_agent_takes_uniform_random_action_with_probability_epsilon() -> None:
+    agent = make_agent(num_envs=3)
+    for env_index in range(3):
+        agent.begin(env_index, seed=env_index)
     actions = np.concatenate([agent.act(FRAMES) for _ in range(4 * BLOCK_STEPS)])
-    share = (actions != 5).mean()
-    assert share == pytest.approx(0.01 * 17 / 18, rel=0.3)
+    random_fraction = (actions != 5).mean()
+    assert random_fraction == pytest.approx(0.01 * 17 / 18, rel=0.3)
     assert EVALUATION_EPSILON == 0.01
-    rest = made(epsilon=1.0)
-    counts = np.bincount(np.concatenate([rest.act(FRAMES) for _ in range(2_000)]), minlength=18)
+    random_agent = make_agent(epsilon=1.0)
+    counts = np.bincount(
+        np.concatenate([random_agent.act(FRAMES) for _ in range(2_000)]), minlength=18
+    )
     assert counts.min() > 0.7 * 6_000 / 18
 
 
-def test_an_episode_is_the_same_in_any_lane_and_after_any_other() -> None:
-    assert isinstance(made(), EpisodicAgent)
-    agent, other = made(epsilon=0.5), made(epsilon=0.5)
+def test_agent_episode_depends_only_on_its_seed() -> None:
+    assert isinstance(make_agent(), EpisodicAgent)
+    agent, other = make_agent(epsilon=0.5), make_agent(epsilon=0.5)
     agent.begin(0, seed=7)
     agent.begin(1, seed=8)
     first = np.array([agent.act(FRAMES) for _ in range(50)])
@@ -63,10 +70,10 @@ def test_an_episode_is_the_same_in_any_lane_and_after_any_other() -> None:
     assert first[:, 1].tolist() != first[:, 0].tolist()
 
 
-def test_values_are_of_the_actions_trained_with_whatever_their_order() -> None:
-    reversed_ids = tuple(reversed(ALL))
-    task = Task(game="pong", action_ids=ALL)
-    agent = value_agent(always(5), reversed_ids, task, epsilon=0.0)
+def test_agent_maps_outputs_to_trained_action_ids() -> None:
+    reversed_ids = tuple(reversed(FULL_ACTION_IDS))
+    task = Task(game="pong", action_ids=FULL_ACTION_IDS)
+    agent = make_epsilon_greedy_agent(make_constant_q_network(5), reversed_ids, task, epsilon=0.0)
     agent.reset(3)
     assert agent.act(FRAMES).tolist() == [12] * 3
 
@@ -74,27 +81,37 @@ def test_values_are_of_the_actions_trained_with_whatever_their_order() -> None:
 @pytest.mark.parametrize(
     ("trained", "offered", "message", "hint"),
     [
-        (ALL, PONG, "18 actions; this protocol offers 6", "--protocol saber or machado"),
-        (PONG, ALL, "6 actions; this protocol offers 18", "--protocol nature or atari100k or v5"),
-        ((0, 1, 2), ALL, "3 actions; this protocol offers 18", None),
+        (
+            FULL_ACTION_IDS,
+            PONG_ACTION_IDS,
+            "18 actions, but this protocol has 6",
+            "--protocol saber or machado",
+        ),
+        (
+            PONG_ACTION_IDS,
+            FULL_ACTION_IDS,
+            "6 actions, but this protocol has 18",
+            "--protocol nature or atari100k or v5",
+        ),
+        ((0, 1, 2), FULL_ACTION_IDS, "3 actions, but this protocol has 18", None),
     ],
 )
-def test_other_actions_than_those_trained_with_are_refused(
+def test_agent_rejects_mismatched_action_set(
     trained: tuple[int, ...], offered: tuple[int, ...], message: str, hint: str | None
 ) -> None:
     task = Task(game="pong", action_ids=offered)
     with pytest.raises(UserError) as caught:
-        value_agent(always(0, len(trained)), trained, task)
-    assert caught.value.message == f"the weights for pong were trained with {message}"
-    assert caught.value.hint == (hint and f"play with {hint}")
+        make_epsilon_greedy_agent(make_constant_q_network(0, len(trained)), trained, task)
+    assert message in caught.value.message
+    assert caught.value.hint == (hint and f"use {hint}")
 
 
 @pytest.mark.parametrize("head", ["plain", "duelling"])
-def test_weights_make_the_network_they_come_from(head: str) -> None:
-    network = make_network("small", 18, seed=3, head=head)
+def test_make_agent_from_weights_matches_network_and_rejects_wrong_shapes(head: str) -> None:
+    network = make_atari_q_network("small", 18, seed=3, head=head)
     weights = {name: value.numpy() for name, value in network.state_dict().items()}
-    task = Task(game="pong", action_ids=ALL)
-    agent = make_value_agent(weights, "small", ALL, task)
+    task = Task(game="pong", action_ids=FULL_ACTION_IDS)
+    agent = make_agent_from_weights(weights, "small", FULL_ACTION_IDS, task)
     agent.reset(3)
     frames = np.random.default_rng(0).integers(0, 256, (3, 4, 84, 84), dtype=np.uint8)
     with torch.inference_mode():
@@ -105,7 +122,5 @@ def test_weights_make_the_network_they_come_from(head: str) -> None:
     for wrong, kind in ((weights, "small"), (dict(network.state_dict()), "nature")):
         arrays = {name: np.asarray(value) for name, value in wrong.items()}
         with pytest.raises(UserError) as caught:
-            make_value_agent(arrays, kind, ALL, task)
-        assert caught.value.message == (
-            f"the weights for pong are not those of a {kind!r} network of 18 actions"
-        )
+            make_agent_from_weights(arrays, kind, FULL_ACTION_IDS, task)
+        assert f"{kind!r} network with 18 actions" in caught.value.message

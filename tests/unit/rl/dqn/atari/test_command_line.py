@@ -1,4 +1,4 @@
-"""Commands from configurations, and back again through the command line itself."""
+"""Tests for converting configs to command lines, and for parsing those back."""
 
 import dataclasses
 import shlex
@@ -14,17 +14,17 @@ from mlscale.rl.dqn.atari.ship import command_line
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Inner(Seeded):
+class InnerConfig(Seeded):
     rate: float = opt(0.5, help="A rate.")
     on: bool = opt(True, help="A switch.")
-    hidden: int = opt(3, help="Of no flag.", flag=False)
+    hidden: int = opt(3, help="Has no flag.", flag=False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Outer(Seeded):
+class OuterConfig(Seeded):
     name: str = opt(help="Needed.")
     some_steps: tuple[int, ...] = opt((1, 2), help="Several.")
-    inner: Inner = opt(Inner(), help="Nested.")
+    inner: InnerConfig = opt(InnerConfig(), help="Nested.")
     limit: int | None = opt(None, help="May be none.")
 
 
@@ -33,28 +33,32 @@ class Outer(Seeded):
     [
         ({}, "--name x"),
         ({"seed": 3, "some_steps": (4,)}, "--seed 3 --name x --some-steps 4"),
-        ({"inner": Inner(rate=0.1, on=False)}, "--name x --inner.rate 0.1 --inner.no-on"),
+        ({"inner": InnerConfig(rate=0.1, on=False)}, "--name x --inner.rate 0.1 --inner.no-on"),
         ({"name": "two words", "limit": 7}, "--name 'two words' --limit 7"),
     ],
 )
-def test_what_differs_from_the_defaults_becomes_flags(changes: dict[str, Any], flags: str) -> None:
-    assert command_line("do", Outer(**{"name": "x", **changes})) == f"do {flags}"
+def test_command_line_emits_flags_for_non_default_fields(
+    changes: dict[str, Any], flags: str
+) -> None:
+    assert command_line("do", OuterConfig(**{"name": "x", **changes})) == f"do {flags}"
 
 
-def test_the_nearest_preset_is_started_from() -> None:
+def test_command_line_starts_from_closest_preset() -> None:
     presets = {
-        "slow": lambda: Outer(name="x", inner=Inner(rate=0.01, hidden=9), some_steps=(7, 8)),
-        "odd": lambda: Outer(name="y", seed=5, limit=2),
+        "slow": lambda: OuterConfig(
+            name="x", inner=InnerConfig(rate=0.01, hidden=9), some_steps=(7, 8)
+        ),
+        "odd": lambda: OuterConfig(name="y", seed=5, limit=2),
     }
-    config = Outer(name="z", inner=Inner(rate=0.01, hidden=9), some_steps=(7, 8))
+    config = OuterConfig(name="z", inner=InnerConfig(rate=0.01, hidden=9), some_steps=(7, 8))
     assert command_line("do", config, presets) == "do --preset slow --name z"
-    assert command_line("do", Outer(name="z"), presets) == "do --name z"
+    assert command_line("do", OuterConfig(name="z"), presets) == "do --name z"
 
 
-def test_a_setting_without_a_flag_cannot_be_said() -> None:
-    assert command_line("do", Outer(name="x", inner=Inner(hidden=4))) is None
-    presets = {"some": lambda: Outer(name="x", limit=3)}
-    assert command_line("do", Outer(name="x", inner=Inner(hidden=4)), presets) is None
+def test_command_line_is_none_if_field_without_flag_differs() -> None:
+    assert command_line("do", OuterConfig(name="x", inner=InnerConfig(hidden=4))) is None
+    presets = {"some": lambda: OuterConfig(name="x", limit=3)}
+    assert command_line("do", OuterConfig(name="x", inner=InnerConfig(hidden=4)), presets) is None
 
 
 @pytest.mark.parametrize(
@@ -65,24 +69,24 @@ def test_a_setting_without_a_flag_cannot_be_said() -> None:
         dataclasses.replace(EVAL_PRESETS["tiny"](), games="alien", seed=4),
     ],
 )
-def test_the_command_line_gives_the_configuration_back(
+def test_eval_command_line_round_trips_through_cli(
     config: EvalConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from mlscale.cli import execute, main
 
-    found: list[Any] = []
-    monkeypatch.setattr(execute, "run_and_print", lambda call, **_: found.append(call.config))
+    parsed: list[Any] = []
+    monkeypatch.setattr(execute, "run_and_print", lambda call, **_: parsed.append(call.config))
     line = command_line("mlscale atari eval", config, EVAL_PRESETS)
     assert line is not None
     assert main.run_command(shlex.split(line)[1:]) == 0
-    assert found == [config]
+    assert parsed == [config]
 
 
-def test_a_training_repeats_through_the_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_train_command_line_round_trips_through_cli(monkeypatch: pytest.MonkeyPatch) -> None:
     from mlscale.cli import execute, main
 
-    found: list[Any] = []
-    monkeypatch.setattr(execute, "run_and_print", lambda call, **_: found.append(call.config))
+    parsed: list[Any] = []
+    monkeypatch.setattr(execute, "run_and_print", lambda call, **_: parsed.append(call.config))
     for config in (
         dataclasses.replace(TRAIN_PRESETS["parallel"](), frames=10_000_000, seed=2),
         dataclasses.replace(TRAIN_PRESETS["atari100k"](), agent="dqn", game="qbert"),
@@ -90,4 +94,4 @@ def test_a_training_repeats_through_the_command_line(monkeypatch: pytest.MonkeyP
         line = command_line("mlscale atari train", config, TRAIN_PRESETS, usual_preset({}))
         assert line is not None
         assert main.run_command(shlex.split(line)[1:]) == 0
-        assert found.pop() == config
+        assert parsed.pop() == config

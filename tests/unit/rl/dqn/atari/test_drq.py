@@ -1,4 +1,4 @@
-"""DrQ(eps) and the Atari 100k benchmark: lost lives, resuming, and what a run says it is."""
+"""Tests for the DrQ(eps) preset: lost lives, resumption and the Atari 100k note."""
 
 import dataclasses
 from pathlib import Path
@@ -11,16 +11,21 @@ from mlscale.core.checkpoints import load_checkpoint
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.atari.play.protocols import PROTOCOLS
 from mlscale.rl.dqn.atari.config import AtariTrainConfig
-from mlscale.rl.dqn.atari.emulators import Emulators, FrameExperience
-from mlscale.rl.dqn.atari.frames import FrameReplay
-from mlscale.rl.dqn.atari.presets import TRAIN_PRESETS, atari100k, drq, note_benchmark
+from mlscale.rl.dqn.atari.emulators import AtariVectorEnv, FrameCollector
+from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
+from mlscale.rl.dqn.atari.presets import (
+    TRAIN_PRESETS,
+    make_atari100k_preset,
+    make_drq_preset,
+    note_atari100k_deviation,
+)
 from mlscale.rl.dqn.atari.train import run as train
 
 PROTOCOL = PROTOCOLS["atari100k"]
 
 
-def test_a_lost_life_ends_the_return_and_not_the_stack_of_frames() -> None:
-    replay, no = FrameReplay(8, 1, discount=0.5, n_step=3), np.zeros(1, bool)
+def test_lost_life_ends_return_but_not_frame_stack() -> None:
+    replay, no = FrameReplayBuffer(8, 1, discount=0.5, n_step=3), np.zeros(1, bool)
     stack = np.zeros((1, 4, 84, 84), np.uint8)
     for row in range(8):
         stack[:, 3] = 10 + row
@@ -37,10 +42,10 @@ def test_a_lost_life_ends_the_return_and_not_the_stack_of_frames() -> None:
 
 
 @pytest.mark.parametrize("lives_end", [False, True])
-def test_a_game_goes_on_after_a_lost_life(lives_end: bool) -> None:
-    emulators = Emulators("breakout", PROTOCOL, 1, 0)
-    replay = FrameReplay(2_000, 1)
-    experience = FrameExperience(emulators, replay, lambda _d, _t: None, lives_end=lives_end)
+def test_episode_continues_after_lost_life(lives_end: bool) -> None:
+    emulators = AtariVectorEnv("breakout", PROTOCOL, 1, 0)
+    replay = FrameReplayBuffer(2_000, 1)
+    experience = FrameCollector(emulators, replay, lambda _d, _t: None, lives_end=lives_end)
     rng, num_steps, num_lost, ended = np.random.default_rng(0), 0, 0, []
     while not ended:
         step = experience.step(rng.integers(0, len(emulators.action_ids), 1))
@@ -48,13 +53,13 @@ def test_a_game_goes_on_after_a_lost_life(lives_end: bool) -> None:
         num_lost += int(emulators.lost_L[0])
         assert bool(step.terminated_L[0]) == bool(ended)
     experience.close()
-    assert ended[0].length == num_steps  # of all lives together
+    assert ended[0].length == num_steps  # summed over all lives
     assert num_lost == 5
     assert replay.steps.terminated_TL.sum() == (5 if lives_end else 1)
 
 
-def small(**changes: Any) -> AtariTrainConfig:
-    base = drq()
+def make_small_drq_config(**changes: Any) -> AtariTrainConfig:
+    base = make_drq_preset()
     learn = dataclasses.replace(base.learn, start_steps=60, batch=4, replay_steps=150)
     explore = dataclasses.replace(base.explore, only_steps=50, linear_steps=50)
     settings = {"game": "breakout", "network": "small", "learn": learn, "explore": explore}
@@ -62,11 +67,11 @@ def small(**changes: Any) -> AtariTrainConfig:
 
 
 @pytest.mark.slow
-def test_a_resumed_training_equals_an_unbroken_one(tmp_path: Path) -> None:
+def test_drq_resumed_run_equals_uninterrupted_run(tmp_path: Path) -> None:
     ends = []
     for name, stops in (("unbroken", [800]), ("halves", [400, 800])):
         for frames in stops:
-            config = small(frames=frames)
+            config = make_small_drq_config(frames=frames)
             run = open_run("atari.train", config, out=tmp_path / name)
             train(config, run)
             run._close_log()
@@ -79,15 +84,15 @@ def test_a_resumed_training_equals_an_unbroken_one(tmp_path: Path) -> None:
         assert np.array_equal(tensor.numpy(), tensors_again[name].numpy()), name
 
 
-def test_only_our_own_settings_say_that_they_are_not_the_benchmarks() -> None:
+def test_atari100k_deviation_note_appears_only_for_that_preset() -> None:
     def notes(config: AtariTrainConfig) -> list[str]:
         run = Run("atari.train", config)
-        note_benchmark(config, run)
+        note_atari100k_deviation(config, run)
         return run.notes
 
-    own = dataclasses.replace(atari100k(), game="breakout", agent="dqn", seed=3)
-    assert len(notes(own)) == 1
-    assert "--preset drq" in notes(own)[0]
+    preset = dataclasses.replace(make_atari100k_preset(), game="breakout", agent="dqn", seed=3)
+    assert len(notes(preset)) == 1
+    assert "--preset drq" in notes(preset)[0]
     assert not any(notes(make()) for name, make in TRAIN_PRESETS.items() if name != "atari100k")
-    assert not notes(dataclasses.replace(own, frames=4_000_000))
-    assert not notes(dataclasses.replace(own, protocol="atari100k"))
+    assert not notes(dataclasses.replace(preset, frames=4_000_000))
+    assert not notes(dataclasses.replace(preset, protocol="atari100k"))

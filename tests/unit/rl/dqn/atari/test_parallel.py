@@ -1,4 +1,4 @@
-"""Learning from many emulators at once: seeds, resuming, and the network's view of the screen."""
+"""Tests for the PQN learner on Atari: determinism, resumption and frame preprocessing."""
 
 import dataclasses
 import shutil
@@ -13,13 +13,13 @@ from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint
 from mlscale.core.errors import UserError
 from mlscale.core.runs import open_run
 from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
-from mlscale.rl.dqn.atari.networks import make_network
-from mlscale.rl.dqn.atari.presets import parallel, usual_preset
+from mlscale.rl.dqn.atari.networks import make_atari_q_network
+from mlscale.rl.dqn.atari.presets import make_parallel_preset, usual_preset
 from mlscale.rl.dqn.atari.train import run as train
 
 
-def config(agent: str = "dqn", **changes: Any) -> AtariTrainConfig:
-    base = parallel()
+def make_config(agent: str = "dqn", **changes: Any) -> AtariTrainConfig:
+    base = make_parallel_preset()
     settings: dict[str, Any] = {
         "agent": agent,
         "game": "breakout",
@@ -33,7 +33,9 @@ def config(agent: str = "dqn", **changes: Any) -> AtariTrainConfig:
     return dataclasses.replace(base, **(settings | changes))
 
 
-def trained(path: Path, configuration: AtariTrainConfig) -> tuple[Any, Any, list[Any]]:
+def train_and_load_checkpoint(
+    path: Path, configuration: AtariTrainConfig
+) -> tuple[Any, Any, list[Any]]:
     run = open_run("atari.train", configuration, out=path)
     train(configuration, run)
     run._close_log()
@@ -41,35 +43,39 @@ def trained(path: Path, configuration: AtariTrainConfig) -> tuple[Any, Any, list
     return tensors, state, run.records
 
 
-def assert_same(one: tuple[Any, Any, list[Any]], other: tuple[Any, Any, list[Any]]) -> None:
-    assert one[1:] == other[1:]
-    assert one[0].keys() == other[0].keys()
-    for name, tensor in one[0].items():
-        assert np.array_equal(tensor.numpy(), other[0][name].numpy()), name
+def assert_runs_equal(
+    first: tuple[Any, Any, list[Any]], second: tuple[Any, Any, list[Any]]
+) -> None:
+    assert first[1:] == second[1:]
+    assert first[0].keys() == second[0].keys()
+    for name, tensor in first[0].items():
+        assert np.array_equal(tensor.numpy(), second[0][name].numpy()), name
 
 
 @pytest.mark.parametrize("agent", [pytest.param("dqn", marks=pytest.mark.slow), "dqn_mbe"])
-def test_a_resumed_training_equals_an_unbroken_one(agent: str, tmp_path: Path) -> None:
-    unbroken = trained(tmp_path / "unbroken", config(agent))
+def test_pqn_resumed_run_equals_uninterrupted_run(agent: str, tmp_path: Path) -> None:
+    unbroken = train_and_load_checkpoint(tmp_path / "unbroken", make_config(agent))
     assert checkpoint_steps(tmp_path / "unbroken" / "checkpoints") == [512, 1_024]
     shutil.copytree(tmp_path / "unbroken", tmp_path / "killed")
     shutil.rmtree(tmp_path / "killed" / "checkpoints" / "1024")
-    assert_same(trained(tmp_path / "killed", config(agent)), unbroken)
+    assert_runs_equal(train_and_load_checkpoint(tmp_path / "killed", make_config(agent)), unbroken)
     assert len(unbroken[2]) > 2  # episodes
 
 
 @pytest.mark.slow
-def test_seeds_decide_everything(tmp_path: Path) -> None:
+def test_pqn_training_is_deterministic_given_seed(tmp_path: Path) -> None:
     first, again, other = (
-        trained(tmp_path / str(number), config("dqn_mbe", frames=2_048, seed=seed))
+        train_and_load_checkpoint(
+            tmp_path / str(number), make_config("dqn_mbe", frames=2_048, seed=seed)
+        )
         for number, seed in enumerate((3, 3, 4))
     )
-    assert_same(first, again)
+    assert_runs_equal(first, again)
     assert not np.array_equal(first[0]["stacks"].numpy(), other[0]["stacks"].numpy())
 
 
-def test_a_compact_network_sees_large_and_small_frames_alike() -> None:
-    network = make_network("compact", 18, seed=1)
+def test_compact_network_gives_same_values_for_84_and_42_pixel_frames() -> None:
+    network = make_atari_q_network("compact", 18, seed=1)
     network.background.fill_(30.0)  # type: ignore[operator, union-attr]
     small = torch.randint(0, 256, (3, 4, 42, 42), dtype=torch.uint8)
     large = small.repeat_interleave(2, dim=2).repeat_interleave(2, dim=3)
@@ -77,18 +83,18 @@ def test_a_compact_network_sees_large_and_small_frames_alike() -> None:
     assert not torch.allclose(network(small), network(small.flip(3)), atol=1e-3)
 
 
-def test_the_still_picture_is_not_seen() -> None:
-    network = make_network("compact", 18, seed=1)
-    still = torch.randint(0, 256, (42, 42), dtype=torch.uint8)
-    network.background.copy_(still)  # type: ignore[operator, union-attr]
-    shown = network.scaled(still.expand(1, 4, 42, 42), torch.float32)
-    assert shown.abs().max() < 1e-6
+def test_compact_network_subtracts_background() -> None:
+    network = make_atari_q_network("compact", 18, seed=1)
+    background = torch.randint(0, 256, (42, 42), dtype=torch.uint8)
+    network.background.copy_(background)  # type: ignore[operator, union-attr]
+    preprocessed = network.preprocess(background.expand(1, 4, 42, 42), torch.float32)
+    assert preprocessed.abs().max() < 1e-6
 
 
-def test_the_agent_that_needs_a_replay_says_so(tmp_path: Path) -> None:
-    run = open_run("atari.train", config("dqn_rnd"), out=tmp_path / "run")
+def test_pqn_rejects_rnd_agent_and_suggests_replay_learner(tmp_path: Path) -> None:
+    run = open_run("atari.train", make_config("dqn_rnd"), out=tmp_path / "run")
     with pytest.raises(UserError, match="replay") as error:
-        train(config("dqn_rnd"), run)
+        train(make_config("dqn_rnd"), run)
     assert error.value.hint is not None
     assert "--learner replay" in error.value.hint
 
@@ -104,5 +110,5 @@ def test_the_agent_that_needs_a_replay_says_so(tmp_path: Path) -> None:
         ({"learn": {"n_step": 3}, "learner": "parallel"}, "parallel"),
     ],
 )
-def test_settings_begin_from_those_of_their_learner(given: dict[str, Any], preset: str) -> None:
+def test_default_preset_matches_implied_learner(given: dict[str, Any], preset: str) -> None:
     assert usual_preset(given) == preset

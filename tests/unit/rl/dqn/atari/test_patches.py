@@ -1,53 +1,55 @@
-"""Distinct patches against a loop over all of them; their values against the network's own."""
+"""Tests for patch deduplication against a reference loop and the ordinary network."""
 
 import numpy as np
 import pytest
 
 from mlscale.rl.atari.play.protocols import PROTOCOLS
-from mlscale.rl.dqn.atari.networks import make_network
-from mlscale.rl.dqn.atari.patches import PatchValues, distinct_patches
-from mlscale.rl.dqn.atari.screens import Screens
+from mlscale.rl.dqn.atari.networks import make_atari_q_network
+from mlscale.rl.dqn.atari.patches import DeduplicatedQFunction, find_distinct_patches
+from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
 
 
 @pytest.mark.parametrize(("size", "stride"), [(6, 3), (3, 2)])
 @pytest.mark.parametrize("bit", [0, 31])
-def test_each_distinct_patch_of_a_position_is_kept_once(size, stride, bit):
-    pictures = (np.random.default_rng(0).random((200, 12, 17)) < 0.05).astype(np.uint32) << bit
-    found = distinct_patches(pictures, size, stride)
+def test_find_distinct_patches_stores_each_patch_once_per_position(size, stride, bit):
+    images = (np.random.default_rng(0).random((200, 12, 17)) < 0.05).astype(np.uint32) << bit
+    patches = find_distinct_patches(images, size, stride)
     height, width = (12 - size) // stride + 1, (17 - size) // stride + 1
-    assert found.ids_NHW.shape == (200, height, width)
+    assert patches.ids_NHW.shape == (200, height, width)
     seen = set()
-    for (sample, row, column), number in np.ndenumerate(found.ids_NHW):
-        patch = pictures[sample, row * stride :, column * stride :][:size, :size]
-        assert found.content_UK[number].tolist() == patch.ravel().tolist()
-        assert found.position_U[number] == row * width + column
+    for (sample, row, column), patch_id in np.ndenumerate(patches.ids_NHW):
+        patch = images[sample, row * stride :, column * stride :][:size, :size]
+        assert patches.content_UK[patch_id].tolist() == patch.ravel().tolist()
+        assert patches.position_U[patch_id] == row * width + column
         seen.add((row, column, patch.tobytes()))
-    assert len(found.content_UK) == len(seen) < found.ids_NHW.size
+    assert len(patches.content_UK) == len(seen) < patches.ids_NHW.size
 
 
 @pytest.mark.parametrize("head", ["plain", "duelling"])
-def test_values_and_gradients_on_a_game_are_those_of_the_network(head):
+def test_deduplicated_q_values_and_gradients_match_network(head):
     import torch
 
     rng = np.random.default_rng(0)
-    screens = Screens("freeway", PROTOCOLS["saber"], 2, seed=0)
-    network = make_network("compact", 18, head=head)
-    network.background.copy_(torch.from_numpy(screens.still_picture(rng)))
+    envs = SyncAtariVectorEnv("freeway", PROTOCOLS["saber"], 2, seed=0)
+    network = make_atari_q_network("compact", 18, head=head)
+    network.background.copy_(torch.from_numpy(envs.estimate_background(rng)))
     states = []
     for _ in range(10):
-        screens.step(rng.integers(0, 18, 2))
-        states.append(screens.states.copy())
+        envs.step(rng.integers(0, 18, 2))
+        states.append(envs.states.copy())
     frames = torch.from_numpy(np.concatenate(states)).permute(0, 3, 1, 2)
-    values = PatchValues(network, frames)
+    values = DeduplicatedQFunction(network, frames)
     parameters = list(network.parameters())
-    with torch.no_grad():  # as an update would; biases of zero would hide a missing one
-        for one in parameters:
-            one.add_(torch.from_numpy(rng.normal(0, 0.05, tuple(one.shape))))
+    with torch.no_grad():  # perturb: zero biases would hide a missing bias term
+        for tensor in parameters:
+            tensor.add_(torch.from_numpy(rng.normal(0, 0.05, tuple(tensor.shape))))
 
     index = torch.tensor([17, 3, 4, 3, 0])
-    ours, plain = values(index), network(frames[index])
-    torch.testing.assert_close(ours, plain, atol=1e-4, rtol=0)
+    deduplicated, plain = values(index), network(frames[index])
+    torch.testing.assert_close(deduplicated, plain, atol=1e-4, rtol=0)
     weights = torch.from_numpy(rng.normal(size=(5, 18))).float()
-    gradients = (torch.autograd.grad(one, parameters, weights) for one in (ours, plain))
-    for own, expected in zip(*gradients, strict=True):
-        assert (own - expected).norm() < 1e-3 * expected.norm()
+    gradients = (
+        torch.autograd.grad(tensor, parameters, weights) for tensor in (deduplicated, plain)
+    )
+    for actual, expected in zip(*gradients, strict=True):
+        assert (actual - expected).norm() < 1e-3 * expected.norm()

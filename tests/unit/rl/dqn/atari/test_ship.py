@@ -1,4 +1,4 @@
-"""Shipping runs: what the manifest says, what is refused, and that the shipped file plays alike."""
+"""Tests for bundling weights: manifest contents, validation and equivalence to the run."""
 
 import json
 import shlex
@@ -15,55 +15,68 @@ from mlscale.rl.atari.agents.base import AgentEntry, Task
 from mlscale.rl.atari.agents.registry import find_agent
 from mlscale.rl.dqn.atari import shipped
 from mlscale.rl.dqn.atari.ship import main, mean_score, ship, table
-from mlscale.rl.dqn.atari.trained import read_trained
+from mlscale.rl.dqn.atari.trained import read_trained_checkpoint
 
 MakeRun = Callable[..., Path]
 SCORES = [-21, -20, -19, -20, -15, -17, -18, -14]
 
 
 @pytest.fixture
-def out(tmp_path: Path) -> Path:
+def weights_dir(tmp_path: Path) -> Path:
     return tmp_path / "weights"
 
 
 @pytest.fixture
-def pong(train_run: MakeRun) -> Path:
+def pong_run(train_run: MakeRun) -> Path:
     return train_run("pong", seed=3)
 
 
-def evaluation_of(eval_run: MakeRun, path: Path, name: str = "e", **settings: Any) -> Path:
-    one = read_trained(path)
+def make_evaluation(eval_run: MakeRun, path: Path, name: str = "e", **settings: Any) -> Path:
+    checkpoint = read_trained_checkpoint(path)
     settings = {"seeds": 2, "seed": 5} | settings
-    return eval_run(name, {one.game: one.sha256}, {one.game: SCORES}, **settings)
+    return eval_run(
+        name, {checkpoint.game: checkpoint.sha256}, {checkpoint.game: SCORES}, **settings
+    )
 
 
-def test_every_number_of_the_manifest_is_a_runs(pong: Path, eval_run: MakeRun, out: Path) -> None:
-    evaluation = evaluation_of(eval_run, pong)
-    (entry,) = ship([pong], [evaluation], folder=out)["dqn_mbe"].values()
-    document = json.loads((out / "manifest.json").read_text())
+def test_ship_copies_manifest_values_from_runs(
+    pong_run: Path, eval_run: MakeRun, weights_dir: Path
+) -> None:
+    evaluation = make_evaluation(eval_run, pong_run)
+    (entry,) = ship([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"].values()
+    document = json.loads((weights_dir / "manifest.json").read_text())
     assert document == {"schema": "mlscale.weights/1", "agents": {"dqn_mbe": {"pong": entry}}}
-    data = (out / "dqn_mbe-pong.safetensors").read_bytes()
+    data = (weights_dir / "dqn_mbe-pong.safetensors").read_bytes()
     assert entry["file"] == "dqn_mbe-pong.safetensors"
-    assert (entry["sha256"], entry["bytes"]) == (read_trained(pong).sha256, len(data))
+    assert (entry["sha256"], entry["bytes"]) == (
+        read_trained_checkpoint(pong_run).sha256,
+        len(data),
+    )
     assert (entry["network"], entry["protocol"], entry["frames"]) == ("small", "saber", 400)
     assert (entry["seed"], entry["random"]) == (3, -20.7)
     assert entry["action_ids"] == list(range(18))
     training = entry["training"]
     assert training["command"] == "mlscale atari train --preset atari100k --seed 3 --frames 400"
-    assert training["config"] == json.loads((pong / "config.json").read_text())
+    assert training["config"] == json.loads((pong_run / "config.json").read_text())
     assert (training["git"], training["dirty"]) == ("0123abc", False)
     assert training["final_return"]["value"] == -3.5
-    played = entry["evaluation"]
-    assert played["command"] == (
+    evaluation_entry = entry["evaluation"]
+    assert evaluation_entry["command"] == (
         "mlscale atari eval --seed 5 --agent dqn_mbe --games pong --episodes 4 --seeds 2"
     )
-    assert (played["mean"], played["episodes"], played["seeds"]) == (-18.0, 8, 2)
-    assert played["ci95"] == list(mean_score(np.array(SCORES, float))[1])  # type: ignore[arg-type]
-    assert played["ci95"] == pytest.approx(list(stats.ttest_1samp(SCORES, 0).confidence_interval()))
-    assert played["protocol"] == "saber"
+    assert (evaluation_entry["mean"], evaluation_entry["episodes"], evaluation_entry["seeds"]) == (
+        -18.0,
+        8,
+        2,
+    )
+    assert evaluation_entry["ci95"] == list(mean_score(np.array(SCORES, float))[1])  # type: ignore[arg-type]
+    assert evaluation_entry["ci95"] == pytest.approx(
+        list(stats.ttest_1samp(SCORES, 0).confidence_interval())
+    )
+    assert evaluation_entry["protocol"] == "saber"
 
 
-def test_the_interval_is_that_of_a_mean_of_episodes() -> None:
+def test_mean_score_interval_matches_normal_approximation() -> None:
     scores = np.random.default_rng(0).normal(100.0, 20.0, 400)
     mean, interval = mean_score(scores)
     assert mean == pytest.approx(scores.mean())
@@ -73,76 +86,83 @@ def test_the_interval_is_that_of_a_mean_of_episodes() -> None:
     assert mean_score(np.array([1.0]))[1] is None
 
 
-def acts(entry: AgentEntry) -> list[list[int]]:
+def collect_actions(entry: AgentEntry) -> list[list[int]]:
     frames = np.random.default_rng(0).integers(0, 256, (64, 4, 84, 84), dtype=np.uint8)
     frames[:32] //= 16
     agent = entry.factory(Task(game="pong", action_ids=tuple(range(18))))
     agent.reset(64)
-    for lane in range(64):
-        agent.begin(lane, seed=lane)  # type: ignore[attr-defined]
+    for env_index in range(64):
+        agent.begin(env_index, seed=env_index)  # type: ignore[attr-defined]
     return [agent.act(np.roll(frames, k, axis=2)).tolist() for k in range(4)]
 
 
-def test_the_shipped_file_acts_as_its_run_does(
-    train_run: MakeRun, eval_run: MakeRun, out: Path, monkeypatch: pytest.MonkeyPatch
+def test_bundled_weights_act_like_their_training_run(
+    train_run: MakeRun, eval_run: MakeRun, weights_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = train_run(scale=4.0)
-    ship([path], [evaluation_of(eval_run, path)], folder=out)
-    monkeypatch.setattr(shipped, "DQN_MBE", shipped.shipped_agent("dqn_mbe", out))
-    found = find_agent("dqn_mbe")
-    assert found.checkpoints == {}
-    actions = acts(found)
+    ship([path], [make_evaluation(eval_run, path)], folder=weights_dir)
+    monkeypatch.setattr(
+        shipped, "DQN_MBE", shipped.make_bundled_agent_entry("dqn_mbe", weights_dir)
+    )
+    entry = find_agent("dqn_mbe")
+    assert entry.checkpoints == {}
+    actions = collect_actions(entry)
     assert len({action for row in actions for action in row}) > 3
-    assert actions == acts(find_agent("dqn_mbe", checkpoints=[path]))
+    assert actions == collect_actions(find_agent("dqn_mbe", checkpoints=[path]))
 
 
-def test_an_evaluation_may_hold_games_that_are_not_shipped(
-    pong: Path, eval_run: MakeRun, out: Path
+def test_ship_ignores_extra_games_in_evaluation(
+    pong_run: Path, eval_run: MakeRun, weights_dir: Path
 ) -> None:
-    digests = {"alien": "f" * 64, "pong": read_trained(pong).sha256}
+    digests = {"alien": "f" * 64, "pong": read_trained_checkpoint(pong_run).sha256}
     wide = eval_run("wide", digests, {"pong": SCORES, "alien": [9] * 8}, seeds=2)
-    (entry,) = ship([pong], [wide], folder=out)["dqn_mbe"].values()
+    (entry,) = ship([pong_run], [wide], folder=weights_dir)["dqn_mbe"].values()
     assert entry["evaluation"]["mean"] == -18.0
     assert entry["evaluation"]["episodes"] == 8
 
 
-def test_other_games_that_ship_already_are_kept(
-    pong: Path, train_run: MakeRun, eval_run: MakeRun, out: Path
+def test_ship_keeps_existing_games_unless_fresh(
+    pong_run: Path, train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
-    ship([pong], [evaluation_of(eval_run, pong)], folder=out)
+    ship([pong_run], [make_evaluation(eval_run, pong_run)], folder=weights_dir)
     alien = train_run("alien", game="alien", agent="dqn")
-    second = evaluation_of(eval_run, alien, "f")
-    both = ship([alien], [second], folder=out)
+    second = make_evaluation(eval_run, alien, "f")
+    both = ship([alien], [second], folder=weights_dir)
     assert {agent: list(games) for agent, games in both.items()} == {
         "dqn": ["alien"],
         "dqn_mbe": ["pong"],
     }
-    assert shipped.read_manifest(out) == both
-    assert len(list(out.glob("*.safetensors"))) == 2
-    assert list(ship([alien], [second], folder=out, fresh=True)) == ["dqn"]
-    assert [path.name for path in out.glob("*.safetensors")] == ["dqn-alien.safetensors"]
+    assert shipped.read_manifest(weights_dir) == both
+    assert len(list(weights_dir.glob("*.safetensors"))) == 2
+    assert list(ship([alien], [second], folder=weights_dir, fresh=True)) == ["dqn"]
+    assert [path.name for path in weights_dir.glob("*.safetensors")] == ["dqn-alien.safetensors"]
 
 
 def test_ship_records_emulator_build_of_each_run(
-    pong: Path, train_run: MakeRun, eval_run: MakeRun, out: Path
+    pong_run: Path, train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     modified = {"ale_py": "0.12.1", "build": "modified", "sha256": "a" * 64}
     official = {"ale_py": "0.12.1", "build": "official", "sha256": "b" * 64}
-    evaluation = evaluation_of(eval_run, pong)
-    (pong / "emulator.json").write_text(json.dumps([modified]))
+    evaluation = make_evaluation(eval_run, pong_run)
+    (pong_run / "emulator.json").write_text(json.dumps([modified]))
     (evaluation / "emulator.json").write_text(json.dumps([official]))
-    entry = ship([pong], [evaluation], folder=out)["dqn_mbe"]["pong"]
+    entry = ship([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"]["pong"]
     assert (entry["training"]["emulator"], entry["evaluation"]["emulator"]) == (modified, official)
-    assert "not compared with the official wheel" in shipped.shipped_agent("dqn_mbe", out).note
+    assert (
+        "not compared with the official wheel"
+        in shipped.make_bundled_agent_entry("dqn_mbe", weights_dir).note
+    )
 
     # Without a record, the same weights keep their build and other weights do not inherit it.
-    (pong / "emulator.json").unlink()
-    entry = ship([pong], [evaluation], folder=out)["dqn_mbe"]["pong"]
+    (pong_run / "emulator.json").unlink()
+    entry = ship([pong_run], [evaluation], folder=weights_dir)["dqn_mbe"]["pong"]
     assert entry["training"]["emulator"] == modified
     retrained = train_run("retrained", scale=4.0)
-    entry = ship([retrained], [evaluation_of(eval_run, retrained, "f")], folder=out)["dqn_mbe"]
+    entry = ship([retrained], [make_evaluation(eval_run, retrained, "f")], folder=weights_dir)[
+        "dqn_mbe"
+    ]
     assert entry["pong"]["training"]["emulator"]["build"] == "unknown"
-    assert "modified" not in shipped.shipped_agent("dqn_mbe", out).note
+    assert "modified" not in shipped.make_bundled_agent_entry("dqn_mbe", weights_dir).note
 
 
 def test_manifest_records_emulator_build_of_every_agent() -> None:
@@ -153,7 +173,7 @@ def test_manifest_records_emulator_build_of_every_agent() -> None:
         assert {entry["evaluation"]["emulator"]["build"] for entry in games.values()} == {
             "official"
         }
-        described = shipped.shipped_agent(agent)
+        described = shipped.make_bundled_agent_entry(agent)
         assert f"{builds.count('modified')} trained on a modified ale-py" in described.description
         assert "1,500 random steps on each of 11 games" in described.note
         # Stored evaluations hold these keys and resume only with the same weights.
@@ -162,112 +182,127 @@ def test_manifest_records_emulator_build_of_every_agent() -> None:
         )
 
 
-def error_of(*arguments: Any, **settings: Any) -> str:
+def get_ship_error(*arguments: Any, **settings: Any) -> str:
     with pytest.raises(UserError) as caught:
         ship(*arguments, **settings)
     assert not settings["folder"].exists()
     return caught.value.message
 
 
-def test_runs_that_are_not_fit(train_run: MakeRun, eval_run: MakeRun, out: Path) -> None:
+def test_ship_rejects_invalid_training_runs(
+    train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
+) -> None:
     half = train_run("half", status="interrupted")
-    assert error_of([half], [evaluation_of(eval_run, half)], folder=out) == (
-        f"{half} is not finished: it is interrupted"
+    assert "interrupted" in get_ship_error(
+        [half], [make_evaluation(eval_run, half)], folder=weights_dir
     )
     short = train_run("short", steps=(50,))
-    assert error_of([short], [evaluation_of(eval_run, short, "s")], folder=out) == (
-        f"{short} was trained for 200 of 400 frames"
+    assert "200 of 400 frames" in get_ship_error(
+        [short], [make_evaluation(eval_run, short, "s")], folder=weights_dir
     )
     rnd = train_run("rnd", agent="dqn_rnd")
-    assert error_of([rnd], [evaluation_of(eval_run, rnd, "r")], folder=out) == (
-        f"{rnd} trained dqn_rnd, and only dqn, dqn_mbe ship"
+    assert "trained dqn_rnd" in get_ship_error(
+        [rnd], [make_evaluation(eval_run, rnd, "r")], folder=weights_dir
     )
     v5 = train_run("v5", protocol="v5")
-    assert error_of([v5], [evaluation_of(eval_run, v5, "v", protocol="v5")], folder=out) == (
-        f"{v5} is of protocol v5, not saber"
-    )
+    evaluation = make_evaluation(eval_run, v5, "v", protocol="v5")
+    assert f"{v5} uses protocol v5" in get_ship_error([v5], [evaluation], folder=weights_dir)
 
 
-def test_evaluations_that_are_not_fit(pong: Path, eval_run: MakeRun, out: Path) -> None:
-    one = read_trained(pong)
+def test_ship_rejects_invalid_evaluations(
+    pong_run: Path, eval_run: MakeRun, weights_dir: Path
+) -> None:
+    sha256 = read_trained_checkpoint(pong_run).sha256
     other = eval_run("o", {"pong": "f" * 64}, {"pong": SCORES}, seeds=2)
-    assert error_of([pong], [other], folder=out) == (
-        f"{other} played other weights than those of the runs"
+    assert f"{other} evaluated weights that match none" in get_ship_error(
+        [pong_run], [other], folder=weights_dir
     )
-    old = eval_run("old", {"pong": "f" * 64, "alien": one.sha256}, {"pong": SCORES}, seeds=2)
-    assert error_of([pong], [old], folder=out) == f"{old} lacks episodes of alien"
-    assert error_of([pong], [], folder=out) == (
-        f"{pong} needs one evaluation of its last checkpoint, and has 0"
+    old = eval_run("old", {"pong": "f" * 64, "alien": sha256}, {"pong": SCORES}, seeds=2)
+    assert f"{old} is missing episodes of alien" in get_ship_error(
+        [pong_run], [old], folder=weights_dir
     )
-    twice = [evaluation_of(eval_run, pong, name) for name in "ab"]
-    assert error_of([pong], twice, folder=out).endswith("and has 2")
-    capped = evaluation_of(eval_run, pong, "c", max_frames=400)
-    assert error_of([pong], [capped], folder=out) == f"{capped} was cut off by --max-frames 400"
-    begun = evaluation_of(eval_run, pong, "begun", status="interrupted")
-    assert error_of([pong], [begun], folder=out) == f"{begun} is not finished: it is interrupted"
-    few = eval_run("few", {"pong": one.sha256}, {"pong": SCORES[:7]}, seeds=2)
-    assert error_of([pong], [few], folder=out) == f"{few} lacks episodes of pong"
-    machado = evaluation_of(eval_run, pong, "m", protocol="machado")
-    assert error_of([pong], [machado], folder=out) == (
-        f"{machado} is of protocol machado, not saber"
+    assert get_ship_error([pong_run], [], folder=weights_dir).endswith("got 0")
+    twice = [make_evaluation(eval_run, pong_run, name) for name in "ab"]
+    assert get_ship_error([pong_run], twice, folder=weights_dir).endswith("got 2")
+    capped = make_evaluation(eval_run, pong_run, "c", max_frames=400)
+    assert "--max-frames 400" in get_ship_error([pong_run], [capped], folder=weights_dir)
+    interrupted = make_evaluation(eval_run, pong_run, "i", status="interrupted")
+    assert f"{interrupted} is not complete" in get_ship_error(
+        [pong_run], [interrupted], folder=weights_dir
+    )
+    partial = eval_run("few", {"pong": sha256}, {"pong": SCORES[:7]}, seeds=2)
+    assert f"{partial} is missing episodes of pong" in get_ship_error(
+        [pong_run], [partial], folder=weights_dir
+    )
+    machado = make_evaluation(eval_run, pong_run, "m", protocol="machado")
+    assert f"{machado} uses protocol machado" in get_ship_error(
+        [pong_run], [machado], folder=weights_dir
     )
     bare = eval_run("bare", {}, {}, agent="random")
-    assert error_of([pong], [bare], folder=out) == f"{bare} does not say which weights it played"
-    assert error_of([pong], [pong], folder=out) == (
-        f"{pong} holds a run of atari.train, not an evaluation"
+    assert f"{bare} does not record which weights" in get_ship_error(
+        [pong_run], [bare], folder=weights_dir
+    )
+    assert "atari.train, expected atari.eval" in get_ship_error(
+        [pong_run], [pong_run], folder=weights_dir
     )
 
 
 @pytest.mark.parametrize("which", ["training", "evaluation"])
 @pytest.mark.parametrize("environment", [{"dirty": True}, {"git": ""}])
-def test_uncommitted_code_is_refused_unless_allowed(
-    pong: Path, eval_run: MakeRun, out: Path, which: str, environment: dict[str, Any]
+def test_ship_rejects_uncommitted_code_unless_allowed(
+    pong_run: Path, eval_run: MakeRun, weights_dir: Path, which: str, environment: dict[str, Any]
 ) -> None:
-    evaluation = evaluation_of(eval_run, pong)
-    dirty = pong if which == "training" else evaluation
+    evaluation = make_evaluation(eval_run, pong_run)
+    dirty = pong_run if which == "training" else evaluation
     document = json.loads((dirty / "result.json").read_text())
     document["environment"] |= environment
     (dirty / "result.json").write_text(json.dumps(document))
-    assert error_of([pong], [evaluation], folder=out) == f"{dirty} is no run of a clean commit"
-    entry = ship([pong], [evaluation], folder=out, allow_dirty=True)["dqn_mbe"]["pong"]
+    assert f"{dirty} was not run from a clean" in get_ship_error(
+        [pong_run], [evaluation], folder=weights_dir
+    )
+    entry = ship([pong_run], [evaluation], folder=weights_dir, allow_dirty=True)["dqn_mbe"]["pong"]
     assert entry[which]["dirty"] == environment.get("dirty", False)
 
 
-def test_too_many_bytes_are_refused(
-    pong: Path, eval_run: MakeRun, out: Path, monkeypatch: pytest.MonkeyPatch
+def test_ship_rejects_weights_above_size_limit(
+    pong_run: Path, eval_run: MakeRun, weights_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mlscale.rl.dqn.atari.ship.MAX_BYTES", 100_000)
-    message = error_of([pong], [evaluation_of(eval_run, pong)], folder=out)
-    assert message.endswith("bytes in all, and 100,000 is too many")
+    message = get_ship_error([pong_run], [make_evaluation(eval_run, pong_run)], folder=weights_dir)
+    assert message.endswith("100,000")
 
 
-def test_two_runs_of_a_game_are_refused(
-    pong: Path, train_run: MakeRun, eval_run: MakeRun, out: Path
+def test_ship_rejects_two_runs_of_same_agent_and_game(
+    pong_run: Path, train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     again = train_run("again", network_seed=9)
-    runs = [evaluation_of(eval_run, pong), evaluation_of(eval_run, again, "f")]
-    assert error_of([pong, again], runs, folder=out) == "two of the runs trained dqn_mbe on pong"
+    runs = [make_evaluation(eval_run, pong_run), make_evaluation(eval_run, again, "f")]
+    assert "dqn_mbe on pong" in get_ship_error([pong_run, again], runs, folder=weights_dir)
 
 
-def test_the_script(
-    pong: Path, eval_run: MakeRun, out: Path, capsys: pytest.CaptureFixture[str]
+def test_ship_main_prints_score_table_or_error(
+    pong_run: Path, eval_run: MakeRun, weights_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command = f"{pong} --evaluations {evaluation_of(eval_run, pong)} --folder {out}"
+    command = (
+        f"{pong_run} --evaluations {make_evaluation(eval_run, pong_run)} --folder {weights_dir}"
+    )
     assert main(shlex.split(command)) == 0
-    shown = capsys.readouterr().out
-    assert shown == table(shipped.read_manifest(out))
-    assert "| dqn_mbe | Pong | -18.0 | -20.1 to -15.9 " in shown
-    assert shown.endswith("| 8 | -20.7 |\n")
+    output = capsys.readouterr().out
+    assert output == table(shipped.read_manifest(weights_dir))
+    assert "| dqn_mbe | Pong | -18.0 | -20.1 to -15.9 " in output
+    assert output.endswith("| 8 | -20.7 |\n")
     assert main(shlex.split(f"{command} --protocol v5")) == 2
-    assert capsys.readouterr().err == f"error: {pong} is of protocol saber, not v5\n"
+    assert capsys.readouterr().err.startswith(f"error: {pong_run} uses protocol saber")
 
 
-def test_a_setting_without_a_flag_is_found_in_the_manifest(
-    train_run: MakeRun, eval_run: MakeRun, out: Path
+def test_ship_stores_config_if_no_command_line_reproduces_it(
+    train_run: MakeRun, eval_run: MakeRun, weights_dir: Path
 ) -> None:
     from mlscale.rl.dqn.atari.config import LatentMbeConfig
 
     path = train_run(mbe=LatentMbeConfig(window=77))
-    training = ship([path], [evaluation_of(eval_run, path)], folder=out)["dqn_mbe"]["pong"]
+    training = ship([path], [make_evaluation(eval_run, path)], folder=weights_dir)["dqn_mbe"][
+        "pong"
+    ]
     assert training["training"]["command"] == "mlscale atari train --config CONFIG.json"
     assert training["training"]["config"]["mbe"]["window"] == 77

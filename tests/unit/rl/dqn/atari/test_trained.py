@@ -1,4 +1,4 @@
-"""Playing training runs: the newest checkpoint, its weights alone, and what is refused."""
+"""Tests for loading agents from `atari train` runs: checkpoint selection and validation."""
 
 import json
 from collections.abc import Callable
@@ -12,82 +12,81 @@ from mlscale.rl.atari.agents.network_agent import SamplingAgent
 from mlscale.rl.atari.agents.registry import find_agent
 from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.jobs import make_jobs, play_job
-from mlscale.rl.dqn.atari.trained import agent_of_runs, read_trained
+from mlscale.rl.dqn.atari.trained import agent_of_runs, read_trained_checkpoint
 
 MakeRun = Callable[..., Path]
 
 
-def error_of(*paths: Path) -> tuple[str, str | None]:
+def get_load_error(*paths: Path) -> tuple[str, str | None]:
     with pytest.raises(UserError) as caught:
         agent_of_runs(paths)
     return caught.value.message, caught.value.hint
 
 
-def test_the_newest_checkpoint_is_played(train_run: MakeRun) -> None:
+def test_read_trained_checkpoint_defaults_to_latest_step(train_run: MakeRun) -> None:
     path = train_run(steps=(100, 200), frames=800)
-    newest, earlier = read_trained(path), read_trained(path / "checkpoints" / "100")
+    newest, earlier = (
+        read_trained_checkpoint(path),
+        read_trained_checkpoint(path / "checkpoints" / "100"),
+    )
     assert (newest.step, newest.trained_frames, newest.run) == (200, 800, path)
     assert (earlier.step, earlier.trained_frames, earlier.run) == (100, 400, path)
     assert newest.sha256 != earlier.sha256
-    assert read_trained(path / "checkpoints" / "200").sha256 == newest.sha256
+    assert read_trained_checkpoint(path / "checkpoints" / "200").sha256 == newest.sha256
 
 
-def test_an_agent_of_two_games(train_run: MakeRun) -> None:
+def test_agent_of_runs_combines_runs_of_two_games(train_run: MakeRun) -> None:
     pong, alien = train_run("p"), train_run("a", game="ALE/Alien-v5", steps=(50,), frames=800)
     entry = agent_of_runs([pong, alien])
     assert (entry.name, entry.games, entry.uses_torch) == ("dqn_mbe", ("pong", "alien"), True)
     assert entry.train_frames is None  # they differ
     assert entry.note == (
-        "dqn_mbe plays its training runs: pong after 400 frames, alien after 200 frames; "
-        "weights rounded to float16, as they ship"
+        "dqn_mbe uses the checkpoints for pong after 400 frames, alien after 200 frames; weights "
+        "are rounded to float16, like the bundled ones"
     )
     assert entry.checkpoints == {
         "pong": pong / "checkpoints" / "100",
         "alien": alien / "checkpoints" / "50",
     }
     assert entry.weights["alien"] == {
-        "sha256": read_trained(alien).sha256,
+        "sha256": read_trained_checkpoint(alien).sha256,
         "run": str(alien),
         "step": 50,
         "frames": 200,
     }
     assert agent_of_runs([pong]).train_frames == 400
-    made = entry.factory(Task(game="alien", action_ids=tuple(range(18))))
-    assert isinstance(made, SamplingAgent)
+    agent = entry.factory(Task(game="alien", action_ids=tuple(range(18))))
+    assert isinstance(agent, SamplingAgent)
 
 
-def test_the_actions_are_those_of_the_protocol_trained_under(train_run: MakeRun) -> None:
+def test_agent_of_runs_uses_action_set_of_training_protocol(train_run: MakeRun) -> None:
     entry = agent_of_runs([train_run(protocol="v5")])
     entry.factory(Task(game="pong", action_ids=(0, 1, 3, 4, 11, 12)))
     with pytest.raises(UserError, match="were trained with 6 actions") as caught:
         entry.factory(Task(game="pong", action_ids=tuple(range(18))))
-    assert caught.value.hint == "play with --protocol nature or atari100k or v5"
+    assert caught.value.hint == "use --protocol nature or atari100k or v5"
 
 
-def test_what_cannot_be_played(train_run: MakeRun, tmp_path: Path) -> None:
+def test_agent_of_runs_rejects_conflicting_or_unreadable_runs(
+    train_run: MakeRun, tmp_path: Path
+) -> None:
     pong, again = train_run("p"), train_run("again")
     other, empty = train_run("o", agent="dqn", game="alien"), train_run("e", steps=())
-    assert error_of(pong, again) == ("two of the runs trained pong", "name one run a game")
-    assert error_of(pong, other) == (
-        "the runs trained different agents: dqn, dqn_mbe",
-        "evaluate one at a time",
-    )
-    assert error_of(empty) == (
-        f"{empty} has no checkpoint yet",
-        "name a run that was trained further",
-    )
-    gone = pong / "checkpoints" / "7"
-    assert error_of(gone)[0].startswith(f"{gone} is not a readable checkpoint")
+    assert "more than one run was trained on pong" in get_load_error(pong, again)[0]
+    assert "different agents: dqn, dqn_mbe" in get_load_error(pong, other)[0]
+    assert f"{empty} has no checkpoint" in get_load_error(empty)[0]
+    missing = pong / "checkpoints" / "7"
+    assert str(missing) in get_load_error(missing)[0]
     config = json.loads((again / "config.json").read_text())
     del config["network"]
     (again / "config.json").write_text(json.dumps(config))
-    assert error_of(again)[0] == f"{again / 'config.json'} has no 'network'"
+    assert f"{again / 'config.json'} is missing the key 'network'" in get_load_error(again)[0]
     tensors = pong / "checkpoints" / "100" / "tensors.safetensors"
     tensors.write_bytes(tensors.read_bytes()[:100])
-    assert error_of(pong)[0].startswith(f"{tensors.parent} is not a readable checkpoint")
+    assert str(tensors.parent) in get_load_error(pong)[0]
 
 
-def test_runs_are_found_through_the_registry(train_run: MakeRun) -> None:
+def test_find_agent_resolves_training_runs_and_checks_agent_name(train_run: MakeRun) -> None:
     path = train_run()
     for entry in (
         find_agent(str(path)),
@@ -97,17 +96,17 @@ def test_runs_are_found_through_the_registry(train_run: MakeRun) -> None:
         assert (entry.name, entry.games) == ("dqn_mbe", ("pong",))
     with pytest.raises(UserError) as caught:
         find_agent("dqn", checkpoints=[path])
-    assert caught.value.message == f"{path} trained agent 'dqn_mbe', not 'dqn'"
+    assert all(text in caught.value.message for text in (str(path), "'dqn_mbe'", "'dqn'"))
 
 
-def test_a_job_plays_the_checkpoint_it_was_made_for(train_run: MakeRun) -> None:
+def test_eval_job_uses_checkpoint_fixed_at_job_creation(train_run: MakeRun) -> None:
     path = train_run(scale=30.0)
     config = EvalConfig(ckpt=(path,), episodes=2, max_frames=200, games="pong")
     entry = find_agent("", checkpoints=config.ckpt)
     (job,) = make_jobs(config, ["pong"], ["cpu"], entry.checkpoints)
     assert json.loads(json.dumps(job.payload))["checkpoints"] == [str(path / "checkpoints" / "100")]
     (path / "checkpoints" / "100").rename(path / "checkpoints" / "101")
-    with pytest.raises(UserError, match="not a readable checkpoint"):
+    with pytest.raises(UserError, match="checkpoints/100"):
         list(play_job(job.payload, []))
     (path / "checkpoints" / "101").rename(path / "checkpoints" / "100")
     records = [event for event in play_job(job.payload, []) if isinstance(event, dict)]

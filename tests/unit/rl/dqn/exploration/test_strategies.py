@@ -1,4 +1,4 @@
-"""Exploration: choices against brute force, models against the truth, the gate, the bonus."""
+"""Tests for exploration strategies: novelty scores, dynamics models, the MSE gate and RND."""
 
 import math
 
@@ -12,57 +12,59 @@ from mlscale.rl.dqn.config import MbeConfig, RndConfig
 from mlscale.rl.dqn.exploration.dynamics import (
     DifferenceDynamics,
     DirectDynamics,
-    Dynamics,
+    DynamicsModel,
+    MlpRegressor,
     MountainCarDynamics,
-    Regressor,
-    true_dynamics,
+    make_oracle_dynamics,
 )
 from mlscale.rl.dqn.exploration.mbe import (
-    Gate,
+    AccuracyGate,
     ModelBasedExplorer,
     StateWindow,
-    mahalanobis,
-    surprise,
+    compute_gaussian_nll,
+    compute_squared_mahalanobis,
 )
-from mlscale.rl.dqn.exploration.moments import Moments
+from mlscale.rl.dqn.exploration.moments import RunningMeanStd
 from mlscale.rl.dqn.exploration.rnd import RndExplorer
 from mlscale.rl.dqn.learning.networks import make_mlp
-from mlscale.rl.dqn.replay.memory import Batch
+from mlscale.rl.dqn.replay.buffer import TransitionBatch
 
 
-def rng(seed: int = 0) -> np.random.Generator:
+def make_rng(seed: int = 0) -> np.random.Generator:
     return np.random.default_rng(seed)
 
 
-def test_log_density_of_a_gaussian_by_hand() -> None:
+def test_gaussian_nll_and_mahalanobis_match_known_values() -> None:
     recent = np.array([[1.0, 0.0], [-1.0, 0.0], [0.0, 2.0], [0.0, -2.0]])
     # Mean 0, covariance diag(2/3, 8/3); with ridge 1/3: diag(1, 3).
-    got = surprise(recent, np.array([[0.0, 0.0], [2.0, 3.0]]), ridge=1 / 3)
+    got = compute_gaussian_nll(recent, np.array([[0.0, 0.0], [2.0, 3.0]]), ridge=1 / 3)
     at_mean = 0.5 * (2 * math.log(2 * math.pi) + math.log(3))
     assert got == pytest.approx([at_mean, at_mean + 0.5 * (4 + 3)])
-    assert mahalanobis(recent, np.array([[2.0, 4.0]])) == pytest.approx([4 * 3 / 2 + 16 * 3 / 8])
+    assert compute_squared_mahalanobis(recent, np.array([[2.0, 4.0]])) == pytest.approx(
+        [4 * 3 / 2 + 16 * 3 / 8]
+    )
 
 
-def test_the_choice_is_that_of_brute_force() -> None:
-    recent = rng(1).normal(size=(50, 3)) @ rng(2).normal(size=(3, 3))
+def test_novelty_ranking_matches_brute_force_mahalanobis() -> None:
+    recent = make_rng(1).normal(size=(50, 3)) @ make_rng(2).normal(size=(3, 3))
     for seed in range(20):
-        x = 3 * rng(seed).normal(size=(4, 3))
+        x = 3 * make_rng(seed).normal(size=(4, 3))
         inverse = np.linalg.inv(np.cov(recent.T))
         distances = [float((s - recent.mean(0)) @ inverse @ (s - recent.mean(0))) for s in x]
-        assert mahalanobis(recent, x).argmax() == np.argmax(distances)
-        assert mahalanobis(recent, x) == pytest.approx(distances)
-        assert surprise(recent, x, ridge=1e-9).argmax() == np.argmax(distances)
+        assert compute_squared_mahalanobis(recent, x).argmax() == np.argmax(distances)
+        assert compute_squared_mahalanobis(recent, x) == pytest.approx(distances)
+        assert compute_gaussian_nll(recent, x, ridge=1e-9).argmax() == np.argmax(distances)
 
 
-def test_a_direction_that_never_varied_is_ignored_by_the_papers_density_and_not_by_ours() -> None:
-    recent = np.column_stack([rng().normal(size=50), np.zeros(50)])
+def test_constant_direction_is_ignored_by_pseudo_inverse_but_not_by_ridge() -> None:
+    recent = np.column_stack([make_rng().normal(size=50), np.zeros(50)])
     x = np.array([[0.1, 0.0], [0.0, 1.0]])
-    assert mahalanobis(recent, x)[1] < 1
-    assert surprise(recent, x, ridge=1e-6).argmax() == 1
+    assert compute_squared_mahalanobis(recent, x)[1] < 1
+    assert compute_gaussian_nll(recent, x, ridge=1e-6).argmax() == 1
 
 
-class Fixed:
-    """Predicts the given next states whatever is asked."""
+class ConstantDynamics:
+    """A dynamics model that predicts the same next states for every input."""
 
     is_fitted = True
 
@@ -75,36 +77,36 @@ class Fixed:
     def observe(self, s_tm1_LD: np.ndarray, s_t_LD: np.ndarray) -> None: ...
 
 
-def test_the_least_likely_next_state_is_chosen_in_every_lane() -> None:
-    model = Fixed(np.array([[0.0, 0.1], [0.0, -5.0], [1.0, 0.0]]))
-    explorer = ModelBasedExplorer(3, 2, model, MbeConfig(), rng())  # type: ignore[arg-type]
+def test_mbe_explorer_chooses_least_likely_next_state_in_each_env() -> None:
+    model = ConstantDynamics(np.array([[0.0, 0.1], [0.0, -5.0], [1.0, 0.0]]))
+    explorer = ModelBasedExplorer(3, 2, model, MbeConfig(), make_rng())  # type: ignore[arg-type]
     for _ in range(50):
-        s = rng(1).normal(size=(2, 2)).astype(np.float32)
+        s = make_rng(1).normal(size=(2, 2)).astype(np.float32)
         explorer.observe(s, s)
         explorer.observe(-s, -s)
     assert explorer.act(np.zeros((2, 2), np.float32)).tolist() == [1, 1]
     assert explorer.novelty is not None
 
 
-def test_actions_are_random_before_anything_was_seen() -> None:
-    explorer = ModelBasedExplorer(3, 2, MountainCarDynamics(), MbeConfig(), rng())
+def test_mbe_explorer_acts_randomly_before_observing_states() -> None:
+    explorer = ModelBasedExplorer(3, 2, MountainCarDynamics(), MbeConfig(), make_rng())
     actions = {int(explorer.act(np.zeros((1, 2), np.float32))[0]) for _ in range(50)}
     assert actions == {0, 1, 2}
 
 
-def test_the_window_keeps_the_last_states() -> None:
+def test_state_window_keeps_most_recent_states() -> None:
     window = StateWindow(3, 1)
     for value in range(5):
         window.add(np.array([[value]], np.float32))
     assert sorted(window.states.ravel()) == [2, 3, 4]
 
 
-def test_the_oracle_is_the_environment() -> None:
+def test_mountain_car_dynamics_match_gymnasium() -> None:
     env, oracle = gymnasium.make("MountainCar-v0").unwrapped, MountainCarDynamics()
     state, _ = env.reset(seed=0)
-    for action in rng().integers(0, 3, 500):
+    for action in make_rng().integers(0, 3, 500):
         predicted = oracle.predict(state[None])[0, action]
-        env.state = tuple(state)  # the environment itself holds more digits
+        env.state = tuple(state)  # the environment's internal state is float64
         state, *_ = env.step(int(action))
         np.testing.assert_allclose(predicted, state, atol=1e-6)
     env.state = (-1.19, -0.05)
@@ -112,47 +114,47 @@ def test_the_oracle_is_the_environment() -> None:
     np.testing.assert_allclose(oracle.predict(np.array([[-1.19, -0.05]]))[0, 0], hit, atol=1e-6)
 
 
-def test_the_oracle_knows_one_environment() -> None:
-    with pytest.raises(UserError, match="no oracle for CartPole-v1"):
-        true_dynamics("CartPole-v1")
+def test_make_oracle_dynamics_rejects_other_environments() -> None:
+    with pytest.raises(UserError, match="CartPole-v1"):
+        make_oracle_dynamics("CartPole-v1")
 
 
-def transitions(count: int, seed: int = 0) -> Batch:
-    draws = rng(seed)
+def sample_transitions(count: int, seed: int = 0) -> TransitionBatch:
+    draws = make_rng(seed)
     s = draws.uniform([-1.2, -0.07], [0.5, 0.07], (count, 2)).astype(np.float32)
     a = draws.integers(0, 3, count)
     next_ = MountainCarDynamics().predict(s)[np.arange(count), a].astype(np.float32)
     zeros = torch.zeros(count)
     s_tm1, s_t, a_tm1 = map(torch.from_numpy, (s, next_, a))
-    return Batch(s_tm1, a_tm1, zeros, zeros, s_t, zeros, zeros)
+    return TransitionBatch(s_tm1, a_tm1, zeros, zeros, s_t, zeros, zeros)
 
 
-def fit(dynamics: Dynamics, num_fits: int) -> float:
+def fit_and_evaluate(dynamics: DynamicsModel, num_fits: int) -> float:
     for seed in range(num_fits):
-        batch = transitions(64, seed)
+        batch = sample_transitions(64, seed)
         dynamics.observe(batch.s_tm1_BD.numpy(), batch.s_t_BD.numpy())
         dynamics.fit(batch)
-    return dynamics.error(transitions(500, seed=999_999))
+    return dynamics.compute_mse(sample_transitions(500, seed=999_999))
 
 
 @pytest.mark.parametrize("kind", [DirectDynamics, DifferenceDynamics])
-def test_models_learn_the_dynamics(kind: type) -> None:
+def test_learned_dynamics_error_decreases_with_training(kind: type) -> None:
     config = MbeConfig(lr=0.02 if kind is DirectDynamics else 3e-3)
-    dynamics = kind(2, 3, config, rng())
+    dynamics = kind(2, 3, config, make_rng())
     assert not dynamics.is_fitted
-    assert fit(dynamics, 1) > fit(dynamics, 300)
+    assert fit_and_evaluate(dynamics, 1) > fit_and_evaluate(dynamics, 300)
     assert dynamics.is_fitted
     assert dynamics.predict(np.zeros((4, 2), np.float32)).shape == (4, 3, 2)
 
 
-def test_differences_are_learned_more_closely_than_raw_next_states() -> None:
-    direct = fit(DirectDynamics(2, 3, MbeConfig(lr=0.02), rng()), 300)
-    difference = fit(DifferenceDynamics(2, 3, MbeConfig(lr=3e-3), rng()), 300)
+def test_difference_dynamics_are_more_accurate_than_direct_dynamics() -> None:
+    direct = fit_and_evaluate(DirectDynamics(2, 3, MbeConfig(lr=0.02), make_rng()), 300)
+    difference = fit_and_evaluate(DifferenceDynamics(2, 3, MbeConfig(lr=3e-3), make_rng()), 300)
     assert difference < 0.7 * direct
 
 
-def test_the_gate_opens_at_the_first_check_that_passes_and_stays_open() -> None:
-    gate = Gate(0.1, every_steps=500)
+def test_accuracy_gate_opens_at_first_passing_check_and_stays_open() -> None:
+    gate = AccuracyGate(0.1, every_steps=500)
     gate.check(499, lambda: 0.0)
     assert not gate.is_open
     gate.check(500, lambda: 0.2)
@@ -161,26 +163,28 @@ def test_the_gate_opens_at_the_first_check_that_passes_and_stays_open() -> None:
     assert gate.is_open
     gate.check(1500, lambda: 9.0)
     assert gate.is_open
-    assert Gate(None, every_steps=500).is_open
+    assert AccuracyGate(None, every_steps=500).is_open
 
 
-def test_moments_are_those_of_all_rows() -> None:
-    x = rng().normal(3, 2, (100, 2))
-    moments = Moments(2)
+def test_running_mean_std_matches_numpy() -> None:
+    x = make_rng().normal(3, 2, (100, 2))
+    moments = RunningMeanStd(2)
     for part in np.split(x, [1, 2, 40, 41]):
         moments.add(part)
     np.testing.assert_allclose(moments.mean_D, x.mean(0))
     np.testing.assert_allclose(moments.std, x.std(0))
 
 
-def test_the_bonus_of_a_familiar_state_fades_below_that_of_a_new_one() -> None:
-    explorer = RndExplorer(3, 2, RndConfig(lr=1e-2), rng())
-    explorer.observe(np.zeros((1, 2)), rng(1).normal(size=(500, 2)).astype(np.float32))
+def test_rnd_bonus_of_familiar_state_decays_below_novel_state() -> None:
+    explorer = RndExplorer(3, 2, RndConfig(lr=1e-2), make_rng())
+    explorer.observe(np.zeros((1, 2)), make_rng(1).normal(size=(500, 2)).astype(np.float32))
     zeros = torch.zeros(8)
 
     def bonus(value: float) -> float:
         s = torch.full((8, 2), value)
-        batch = Batch(s, torch.zeros(8, dtype=torch.long), torch.zeros(8), zeros, s, zeros, zeros)
+        batch = TransitionBatch(
+            s, torch.zeros(8, dtype=torch.long), torch.zeros(8), zeros, s, zeros, zeros
+        )
         explorer.add_bonus(batch)
         return float(batch.r_t_B.mean())
 
@@ -189,11 +193,11 @@ def test_the_bonus_of_a_familiar_state_fades_below_that_of_a_new_one() -> None:
     assert 0 <= bonus(0.5) < 0.1 * bonus(-2.0)
 
 
-def test_a_fit_is_that_of_a_plain_torch_loop() -> None:
-    regressor, twin = Regressor((3, 6, 2), 0.01, rng()), make_mlp((3, 6, 2), rng())
+def test_mlp_regressor_matches_torch_training_loop() -> None:
+    regressor, twin = MlpRegressor((3, 6, 2), 0.01, make_rng()), make_mlp((3, 6, 2), make_rng())
     adam = torch.optim.Adam(twin.parameters(), lr=0.01)
-    x = torch.from_numpy(rng(1).normal(size=(9, 3)).astype(np.float32))
-    y = torch.from_numpy(rng(2).normal(size=(9, 2)).astype(np.float32))
+    x = torch.from_numpy(make_rng(1).normal(size=(9, 3)).astype(np.float32))
+    y = torch.from_numpy(make_rng(2).normal(size=(9, 2)).astype(np.float32))
     for _ in range(4):
         loss = torch.nn.functional.mse_loss(twin(x), y)
         adam.zero_grad()
@@ -203,15 +207,15 @@ def test_a_fit_is_that_of_a_plain_torch_loop() -> None:
     np.testing.assert_allclose(regressor.predict(x.numpy()), twin(x).detach(), rtol=1e-4)
 
 
-def test_bonuses_are_those_of_a_plain_torch_loop() -> None:
-    explorer, twins = RndExplorer(3, 2, RndConfig(lr=0.01), rng()), rng()
-    seen, s = rng(1).normal(size=(2, 400, 2)).astype(np.float32)
+def test_rnd_bonus_matches_torch_training_loop() -> None:
+    explorer, twins = RndExplorer(3, 2, RndConfig(lr=0.01), make_rng()), make_rng()
+    seen, s = make_rng(1).normal(size=(2, 400, 2)).astype(np.float32)
     explorer.observe(seen, seen)
     constant, predictor = make_mlp((2, 48, 16), twins), make_mlp((2, 48, 16), twins)
     adam = torch.optim.Adam(predictor.parameters(), lr=0.01)
     x, errors = torch.from_numpy((s - seen.mean(0)) / seen.std(0)), []
     for _ in range(4):
-        batch = Batch(x, *torch.zeros(3, 400), torch.from_numpy(s), *torch.zeros(2, 400))
+        batch = TransitionBatch(x, *torch.zeros(3, 400), torch.from_numpy(s), *torch.zeros(2, 400))
         explorer.add_bonus(batch)
         error = (predictor(x) - constant(x)).square().mean(dim=1)
         adam.zero_grad()

@@ -1,24 +1,24 @@
-"""The fused optimizer against torch's own, on the networks that it is for."""
+"""Tests for the fused Adam optimizer against `torch.optim.Adam` on the Atari networks."""
 
 import pytest
 import torch
 
-from mlscale.rl.dqn.atari.networks import SIZES, make_network
+from mlscale.rl.dqn.atari.networks import ENCODER_SPECS, make_atari_q_network
 from mlscale.rl.dqn.learning.gradients import FusedAdam
 
 
 @pytest.mark.parametrize("bfloat16", [False, True])
-@pytest.mark.parametrize("kind", SIZES)
-def test_steps_are_those_of_adam(kind: str, bfloat16: bool) -> None:
-    own, other = (make_network(kind, 6, bfloat16=bfloat16) for _ in range(2))
-    fused = FusedAdam(own, lr=1e-3)
-    adam = torch.optim.Adam(other.parameters(), lr=1e-3)
+@pytest.mark.parametrize("kind", ENCODER_SPECS)
+def test_fused_adam_matches_torch_adam_on_atari_networks(kind: str, bfloat16: bool) -> None:
+    network, reference = (make_atari_q_network(kind, 6, bfloat16=bfloat16) for _ in range(2))
+    fused = FusedAdam(network, lr=1e-3)
+    adam = torch.optim.Adam(reference.parameters(), lr=1e-3)
     frames_NFHW = torch.randint(0, 256, (2, 4, 84, 84), dtype=torch.uint8)
     for _ in range(2):
-        loss = own(frames_NFHW).square().mean()
-        fused.step(torch.autograd.grad(loss, list(own.parameters())))
-        other.zero_grad()
-        torch.autograd.backward(other(frames_NFHW).square().mean())
+        loss = network(frames_NFHW).square().mean()
+        fused.step(torch.autograd.grad(loss, list(network.parameters())))
+        reference.zero_grad()
+        torch.autograd.backward(reference(frames_NFHW).square().mean())
         adam.step()
-        for mine, expected in zip(own.parameters(), other.parameters(), strict=True):
-            torch.testing.assert_close(mine, expected, atol=1e-5, rtol=1e-4)
+        for actual, expected in zip(network.parameters(), reference.parameters(), strict=True):
+            torch.testing.assert_close(actual, expected, atol=1e-5, rtol=1e-4)

@@ -19,12 +19,12 @@ from mlscale.rl.dqn.config import (
     StudyConfig,
     TrainConfig,
 )
-from mlscale.rl.dqn.explore import Cells
+from mlscale.rl.dqn.explore import StateCoverage
 from mlscale.rl.dqn.study import run as study
 from mlscale.rl.dqn.study.report import agents_table, differences_table, write_report
 from mlscale.rl.dqn.study.results import compare_agents
 from mlscale.rl.dqn.train import run as train
-from mlscale.rl.dqn.training.episodes import learning_curve, make_grid
+from mlscale.rl.dqn.training.episodes import compute_learning_curve, make_step_grid
 
 LEARN = LearnConfig(hidden=(8,), batch=16, start_steps=16)
 EXPLORE = ExploreConfig(only_steps=100)
@@ -32,11 +32,11 @@ EXPLORE = ExploreConfig(only_steps=100)
 
 def test_learning_curve_matches_known_values() -> None:
     records = [{"step": 10 * n, "return": float(n)} for n in range(1, 31)]
-    got = learning_curve(records, np.array([5.0, 10.0, 25.0, 300.0]))
+    got = compute_learning_curve(records, np.array([5.0, 10.0, 25.0, 300.0]))
     assert got.tolist() == [1.0, 1.0, 1.5, np.mean(range(11, 31))]
-    assert make_grid(600)[[0, -1]].tolist() == [10, 600]
+    assert make_step_grid(600)[[0, -1]].tolist() == [10, 600]
     with pytest.raises(ValueError, match="at least one"):
-        learning_curve([], make_grid(10))
+        compute_learning_curve([], make_step_grid(10))
 
 
 def make_records(agent: str, seed: int, first_success: int | None) -> list[dict]:
@@ -97,7 +97,7 @@ def test_compare_intervals_match_scipy() -> None:
     curves = []
     for seed, (dqn_first, mbe_first) in enumerate([(None, 2), (3, 0), (2, 1)]):
         episodes = make_records("dqn", seed, dqn_first)
-        curves.append(learning_curve(episodes[:-1], make_grid(1000)))
+        curves.append(compute_learning_curve(episodes[:-1], make_step_grid(1000)))
         run.records += [*episodes, *make_records("dqn_mbe", seed, mbe_first)]
     result = compare_agents(config, run, status="complete")
     dqn, mbe = result.tables["agents"]
@@ -165,11 +165,11 @@ def test_compare_agents_notes_run_without_finished_episode() -> None:
 
 
 def test_state_coverage_counts_each_cell_once_within_bounds() -> None:
-    cells = Cells(np.array([0.0, 0.0]), np.array([40.0, 40.0]))
+    cells = StateCoverage(np.array([0.0, 0.0]), np.array([40.0, 40.0]))
     for s in ([0.5, 0.5], [0.6, 0.7], [1.5, 0.5], [40.0, 40.0]):
         cells.add(np.array(s, np.float32))
     assert cells.count == 3
-    assert Cells(np.array([-np.inf, 0.0]), np.array([np.inf, 1.0])).count is None
+    assert StateCoverage(np.array([-np.inf, 0.0]), np.array([np.inf, 1.0])).count is None
 
 
 def test_explore_oracle_reaches_goal_and_random_policy_does_not() -> None:

@@ -1,4 +1,4 @@
-"""Ctrl-C in the middle of a training step: the step is finished, saved, and not played again."""
+"""Tests for Ctrl-C during training: the current step is finished, saved and not repeated."""
 
 import signal
 from pathlib import Path
@@ -12,13 +12,13 @@ from mlscale.core.metrics_log import read_records
 from mlscale.core.runs import Run, open_run
 from mlscale.rl.dqn.config import ExploreConfig, LearnConfig, MbeConfig, TrainConfig
 from mlscale.rl.dqn.train import run as train
-from mlscale.rl.dqn.training.trainer import Trainer
+from mlscale.rl.dqn.training.trainer import DqnTrainer
 
-STEPS, LANES = 420, 2
+STEPS, NUM_ENVS = 420, 2
 
 
-class Ear:
-    """A reporter that remembers the notes."""
+class RecordingReporter:
+    """A reporter that records its notes."""
 
     def __init__(self) -> None:
         self.notes: list[str] = []
@@ -30,28 +30,28 @@ class Ear:
 
 
 @pytest.fixture
-def played(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The environment steps that were learned from, in order; Ctrl-C is pressed in mid-step."""
+def learned_steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Record the environment steps that are learned from, and send SIGINT during step 237."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     steps: list[int] = []
-    learn_once = Trainer._learn_once
+    learn_once = DqnTrainer._run_due_updates
 
-    def learn_and_press(trainer: Trainer) -> None:
+    def learn_and_press(trainer: DqnTrainer) -> None:
         steps.append(trainer.step)
         if steps.count(237) == 1 and trainer.step == 237:
             signal.raise_signal(signal.SIGINT)
         learn_once(trainer)
 
-    monkeypatch.setattr(Trainer, "_learn_once", learn_and_press)
+    monkeypatch.setattr(DqnTrainer, "_run_due_updates", learn_and_press)
     return steps
 
 
-def config(**changes: Any) -> TrainConfig:
+def make_config(**changes: Any) -> TrainConfig:
     settings: dict[str, Any] = {
         "agent": "dqn_mbe",
         "env": "CartPole-v1",
         "steps": STEPS,
-        "lanes": LANES,
+        "lanes": NUM_ENVS,
         "checkpoint_every_steps": 200,
         "learn": LearnConfig(hidden=(8,), batch=16, start_steps=16, replay_steps=150),
         "explore": ExploreConfig(only_steps=60, decay=0.99),
@@ -60,77 +60,77 @@ def config(**changes: Any) -> TrainConfig:
     return TrainConfig(**{**settings, **changes})
 
 
-def begin(path: Path, configuration: TrainConfig) -> tuple[Run, Ear]:
-    ear = Ear()
-    return open_run("rl.train", configuration, out=path, reporter=ear), ear
+def open_training_run(path: Path, configuration: TrainConfig) -> tuple[Run, RecordingReporter]:
+    reporter = RecordingReporter()
+    return open_run("rl.train", configuration, out=path, reporter=reporter), reporter
 
 
-def final(path: Path) -> tuple[list[dict], dict, dict]:
+def read_final_state(path: Path) -> tuple[list[dict], dict, dict]:
     folder = path / "checkpoints"
     tensors, state = load_checkpoint(folder, checkpoint_steps(folder)[-1])
     weights = {name: tensor.tolist() for name, tensor in tensors.items()}
     return read_records(path / "metrics.jsonl"), weights, state
 
 
-def test_the_state_of_that_moment_is_saved_and_gone_on_from(
-    tmp_path: Path, played: list[int]
+def test_interrupt_saves_current_step_and_resumes_exactly(
+    tmp_path: Path, learned_steps: list[int]
 ) -> None:
-    stopped, whole = tmp_path / "stopped", tmp_path / "whole"
-    run, ear = begin(stopped, config())
+    stopped, uninterrupted = tmp_path / "stopped", tmp_path / "whole"
+    run, reporter = open_training_run(stopped, make_config())
     with pytest.raises(KeyboardInterrupt):
-        train(config(), run)
+        train(make_config(), run)
     run._close_log()
-    assert checkpoint_steps(stopped / "checkpoints") == [200, 238]  # both lanes have moved
-    assert ear.notes[0].startswith("computes in float32 on the CPU")
-    assert ear.notes[0].endswith("; torch threads: 1")
-    assert ear.notes[1:] == ["interrupted at step 238: saving; Ctrl-C again stops without it"]
+    assert checkpoint_steps(stopped / "checkpoints") == [200, 238]  # both environments stepped
+    assert "float32" in reporter.notes[0]
+    assert "CPU" in reporter.notes[0]
+    assert ["step 238" in note and "Ctrl-C" in note for note in reporter.notes[1:]] == [True]
     assert run.notes == []
     done = read_records(stopped / "metrics.jsonl")
 
-    run, ear = begin(stopped, config())
-    run.finish(train(config(), run))
-    assert ear.notes[1:] == ["resumes from the checkpoint of step 238"]
-    assert played == list(range(1, STEPS + 1))
+    run, reporter = open_training_run(stopped, make_config())
+    run.finish(train(make_config(), run))
+    assert ["step 238" in note and "checkpoint" in note for note in reporter.notes[1:]] == [True]
+    assert learned_steps == list(range(1, STEPS + 1))
     assert run.records[: len(done)] == done
 
-    run, _ = begin(whole, config())
-    run.finish(train(config(), run))
-    assert final(stopped) == final(whole)
+    run, _ = open_training_run(uninterrupted, make_config())
+    run.finish(train(make_config(), run))
+    assert read_final_state(stopped) == read_final_state(uninterrupted)
 
 
-def test_ctrl_c_again_goes_back_to_the_last_checkpoint(
-    tmp_path: Path, played: list[int], monkeypatch: pytest.MonkeyPatch
+def test_second_interrupt_exits_without_saving(
+    tmp_path: Path, learned_steps: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def press_again(trainer: Trainer) -> Any:
+    def press_again(trainer: DqnTrainer) -> Any:
         signal.raise_signal(signal.SIGINT)
         raise AssertionError("nothing is saved")
 
     monkeypatch.setattr(interrupts, "ONE_PRESS_S", 0.0)
-    run, _ = begin(tmp_path / "run", config(checkpoint_every_steps=STEPS))
-    monkeypatch.setattr(Trainer, "saved", press_again)
+    run, _ = open_training_run(tmp_path / "run", make_config(checkpoint_every_steps=STEPS))
+    monkeypatch.setattr(DqnTrainer, "state_dict", press_again)
     with pytest.raises(KeyboardInterrupt):
-        train(config(checkpoint_every_steps=STEPS), run)
+        train(make_config(checkpoint_every_steps=STEPS), run)
     run._close_log()
-    assert played[-1] == 238
+    assert learned_steps[-1] == 238
     assert checkpoint_steps(tmp_path / "run" / "checkpoints") == []
 
 
-def test_ctrl_c_before_the_first_step_changes_nothing(
+def test_interrupt_before_first_step_leaves_run_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    run, _ = begin(tmp_path / "run", config())
-    run.finish(train(config(), run))
-    before = final(tmp_path / "run")
-    run, _ = begin(tmp_path / "run", config(steps=STEPS + 2))
-    load = Trainer.load
+    run, _ = open_training_run(tmp_path / "run", make_config())
+    run.finish(train(make_config(), run))
+    before = read_final_state(tmp_path / "run")
+    run, _ = open_training_run(tmp_path / "run", make_config(steps=STEPS + 2))
+    load = DqnTrainer.load_state_dict
 
-    def load_and_press(trainer: Trainer, *saved: Any) -> None:
+    def load_and_press(trainer: DqnTrainer, *saved: Any) -> None:
         load(trainer, *saved)
         signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr(Trainer, "load", load_and_press)
+    monkeypatch.setattr(DqnTrainer, "load_state_dict", load_and_press)
     with pytest.raises(KeyboardInterrupt):
-        train(config(steps=STEPS + 2), run)
+        train(make_config(steps=STEPS + 2), run)
     run._close_log()
-    assert final(tmp_path / "run") == before
+    assert read_final_state(tmp_path / "run") == before

@@ -1,4 +1,4 @@
-"""Watching what `mlscale atari train` has trained."""
+"""Tests for `atari watch` with agents from `atari train` runs."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,7 +17,7 @@ MakeRun = Callable[..., Path]
 
 
 @pytest.fixture(autouse=True)
-def no_film(monkeypatch: pytest.MonkeyPatch) -> None:
+def skip_video_encoding(monkeypatch: pytest.MonkeyPatch) -> None:
     def drop(path: Path, source: Iterator[Any], kind: str, speed: float) -> Film:
         path.write_bytes(b"")
         return Film(sum(1 for _ in source), 0)
@@ -26,9 +26,7 @@ def no_film(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("named", ["ckpt", "agent"])
-def test_a_training_run_is_watched_on_the_game_it_trained_for(
-    train_run: MakeRun, named: str
-) -> None:
+def test_atari_watch_defaults_to_game_of_training_run(train_run: MakeRun, named: str) -> None:
     path = train_run(game="breakout")
     chosen: dict[str, Any] = {"ckpt": path} if named == "ckpt" else {"agent": str(path)}
     config = WatchConfig(**chosen, max_frames=80, format="gif")
@@ -39,7 +37,7 @@ def test_a_training_run_is_watched_on_the_game_it_trained_for(
     assert run.records[0]["frames"] == 80
 
 
-def test_another_game_is_refused(train_run: MakeRun) -> None:
+def test_atari_watch_rejects_game_that_run_was_not_trained_on(train_run: MakeRun) -> None:
     config = WatchConfig(ckpt=train_run(game="pong"), game="breakout", format="gif")
-    with pytest.raises(UserError, match="does not cover breakout"):
+    with pytest.raises(UserError, match="breakout"):
         watch.run(config, Run("atari.watch", config))

@@ -1,0 +1,166 @@
+"""Construction of the trainer components for Atari, for the replay and PQN learners.
+
+Shape suffixes: L environments; A actions.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Any
+
+from mlscale.core.devices import resolve_number_format
+from mlscale.core.errors import UserError
+from mlscale.core.seeding import derive_seed, generator
+from mlscale.rl.atari.play.protocols import PROTOCOLS
+from mlscale.rl.dqn.atari.density import KnnNovelty, LowRankGaussian
+from mlscale.rl.dqn.atari.emulators import AtariVectorEnv, FrameCollector
+from mlscale.rl.dqn.atari.frame_buffer import FrameReplayBuffer
+from mlscale.rl.dqn.atari.mbe import IdentityEncoder, LatentDynamics, LatentExplorer
+from mlscale.rl.dqn.atari.networks import (
+    COMPACT_FRAME_SIZE,
+    ENCODER_SPECS,
+    CompactNetwork,
+    FeatureExtractor,
+    make_atari_q_network,
+)
+from mlscale.rl.dqn.atari.patches import DeduplicatedQFunction
+from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
+from mlscale.rl.dqn.exploration.base import UniformExplorer
+from mlscale.rl.dqn.exploration.rnd import RndExplorer
+from mlscale.rl.dqn.learning.learner import DqnLearner
+from mlscale.rl.dqn.learning.rollouts import PqnLearner
+from mlscale.rl.dqn.training.components import DqnComponents
+from mlscale.rl.dqn.training.environments import SuccessCriterion
+from mlscale.rl.dqn.training.pqn_trainer import PqnComponents
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import numpy as np
+    from numpy.typing import NDArray
+
+    from mlscale.rl.dqn.atari.config import AtariTrainConfig, LatentMbeConfig
+    from mlscale.rl.dqn.atari.density import NoveltyEstimator
+    from mlscale.rl.dqn.atari.mbe import LatentEncoder
+    from mlscale.rl.dqn.atari.networks import AtariQNetwork
+    from mlscale.rl.dqn.exploration.base import Explorer
+
+LATENT_COVARIANCE_RIDGE = 0.1
+NUM_NOVELTY_NEIGHBORS = 10
+
+
+class NumpyQFunction:
+    """Evaluates an Atari Q-network on NumPy frames, without gradients."""
+
+    def __init__(self, network: AtariQNetwork, device: str) -> None:
+        self._network, self._device = network, device
+
+    def __call__(self, frames_LFHW: NDArray[Any]) -> NDArray[np.float32]:
+        """Compute the Q-values (L, A) of uint8 frames (L, 4, 84, 84)."""
+        import torch
+
+        with torch.no_grad():
+            values_LA = self._network(torch.from_numpy(frames_LFHW).to(self._device))
+        values: NDArray[np.float32] = values_LA.cpu().numpy()
+        return values
+
+
+def make_replay_components(
+    config: AtariTrainConfig, device: str, report: Callable[[int, int], None]
+) -> DqnComponents:
+    """Create the trainer components of the Atari replay learner.
+
+    `report` is called with the number of replayed rows and their total while loading a checkpoint.
+
+    Raises:
+        UserError: The replay buffer does not fit in memory.
+    """
+    learn, seed = config.learn, config.seed
+    replay = FrameReplayBuffer(
+        learn.replay_steps,
+        config.lanes,
+        discount=learn.discount,
+        n_step=learn.n_step,
+        bootstrap_at_limit=learn.time_limits == "bootstrap",
+    )
+    emulators = AtariVectorEnv(config.game, PROTOCOLS[config.protocol], config.lanes, seed)
+    num_actions = len(emulators.action_ids)
+    online, target = (_make_network(config, num_actions, device) for _ in range(2))
+    return DqnComponents(
+        experience=FrameCollector(emulators, replay, report, lives_end=learn.lives_end),
+        learner=DqnLearner(online, target, learn, device),
+        q_function=NumpyQFunction(online, device),
+        explorer=_make_explorer(config, num_actions, FeatureExtractor(online, device), device),
+        success=SuccessCriterion(None, is_goal=False),
+    )
+
+
+def make_pqn_components(config: AtariTrainConfig, device: str) -> PqnComponents:
+    """Create the trainer components of the Atari PQN learner.
+
+    Raises:
+        UserError: The agent requires a replay buffer.
+    """
+    if config.agent == "dqn_rnd":
+        raise UserError(
+            "--agent dqn_rnd needs a replay buffer, which --learner parallel does not have",
+            "add --learner replay",
+        )
+    size = COMPACT_FRAME_SIZE if config.network == "compact" else 2 * COMPACT_FRAME_SIZE
+    screens = SyncAtariVectorEnv(
+        config.game, PROTOCOLS[config.protocol], config.lanes, config.seed, size
+    )
+    num_actions = len(screens.action_ids)
+    network = _make_network(config, num_actions, device)
+    rng = generator(config.seed, "shuffle")
+    make_q_function = None
+    in_float32 = resolve_number_format(config.number_format, device) == "float32"
+    if isinstance(network, CompactNetwork) and device == "cpu" and in_float32:
+        make_q_function = functools.partial(DeduplicatedQFunction, network)
+    return PqnComponents(
+        envs=screens,
+        network=network,
+        learner=PqnLearner(network, config.rollout, rng, device, make_q_function),
+        explorer=_make_explorer(config, num_actions, IdentityEncoder(), device),
+        num_features=ENCODER_SPECS[config.network].num_features,
+        device=device,
+    )
+
+
+def _make_network(config: AtariTrainConfig, num_actions: int, device: str) -> AtariQNetwork:
+    return make_atari_q_network(
+        config.network,
+        num_actions,
+        derive_seed(config.seed, "network"),
+        head=config.learn.head,
+        bfloat16=resolve_number_format(config.number_format, device) == "bfloat16",
+    )
+
+
+def _make_explorer(
+    config: AtariTrainConfig, num_actions: int, latents: LatentEncoder, device: str
+) -> Explorer:
+    """Create the configured agent's exploration strategy for Atari frames."""
+    rng = generator(config.seed, "explore")
+    num_features = ENCODER_SPECS[config.network].num_features
+    if config.agent == "dqn_mbe":
+        settings = config.mbe
+        dynamics = LatentDynamics(num_features, num_actions, settings.hidden, settings.lr, rng)
+        density = make_novelty_estimator(settings, num_features)
+        hold_steps = config.explore.hold_steps
+        return LatentExplorer(
+            num_actions, num_features, latents, dynamics, density, settings, hold_steps, rng
+        )
+    if config.agent == "dqn_rnd":
+        seed = derive_seed(config.seed, "rnd")
+        encoder = make_atari_q_network("small", num_actions, seed).to(device)
+        width = ENCODER_SPECS["small"].num_features
+        return RndExplorer(num_actions, width, config.rnd, rng, FeatureExtractor(encoder, device))
+    return UniformExplorer(num_actions, rng)
+
+
+def make_novelty_estimator(config: LatentMbeConfig, num_features: int) -> NoveltyEstimator:
+    """Create the latent novelty estimator that `config.density` selects."""
+    if config.density == "neighbours":
+        return KnnNovelty(config.window, num_features, NUM_NOVELTY_NEIGHBORS)
+    return LowRankGaussian(config.window, num_features, LATENT_COVARIANCE_RIDGE)

@@ -1,0 +1,203 @@
+"""The PQN trainer: collects rollouts from parallel Atari emulators, without a replay buffer.
+
+Shape suffixes: T rollout steps; L environments; A actions; D features; S state dimensions.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from mlscale.core.seeding import generator
+from mlscale.rl.dqn.exploration.schedule import RepeatedActions, compute_epsilon
+from mlscale.rl.dqn.learning.rollouts import compute_lambda_returns
+from mlscale.rl.dqn.replay.buffer import ReplayBuffer
+from mlscale.rl.dqn.training.episodes import EpisodeRecord
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+    from torch import Tensor
+
+    from mlscale.rl.dqn.atari.config import AtariTrainConfig
+    from mlscale.rl.dqn.atari.networks import AtariQNetwork
+    from mlscale.rl.dqn.atari.screens import SyncAtariVectorEnv
+    from mlscale.rl.dqn.exploration.base import Explorer
+    from mlscale.rl.dqn.learning.rollouts import PqnLearner
+
+    FloatArray = NDArray[np.float32]
+
+
+class PqnComponents(NamedTuple):
+    """The components of a PQN training run.
+
+    Attributes:
+        envs: The vectorized Atari environments.
+        network: The Q-network.
+        learner: Updates the Q-network.
+        explorer: Chooses exploratory actions from the encoder's features.
+        num_features: Number of encoder features D.
+        device: Torch device of the network.
+    """
+
+    envs: SyncAtariVectorEnv
+    network: AtariQNetwork
+    learner: PqnLearner
+    explorer: Explorer
+    num_features: int
+    device: str
+
+
+class PqnTrainer:
+    """Trains one agent with PQN, deterministically given the config's seed.
+
+    Attributes:
+        step: Environment steps taken so far, summed over all environments.
+        only_steps: Length of the initial exploration-only phase, in steps.
+        first_update: Environment step of the first gradient update.
+    """
+
+    def __init__(self, config: AtariTrainConfig, components: PqnComponents) -> None:
+        self._explore, self._rollout, self._components = config.explore, config.rollout, components
+        self._num_envs, self._last_step = config.lanes, config.steps
+        self._seed = config.seed
+        self._act_rng = generator(config.seed, "act")
+        self._repeats = RepeatedActions(config.lanes, config.explore.hold_steps, self._act_rng)
+        self.only_steps = config.explore.get_exploration_only_steps(config.agent)
+        self.first_update = config.steps_at_once
+        self.step = 0
+        self._num_episodes = 0
+        self._loss: float | None = None
+
+    @property
+    def epsilon(self) -> float:
+        """The exploration rate at the current step."""
+        return compute_epsilon(self._explore, self.step, self.only_steps)
+
+    def advance(self) -> list[EpisodeRecord]:
+        """Collect one rollout, learn from it, and return the episodes that finished.
+
+        Raises:
+            WorkFailed: A loss is NaN or infinite.
+        """
+        import torch
+
+        background = getattr(self._components.network, "background", None)
+        if not self.step and background is not None:
+            median_frame = self._components.envs.estimate_background(
+                generator(self._seed, "still picture")
+            )
+            background.copy_(torch.from_numpy(median_frame))
+
+        # Collect the rollout.
+        num_steps, shape = self._rollout.steps, (self._rollout.steps, self._num_envs)
+        states_TLS = np.empty((num_steps, *self._components.envs.states.shape), np.uint8)
+        a_TL, r_TL = np.empty(shape, np.int64), np.empty(shape, np.float32)
+        ended_TL, value_TL = np.empty(shape, np.bool_), np.empty(shape, np.float32)
+        buffer, episodes = self._make_feature_buffer(), []
+        q_LA, z_LD = self._run_network(self._components.envs.states)
+        for t in range(num_steps):
+            states_TLS[t] = self._components.envs.states
+            a_TL[t] = self._act(q_LA, z_LD)
+            result = self._components.envs.step(a_TL[t])
+            r_TL[t], ended_TL[t] = result.r_L, result.ended_L
+            for env_index, final_obs_S in result.truncated_obs.items():  # bootstrap at truncations
+                r_TL[t, env_index] += (
+                    self._rollout.discount * self._run_network(final_obs_S[None])[0].max()
+                )
+                ended_TL[t, env_index] = True
+            self.step += self._num_envs
+            self._repeats.cancel([finished.env_index for finished in result.ended])
+            episodes += [self._make_episode_record(finished) for finished in result.ended]
+            z_tm1_LD = z_LD
+            q_LA, z_LD = self._run_network(self._components.envs.states)
+            value_TL[t] = q_LA.max(axis=1)
+            self._components.explorer.observe(z_tm1_LD, z_LD)
+            buffer.add(z_tm1_LD, a_TL[t], r_TL[t], z_LD, ended_TL[t], ended_TL[t])
+
+        # Update the Q-network and the explorer.
+        target_TL = compute_lambda_returns(
+            r_TL, ended_TL, value_TL, discount=self._rollout.discount, trace=self._rollout.trace
+        )
+        states_NS = torch.from_numpy(states_TLS).flatten(0, 1).permute(0, 3, 1, 2)
+        progress = min(1.0, self.step / self._last_step)
+        self._loss = self._components.learner.learn(
+            states_NS, a_TL.reshape(-1), target_TL.reshape(-1), progress
+        )
+        self._components.explorer.learn(buffer, self.step)
+        return episodes
+
+    def _make_feature_buffer(self) -> ReplayBuffer:
+        """Create a buffer for one rollout's encoder features, to train the dynamics model on."""
+        return ReplayBuffer(
+            self._rollout.steps * self._num_envs,
+            self._num_envs,
+            self._components.num_features,
+            n_step=self._explore.hold_steps,
+        )
+
+    def _run_network(self, frames_LSSF: NDArray[np.uint8]) -> tuple[FloatArray, FloatArray]:
+        """Compute the Q-values (L, A) and encoder features (L, D) of observations."""
+        import torch
+
+        frames = torch.from_numpy(frames_LSSF).to(self._components.device).permute(0, 3, 1, 2)
+        with torch.inference_mode():
+            z_LD = self._components.network.features(frames)
+            q_LA = self._components.network.head(z_LD)
+        return q_LA.cpu().numpy(), z_LD.cpu().numpy()
+
+    def _act(self, q_LA: FloatArray, z_LD: FloatArray) -> NDArray[np.int64]:
+        """Choose an epsilon-greedy action (L,) for every environment."""
+        starts_L = self._repeats.sample_starts(self.epsilon)
+        if starts_L.any():
+            self._repeats.start(starts_L, self._components.explorer.act(z_LD[starts_L]))
+        a_L: NDArray[np.int64] = q_LA.argmax(axis=1)
+        self._repeats.advance(a_L)
+        return a_L
+
+    def _make_episode_record(self, ended: Any) -> EpisodeRecord:
+        episode = EpisodeRecord(
+            step=self.step,
+            episode=self._num_episodes,
+            episode_return=ended.episode_return,
+            length=ended.length,
+            success=None,
+            epsilon=self.epsilon,
+            loss=self._loss,
+            novelty=self._components.explorer.novelty,
+        )
+        self._num_episodes += 1
+        return episode
+
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the trainer's full checkpoint state as tensors and JSON-serializable values."""
+        screens_tensors, screens = self._components.envs.state_dict()
+        learner_tensors, learner = self._components.learner.state_dict()
+        explorer_tensors, explorer = self._components.explorer.state_dict()
+        return {**screens_tensors, **learner_tensors, **explorer_tensors}, {
+            "step": self.step,
+            "episodes": self._num_episodes,
+            "loss": self._loss,
+            "screens": screens,
+            "learner": learner,
+            "explorer": explorer,
+            "held": self._repeats.state_dict(),
+            "act_rng": self._act_rng.bit_generator.state,
+        }
+
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the trainer from the output of `state_dict`.
+
+        Raises:
+            WorkFailed: An emulator rejected its saved state.
+        """
+        self.step, self._num_episodes = int(state["step"]), int(state["episodes"])
+        self._loss = state["loss"]
+        self._components.envs.load_state_dict(tensors, state["screens"])
+        self._components.learner.load_state_dict(tensors, state["learner"])
+        self._components.explorer.load_state_dict(tensors, state["explorer"])
+        self._repeats.load_state_dict(state["held"])
+        self._act_rng.bit_generator.state = state["act_rng"]
+
+    def close(self) -> None:
+        """Do nothing: the emulators are released when the trainer is garbage collected."""
