@@ -1,7 +1,8 @@
-"""What it costs to measure gradient noise: steps with and without, in turns, in one process.
+"""Benchmark the overhead of measuring gradient noise with `Batching`.
 
-Both take the same micro-batches with `Batching`; the one measures each, the other never. CPU time
-of the whole step: forward, backward, optimizer and measurement. The model is a small GPT on bytes.
+Steps with and without measurement alternate in one process, on the same micro-batches of a small
+byte-level GPT. The timing is the CPU time of whole steps: forward, backward, optimizer and
+measurement.
 
     python benchmarks/batching.py --rounds 7
 """
@@ -22,11 +23,11 @@ from mlscale.core.tasks.registry import make_task
 if TYPE_CHECKING:
     from mlscale.core.tasks.base import Task
 
-PARTS = 4
+MICRO_BATCHES_PER_STEP = 4
 
 
-def make_step(task: Task, micro_batch: int, *, measures: bool, every: int = 1) -> Batching:
-    """Return what steps a new model."""
+def make_batching(task: Task, micro_batch: int, *, measures: bool, every: int = 1) -> Batching:
+    """Create a new model and optimizer, wrapped in a `Batching`."""
     model = task.make_model(0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     return Batching(
@@ -34,40 +35,44 @@ def make_step(task: Task, micro_batch: int, *, measures: bool, every: int = 1) -
         optimizer,
         controller=Fixed(measures=measures),
         micro_batch=micro_batch,
-        first_batch=PARTS * micro_batch,
+        first_batch=MICRO_BATCHES_PER_STEP * micro_batch,
         measure_every=every,
     )
 
 
-def cpu_s(task: Task, batching: Batching, micro_batch: int, steps: int) -> float:
-    """Return the CPU time of some steps."""
+def time_steps(task: Task, batching: Batching, micro_batch: int, steps: int) -> float:
+    """Return the CPU time of `steps` optimizer steps, in seconds."""
     x, y = task.train.take(torch.arange(micro_batch).numpy())
-    began_s = time.process_time()
-    for _ in range(steps * PARTS):
+    start_s = time.process_time()
+    for _ in range(steps * MICRO_BATCHES_PER_STEP):
         task.loss(batching._model(x), y).backward()  # type: ignore[no-untyped-call]
         batching.step()
-    return time.process_time() - began_s
+    return time.process_time() - start_s
 
 
 def main() -> None:
-    """Print how much longer steps take that are measured."""
-    parser = argparse.ArgumentParser(description="What measuring gradient noise costs.")
+    """Print the ratio of step times with and without gradient noise measurement."""
+    parser = argparse.ArgumentParser(
+        description="Benchmark the overhead of measuring gradient noise."
+    )
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--steps", type=int, default=4)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     task = make_task("text-gpt", max_train=64)
-    print(f"{sum(one.numel() for one in task.make_model(0).parameters()):,} parameters")
+    print(f"{sum(param.numel() for param in task.make_model(0).parameters()):,} parameters")
     for micro_batch in (1, 4, 16):
         for every in (1, 10):
-            plain = make_step(task, micro_batch, measures=False)
-            measured = make_step(task, micro_batch, measures=True, every=every)
+            plain = make_batching(task, micro_batch, measures=False)
+            measured = make_batching(task, micro_batch, measures=True, every=every)
             steps = max(arguments.steps, every) if micro_batch < 16 or every == 1 else every
             ratios = []
             for round_ in range(arguments.rounds + 1):
                 pair = [plain, measured] if round_ % 2 else [measured, plain]
-                taken = {one: cpu_s(task, one, micro_batch, steps) for one in pair}
-                ratios.append(taken[measured] / taken[plain])
+                seconds = {
+                    batching: time_steps(task, batching, micro_batch, steps) for batching in pair
+                }
+                ratios.append(seconds[measured] / seconds[plain])
             low, *_, high = sorted(ratios[1:])
             print(
                 f"micro-batches of {micro_batch:2}, measured every {every:2} steps: "

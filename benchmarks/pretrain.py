@@ -1,17 +1,17 @@
-"""Pre-training side by side with the Trainer of transformers, on one CPU core.
+"""Compare pretraining throughput with the Transformers `Trainer` on one CPU core.
 
 Run: python benchmarks/pretrain.py TEXT --tokenizer DIR [--scales very-low,medium] [--rounds 3]
 
-Equal: the model (transformers' RoBERTa, same weights, no dropout), the documents (paragraphs of
-TEXT, at most 1,000 characters of each), the tokenizer, the share of masked tokens, AdamW, the
-number format, one thread, and about as many tokens in an optimizer step. The Trainer does what the
-example `run_mlm.py` does, eight sequences at a time as there, gradients summed: line by line, each
-batch padded to its longest document, or packed, all documents in one stream that is cut every 512
-tokens, across which attention reaches.
+All methods use the same model (Transformers' RoBERTa with equal weights and no dropout), documents
+(paragraphs of TEXT, truncated to 1,000 characters), tokenizer, masking rate, optimizer (AdamW),
+dtype and thread count (one), and about the same number of tokens per optimizer step.
 
-Counted are tokens of text a second of CPU time, neither padding nor special tokens, over all steps
-of a round but the first two. CPU time, because machines are shared; the contenders take turns.
+The `Trainer` follows the `run_mlm.py` example, with micro-batches of eight sequences and gradient
+accumulation. "Line by line" pads each batch to its longest document. "Packed" concatenates all
+documents and splits them every 512 tokens, so attention crosses documents.
 
+Throughput is tokens per second of CPU time, excluding padding, special tokens and the first two
+steps of each round. CPU time is robust on shared machines, and the methods alternate.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import re
 import statistics
 import tempfile
 import time
-from collections.abc import Callable  # noqa: TC003 - read by people
+from collections.abc import Callable  # noqa: TC003 - keeps the imports together
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -41,66 +41,68 @@ from mlscale.core.data.source import Source
 from mlscale.core.devices import resolve_number_format
 from mlscale.core.runs import Run
 from mlscale.pretrain.boundaries import get_boundary_method
-from mlscale.pretrain.data.steps import StepLoader
-from mlscale.pretrain.data.text import (
+from mlscale.pretrain.data.corpus import (
     TokenizedCorpus,
     load_tokenized_corpus,
     write_tokenized_documents,
 )
+from mlscale.pretrain.data.steps import StepLoader
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, get_regular_token_ids
 from mlscale.pretrain.model.build import make_masked_lm
 from mlscale.pretrain.model.objective import PretrainingObjective
-from mlscale.pretrain.training import trainer as ours
 from mlscale.pretrain.training.config import RunConfig
 from mlscale.pretrain.training.distributed import TrainingGroup
+from mlscale.pretrain.training.trainer import MaskedLMTrainer
 from mlscale.tokenize.encoding.reader import open_ids
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-LENGTH, WARM, AT_ONCE, MASKED = 512, 2, 8, 0.15
-MIN_CHARS, MOST_CHARS = 20, 1_000
+SEQUENCE_LENGTH, WARMUP_STEPS, TRAINER_MICRO_BATCH, MASKING_RATE = 512, 2, 8, 0.15
+MIN_CHARS, MAX_CHARS = 20, 1_000
 
-Laps = list[tuple[float, int]]
-"""Of each step its CPU seconds and its tokens of text."""
-
-
-def paragraphs(path: Path, most_bytes: int) -> list[str]:
-    """Return what blank lines part, whitespace made one space, the longest cut."""
-    text = path.read_bytes()[:most_bytes].decode(errors="replace")
-    found = (" ".join(one.split())[:MOST_CHARS] for one in re.split(r"\n\s*\n", text))
-    return [one for one in found if len(one) >= MIN_CHARS]
+StepTimings = list[tuple[float, int]]
+"""CPU seconds and number of text tokens of each step."""
 
 
-class Laptimer(TrainerCallback):
-    """Notes the CPU time and the tokens of each of the Trainer's steps."""
+def read_paragraphs(path: Path, max_bytes: int) -> list[str]:
+    """Split a file at blank lines, collapsing whitespace and truncating long paragraphs."""
+    text = path.read_bytes()[:max_bytes].decode(errors="replace")
+    candidates = (
+        " ".join(paragraph.split())[:MAX_CHARS] for paragraph in re.split(r"\n\s*\n", text)
+    )
+    return [paragraph for paragraph in candidates if len(paragraph) >= MIN_CHARS]
+
+
+class StepTimer(TrainerCallback):
+    """Records the CPU time and token count of each `Trainer` step."""
 
     def __init__(self, counted: list[int], num_batches: int) -> None:
-        self.laps: Laps = []
+        self.timings: StepTimings = []
         self._counted, self._num_batches, self._since_s = counted, num_batches, 0.0
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
-        """Take the time; the step's batch is made already, which favors the Trainer a little."""
+        """Start timing. The batch is already collated, which slightly favors the `Trainer`."""
         self._since_s = time.process_time()
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
-        """Take the time again."""
+        """Record the step's CPU time and token count."""
         tokens = sum(self._counted[: self._num_batches])
         del self._counted[: self._num_batches]  # the loader may be ahead
-        self.laps.append((time.process_time() - self._since_s, tokens))
+        self.timings.append((time.process_time() - self._since_s, tokens))
 
 
-class Contest:
-    """One scale, one text, three ways of training.
+class ThroughputBenchmark:
+    """Trains one model size on one corpus with mlscale and with two `Trainer` setups.
 
     Args:
-        scale: Size of the model.
-        texts: Documents.
-        tokenizer: What cuts them.
-        folder: For files that end with the contest.
-        step_tokens: Tokens of a step, about.
-        number_format: Of activations and products.
+        scale: Name of the model size.
+        texts: The documents.
+        tokenizer: The tokenizer.
+        folder: Directory for temporary files.
+        step_tokens: Approximate number of tokens per optimizer step.
+        number_format: The dtype of activations and matmuls.
     """
 
     def __init__(
@@ -108,23 +110,28 @@ class Contest:
         scale: str,
         texts: list[str],
         tokenizer: Tokenizer,
-        folder: Path,
+        directory: Path,
         *,
         step_tokens: int,
-        number_format: str,
+        dtype: str,
     ) -> None:
-        self._scale, self._texts, self._tokenizer, self._folder = scale, texts, tokenizer, folder
+        self._scale, self._texts, self._tokenizer, self._directory = (
+            scale,
+            texts,
+            tokenizer,
+            directory,
+        )
         encoded = tokenizer.encode_all(texts, stream="removed")
-        self._documents = [one.ids_T[: LENGTH - 2] for one in encoded]
-        self._step_tokens, self._format = step_tokens, number_format
+        self._documents = [encoding.ids_T[: SEQUENCE_LENGTH - 2] for encoding in encoded]
+        self._step_tokens, self._dtype = step_tokens, dtype
         self._specials = find_special_token_ids(tokenizer)
 
-    def described(self) -> str:
-        """Return the documents in a sentence."""
-        sizes = [len(one) for one in self._documents]
+    def describe(self) -> str:
+        """Summarize the document lengths and the dtype in one line."""
+        sizes = [len(document) for document in self._documents]
         return (
             f"{len(sizes):,} documents, {statistics.mean(sizes):.0f} tokens on average, median "
-            f"{statistics.median(sizes):.0f}; {self._format}"
+            f"{statistics.median(sizes):.0f}; {self._dtype}"
         )
 
     def _model(self) -> Any:
@@ -135,15 +142,15 @@ class Contest:
             specials=self._specials,
         )
 
-    def mlscale(self, num_steps: int) -> Laps:
-        """Train with `mlscale pretrain`'s own parts."""
+    def mlscale(self, num_steps: int) -> StepTimings:
+        """Train with the components of `mlscale pretrain run`."""
         chars_per_token = sum(map(len, self._texts)) / sum(map(len, self._documents))
         config = RunConfig(
             batch_chars=round(chars_per_token * self._step_tokens),
-            passage_chars=MOST_CHARS,
-            mask_frac=MASKED,
+            passage_chars=MAX_CHARS,
+            mask_frac=MASKING_RATE,
         )
-        folder = self._folder
+        folder = self._directory
         if not (folder / "ids.json").is_file():
             write_tokenized_documents(self._texts, self._tokenizer, "removed", folder)
         text = TokenizedCorpus(
@@ -160,55 +167,59 @@ class Contest:
             text_ids=get_regular_token_ids(self._tokenizer),
         )
         objective = PretrainingObjective(self._model(), has_head=False, head_weight=1.0)
-        trainer = ours.MaskedLMTrainer(config, objective, steps, TrainingGroup(), self._format)
-        laps = []
+        trainer = MaskedLMTrainer(config, objective, steps, TrainingGroup(), self._dtype)
+        timings = []
         for _ in range(num_steps):
-            began_s = time.process_time()
-            taken = trainer.advance()
-            laps.append((time.process_time() - began_s, taken.num_tokens))
-        return laps
+            start_s = time.process_time()
+            stats = trainer.advance()
+            timings.append((time.process_time() - start_s, stats.num_tokens))
+        return timings
 
-    def line_by_line(self, num_steps: int) -> Laps:
-        """Train with the Trainer on padded documents."""
+    def line_by_line(self, num_steps: int) -> StepTimings:
+        """Train with the `Trainer` on padded documents."""
         begin, end = self._specials.begin, self._specials.end
-        rows = [[begin, *one.tolist(), end] for one in self._documents]
+        rows = [[begin, *document.tolist(), end] for document in self._documents]
         mean = sum(map(len, rows)) / len(rows)
-        return self._with_trainer(rows, round(self._step_tokens / mean / AT_ONCE), num_steps)
+        return self._with_trainer(
+            rows, round(self._step_tokens / mean / TRAINER_MICRO_BATCH), num_steps
+        )
 
-    def packed(self, num_steps: int) -> Laps:
-        """Train with the Trainer on a stream of documents, cut every 512 tokens."""
+    def packed(self, num_steps: int) -> StepTimings:
+        """Train with the `Trainer` on concatenated documents, split every 512 tokens."""
         begin, end = self._specials.begin, self._specials.end
-        stream = np.concatenate([np.array([begin, *one, end]) for one in self._documents])
-        whole = len(stream) // LENGTH * LENGTH
-        rows = stream[:whole].reshape(-1, LENGTH).tolist()
-        return self._with_trainer(rows, self._step_tokens // LENGTH // AT_ONCE, num_steps)
+        stream = np.concatenate([np.array([begin, *document, end]) for document in self._documents])
+        whole = len(stream) // SEQUENCE_LENGTH * SEQUENCE_LENGTH
+        rows = stream[:whole].reshape(-1, SEQUENCE_LENGTH).tolist()
+        return self._with_trainer(
+            rows, self._step_tokens // SEQUENCE_LENGTH // TRAINER_MICRO_BATCH, num_steps
+        )
 
-    def _with_trainer(self, rows: list[list[int]], num_batches: int, num_steps: int) -> Laps:
+    def _with_trainer(self, rows: list[list[int]], num_batches: int, num_steps: int) -> StepTimings:
         plain = self._model()
         model = RobertaForMaskedLM(type(plain.config)(**plain.config.to_dict()))
         model.load_state_dict(plain.state_dict())
         names = dict(pad_token="[PAD]", mask_token="[MASK]", cls_token="[CLS]", sep_token="[SEP]")  # noqa: S106, C408
         tokenizer = PreTrainedTokenizerFast(tokenizer_object=self._tokenizer.backend, **names)
-        collate = DataCollatorForLanguageModeling(tokenizer, mlm_probability=MASKED)
+        collate = DataCollatorForLanguageModeling(tokenizer, mlm_probability=MASKING_RATE)
         special = np.array([self._specials.begin, self._specials.end])
         counted: list[int] = []
 
         def collate_counted(features: list[dict[str, list[int]]]) -> Any:
             counted.append(
-                sum(int((~np.isin(one["input_ids"], special)).sum()) for one in features)
+                sum(int((~np.isin(feature["input_ids"], special)).sum()) for feature in features)
             )
             return collate(features)
 
-        timer = Laptimer(counted, max(1, num_batches))
+        timer = StepTimer(counted, max(1, num_batches))
         with tempfile.TemporaryDirectory() as folder:
             arguments = TrainingArguments(
                 output_dir=folder,
-                per_device_train_batch_size=AT_ONCE,
+                per_device_train_batch_size=TRAINER_MICRO_BATCH,
                 gradient_accumulation_steps=max(1, num_batches),
                 max_steps=num_steps,
                 learning_rate=1e-3,
                 optim="adamw_torch_fused",
-                bf16=self._format == "bfloat16",
+                bf16=self._dtype == "bfloat16",
                 use_cpu=True,
                 report_to=[],
                 save_strategy="no",
@@ -225,63 +236,66 @@ class Contest:
                 data_collator=collate_counted,
                 callbacks=[timer],
             ).train()
-        return timer.laps
+        return timer.timings
 
 
-def rate(laps: Laps) -> float:
-    """Return tokens of text a CPU second, the first steps left out."""
-    return sum(tokens for _, tokens in laps[WARM:]) / sum(seconds for seconds, _ in laps[WARM:])
+def compute_throughput(laps: StepTimings) -> float:
+    """Return text tokens per CPU second, excluding the warmup steps."""
+    return sum(tokens for _, tokens in laps[WARMUP_STEPS:]) / sum(
+        seconds for seconds, _ in laps[WARMUP_STEPS:]
+    )
 
 
-def compare(
+def compare_throughput(
     options: argparse.Namespace, tokenizer: Tokenizer, number_format: str, folder: str
 ) -> None:
-    """Print a table for each scale."""
-    texts = paragraphs(options.text, 2_000_000)
+    """Print a throughput table for each model size."""
+    texts = read_paragraphs(options.text, 2_000_000)
     for scale in options.scales.split(","):
-        contest = Contest(
+        benchmark = ThroughputBenchmark(
             scale,
             texts,
             tokenizer,
             Path(folder),
             step_tokens=options.step_tokens,
-            number_format=number_format,
+            dtype=number_format,
         )
-        contenders: dict[str, Callable[[int], Laps]] = {
-            "mlscale": contest.mlscale,
-            "Trainer, line by line": contest.line_by_line,
-            "Trainer, packed": contest.packed,
+        methods: dict[str, Callable[[int], StepTimings]] = {
+            "mlscale": benchmark.mlscale,
+            "Trainer, line by line": benchmark.line_by_line,
+            "Trainer, packed": benchmark.packed,
         }
-        rates: dict[str, list[float]] = {name: [] for name in contenders}
+        rates: dict[str, list[float]] = {name: [] for name in methods}
         for _ in range(options.rounds):
-            for name, train in contenders.items():
-                rates[name].append(rate(train(WARM + options.steps)))
-        print(f"\n{contest.described()}\n")
-        print(f"| {scale} | tokens/CPU-s | mlscale / contender, median (min to max) |")
+            for name, train in methods.items():
+                rates[name].append(compute_throughput(train(WARMUP_STEPS + options.steps)))
+        print(f"\n{benchmark.describe()}\n")
+        print(f"| {scale} | tokens/CPU-s | mlscale / method, median (min to max) |")
         print("| --- | ---: | ---: |")
-        for name, own in rates.items():
-            ratios = [a / b for a, b in zip(rates["mlscale"], own, strict=True)]
+        for name, method_rates in rates.items():
+            ratios = [a / b for a, b in zip(rates["mlscale"], method_rates, strict=True)]
             print(
-                f"| {name} | {statistics.median(own):,.0f} | {statistics.median(ratios):.2f} "
+                f"| {name} | {statistics.median(method_rates):,.0f} | "
+                f"{statistics.median(ratios):.2f} "
                 f"({min(ratios):.2f} to {max(ratios):.2f}) |",
                 flush=True,
             )
 
 
-def reading(path: Path, tokenizer: Tokenizer) -> None:
-    """Print what it costs to read more and more of a text."""
-    print("| MB | million tokens | CPU-s, once | us a token, each step |")
+def benchmark_corpus_loading(path: Path, tokenizer: Tokenizer) -> None:
+    """Print the cost of tokenizing and batching corpora of increasing size."""
+    print("| MB | million tokens | tokenization (CPU-s) | batching (us per token) |")
     print("| ---: | ---: | ---: | ---: |")
     for num_bytes in (10**6, 10**7, 10**8):
         with tempfile.TemporaryDirectory() as folder:
             part = Path(folder) / "text.txt"
             part.write_bytes(path.read_bytes()[:num_bytes])
             config = RunConfig(corpus=(str(part),), errors="replace")
-            began_s = time.process_time()
+            start_s = time.process_time()
             text = load_tokenized_corpus(
                 config, tokenizer, "removed", Run("", config), Path(folder) / "ids"
             )
-            once_s = time.process_time() - began_s
+            tokenize_s = time.process_time() - start_s
             specials = find_special_token_ids(tokenizer)
             steps = StepLoader(
                 text,
@@ -290,15 +304,17 @@ def reading(path: Path, tokenizer: Tokenizer) -> None:
                 specials=specials,
                 text_ids=get_regular_token_ids(tokenizer),
             )
-            began_s = time.process_time()
-            made = [steps.make(number % steps.total) for number in range(20)]
-            each_s = (time.process_time() - began_s) / sum(step.num_tokens for step in made)
+            start_s = time.process_time()
+            batches = [steps.make(number % steps.total) for number in range(20)]
+            per_token_s = (time.process_time() - start_s) / sum(step.num_tokens for step in batches)
             sizes = part.stat().st_size / 1e6, len(text.ids) / 1e6
-            print(f"| {sizes[0]:.0f} | {sizes[1]:.1f} | {once_s:.1f} | {1e6 * each_s:.2f} |")
+            print(
+                f"| {sizes[0]:.0f} | {sizes[1]:.1f} | {tokenize_s:.1f} | {1e6 * per_token_s:.2f} |"
+            )
 
 
 def main() -> None:
-    """Run what is asked for."""
+    """Run the throughput benchmark, or the corpus loading benchmark with --reading."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("text", type=Path)
     parser.add_argument("--tokenizer", type=Path, required=True)
@@ -306,18 +322,18 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=4)
     parser.add_argument("--step-tokens", type=int, default=4_096)
-    parser.add_argument("--number-format", default="auto")
+    parser.add_argument("--dtype", "--number-format", dest="number_format", default="auto")
     parser.add_argument("--reading", action="store_true")
     options = parser.parse_args()
     torch.set_num_threads(1)
     keep_freed_memory()
     tokenizer = load_tokenizer(options.tokenizer)
     if options.reading:
-        reading(options.text, tokenizer)
+        benchmark_corpus_loading(options.text, tokenizer)
         return
     number_format = resolve_number_format(options.number_format, "cpu")
     with tempfile.TemporaryDirectory() as folder:
-        compare(options, tokenizer, number_format, folder)
+        compare_throughput(options, tokenizer, number_format, folder)
 
 
 if __name__ == "__main__":

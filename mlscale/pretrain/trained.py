@@ -20,7 +20,7 @@ from mlscale.core.errors import UserError, one_line
 from mlscale.core.tokenizer_files import get_tokenizer_notes
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.pretrain.boundaries import BoundaryMethod, get_boundary_method
-from mlscale.pretrain.data.framing import (
+from mlscale.pretrain.data.model_inputs import (
     TokenizedInput,
     TransformersTokenizer,
     build_model_input,

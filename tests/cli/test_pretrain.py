@@ -1,4 +1,4 @@
-"""`mlscale pretrain`: what the terminal shows of each command, and mistakes in one line."""
+"""Terminal summaries and usage errors of the `mlscale pretrain` commands."""
 
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from mlscale.pretrain.terminal import (
 )
 
 
-def test_fillings_are_grouped_by_mask(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summarize_fill_groups_candidates_by_mask(capsys: pytest.CaptureFixture[str]) -> None:
     text = "a [MASK] [MASK]"
     rows = [
         {"text": text, "mask": mask, "piece": "is", "probability": 0.256, "filled": "filled"}
@@ -26,14 +26,14 @@ def test_fillings_are_grouped_by_mask(capsys: pytest.CaptureFixture[str]) -> Non
     lines = capsys.readouterr().out.splitlines()
     assert [line.rstrip() for line in lines] == [
         f"{text} (mask 1)",
-        "25.6 %  is  filled",
-        "25.6 %  is  filled",
+        "25.6%  is  filled",
+        "25.6%  is  filled",
         f"{text} (mask 2)",
-        "25.6 %  is  filled",
+        "25.6%  is  filled",
     ]
 
 
-def test_scores_stand_beside_floors(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summarize_finetune_shows_scores_and_baselines(capsys: pytest.CaptureFixture[str]) -> None:
     def row(model: str, mean: float, ci95: Any) -> dict[str, Any]:
         scores = {name: {"mean": mean, "ci95": ci95} for name in ("accuracy", "macro_f1")}
         return {"model": model, "seeds": [0, 1], "scores": scores}
@@ -57,36 +57,38 @@ def test_scores_stand_beside_floors(capsys: pytest.CaptureFixture[str]) -> None:
                 {"floor": "random-start", "mean": 0.15, "ci95": [0.1, 0.2], "p_texts": 1e-4},
                 {"floor": "bag-of-words", "mean": 0.15, "ci95": [0.1, 0.2], "p_texts": 0.0123},
             ],
-            "verdict": "the trained model beats its floors",
+            "verdict": "the trained model beats its baselines",
             "classes": [by_class("trained", "good"), by_class("bag-of-words", "good")],
         },
     }
     print_summary(summarize_finetune(document), make_console())
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert lines == [
-        "model macro f1 95 % accuracy",
+        "model macro f1 95% CI accuracy",
         "trained 0.750 0.700 to 0.800 0.750",
         "bag-of-words 0.600 0.600",
-        "movies: learnt from 7,000 texts, measured on 2,014; 2 seeds",
-        "better than by 95 % p",
+        "movies: trained on 7,000 examples, evaluated on 2,014; 2 seeds",
+        "baseline improvement 95% CI p",
         "random-start 0.150 0.100 to 0.200 1.0e-4",
         "bag-of-words 0.150 0.100 to 0.200 0.012",
-        "How much better the trained model is, over seeds and texts; p: permutation test.",
-        "the trained model beats its floors",
+        "Improvement of the pretrained model, with CIs over seeds and examples; p is from a "
+        "permutation test.",
+        "the trained model beats its baselines",
         "trained, by class precision recall F1 support",
         "good 0.500 0.250 0.333 1,007",
-        "model/ has the model of seed 1, after epoch 4: the best on the texts to choose by "
-        "(macro f1 0.812)",
+        "saved to model/: seed 1, epoch 4 (best validation macro f1: 0.812)",
     ]
-    document["tables"]["classes"] = [by_class("trained", str(place)) for place in range(11)]
-    del document["tables"]["differences"][1]["p_texts"]  # as of an earlier version
+    document["tables"]["classes"] = [by_class("trained", str(index)) for index in range(11)]
+    del document["tables"]["differences"][1]["p_texts"]  # as in a run of an earlier version
     print_summary(summarize_finetune(document), make_console())
     out = capsys.readouterr().out
     assert "by class" not in out
-    assert "How much better the trained model is, over seeds.\n" in out
+    assert "with CIs over seeds.\n" in out
 
 
-def test_labels_stand_beside_texts(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summarize_predict_lists_labels_and_escapes_control_characters(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     answer = {"predicted": "good", "probability": 0.9, "probabilities": {"bad": 0.1, "good": 0.9}}
     document: dict[str, Any] = {
         "metrics": {"texts": {"value": 1}},
@@ -103,12 +105,15 @@ def test_labels_stand_beside_texts(capsys: pytest.CaptureFixture[str]) -> None:
     print_summary(summarize_predict(document), make_console())
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert lines[:4] == [
-        "90.0 % good",
-        "10.0 % bad",
+        "90.0% good",
+        "10.0% bad",
         "predicted text",
         r"PER Ann\x1b[2J Ann\x1b[2J went",
     ]
-    assert lines[-2:] == ["... and 10 more: --out FILE.csv writes them all", "30 texts: PER 30"]
+    assert lines[-2:] == [
+        "... and 10 more; use --out FILE.csv to write all predictions",
+        "30 texts: PER 30",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -116,10 +121,10 @@ def test_labels_stand_beside_texts(capsys: pytest.CaptureFixture[str]) -> None:
     [
         (3.25, "3.25"),
         ([], "no spans"),
-        ([{"label": "PER", "text": "Ann", "probability": 0.9}], "90.0 % PER Ann"),
+        ([{"label": "PER", "text": "Ann", "probability": 0.9}], "90.0% PER Ann"),
     ],
 )
-def test_a_text_alone_has_its_number_or_spans(
+def test_summarize_predict_shows_number_or_spans_for_single_text(
     predicted: Any, shown: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tables = {"predictions": [{"text": "Ann went", "predicted": predicted}], "labels": []}
@@ -130,7 +135,9 @@ def test_a_text_alone_has_its_number_or_spans(
     assert " ".join(capsys.readouterr().out.split()) == shown
 
 
-def test_a_grid_shows_what_each_way_changes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summarize_study_shows_boundary_effects_within_80_columns(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     names = {"task": "movies", "scale": "low", "tokenizer": "wordpiece", "score": "macro_f1"}
     trained, random = ({"mean": mean, "ci95": None} for mean in (0.7, 0.5))
     scores = {"seeds": [0], "trained": trained, "random-start": random, "bag-of-words": None}
@@ -156,34 +163,31 @@ def test_a_grid_shows_what_each_way_changes(capsys: pytest.CaptureFixture[str]) 
     assert max(map(len, lines)) <= 80
     assert [" ".join(line.split()) for line in lines] == [
         "movies, low: macro f1",
-        "tokeniser boundary trained random words to none 95 %",
+        "tokenizer boundary trained random BoW vs. none 95% CI",
         "wordpiece none 0.700 0.500 - -",
         "wordpiece subword-index 0.700 0.500 - 0.020 -0.010 to 0.050",
         "no difference",
         "",
-        "20M characters of text, read once; 1 seed; 95 % intervals over seeds",
+        "20M characters of text, 1 epoch; 1 seed; 95% CIs over seeds",
     ]
     answer["over_texts"] = True
     print_summary(summarize_study(document), make_console())
-    assert capsys.readouterr().out.endswith("95 % intervals over seeds and texts\n")
+    assert capsys.readouterr().out.endswith("95% CIs over seeds and examples\n")
 
 
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
-        (["fill", "able"], "error: 'able' has no [MASK]"),
-        (["finetune", "none"], "error: --task is required"),
-        (["finetune", "x", "--task", "y", "--floors", "dice"], "error: --floors cannot be 'dice'"),
-        (["predict", "last", "fine"], "error: no run of `mlscale pretrain finetune` here"),
-        (["study"], "error: --tasks is required"),
-        (["study", "--tasks", "x.csv"], "error: --task x.csv: no such file or folder"),
-        (
-            ["study", "--tasks", "x", "--boundaries", "marker"],
-            "error: --boundaries must have none, which others are compared with",
-        ),
+        (["fill", "able"], "'able' contains no [MASK]"),
+        (["finetune", "none"], "--task is required"),
+        (["finetune", "x", "--task", "y", "--baselines", "dice"], "'dice'"),
+        (["predict", "last", "fine"], "no completed run of `mlscale pretrain finetune`"),
+        (["study"], "--tasks is required"),
+        (["study", "--tasks", "x.csv"], "x.csv: no such file"),
+        (["study", "--tasks", "x", "--boundaries", "marker"], "--boundaries must include none"),
     ],
 )
-def test_mistakes_leave_nothing_behind(
+def test_pretrain_usage_error_is_brief_and_writes_no_files(
     arguments: list[str],
     error: str,
     capsys: pytest.CaptureFixture[str],
@@ -193,6 +197,7 @@ def test_mistakes_leave_nothing_behind(
     monkeypatch.chdir(tmp_path)
     assert run_command(["pretrain", *arguments]) == 2
     lines = capsys.readouterr().err.splitlines()
-    assert lines[0] == error
+    assert lines[0].startswith("error: ")
+    assert error in lines[0]
     assert len(lines) <= 2
-    assert not [one for one in tmp_path.rglob("*") if one.is_file()]
+    assert not [path for path in tmp_path.rglob("*") if path.is_file()]

@@ -19,7 +19,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
-from batching_cases import Case, assert_same_on_all_ranks, check, make_cases
+from batching_cases import Case, assert_same_on_all_ranks, check_case, make_cases
 
 from mlscale.batching.loop import Batching
 from mlscale.batching.noise import GradientNoise
@@ -165,7 +165,7 @@ def run_rank(entry: str, rank: int, world_size: int, store: str) -> None:
         cases += [Case(wrappers=("compile", "ddp"), sizes=(4,))] * (world_size == 2)
     for case in cases:
         try:
-            check(case)
+            check_case(case)
         except Exception as error:
             raise AssertionError(case) from error
     if entry == "loop":

@@ -1,4 +1,4 @@
-"""Adaptive batches in several processes, and through the real commands."""
+"""Adaptive batch sizes with several ranks, and through the `mlscale batch` commands."""
 
 import json
 from pathlib import Path
@@ -10,39 +10,49 @@ pytestmark = pytest.mark.slow
 SCRIPT = Path(__file__).with_name("batching_ranks.py")
 
 
-def test_ranks_share_micro_batches_out_and_change_nothing() -> None:
-    found = {}
+def test_batching_result_is_independent_of_world_size() -> None:
+    results = {}
     for ranks in (1, 2, 3):
         done = run_python(SCRIPT, ranks)
         assert done.returncode == 0, done.stderr
-        found[ranks] = json.loads(done.stdout)
-        growing = [record["batch"] for record in found[ranks]["growing"]["records"]]
+        results[ranks] = json.loads(done.stdout)
+        growing = [record["batch"] for record in results[ranks]["growing"]["records"]]
         assert growing[0] == 24
         assert growing[-1] > 24
-    # Batches are whole micro-batches on each rank, so only equal ones can be compared.
-    alone = found[1]["same"]
+    # Batch sizes round to whole micro-batches per rank, so only constant ones are comparable.
+    single = results[1]["same"]
     for ranks in (2, 3):
-        shared = found[ranks]["same"]
-        assert shared["weights"] == pytest.approx(alone["weights"], abs=1e-5)
+        distributed = results[ranks]["same"]
+        assert distributed["weights"] == pytest.approx(single["weights"], abs=1e-5)
         for name in ("batch", "cosine"):
-            ours, theirs = ([one[name] for one in run["records"]] for run in (shared, alone))
-            assert ours == pytest.approx(theirs, abs=1e-4)
+            actual, expected = (
+                [record[name] for record in run["records"]] for run in (distributed, single)
+            )
+            assert actual == pytest.approx(expected, abs=1e-4)
 
 
-def command(*arguments: str, **options) -> dict:
+def run_batch_command(*arguments: str, **options) -> dict:
     done = run_mlscale("batch", *arguments, "--json", **options)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
 
-def test_tiny_ones_through_the_command(tmp_path: Path) -> None:
-    trained = command("train", "--preset", "tiny", "--out", "train", cwd=tmp_path, fresh=True)
+def test_batch_commands_run_tiny_presets_and_write_reports(tmp_path: Path) -> None:
+    trained = run_batch_command(
+        "train", "--preset", "tiny", "--out", "train", cwd=tmp_path, fresh=True
+    )
     assert trained["protocol"]["samples"] == 800
     assert trained["metrics"]["mean_batch"]["value"] > 16
-    probed = command("probe", "--preset", "tiny", "--branches", "2", "--out", "probe", cwd=tmp_path)
+    probed = run_batch_command(
+        "probe", "--preset", "tiny", "--branches", "2", "--out", "probe", cwd=tmp_path
+    )
     assert [row["batch"] for row in probed["tables"]["branches"]] == [64, 128]
-    studied = command("study", "--preset", "tiny", "--out", "study", cwd=tmp_path)
+    studied = run_batch_command("study", "--preset", "tiny", "--out", "study", cwd=tmp_path)
     names = [row["contender"] for row in studied["tables"]["contenders"]]
     assert names == ["fixed 16", "fixed 64", "noise-scale", "seesaw"]
-    for name, word in (("train", "noise scale"), ("probe", "Branches"), ("study", "one worker")):
+    for name, word in (
+        ("train", "noise scale"),
+        ("probe", "Branched training runs"),
+        ("study", "one worker"),
+    ):
         assert word in (tmp_path / name / "report.html").read_text("utf-8")

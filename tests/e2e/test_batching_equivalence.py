@@ -8,7 +8,7 @@ import pytest
 pytest.importorskip("accelerate")
 import torch
 import transformers
-from batching_cases import Case, check, make_cases
+from batching_cases import Case, check_case, make_cases
 from runner import run_python
 from torch.nn.functional import cross_entropy, mse_loss
 
@@ -30,7 +30,7 @@ def test_ranks_match_plain_loop(entry: str, world_size: int) -> None:
 
 @pytest.mark.parametrize("case", [*make_cases("trainer"), Case(wrappers=("compile",), sizes=(4,))])
 def test_single_process_matches_plain_loop(case: Case) -> None:
-    check(case)
+    check_case(case)
 
 
 def make_model(name: str, **options):
@@ -80,7 +80,9 @@ def make_trainer(tmp_path, model, rows, *, cls=BatchingTrainer, arguments=None, 
     return cls(model, args, train_dataset=rows, controller="fixed", first_batch=8, **options)
 
 
-def compare(tmp_path, model, rows, *, loss_fn=None, dataset=None, **options) -> BatchingTrainer:
+def assert_matches_plain_loop(
+    tmp_path, model, rows, *, loss_fn=None, dataset=None, **options
+) -> BatchingTrainer:
     """Compare the weights and logged losses with a plain loop on batches of 8 and 7 rows."""
     reference, losses = copy.deepcopy(model), []
     optimizer = torch.optim.SGD(reference.parameters(), lr=0.1)
@@ -115,7 +117,7 @@ def compare(tmp_path, model, rows, *, loss_fn=None, dataset=None, **options) -> 
     ],
 )
 def test_trainer_matches_plain_loop(tmp_path: Path, name: str, labels: str, options: dict) -> None:
-    compare(tmp_path, make_model(name, **options), make_rows(labels))
+    assert_matches_plain_loop(tmp_path, make_model(name, **options), make_rows(labels))
 
 
 def causal_loss(outputs, labels, **options) -> torch.Tensor:
@@ -146,7 +148,7 @@ def selected_loss(outputs, labels, num_items_in_batch=None) -> torch.Tensor:
 @pytest.mark.parametrize("loss_fn", [per_sequence_loss, masked_loss, selected_loss])
 def test_trainer_finds_custom_mean(tmp_path: Path, loss_fn) -> None:
     rows, model = make_rows("tokens"), make_model("LlamaForCausalLM")
-    compare(tmp_path, model, rows, compute_loss_func=loss_fn, loss_fn=loss_fn)
+    assert_matches_plain_loop(tmp_path, model, rows, compute_loss_func=loss_fn, loss_fn=loss_fn)
 
 
 def test_trainer_rejects_summed_loss(tmp_path: Path) -> None:
@@ -182,14 +184,14 @@ class WeightedTrainer(BatchingTrainer):
     ],
 )
 def test_trainer_weights_custom_loss(tmp_path: Path, name: str, options: dict) -> None:
-    compare(tmp_path, make_model(name), make_rows("tokens"), **options)
+    assert_matches_plain_loop(tmp_path, make_model(name), make_rows("tokens"), **options)
 
 
 def test_trainer_supports_lora(tmp_path: Path) -> None:
     peft = pytest.importorskip("peft")
     config = peft.LoraConfig(task_type="CAUSAL_LM", r=2, init_lora_weights=False)
     model = peft.get_peft_model(make_model("LlamaForCausalLM"), config)
-    compare(tmp_path, model, make_rows("tokens"), compute_loss_func=summed_loss)
+    assert_matches_plain_loop(tmp_path, model, make_rows("tokens"), compute_loss_func=summed_loss)
 
 
 class Stream(torch.utils.data.IterableDataset):
@@ -200,7 +202,9 @@ class Stream(torch.utils.data.IterableDataset):
 def test_trainer_streams_and_resumes(tmp_path: Path) -> None:
     arguments = {"max_steps": 8, "save_strategy": "steps", "save_steps": 3}
     model, resumed = make_model("LlamaForCausalLM"), make_model("LlamaForCausalLM")
-    compare(tmp_path, model, make_rows("tokens"), dataset=Stream(), arguments=arguments)
+    assert_matches_plain_loop(
+        tmp_path, model, make_rows("tokens"), dataset=Stream(), arguments=arguments
+    )
     trainer = make_trainer(tmp_path, resumed, Stream(), arguments=arguments)
     trainer.train(resume_from_checkpoint=str(tmp_path / "checkpoint-4"))
     assert [record["step"] for record in trainer.decisions] == [2]

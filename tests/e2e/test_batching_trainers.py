@@ -1,4 +1,4 @@
-"""Adaptive batches in the trainers that people use, with the real libraries."""
+"""Adaptive batch sizes with the real Transformers `Trainer` and Accelerate."""
 
 import shutil
 from pathlib import Path
@@ -14,17 +14,17 @@ from mlscale.batching.loop import accelerated
 from mlscale.core.errors import UserError
 
 pytestmark = pytest.mark.slow
-MICRO, EXAMPLES = 4, 96  # 24 micro-batches an epoch
+MICRO_BATCH, NUM_EXAMPLES = 4, 96  # 24 micro-batches per epoch
 
 
-class Numbers(torch.utils.data.Dataset):
-    """Numbers to learn from; notes which were taken."""
+class RecordingDataset(torch.utils.data.Dataset):
+    """A synthetic dataset that records which indices were read."""
 
     def __init__(self) -> None:
         self.taken: list[int] = []
 
     def __len__(self) -> int:
-        return EXAMPLES
+        return NUM_EXAMPLES
 
     def __getitem__(self, k: int) -> dict[str, torch.Tensor]:
         self.taken.append(k)
@@ -43,19 +43,19 @@ class Network(nn.Module):
         return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
 
 
-class Cycle(Controller):
-    """Asks for 1 to 7 micro-batches in turn, by the samples learned from."""
+class CyclingController(Controller):
+    """Cycles through 1 to 7 micro-batches, depending on the number of samples processed."""
 
-    def next_batch(self, seen: ControllerInput) -> float:
-        return MICRO * (1 + seen.samples // MICRO * 5 % 7)
+    def next_batch(self, state: ControllerInput) -> float:
+        return MICRO_BATCH * (1 + state.samples // MICRO_BATCH * 5 % 7)
 
 
-def trainer(folder: Path, **settings):
+def make_trainer(output_dir: Path, **settings):
     from transformers import TrainingArguments
 
     from mlscale.batching.hf_trainer import BatchingTrainer
 
-    chosen = {
+    arguments = {
         "learning_rate": 0.05,
         "num_train_epochs": 2,
         "save_strategy": "steps",
@@ -64,79 +64,85 @@ def trainer(folder: Path, **settings):
         **settings,
     }
     args = TrainingArguments(
-        str(folder),
-        per_device_train_batch_size=MICRO,
+        str(output_dir),
+        per_device_train_batch_size=MICRO_BATCH,
         report_to=[],
         use_cpu=True,
         disable_tqdm=True,
-        **chosen,
+        **arguments,
     )
     return BatchingTrainer(
         Network(),
         args,
-        train_dataset=Numbers(),
-        controller=Cycle(),
-        first_batch=2 * MICRO,
-        min_batch=2 * MICRO,
-        max_batch=7 * MICRO,
+        train_dataset=RecordingDataset(),
+        controller=CyclingController(),
+        first_batch=2 * MICRO_BATCH,
+        min_batch=2 * MICRO_BATCH,
+        max_batch=7 * MICRO_BATCH,
     )
 
 
 @pytest.mark.parametrize("max_grad_norm", [1.0, 0.0])
-def test_transformers_learns_from_every_example(tmp_path: Path, max_grad_norm: float) -> None:
-    one = trainer(tmp_path, max_grad_norm=max_grad_norm)
-    one.train()
-    assert one.state.global_step == 48
-    assert sorted(one.train_dataset.taken) == sorted([*range(EXAMPLES)] * 2)
-    assert sum(record["batch"] for record in one.decisions) == 2 * EXAMPLES
-    planned = [record["parts"] * MICRO for record in one.decisions]
-    taken = [record["batch"] for record in one.decisions]
-    cut = [k for k, (ours, wanted) in enumerate(zip(taken, planned, strict=True)) if ours < wanted]
-    assert len(cut) <= 2  # only what was left at the end of an epoch
-    assert len(set(taken)) > 3
-    assert set(one.lr_scheduler.get_last_lr()) == {0.0}
-    assert [entry["step"] for entry in one.state.log_history if "loss" in entry]
-    assert all(0.5 < entry["loss"] < 2 for entry in one.state.log_history if "loss" in entry)
+def test_batching_trainer_uses_every_example_once_per_epoch(
+    tmp_path: Path, max_grad_norm: float
+) -> None:
+    hf_trainer = make_trainer(tmp_path, max_grad_norm=max_grad_norm)
+    hf_trainer.train()
+    assert hf_trainer.state.global_step == 48
+    assert sorted(hf_trainer.train_dataset.taken) == sorted([*range(NUM_EXAMPLES)] * 2)
+    assert sum(record["batch"] for record in hf_trainer.decisions) == 2 * NUM_EXAMPLES
+    planned = [record["parts"] * MICRO_BATCH for record in hf_trainer.decisions]
+    actual = [record["batch"] for record in hf_trainer.decisions]
+    incomplete = [
+        k for k, (size, full) in enumerate(zip(actual, planned, strict=True)) if size < full
+    ]
+    assert len(incomplete) <= 2  # only the last batch of each epoch
+    assert len(set(actual)) > 3
+    assert set(hf_trainer.lr_scheduler.get_last_lr()) == {0.0}
+    assert [entry["step"] for entry in hf_trainer.state.log_history if "loss" in entry]
+    assert all(0.5 < entry["loss"] < 2 for entry in hf_trainer.state.log_history if "loss" in entry)
 
 
-def test_transformers_resumes_in_the_middle_of_an_epoch(tmp_path: Path) -> None:
-    whole = trainer(tmp_path / "whole")
-    whole.train()
-    found = (tmp_path / "whole").glob("checkpoint-*")
-    checkpoints = sorted(found, key=lambda path: int(path.name.removeprefix("checkpoint-")))
+def test_batching_trainer_resumes_mid_epoch(tmp_path: Path) -> None:
+    uninterrupted = make_trainer(tmp_path / "whole")
+    uninterrupted.train()
+    paths = (tmp_path / "whole").glob("checkpoint-*")
+    checkpoints = sorted(paths, key=lambda path: int(path.name.removeprefix("checkpoint-")))
     assert len(checkpoints) > 2
     shutil.copytree(checkpoints[0], tmp_path / "again" / checkpoints[0].name)
-    again = trainer(tmp_path / "again")
-    again.train(resume_from_checkpoint=True)
-    done = len(whole.decisions) - len(again.decisions)
-    assert 0 < done < len(whole.decisions)
-    assert again.decisions == whole.decisions[done:]
-    for ours, theirs in zip(again.model.parameters(), whole.model.parameters(), strict=True):
-        torch.testing.assert_close(ours, theirs)
+    resumed = make_trainer(tmp_path / "again")
+    resumed.train(resume_from_checkpoint=True)
+    done = len(uninterrupted.decisions) - len(resumed.decisions)
+    assert 0 < done < len(uninterrupted.decisions)
+    assert resumed.decisions == uninterrupted.decisions[done:]
+    for actual, expected in zip(
+        resumed.model.parameters(), uninterrupted.model.parameters(), strict=True
+    ):
+        torch.testing.assert_close(actual, expected)
 
 
-def test_transformers_leaves_accumulation_to_the_controller(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="what the controller decides"):
-        trainer(tmp_path, gradient_accumulation_steps=4)
+def test_batching_trainer_rejects_gradient_accumulation_steps(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="gradient_accumulation_steps must be 1"):
+        make_trainer(tmp_path, gradient_accumulation_steps=4)
 
 
-def test_accelerate_takes_planned_batches() -> None:
+def test_accelerated_uses_planned_batch_sizes() -> None:
     from accelerate import Accelerator
 
     accelerator = Accelerator(cpu=True)
-    model, data = Network(), Numbers()
+    model, data = Network(), RecordingDataset()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=48)
-    loader = torch.utils.data.DataLoader(data, batch_size=MICRO, shuffle=True)
+    loader = torch.utils.data.DataLoader(data, batch_size=MICRO_BATCH, shuffle=True)
     model, optimizer, loader, schedule = accelerator.prepare(model, optimizer, loader, schedule)
     records = []
     batching = accelerated(
         accelerator,
         model,
         optimizer,
-        controller=Cycle(),
-        micro_batch=MICRO,
-        max_batch=7 * MICRO,
+        controller=CyclingController(),
+        micro_batch=MICRO_BATCH,
+        max_batch=7 * MICRO_BATCH,
         log=records.append,
     )
     for _ in range(2):
@@ -145,9 +151,9 @@ def test_accelerate_takes_planned_batches() -> None:
             batching.step()
             schedule.step()
     batching.finish()
-    assert sorted(data.taken) == sorted([*range(EXAMPLES)] * 2)
-    assert sum(record["batch"] for record in records) == 2 * EXAMPLES
-    assert all(one["batch"] == MICRO * one["parts"] for one in records[:-1])
+    assert sorted(data.taken) == sorted([*range(NUM_EXAMPLES)] * 2)
+    assert sum(record["batch"] for record in records) == 2 * NUM_EXAMPLES
+    assert all(record["batch"] == MICRO_BATCH * record["parts"] for record in records[:-1])
     assert schedule.get_last_lr() == [0.0]
     with pytest.raises(UserError, match="accumulates gradients itself"):
         accelerated(Accelerator(cpu=True, gradient_accumulation_steps=2), model, optimizer)

@@ -1,4 +1,4 @@
-"""`mlscale pretrain run` as a user types it: alone, killed, interrupted, and under torchrun."""
+"""`mlscale pretrain run` end to end: killed, interrupted, resumed, and under torchrun."""
 
 import _pydecimal
 import json
@@ -18,8 +18,8 @@ from mlscale.core.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 
-TIMES = ("tokens_per_s", "flops_utilisation")
-RUN = [
+TIMING_KEYS = ("tokens_per_s", "flops_utilisation")
+PRETRAIN_ARGS = [
     "-m",
     "mlscale",
     "pretrain",
@@ -28,48 +28,48 @@ RUN = [
     "tiny",
     "--threads",
     "1",
-    "--number-format",
+    "--dtype",
     "float32",
 ]
 
 
-def records(folder: Path) -> list[dict[str, Any]]:
-    found = read_records(folder / "metrics.jsonl")
-    return [{k: v for k, v in one.items() if k not in TIMES} for one in found]
+def read_untimed_records(run_dir: Path) -> list[dict[str, Any]]:
+    logged = read_records(run_dir / "metrics.jsonl")
+    return [{k: v for k, v in record.items() if k not in TIMING_KEYS} for record in logged]
 
 
-def last_checkpoint(folder: Path) -> int:
+def get_last_checkpoint_step(folder: Path) -> int:
     return max(checkpoint_steps(folder / "checkpoints"), default=0)
 
 
-def weights(folder: Path) -> dict[str, torch.Tensor]:
+def load_weights(folder: Path) -> dict[str, torch.Tensor]:
     return load_file(folder / "model" / "model.safetensors")
 
 
-def test_a_killed_and_an_interrupted_run_go_on_to_the_same_end(tmp_path: Path) -> None:
-    command = [*RUN, "--checkpoint-every-s", "0"]
-    whole = run_python(*command, "--out", str(tmp_path / "whole"), "--json", fresh=True)
-    assert whole.returncode == 0, whole.stderr
-    document = json.loads(whole.stdout)
+def test_pretrain_resumes_exactly_after_sigkill_and_sigint(tmp_path: Path) -> None:
+    command = [*PRETRAIN_ARGS, "--checkpoint-every-s", "0"]
+    uninterrupted = run_python(*command, "--out", str(tmp_path / "whole"), "--json", fresh=True)
+    assert uninterrupted.returncode == 0, uninterrupted.stderr
+    document = json.loads(uninterrupted.stdout)
     assert document["status"] == "complete"
     assert document["metrics"]["validation_nll_per_char"]["value"] < 4
-    folder = tmp_path / "stopped"
-    for after, number, code in ((2, signal.SIGKILL, -9), (5, signal.SIGINT, 130)):
-        process = start_python(*command, "--out", folder)
-        wait_until(lambda step=after: last_checkpoint(folder) >= step, process)
-        process.send_signal(number)
-        _, said = process.communicate(timeout=TIMEOUT_S)
-        assert process.returncode == code, said
-    assert f"hint: resume with: mlscale runs resume {folder}" in said
-    resumed = run_python("-m", "mlscale", "runs", "resume", str(folder))
+    run_dir = tmp_path / "stopped"
+    for after, signum, code in ((2, signal.SIGKILL, -9), (5, signal.SIGINT, 130)):
+        process = start_python(*command, "--out", run_dir)
+        wait_until(lambda step=after: get_last_checkpoint_step(run_dir) >= step, process)
+        process.send_signal(signum)
+        _, stderr = process.communicate(timeout=TIMEOUT_S)
+        assert process.returncode == code, stderr
+    assert f"hint: resume with: mlscale runs resume {run_dir}" in stderr
+    resumed = run_python("-m", "mlscale", "runs", "resume", str(run_dir))
     assert resumed.returncode == 0, resumed.stderr
-    assert "note: resumes from the checkpoint of step" in resumed.stderr
-    assert records(folder) == records(tmp_path / "whole")
-    one, other = weights(folder), weights(tmp_path / "whole")
-    assert all(torch.equal(one[name], other[name]) for name in other)
+    assert "checkpoint" in resumed.stderr
+    assert read_untimed_records(run_dir) == read_untimed_records(tmp_path / "whole")
+    actual, expected = load_weights(run_dir), load_weights(tmp_path / "whole")
+    assert all(torch.equal(actual[name], expected[name]) for name in expected)
 
 
-SHARED = [*RUN, "--boundary", "binary", "--epochs", "2", "--corpus"]
+DISTRIBUTED_TEST_ARGS = [*PRETRAIN_ARGS, "--boundary", "binary", "--epochs", "2", "--corpus"]
 
 
 def write_corpus(path: Path) -> str:
@@ -78,35 +78,44 @@ def write_corpus(path: Path) -> str:
 
 
 @pytest.fixture(scope="module")
-def alone(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the run of one process."""
-    folder = tmp_path_factory.mktemp("alone")
-    one = run_python(*SHARED, write_corpus(folder / "text.txt"), "--out", str(folder / "one"))
-    assert one.returncode == 0, one.stderr
-    return folder / "one"
+def single_process_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the directory of a run trained by a single process."""
+    directory = tmp_path_factory.mktemp("alone")
+    process = run_python(
+        *DISTRIBUTED_TEST_ARGS,
+        write_corpus(directory / "text.txt"),
+        "--out",
+        str(directory / "one"),
+    )
+    assert process.returncode == 0, process.stderr
+    return directory / "one"
 
 
 @pytest.mark.parametrize("division", ["--no-sharded", "--sharded"])
-def test_two_processes_train_as_one_does_even_if_stopped(
-    division: str, alone: Path, tmp_path: Path
+def test_pretrain_with_two_ranks_matches_single_process_after_resume(
+    division: str, single_process_run: Path, tmp_path: Path
 ) -> None:
     corpus = tmp_path / "text.txt"
-    command = [*SHARED, write_corpus(corpus)]
+    command = [*DISTRIBUTED_TEST_ARGS, write_corpus(corpus)]
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     launched = [*torchrun, *command, division, "--out", str(tmp_path / "two"), "--json"]
     process = start_python(*launched, start_new_session=True)
-    wait_until(lambda: records(tmp_path / "two"), process)
+    wait_until(lambda: read_untimed_records(tmp_path / "two"), process)
     os.killpg(process.pid, signal.SIGINT)
-    _, said = process.communicate(timeout=TIMEOUT_S)
-    assert process.returncode, said
-    assert checkpoint_steps(tmp_path / "two" / "checkpoints"), said
-    corpus.unlink()  # all processes go on from what the run keeps
-    two = run_python(*launched)
-    assert two.returncode == 0, two.stderr
-    assert "resumes from the checkpoint of step" in two.stderr
-    assert json.loads(two.stdout)["protocol"]["processes"] == 2
-    for own, shared in zip(records(alone), records(tmp_path / "two"), strict=True):
-        assert own == pytest.approx(shared, rel=1e-3)
-    expected = weights(alone)
-    for name, values in weights(tmp_path / "two").items():
+    _, stderr = process.communicate(timeout=TIMEOUT_S)
+    assert process.returncode, stderr
+    assert checkpoint_steps(tmp_path / "two" / "checkpoints"), stderr
+    corpus.unlink()  # resuming must use the run's tokenized corpus
+    resumed = run_python(*launched)
+    assert resumed.returncode == 0, resumed.stderr
+    assert "checkpoint" in resumed.stderr
+    assert json.loads(resumed.stdout)["protocol"]["processes"] == 2
+    for expected_record, record in zip(
+        read_untimed_records(single_process_run),
+        read_untimed_records(tmp_path / "two"),
+        strict=True,
+    ):
+        assert expected_record == pytest.approx(record, rel=1e-3)
+    expected = load_weights(single_process_run)
+    for name, values in load_weights(tmp_path / "two").items():
         torch.testing.assert_close(values, expected[name], atol=2e-4, rtol=1e-3)

@@ -1,4 +1,4 @@
-"""`mlscale pretrain finetune` as a user types it, on a model of a moment."""
+"""`mlscale pretrain finetune` end to end, on a tiny pretrained model."""
 
 import json
 from pathlib import Path
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_a_trained_encoder_learns_a_task(tmp_path: Path) -> None:
+def test_finetune_command_evaluates_pretrained_encoder_and_baseline(tmp_path: Path) -> None:
     model, table, out = tmp_path / "model", tmp_path / "words.csv", tmp_path / "tuned"
     text = "".join(f"to {verb} is to {verb} again\n" for verb in ("read", "write", "count")) * 400
     (tmp_path / "text.txt").write_text(text)
@@ -38,7 +38,7 @@ def test_a_trained_encoder_learns_a_task(tmp_path: Path) -> None:
         1,
         "--seeds",
         2,
-        "--floors",
+        "--baselines",
         "bag-of-words",
         "--out",
         out,

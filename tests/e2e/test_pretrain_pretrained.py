@@ -1,4 +1,4 @@
-"""Pretrained models of the hub's cache: texts, labels and kept models are those of transformers."""
+"""With cached Hub models, inputs, predictions and saved models match those of Transformers."""
 
 import json
 from collections.abc import Callable
@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModel, AutoTokenizer, pipeline
 
-from mlscale.pretrain.data.framing import TransformersTokenizer
+from mlscale.pretrain.data.model_inputs import TransformersTokenizer
 
 pytestmark = pytest.mark.slow
 
@@ -20,22 +20,22 @@ PAIRS = [("A man.", "He left."), ("word " * 99, "He left."), ("it's   fine", "mo
     "name",
     ["google-bert/bert-base-uncased", "FacebookAI/roberta-base", "FacebookAI/xlm-roberta-base"],
 )
-def test_two_texts_are_joined_as_the_model_was_trained(
+def test_text_pair_encoding_matches_transformers_tokenizer(
     name: str, pretrained: Callable[[str], Path]
 ) -> None:
     folder = pretrained(name)
     with torch.device("meta"):
         model = AutoModel.from_config(AutoConfig.from_pretrained(folder))
-    library, theirs = TransformersTokenizer(folder, model), AutoTokenizer.from_pretrained(folder)
+    adapter, reference = TransformersTokenizer(folder, model), AutoTokenizer.from_pretrained(folder)
     for length in (512, 21, 20):
-        for pair, framed in zip(PAIRS, library.frame_all(PAIRS, length), strict=True):
-            expected = theirs(*pair, truncation=True, max_length=length)
-            assert framed.ids_T.tolist() == expected["input_ids"]
-            if library.has_types:
-                assert framed.text_T.tolist() == expected["token_type_ids"]
+        for pair, tokenized in zip(PAIRS, adapter.frame_all(PAIRS, length), strict=True):
+            expected = reference(*pair, truncation=True, max_length=length)
+            assert tokenized.ids_T.tolist() == expected["input_ids"]
+            if adapter.has_types:
+                assert tokenized.text_T.tolist() == expected["token_type_ids"]
 
 
-def test_a_reranker_scores_pairs_as_the_pipeline(
+def test_predict_reranker_score_matches_transformers_pipeline(
     pretrained: Callable[[str], Path], here: Callable[..., Any]
 ) -> None:
     folder = pretrained("cross-encoder/ms-marco-MiniLM-L6-v2")
@@ -44,12 +44,12 @@ def test_a_reranker_scores_pairs_as_the_pipeline(
         "pretrain", "predict", str(folder), pair["text"], "--pair", pair["text_pair"], "--json"
     )
     assert done.returncode == 0, done.stderr
-    (found,) = json.loads(done.stdout)["tables"]["predictions"]
-    ask: Any = pipeline("text-classification", str(folder))
-    assert found["predicted"] == pytest.approx(ask(pair)["score"], abs=1e-5)
+    (prediction,) = json.loads(done.stdout)["tables"]["predictions"]
+    classifier: Any = pipeline("text-classification", str(folder))
+    assert prediction["predicted"] == pytest.approx(classifier(pair)["score"], abs=1e-5)
 
 
-def test_a_model_of_others_learns_and_is_kept(
+def test_finetuned_hub_model_predictions_match_transformers_pipeline(
     pretrained: Callable[[str], Path], here: Callable[..., Any], tmp_path: Path
 ) -> None:
     folder, table = pretrained("sentence-transformers/all-MiniLM-L6-v2"), tmp_path / "films.csv"
@@ -77,10 +77,10 @@ def test_a_model_of_others_learns_and_is_kept(
         "tuned",
     )
     assert done.returncode == 0, done.stderr
-    ask: Any = pipeline("text-classification", "tuned/model")
+    classifier: Any = pipeline("text-classification", "tuned/model")
     done = here("pretrain", "predict", "tuned", "films.csv", "--json")
-    found = json.loads(done.stdout)["tables"]["predictions"]
-    assert [one["predicted"] for one in found] == [
-        one["label"] for one in ask([one["text"] for one in found])
+    predictions = json.loads(done.stdout)["tables"]["predictions"]
+    assert [row["predicted"] for row in predictions] == [
+        row["label"] for row in classifier([row["text"] for row in predictions])
     ]
-    assert {one["predicted"] for one in found} == {"good", "bad"}
+    assert {row["predicted"] for row in predictions} == {"good", "bad"}

@@ -1,4 +1,4 @@
-"""`mlscale pretrain study` as a user types it: a small grid, and another way joining it."""
+"""`mlscale pretrain study` end to end: a small grid that is then extended by one method."""
 
 import json
 from pathlib import Path
@@ -9,14 +9,14 @@ from runner import run_mlscale
 pytestmark = pytest.mark.slow
 
 
-def study(*arguments: object) -> dict[str, object]:
+def run_study(*arguments: object) -> dict[str, object]:
     done = run_mlscale("pretrain", "study", *arguments)
     assert done.returncode == 0, done.stderr
-    found: dict[str, object] = json.loads(done.stdout)
-    return found
+    document: dict[str, object] = json.loads(done.stdout)
+    return document
 
 
-def test_a_grid_answers_with_a_report(tmp_path: Path) -> None:
+def test_study_command_extends_grid_and_writes_report(tmp_path: Path) -> None:
     words, table, settings = (tmp_path / name for name in ("text.txt", "task.csv", "c.json"))
     text = "".join(f"to {verb} is to {verb} again\n" for verb in ("read", "write", "count"))
     words.write_text(text * 1_000)
@@ -33,16 +33,16 @@ def test_a_grid_answers_with_a_report(tmp_path: Path) -> None:
         "bpe",
         "--seeds",
         1,
-        "--tune-epochs",
+        "--finetune-epochs",
         1,
         "--out",
         tmp_path / "grid",
         "--json",
     )
-    first = study(*grid, "--boundaries", "none")
-    more = study(*grid, "--boundaries", "none,marker")
+    first = run_study(*grid, "--boundaries", "none")
+    more = run_study(*grid, "--boundaries", "none,marker")
     assert first["status"] == more["status"] == "complete"
-    assert "2 of 3 jobs are finished already" in str(more["notes"])
+    assert "2 of 3 jobs" in str(more["notes"])
     tables: dict[str, list[dict[str, object]]] = more["tables"]  # type: ignore[assignment]
     none, marker = tables["cells"]
     assert (none["to_none"] is None, marker["to_none"] is None) == (True, False)

@@ -1,4 +1,4 @@
-"""Adaptive batches on a CUDA device: bfloat16 and scaled losses measure what float32 does."""
+"""On CUDA, bfloat16 and loss-scaled float16 measure the same gradient noise as float32."""
 
 import pytest
 import torch
@@ -10,8 +10,8 @@ from mlscale.batching.loop import Batching
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
 
-def cosines(dtype: torch.dtype | None) -> list[float]:
-    """Return what 20 steps measure, each of four micro-batches."""
+def measure_cosines(dtype: torch.dtype | None) -> list[float]:
+    """Return the half-batch cosine similarities of 20 steps with four micro-batches each."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10)).cuda()
     scaler = torch.amp.GradScaler("cuda") if dtype == torch.float16 else None
@@ -37,6 +37,6 @@ def cosines(dtype: torch.dtype | None) -> list[float]:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_half_precision_measures_the_same(dtype: torch.dtype) -> None:
-    exact, found = cosines(None), cosines(dtype)
-    assert found == pytest.approx(exact[-len(found) :], abs=0.03)
+def test_half_precision_gradient_noise_matches_float32(dtype: torch.dtype) -> None:
+    expected, actual = measure_cosines(None), measure_cosines(dtype)
+    assert actual == pytest.approx(expected[-len(actual) :], abs=0.03)

@@ -1,4 +1,4 @@
-"""The kernel for documents of any length gives what the loop over them gives."""
+"""The variable-length attention kernel matches the per-group SDPA fallback."""
 
 import pytest
 import torch
@@ -11,18 +11,18 @@ GROUPS = ((2, 30), (1, 77), (1, 300))
 
 
 @pytest.mark.parametrize("window", [None, 64])
-def test_the_kernel_gives_what_the_loop_gives(window: int | None) -> None:
+def test_varlen_kernel_matches_sdpa_fallback(window: int | None) -> None:
     torch.manual_seed(0)
-    given = torch.randn(3, 1, 2, 437, 64, device="cuda")
-    found = []
+    inputs = torch.randn(3, 1, 2, 437, 64, device="cuda")
+    results = []
     for dtype in (torch.bfloat16, torch.float32):
-        qkv = given.to(dtype).requires_grad_()
+        qkv = inputs.to(dtype).requires_grad_()
         assert can_use_varlen_kernel(qkv[0], 0.0) is (dtype == torch.bfloat16)
-        taken, _ = packed_attention(
+        output, _ = packed_attention(
             None, *qkv, None, groups=GROUPS, scaling=0.125, sliding_window=window
         )
-        taken.float().square().sum().backward()
+        output.float().square().sum().backward()
         assert qkv.grad is not None
-        found.append((taken.float(), qkv.grad.float()))
-    for one, other in zip(*found, strict=True):
-        torch.testing.assert_close(one, other, atol=0.05, rtol=0.05)
+        results.append((output.float(), qkv.grad.float()))
+    for actual, expected in zip(*results, strict=True):
+        torch.testing.assert_close(actual, expected, atol=0.05, rtol=0.05)

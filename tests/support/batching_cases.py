@@ -1,6 +1,6 @@
 """The differential test of `Batching` and `BatchingTrainer` against a plain large-batch loop.
 
-`check` runs one case on this rank, with or without a process group.
+`check_case` runs one case on this rank, with or without a process group.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ def train_reference(case: Case, records: list[dict], world_size: int) -> nn.Modu
     return model
 
 
-def check(case: Case) -> None:
+def check_case(case: Case) -> None:
     """Assert that the weights equal the reference's, and are bitwise equal on all ranks."""
     rank, world_size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
     reentrant = {"checkpoint": False, "reentrant": True}

@@ -54,9 +54,9 @@ def write_report(run: Run, result: Result) -> None:
 def plot_noise_scale(figure: Figure, rows: Sequence[NoiseRow]) -> None:
     """Plot the gradient noise scale against the number of training samples."""
     axes = figure.add_subplot()
-    measured = [row for row in rows if row["noise_scale"]]
-    x, y = [row["until"] for row in measured], [row["noise_scale"] for row in measured]
-    bounds = [[end or row["noise_scale"] for end in (row["low"], row["high"])] for row in measured]
+    measured = [(row, scale) for row in rows if (scale := row["noise_scale"])]
+    x, y = [row["until"] for row, _ in measured], [scale for _, scale in measured]
+    bounds = [(row["low"] or scale, row["high"] or scale) for row, scale in measured]
     style = look(0)
     axes.vlines(x, [low for low, _ in bounds], [high for _, high in bounds], color=style.color)
     axes.plot(x, y, color=style.color, marker=style.marker)

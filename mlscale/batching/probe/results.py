@@ -88,7 +88,8 @@ def build_probe_result(config: ProbeConfig, run: Run, data_name: str) -> Result:
     branches = compare_branches(
         [record for record in run.records if "branch" in record], config.batch
     )
-    ci95 = (overall["low"], overall["high"]) if overall["high"] is not None else None
+    low, high = overall["low"], overall["high"]
+    ci95 = None if low is None or high is None else (low, high)
     result = Result(
         study=run.study,
         metrics={"noise_scale": Metric(scale, "samples", len(measured), ci95)},

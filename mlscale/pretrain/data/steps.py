@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from mlscale.pretrain.boundaries import BoundaryMethod
-    from mlscale.pretrain.data.text import TokenizedCorpus
+    from mlscale.pretrain.data.corpus import TokenizedCorpus
     from mlscale.pretrain.model.batches import SpecialTokenIds
     from mlscale.pretrain.training.config import RunConfig
 

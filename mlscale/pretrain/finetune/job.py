@@ -18,17 +18,17 @@ from mlscale.core.errors import UserError
 from mlscale.core.seeding import generator
 from mlscale.pretrain.finetune.bag_of_words import predict_bag_of_words
 from mlscale.pretrain.finetune.config import FinetuneConfig
+from mlscale.pretrain.finetune.finetuner import Finetuner
 from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks.columns import ColumnSelection
 from mlscale.pretrain.finetune.tasks.registry import BUILTIN_TASK_NAMES, load_task
-from mlscale.pretrain.finetune.tuner import Finetuner
 from mlscale.pretrain.trained import load_trained
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
 
+    from mlscale.pretrain.finetune.finetuner import TokenizedExamples
     from mlscale.pretrain.finetune.tasks.base import Example, Task
-    from mlscale.pretrain.finetune.tuner import TokenizedExamples
 
 HEARTBEAT_INTERVAL_S = 0.5
 """Seconds between progress heartbeats."""

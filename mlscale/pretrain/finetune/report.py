@@ -78,10 +78,7 @@ def floors_table(rows: Sequence[Row]) -> SortableTable:
     """Build the table of the pretrained model's improvement over each baseline."""
     has_p = all(row.get("p_texts") is not None for row in rows)  # missing in older runs
     return SortableTable(
-        caption=(
-            "Improvement of the pretrained model over each baseline. The confidence interval "
-            "covers seeds"
-        )
+        caption="Improvement of the pretrained model, with CIs over seeds"
         + (" and examples; p is from a permutation test." if has_p else "."),
         columns=(
             Column("baseline", short="baseline"),

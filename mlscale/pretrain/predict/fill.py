@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
-from mlscale.pretrain.data.framing import build_model_input
+from mlscale.pretrain.data.model_inputs import build_model_input
 from mlscale.pretrain.predict.config import MASK_PLACEHOLDER, MASK_SPELLINGS
 from mlscale.pretrain.runs import resolve_model_path
 from mlscale.pretrain.trained import collapse_whitespace, load_trained
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.data.framing import TokenizedInput
+    from mlscale.pretrain.data.model_inputs import TokenizedInput
     from mlscale.pretrain.predict.config import FillConfig
     from mlscale.pretrain.trained import LoadedEncoder
     from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.devices import resolve_device
 from mlscale.core.results import Metric, Result
-from mlscale.pretrain.predict.answers import Predictor
-from mlscale.pretrain.predict.texts import open_prediction_inputs, open_prediction_writer
+from mlscale.pretrain.predict.files import open_prediction_inputs, open_prediction_writer
+from mlscale.pretrain.predict.predictor import Predictor
 from mlscale.pretrain.runs import resolve_model_path
 from mlscale.pretrain.trained import FINETUNED_MODEL_HINT, load_tuned
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.predict.answers import Prediction, PredictionType
     from mlscale.pretrain.predict.config import PredictConfig
-    from mlscale.pretrain.predict.texts import InputRow
+    from mlscale.pretrain.predict.files import InputRow
+    from mlscale.pretrain.predict.predictor import Prediction, PredictionType
 
 TEXTS_PER_CHUNK = 1_024
 """Number of texts that are held in memory and sorted by length together."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.pretrain.boundaries import check_tokenizer_compatibility, get_boundary_method
-from mlscale.pretrain.data.text import (
+from mlscale.pretrain.data.corpus import (
     CHAR_COUNTS_FILE,
     CORPUS_METADATA_FILE,
     TOKEN_IDS_STEM,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from mlscale.core.engine.jobs import Record
     from mlscale.core.runs import Run
-    from mlscale.pretrain.data.text import TokenizedCorpus
+    from mlscale.pretrain.data.corpus import TokenizedCorpus
     from mlscale.pretrain.study.config import StudyConfig
     from mlscale.tokenize.tokenizer.splitting import Spaces
 

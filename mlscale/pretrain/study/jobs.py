@@ -20,7 +20,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.reporter import Silent
 from mlscale.core.results import Result
 from mlscale.core.runs import Run
-from mlscale.pretrain.data.text import CORPUS_DIR_NAME, TokenizedCorpus
+from mlscale.pretrain.data.corpus import CORPUS_DIR_NAME, TokenizedCorpus
 from mlscale.pretrain.finetune.job import (
     BAG_OF_WORDS_BASELINE,
     PRETRAINED_MODEL,

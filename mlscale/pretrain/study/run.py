@@ -20,8 +20,8 @@ from mlscale.core.errors import UserError
 from mlscale.core.files import remove_written
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.training.loop import CHECKPOINTS
+from mlscale.pretrain.data.corpus import corpus_directory
 from mlscale.pretrain.data.steps import DocumentSampler
-from mlscale.pretrain.data.text import corpus_directory
 from mlscale.pretrain.export import MODEL_DIR_NAME
 from mlscale.pretrain.finetune.job import check_dataset_unchanged, load_configured_task
 from mlscale.pretrain.finetune.run import retrain_legacy_heads

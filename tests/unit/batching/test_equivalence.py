@@ -4,7 +4,7 @@ import copy
 
 import pytest
 import torch
-from batching_cases import Case, check, make_cases
+from batching_cases import Case, check_case, make_cases
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -23,7 +23,9 @@ def square_loss(model: nn.Module, x: torch.Tensor) -> torch.Tensor:
     return model(x).abs().square().mean()
 
 
-def compare(model, make_optimizers, *, loss=square_loss, data=None, before_step=None, **options):
+def assert_matches_plain_loop(
+    model, make_optimizers, *, loss=square_loss, data=None, before_step=None, **options
+):
     """Train four steps with `Batching` and with a plain loop, and compare the parameters."""
     data = torch.randn(4, 16, 4, dtype=next(model.parameters()).dtype) if data is None else data
     results = []
@@ -62,12 +64,14 @@ def sgd(params) -> list[torch.optim.Optimizer]:
 
 @pytest.mark.parametrize("case", make_cases("loop"))
 def test_batching_matches_plain_loop(case: Case) -> None:
-    check(case)
+    check_case(case)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.complex64, torch.complex128])
 def test_batching_supports_dtype(dtype: torch.dtype) -> None:
-    compare(make_model(dtype), lambda model: sgd(model.parameters()), max_grad_norm=0.1)
+    assert_matches_plain_loop(
+        make_model(dtype), lambda model: sgd(model.parameters()), max_grad_norm=0.1
+    )
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -90,7 +94,9 @@ def test_batching_steps_several_optimizers_with_scaler() -> None:
         return [*sgd(model[0].parameters()), torch.optim.AdamW(model[2].parameters())]
 
     scaler = torch.amp.GradScaler("cpu", growth_interval=1)
-    compare(make_model(torch.float32), make_optimizers, scaler=scaler, max_grad_norm=0.1)
+    assert_matches_plain_loop(
+        make_model(torch.float32), make_optimizers, scaler=scaler, max_grad_norm=0.1
+    )
     assert scaler.get_scale() == 2.0**20
 
 
@@ -111,7 +117,7 @@ def test_batching_steps_muon_and_adamw() -> None:
         muon = torch.optim.Muon([model[0].weight, model[2].weight])
         return [muon, torch.optim.AdamW([model[0].bias, model[2].bias])]
 
-    compare(make_model(), make_optimizers)
+    assert_matches_plain_loop(make_model(), make_optimizers)
 
 
 def test_batching_trains_parameter_outside_model() -> None:
@@ -122,7 +128,7 @@ def test_batching_trains_parameter_outside_model() -> None:
     def loss(model, x):
         return square_loss(model, x) / model.temperature[0]
 
-    compare(make_model(), make_optimizers, loss=loss)
+    assert_matches_plain_loop(make_model(), make_optimizers, loss=loss)
 
 
 @pytest.mark.parametrize("starts_frozen", [True, False])
@@ -134,14 +140,18 @@ def test_batching_follows_added_and_frozen_parameters(starts_frozen: bool) -> No
 
     model = make_model()
     model[0].requires_grad_(not starts_frozen)
-    compare(model, lambda model: sgd(model[2].parameters()), before_step=before_step)
+    assert_matches_plain_loop(
+        model, lambda model: sgd(model[2].parameters()), before_step=before_step
+    )
 
 
 def test_batching_supports_sparse_gradients() -> None:
     torch.manual_seed(0)
     model = nn.Embedding(40, 3, sparse=True, dtype=torch.float64)
     data = torch.randint(40, (4, 16))
-    compare(model, lambda model: [torch.optim.SparseAdam(model.parameters())], data=data)
+    assert_matches_plain_loop(
+        model, lambda model: [torch.optim.SparseAdam(model.parameters())], data=data
+    )
 
 
 def test_batching_allows_several_backward_passes_per_micro_batch() -> None:
@@ -149,7 +159,7 @@ def test_batching_allows_several_backward_passes_per_micro_batch() -> None:
         model(x).mean().backward()
         return square_loss(model, x)
 
-    compare(make_model(), lambda model: sgd(model.parameters()), loss=loss)
+    assert_matches_plain_loop(make_model(), lambda model: sgd(model.parameters()), loss=loss)
 
 
 def test_batching_ignores_zero_grad_before_backward() -> None:
@@ -157,7 +167,7 @@ def test_batching_ignores_zero_grad_before_backward() -> None:
         model.zero_grad()
         return square_loss(model, x)
 
-    compare(make_model(), lambda model: sgd(model.parameters()), loss=loss)
+    assert_matches_plain_loop(make_model(), lambda model: sgd(model.parameters()), loss=loss)
 
 
 def test_batching_discards_nan_gradient_of_empty_micro_batch() -> None:

@@ -1,4 +1,4 @@
-"""Adaptive batches in a plain loop: the same steps as large batches, and what is refused."""
+"""`Batching` in a plain training loop: step equivalence, measurement and failure handling."""
 
 import pytest
 import torch
@@ -9,38 +9,38 @@ from mlscale.batching.loop import Batching
 from mlscale.core.errors import WorkFailed
 
 
-def network() -> nn.Module:
+def make_network() -> nn.Module:
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3))
 
 
-def loss_of(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+def compute_loss(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(model(x), y)
 
 
-def examples(num: int) -> tuple[torch.Tensor, torch.Tensor]:
+def make_examples(num: int) -> tuple[torch.Tensor, torch.Tensor]:
     rng = torch.Generator().manual_seed(1)
     return torch.randn(num, 5, generator=rng), torch.randint(3, (num,), generator=rng)
 
 
-class Listed(Controller):
-    """Asks for given batches."""
+class ScriptedController(Controller):
+    """Requests a fixed sequence of batch sizes."""
 
     def __init__(self, *batches: float) -> None:
         self.batches = list(batches)
 
-    def next_batch(self, seen: ControllerInput) -> float:
+    def next_batch(self, state: ControllerInput) -> float:
         return self.batches.pop(0)
 
 
-def test_steps_are_those_of_large_batches() -> None:
-    x, y = examples(96)
-    plain, adaptive = network(), network()
+def test_batching_steps_match_large_batch_steps() -> None:
+    x, y = make_examples(96)
+    plain, adaptive = make_network(), make_network()
     sgd = torch.optim.SGD(plain.parameters(), lr=0.1, momentum=0.9)
     begin = 0
     for size in (8, 24, 12, 52):
         sgd.param_groups[0]["lr"] = 0.1 * (size / 8) ** 0.5
-        loss_of(plain, x[begin : begin + size], y[begin : begin + size]).backward()
+        compute_loss(plain, x[begin : begin + size], y[begin : begin + size]).backward()
         nn.utils.clip_grad_norm_(plain.parameters(), 0.3)
         sgd.step()
         sgd.zero_grad()
@@ -51,7 +51,7 @@ def test_steps_are_those_of_large_batches() -> None:
     batching = Batching(
         adaptive,
         optimizer,
-        controller=Listed(24, 12, 52, 8),
+        controller=ScriptedController(24, 12, 52, 8),
         micro_batch=4,
         first_batch=8,
         max_grad_norm=0.3,
@@ -59,20 +59,20 @@ def test_steps_are_those_of_large_batches() -> None:
     )
     stepped = []
     for begin in range(0, 96, 4):
-        loss_of(adaptive, x[begin : begin + 4], y[begin : begin + 4]).backward()
+        compute_loss(adaptive, x[begin : begin + 4], y[begin : begin + 4]).backward()
         stepped.append(batching.step())
-    assert [number for number, did in enumerate(stepped, start=1) if did] == [2, 8, 11, 24]
+    assert [index for index, did in enumerate(stepped, start=1) if did] == [2, 8, 11, 24]
     assert [record["batch"] for record in records] == [8, 24, 12, 52]
     assert optimizer.param_groups[0]["lr"] == 0.1
-    for ours, theirs in zip(adaptive.parameters(), plain.parameters(), strict=True):
-        torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-6)
+    for actual, expected in zip(adaptive.parameters(), plain.parameters(), strict=True):
+        torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-6)
 
 
-def test_clipping_and_scaled_losses_change_no_measurement() -> None:
-    x, y = examples(64)
-    found = []
+def test_noise_estimate_is_invariant_to_clipping_and_loss_scaling() -> None:
+    x, y = make_examples(64)
+    cosines = []
     for settings in ({}, {"max_grad_norm": 1e-3}, {"scaler": torch.amp.GradScaler("cpu")}):
-        model, records = network(), []
+        model, records = make_network(), []
         batching = Batching(
             model,
             torch.optim.SGD(model.parameters(), lr=0.0),
@@ -81,67 +81,67 @@ def test_clipping_and_scaled_losses_change_no_measurement() -> None:
             **settings,
         )
         for begin in range(0, 64, 8):
-            loss = loss_of(model, x[begin : begin + 8], y[begin : begin + 8])
+            loss = compute_loss(model, x[begin : begin + 8], y[begin : begin + 8])
             scaler = settings.get("scaler")
             (loss if scaler is None else scaler.scale(loss)).backward()
             batching.step()
-        found.append([record["cosine"] for record in records])
-    assert found[0] == pytest.approx(found[1], rel=1e-4)
-    assert found[0] == pytest.approx(found[2], rel=1e-4)
+        cosines.append([record["cosine"] for record in records])
+    assert cosines[0] == pytest.approx(cosines[1], rel=1e-4)
+    assert cosines[0] == pytest.approx(cosines[2], rel=1e-4)
 
 
-def test_beta2_looks_back_over_as_many_samples() -> None:
-    seen = []
+def test_keep_beta2_preserves_half_life_in_samples() -> None:
+    betas = []
 
     class Spy(torch.optim.Adam):
         def step(self, closure=None):  # type: ignore[no-untyped-def]
-            seen.append(self.param_groups[0]["betas"])
+            betas.append(self.param_groups[0]["betas"])
             return super().step(closure)
 
-    model = network()
+    model = make_network()
     optimizer = Spy(model.parameters())
-    batching = Batching(model, optimizer, controller=Listed(6, 2), keep_beta2=True)
-    x, y = examples(8)
-    for number in range(8):
-        loss_of(model, x[number : number + 1], y[number : number + 1]).backward()
+    batching = Batching(model, optimizer, controller=ScriptedController(6, 2), keep_beta2=True)
+    x, y = make_examples(8)
+    for index in range(8):
+        compute_loss(model, x[index : index + 1], y[index : index + 1]).backward()
         batching.step()
-    assert seen == [(0.9, 0.999), (0.9, 0.999**3)]
+    assert betas == [(0.9, 0.999), (0.9, 0.999**3)]
     assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
 
 
-def test_measures_every_third_step_alone() -> None:
-    model, records = network(), []
+def test_measure_every_skips_noise_measurement_between_intervals() -> None:
+    model, records = make_network(), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     batching = Batching(
         model, optimizer, max_batch=2, first_batch=2, measure_every=3, log=records.append
     )
-    x, y = examples(14)
+    x, y = make_examples(14)
     for number in range(14):
-        loss_of(model, x[number : number + 1], y[number : number + 1]).backward()
+        compute_loss(model, x[number : number + 1], y[number : number + 1]).backward()
         batching.step()
     assert [record["cosine"] is not None for record in records] == [True, False, False] * 2 + [True]
 
 
-def test_gradients_that_stay_infinite_end_the_training() -> None:
-    model = network()
-    before = [one.clone() for one in model.parameters()]
+def test_batching_fails_after_30_consecutive_non_finite_steps() -> None:
+    model = make_network()
+    before = [param.clone() for param in model.parameters()]
     batching = Batching(model, torch.optim.SGD(model.parameters(), lr=0.1))
-    x, y = examples(4)
+    x, y = make_examples(4)
 
     def train() -> None:
         for _ in range(100):
-            (loss_of(model, x, y) * float("nan")).backward()
+            (compute_loss(model, x, y) * float("nan")).backward()
             batching.step()
 
     with pytest.warns(UserWarning, match="step 1: "):  # noqa: SIM117
         with pytest.raises(WorkFailed, match=r"^step 30: "):
             train()
-    for ours, first in zip(model.parameters(), before, strict=True):
-        assert torch.equal(ours, first)
+    for actual, initial in zip(model.parameters(), before, strict=True):
+        assert torch.equal(actual, initial)
 
 
-def test_another_number_of_processes_goes_on_and_says_so() -> None:
-    model = network()
+def test_load_state_dict_warns_when_world_size_differs() -> None:
+    model = make_network()
     batching = Batching(model, torch.optim.SGD(model.parameters(), lr=0.1), max_batch=64)
     state = {**batching.state_dict(), "num_ranks": 4, "batch": 24.0}
     with pytest.warns(UserWarning, match="saved with 4 processes and loaded with 1"):

@@ -1,4 +1,4 @@
-"""The noise scale from the norms of parts, against gradients whose noise is known."""
+"""`GradientNoise` estimates, checked against gradients with known noise."""
 
 import copy
 import functools
@@ -12,8 +12,8 @@ from mlscale.batching.noise import GradientNoise, NoiseEstimate
 from mlscale.core.errors import UserError
 
 
-class Direction(nn.Module):
-    """Its loss, the mean of x_i w, has the gradient that the samples x_i have as their mean."""
+class LinearLoss(nn.Module):
+    """The loss mean(x_i . w), whose gradient is the mean of the samples x_i."""
 
     def __init__(self, dimensions: int) -> None:
         super().__init__()
@@ -24,50 +24,56 @@ class Direction(nn.Module):
 
 
 @functools.cache
-def measured(noise_scale: float, parts: tuple[int, ...], repeats: int = 20) -> NoiseEstimate:
-    """Return the mean of repeated measurements, the gradient having length 1.
+def measure_mean_noise(
+    noise_scale: float, parts: tuple[int, ...], repeats: int = 20
+) -> NoiseEstimate:
+    """Average repeated noise estimates of a true gradient of norm 1.
 
-    A part of n samples has a gradient drawn around it with a variance of noise_scale / n in all,
-    which one sample of that variance gives as well.
+    A micro-batch of n samples has a gradient with total variance noise_scale / n, which is
+    simulated by a single sample with that variance.
     """
     dimensions, rng = 20_000, torch.Generator().manual_seed(len(parts))
-    model = Direction(dimensions)
+    model = LinearLoss(dimensions)
     noise = GradientNoise(model)
     gradient_D = torch.zeros(dimensions)
     gradient_D[0] = 1
-    found = []
+    estimates = []
     for _ in range(repeats):
         for samples in parts:
-            draw_D = torch.randn(dimensions, generator=rng)
-            x_D = gradient_D + draw_D * (noise_scale / dimensions / samples) ** 0.5
-            share = samples / sum(parts)
-            (share * model(x_D[None])).backward()
-            noise.add_part(samples, weight=share)
-        found.append(noise.measure())
+            noise_D = torch.randn(dimensions, generator=rng)
+            x_D = gradient_D + noise_D * (noise_scale / dimensions / samples) ** 0.5
+            weight = samples / sum(parts)
+            (weight * model(x_D[None])).backward()
+            noise.add_part(samples, weight=weight)
+        estimates.append(noise.measure())
         model.zero_grad()
-    squared, trace, batch = np.mean(found, axis=0)
+    squared, trace, batch = np.mean(estimates, axis=0)
     return NoiseEstimate(squared, trace, batch)
 
 
 @pytest.mark.parametrize("parts", [(32, 32), (21, 21, 22), (8,) * 8, (4, 8, 16, 36)])
-def test_noise_of_known_gradients(parts: tuple[int, ...]) -> None:
-    found = measured(200.0, parts)
-    assert found.samples == 64
-    assert found.trace == pytest.approx(200, rel=0.02)
-    assert found.squared_gradient == pytest.approx(1, abs=0.06)
+def test_gradient_noise_recovers_known_trace_and_norm(parts: tuple[int, ...]) -> None:
+    estimate = measure_mean_noise(200.0, parts)
+    assert estimate.samples == 64
+    assert estimate.trace == pytest.approx(200, rel=0.02)
+    assert estimate.squared_gradient == pytest.approx(1, abs=0.06)
     # 1 / (1 + 2 * 200 / 64)
-    assert found.cosine == pytest.approx(0.138, abs=0.01)
+    assert estimate.cosine == pytest.approx(0.138, abs=0.01)
 
 
 @pytest.mark.parametrize(
     ("noise_scale", "batch", "cosine"), [(200, 256, 0.390), (50, 256, 0.719), (1000, 1024, 0.339)]
 )
-def test_cosine_between_halves(noise_scale: float, batch: int, cosine: float) -> None:
-    assert measured(noise_scale, (batch // 2, batch // 2)).cosine == pytest.approx(cosine, abs=0.01)
+def test_noise_estimate_cosine_matches_half_batch_formula(
+    noise_scale: float, batch: int, cosine: float
+) -> None:
+    assert measure_mean_noise(noise_scale, (batch // 2, batch // 2)).cosine == pytest.approx(
+        cosine, abs=0.01
+    )
 
 
-class Tied(nn.Module):
-    """Uses one matrix twice."""
+class TiedWeightsModel(nn.Module):
+    """A model with two layers that share one weight matrix."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,13 +85,17 @@ class Tied(nn.Module):
         return self.second(self.first(x_BD).tanh()).square().mean()
 
 
-def slow_estimate(model: nn.Module, parts: list[torch.Tensor]) -> tuple[float, float]:
-    """Return |G|^2 and the trace from whole gradients, kept part by part, equally large."""
+def estimate_from_full_gradients(
+    model: nn.Module, parts: list[torch.Tensor]
+) -> tuple[float, float]:
+    """Estimate |G|^2 and the covariance trace from the stored gradients of equal micro-batches."""
     gradients = []
     for part in parts:
-        own = copy.deepcopy(model)
-        own(part).backward()
-        gradients.append(torch.cat([one.grad.flatten() for one in own.parameters()]).double())
+        replica = copy.deepcopy(model)
+        replica(part).backward()
+        gradients.append(
+            torch.cat([param.grad.flatten() for param in replica.parameters()]).double()
+        )
     stacked = torch.stack(gradients)
     size, num = len(parts[0]), len(parts)
     trace = float(stacked.var(dim=0, unbiased=True).sum()) * size
@@ -93,35 +103,35 @@ def slow_estimate(model: nn.Module, parts: list[torch.Tensor]) -> tuple[float, f
 
 
 @pytest.mark.parametrize("num_parts", [2, 3, 5])
-def test_equals_whole_gradients_with_shared_weights(num_parts: int) -> None:
+def test_gradient_noise_matches_full_gradient_estimate_with_tied_weights(num_parts: int) -> None:
     torch.manual_seed(0)
-    model, parts = Tied(), [torch.randn(4, 6) for _ in range(num_parts)]
+    model, parts = TiedWeightsModel(), [torch.randn(4, 6) for _ in range(num_parts)]
     noise = GradientNoise(model)
     for part in parts:
         model(part).backward()
         noise.add_part(4)
-    found = noise.measure()
-    squared, trace = slow_estimate(model, parts)
-    assert found is not None
-    assert found.squared_gradient == pytest.approx(squared, rel=1e-4)
-    assert found.trace == pytest.approx(trace, rel=1e-4)
+    estimate = noise.measure()
+    squared, trace = estimate_from_full_gradients(model, parts)
+    assert estimate is not None
+    assert estimate.squared_gradient == pytest.approx(squared, rel=1e-4)
+    assert estimate.trace == pytest.approx(trace, rel=1e-4)
 
 
-def test_scaled_losses_measure_the_same() -> None:
+def test_gradient_noise_is_invariant_to_loss_scale() -> None:
     torch.manual_seed(0)
-    found = []
+    estimates = []
     for scale in (1.0, 1024.0):
-        model, rng = Direction(50), torch.Generator().manual_seed(1)
+        model, rng = LinearLoss(50), torch.Generator().manual_seed(1)
         noise = GradientNoise(model)
         for _ in range(4):
             (scale * model(torch.randn(8, 50, generator=rng))).backward()
             noise.add_part(8, weight=scale)
-        found.append(noise.measure())
-    assert found[0] == pytest.approx(found[1], rel=1e-5)
+        estimates.append(noise.measure())
+    assert estimates[0] == pytest.approx(estimates[1], rel=1e-5)
 
 
-def test_a_single_part_and_infinite_gradients_say_nothing() -> None:
-    model = Direction(3)
+def test_gradient_noise_is_none_for_single_micro_batch_or_infinite_gradient() -> None:
+    model = LinearLoss(3)
     noise = GradientNoise(model)
     model(torch.ones(2, 3)).backward()
     noise.add_part(2)
@@ -132,10 +142,10 @@ def test_a_single_part_and_infinite_gradients_say_nothing() -> None:
     assert noise.measure() is None
 
 
-def test_what_cannot_be_measured_is_refused() -> None:
+def test_gradient_noise_rejects_frozen_model_and_repeated_backward() -> None:
     with pytest.raises(UserError, match="no trainable parameter"):
         GradientNoise(nn.Linear(2, 2).requires_grad_(False))
-    model = Direction(3)
+    model = LinearLoss(3)
     noise = GradientNoise(model)
     for _ in range(2):
         model(torch.ones(2, 3)).backward()

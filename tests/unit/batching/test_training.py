@@ -1,4 +1,4 @@
-"""A task learned in changing batches: every example in turn, and the same after a break."""
+"""The `batch` commands' trainer and result computations."""
 
 import dataclasses
 
@@ -21,12 +21,12 @@ from mlscale.core.training.order import Order
 CONFIG = TrainConfig(task="digits", max_train=200, epochs=2, evaluations=4)
 
 
-def trainer(config: TrainConfig, records: list) -> Trainer:
+def make_trainer(config: TrainConfig, records: list) -> Trainer:
     torch.set_num_threads(1)
     return Trainer(config, make_task("digits", max_train=200), "cpu", records.append)
 
 
-def test_each_pass_takes_every_example_once() -> None:
+def test_example_order_visits_each_example_once_per_epoch() -> None:
     order = Order(10, seed=3)
     taken = np.concatenate([order.take(begin, 4) for begin in range(0, 40, 4)])
     for epoch in taken.reshape(4, 10):
@@ -34,15 +34,15 @@ def test_each_pass_takes_every_example_once() -> None:
     assert not np.array_equal(taken[:10], taken[10:20])
 
 
-def test_learns_the_same_after_a_break() -> None:
+def test_adaptive_batch_trainer_resumes_exactly() -> None:
     whole, first, second = [], [], []
-    unbroken = trainer(CONFIG, whole)
-    while unbroken.step < unbroken.last_step:
-        unbroken.advance()
-    before = trainer(CONFIG, first)
+    uninterrupted = make_trainer(CONFIG, whole)
+    while uninterrupted.step < uninterrupted.last_step:
+        uninterrupted.advance()
+    before = make_trainer(CONFIG, first)
     while before.step < 150:
         before.advance()
-    after = trainer(CONFIG, second)
+    after = make_trainer(CONFIG, second)
     after.load(*before.saved())
     while after.step < after.last_step:
         after.advance()
@@ -50,45 +50,47 @@ def test_learns_the_same_after_a_break() -> None:
     assert whole[-1]["step"] == 400
     assert {record["batch"] for record in whole} != {16}
     assert sum("test_loss" in record for record in whole) == 4
-    for ours, theirs in zip(after.model.parameters(), unbroken.model.parameters(), strict=True):
-        assert torch.equal(ours, theirs)
+    for actual, expected in zip(
+        after.model.parameters(), uninterrupted.model.parameters(), strict=True
+    ):
+        assert torch.equal(actual, expected)
 
 
-def test_a_loss_that_is_no_number_names_what_helps() -> None:
-    wild = trainer(dataclasses.replace(CONFIG, lr=1e30, controller="fixed"), [])
-    with pytest.raises(WorkFailed, match="no finite number") as error:  # noqa: PT012
-        while wild.step < wild.last_step:
-            wild.advance()
+def test_adaptive_batch_trainer_suggests_lower_lr_on_divergence() -> None:
+    diverging = make_trainer(dataclasses.replace(CONFIG, lr=1e30, controller="fixed"), [])
+    with pytest.raises(WorkFailed, match="not finite") as error:  # noqa: PT012
+        while diverging.step < diverging.last_step:
+            diverging.advance()
     assert "--lr" in error.value.hint
 
 
-def test_forecast_by_hand() -> None:
-    """100 steps of 64 at a noise scale of 64: fewest steps 50, fewest samples 3,200."""
+def test_forecast_batch_sizes_matches_closed_form() -> None:
+    """100 steps of 64 at a noise scale of 64 imply minimums of 50 steps and 3,200 samples."""
     rows = {row["batch"]: row for row in forecast_batch_sizes(64, 100, 64.0)}
     assert rows[64] == {"batch": 64, "steps": 100, "samples": 6400}
     assert rows[128] == {"batch": 128, "steps": 75, "samples": 9600}
     assert rows[16] == {"batch": 16, "steps": 250, "samples": 4000}
 
 
-def test_noise_is_a_ratio_of_means() -> None:
+def test_estimate_noise_scale_is_ratio_of_means() -> None:
     records = [{"trace": 10.0, "squared_gradient": 1.0}, {"trace": 30.0, "squared_gradient": 3.0}]
     assert estimate_noise_scale(records) == {"noise_scale": 10.0, "low": 0.0, "high": None}
     hidden = [{"trace": 10.0, "squared_gradient": -1.0}]
     assert estimate_noise_scale(hidden)["noise_scale"] is None
 
 
-def test_branches_are_judged_by_their_interval() -> None:
+def test_compare_branches_classifies_by_confidence_interval() -> None:
     losses = {64: (1.0, 1.1, 1.2), 128: (1.001, 1.102, 1.201), 256: (1.1, 1.21, 1.3)}
     records = [
         {"branch": batch, "order": order, "test_loss": loss}
-        for batch, own in losses.items()
-        for order, loss in enumerate(own)
+        for batch, branch_losses in losses.items()
+        for order, loss in enumerate(branch_losses)
     ]
     verdicts = {row["batch"]: row["verdict"] for row in compare_branches(records, 64)}
     assert verdicts == {64: "as before", 128: "no harm", 256: "harm"}
 
 
-def test_the_best_learning_rate_is_that_of_most_seeds() -> None:
+def test_best_learning_rate_excludes_rates_with_diverged_seeds() -> None:
     def run(loss: float) -> list:
         tested = {"step": 8, "steps": 1, "batch": 8, "test_loss": loss, "accuracy": 0.5}
         rounds = {"rounds_1": 1, "rounds_8": 1, "rounds_64": 1}
@@ -105,8 +107,8 @@ def test_the_best_learning_rate_is_that_of_most_seeds() -> None:
     assert (row["lr"], row["test_loss"]["mean"]) == (0.1, pytest.approx(2.1))
 
 
-def test_settings_that_do_not_go_together() -> None:
+def test_batch_size_must_fit_micro_batch_and_dataset() -> None:
     with pytest.raises(UserError, match="less than two micro-batches"):
         ProbeConfig(batch=8, micro_batch=8)
     with pytest.raises(UserError, match="fewer than a micro-batch"):
-        trainer(dataclasses.replace(CONFIG, micro_batch=300, batch=600), [])
+        make_trainer(dataclasses.replace(CONFIG, micro_batch=300, batch=600), [])

@@ -1,4 +1,4 @@
-"""A text of real sentences, tokenizers trained on it, and settings and models of a moment."""
+"""Shared fixtures: an English corpus, tokenizers trained on it, and tiny configs and models."""
 
 import dataclasses
 import decimal
@@ -26,7 +26,7 @@ from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.train.vocabularies import train_vocabulary
 from mlscale.tokenize.train.words import Words
 
-MODULES = (statistics, decimal, typing, dataclasses)
+CORPUS_MODULES = (statistics, decimal, typing, dataclasses)
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -35,39 +35,39 @@ def _one_thread() -> None:
 
 
 @cache
-def sentences() -> str:
+def read_corpus() -> str:
     texts = [
         text
-        for module in MODULES
+        for module in CORPUS_MODULES
         for text in docstrings(Path(str(module.__file__)).read_text(encoding="utf-8"))
     ]
     return "\n".join(texts)
 
 
 @cache
-def trained(spaces: str) -> tuple[Variant, object]:
+def train_bpe(spaces: str) -> tuple[Variant, object]:
     words = Words()
-    words.add(sentences())
+    words.add(read_corpus())
     variant = Variant(model="bpe", spaces=spaces)  # type: ignore[arg-type]
     return variant, train_vocabulary(variant, words, 500)
 
 
 @pytest.fixture(scope="session")
 def text() -> str:
-    return sentences()
+    return read_corpus()
 
 
 @pytest.fixture(scope="session")
 def make_tokenizer() -> Callable[[str], Tokenizer]:
-    return lambda spaces: tokenizer_from(*trained(spaces))  # type: ignore[arg-type]
+    return lambda spaces: tokenizer_from(*train_bpe(spaces))  # type: ignore[arg-type]
 
 
 @pytest.fixture(scope="session")
-def tokenizer_folder(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+def write_tokenizer_dir(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     def write(spaces: str) -> Path:
         folder = tmp_path_factory.mktemp("tokenizer") / f"bpe-{spaces}"
         folder.mkdir()
-        for name, content in files_of(*trained(spaces)).items():  # type: ignore[arg-type]
+        for name, content in files_of(*train_bpe(spaces)).items():  # type: ignore[arg-type]
             (folder / name).write_text(content, encoding="utf-8")
         return folder
 
@@ -76,7 +76,7 @@ def tokenizer_folder(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str]
 
 @pytest.fixture
 def config(tokenizer_folder: Callable[[str], Path], tmp_path: Path, text: str) -> RunConfig:
-    """Return settings of a training of a few steps on some of the sentences."""
+    """Return a config that trains for a few steps on part of the corpus."""
     corpus = tmp_path / "text.txt"
     corpus.write_text(text[:30_000], encoding="utf-8")
     return RunConfig(
@@ -97,8 +97,8 @@ def config(tokenizer_folder: Callable[[str], Path], tmp_path: Path, text: str) -
 
 
 @pytest.fixture
-def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the smallest scale smaller still."""
+def tiny_model_scale(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shrink the `very-low` model size to one layer with hidden size 16."""
     monkeypatch.setitem(
         MODEL_SCALES,
         "very-low",
@@ -107,16 +107,18 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def model_folder(tokenizer_folder: Callable[[str], Path], tmp_path: Path) -> Callable[[str], Path]:
+def write_model_dir(
+    tokenizer_folder: Callable[[str], Path], tmp_path: Path
+) -> Callable[[str], Path]:
     def write(boundary: str) -> Path:
-        way, tokenizer = get_boundary_method(boundary), load_tokenizer(tokenizer_folder("prime"))
+        method, tokenizer = get_boundary_method(boundary), load_tokenizer(tokenizer_folder("prime"))
         specials = find_special_token_ids(tokenizer)
-        rows = way.table.rows if way.table else None
-        made = make_masked_lm(
+        rows = method.table.rows if method.table else None
+        model = make_masked_lm(
             "roberta", "very-low", vocabulary_size=500, specials=specials, table_rows=rows
         )
         opened = open_run("pretrain.run", Seeded(), out=tmp_path / "run")
-        export_model(made, tokenizer, way.stream, way.name, opened)
+        export_model(model, tokenizer, method.stream, method.name, opened)
         return tmp_path / "run" / "model"
 
     return write

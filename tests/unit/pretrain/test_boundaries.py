@@ -18,7 +18,7 @@ from mlscale.pretrain.boundaries import (
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-WORDS = WordAlignment(
+ALIGNMENT = WordAlignment(
     word_N=np.array([0, 0, -1, 1, 2, 2, 2]), in_word_N=np.array([0, 1, -1, 0, 0, 1, 2])
 )
 
@@ -31,17 +31,17 @@ WORDS = WordAlignment(
         ("subword-index", [1, 2, 0, 1, 1, 2, 3]),
     ],
 )
-def test_rows_of_tables(name: str, rows: list[int]) -> None:
+def test_boundary_embedding_ids_match_word_alignment(name: str, rows: list[int]) -> None:
     table = get_boundary_method(name).table
     assert table is not None
-    assert table.row_of(WORDS).tolist() == rows
+    assert table.row_of(ALIGNMENT).tolist() == rows
     far = WordAlignment(word_N=np.array([10**6]), in_word_N=np.array([10**6]))
     assert int(table.row_of(far)[0]) < table.rows
 
 
-def test_words_are_masked_whole_as_often_as_tokens() -> None:
-    place = np.arange(90_000)
-    words = WordAlignment(word_N=place // 3, in_word_N=place % 3)
+def test_whole_word_masking_has_same_rate_as_token_masking() -> None:
+    index = np.arange(90_000)
+    words = WordAlignment(word_N=index // 3, in_word_N=index % 3)
     for choose in (sample_token_mask, sample_whole_word_mask):
         chosen_N = choose(words, 0.15, np.random.default_rng(1))
         assert chosen_N.mean() == pytest.approx(0.15, abs=0.01)
@@ -52,26 +52,28 @@ def test_words_are_masked_whole_as_often_as_tokens() -> None:
     assert not sample_whole_word_mask(spaces, 0.9, np.random.default_rng(1)).any()
 
 
-def test_each_way_takes_its_tokenizers(make_tokenizer: Callable[[str], Tokenizer]) -> None:
+def test_boundary_methods_accept_only_compatible_tokenizers(
+    make_tokenizer: Callable[[str], Tokenizer],
+) -> None:
     marked, plain = make_tokenizer("default"), make_tokenizer("prime")
     for name, boundary in BOUNDARY_METHODS.items():
         good, bad = (marked, plain) if name == "marker" else (plain, marked)
         check_tokenizer_compatibility(boundary, good)
-        with pytest.raises(UserError, match=f"--boundary {name} needs"):
+        with pytest.raises(UserError, match=f"--boundary {name} requires"):
             check_tokenizer_compatibility(boundary, bad)
 
 
-def test_a_tokenizer_that_joins_words_is_refused(tmp_path: Path) -> None:
+def test_tokenizer_with_multiword_tokens_is_rejected(tmp_path: Path) -> None:
     merges = [("d", " "), ("d ", "b")]
     pieces = [*"Wordbunaies,gvt:hm. ", "d ", "d b"]
-    backend = Backend(models.BPE({one: n for n, one in enumerate(pieces)}, merges))
+    backend = Backend(models.BPE({piece: n for n, piece in enumerate(pieces)}, merges))
     backend.save(str(tmp_path / "tokenizer.json"))
     tokenizer = load_tokenizer(tmp_path / "tokenizer.json")
-    with pytest.raises(UserError, match="may be of several words"):
+    with pytest.raises(UserError, match="span several words"):
         check_tokenizer_compatibility(get_boundary_method("binary"), tokenizer)
 
 
-def test_an_unknown_way_is_answered_with_the_nearest() -> None:
+def test_unknown_boundary_method_suggests_closest_name() -> None:
     with pytest.raises(UserError, match="unknown boundary 'binry'") as caught:
         get_boundary_method("binry")
     assert "did you mean 'binary'?" in str(caught.value.hint)

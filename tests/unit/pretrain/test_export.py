@@ -1,4 +1,4 @@
-"""Tokenizers of others, written beside the models that were trained with them."""
+"""Export of third-party tokenizers with a model, and atomic model directory writes."""
 
 import json
 from collections.abc import Callable
@@ -17,47 +17,47 @@ from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 TEXT = "to read numbers"
 
 
-def written(tokenizer: Tokenizer, folder: Path) -> Any:
-    """Return what transformers reads of a tokenizer beside a model of 64 tokens."""
+def export_and_reload(tokenizer: Tokenizer, folder: Path) -> Any:
+    """Export a tokenizer for a 64-token model and load it with `AutoTokenizer`."""
     folder.mkdir()
     write_tokenizer(tokenizer, "kept", folder, 64)
     return AutoTokenizer.from_pretrained(folder)
 
 
-def test_a_tokenizer_of_another_name_is_written_as_transformers_looks_for_it(
+def test_write_tokenizer_exports_custom_named_file_as_tokenizer_json(
     tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    own = tmp_path / "my-pieces.json"
-    own.write_text((tokenizer_folder("default") / "tokenizer.json").read_text())
+    custom_file = tmp_path / "my-pieces.json"
+    custom_file.write_text((tokenizer_folder("default") / "tokenizer.json").read_text())
     (tmp_path / "tokenizer.json").write_text("of another model")
     (tmp_path / "tokenizer_config.json").write_text("of another model")
-    tokenizer = load_tokenizer(own)
-    read = written(tokenizer, tmp_path / "model")
+    tokenizer = load_tokenizer(custom_file)
+    reloaded = export_and_reload(tokenizer, tmp_path / "model")
     expected = tokenizer.encode(TEXT).ids_T.tolist()
-    assert read.encode(TEXT, add_special_tokens=False) == expected
+    assert reloaded.encode(TEXT, add_special_tokens=False) == expected
 
 
-def test_special_tokens_that_no_file_names_are_written(tmp_path: Path) -> None:
+def test_write_tokenizer_adds_implicit_special_tokens(tmp_path: Path) -> None:
     pieces = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "to", "read", "number", "##s"]
     (tmp_path / "vocab.txt").write_text("\n".join(pieces))
-    read = written(load_tokenizer(tmp_path), tmp_path / "model")
-    assert read.encode(TEXT) == [2, 5, 6, 7, 8, 3]  # framed, as the model was trained
+    read = export_and_reload(load_tokenizer(tmp_path), tmp_path / "model")
+    assert read.encode(TEXT) == [2, 5, 6, 7, 8, 3]  # with [CLS] and [SEP], as in training
     assert (read.mask_token, read.pad_token, read.unk_token) == ("[MASK]", "[PAD]", "[UNK]")
     assert read.model_max_length == 64
 
 
-def test_what_lies_beside_a_tokenizer_json_goes_with_it(
+def test_write_tokenizer_keeps_adjacent_tokenizer_config(
     tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
     file = tmp_path / "tokenizer.json"
     file.write_text((tokenizer_folder("default") / "tokenizer.json").read_text())
     settings = {"model_max_length": 32, "tokenizer_class": "BertTokenizer"}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
-    read = written(load_tokenizer(tmp_path), tmp_path / "model")
+    read = export_and_reload(load_tokenizer(tmp_path), tmp_path / "model")
     assert (read.model_max_length, read.mask_token) == (32, "[MASK]")
 
 
-def test_a_full_disk_leaves_the_model_that_was_there(tmp_path: Path) -> None:
+def test_staged_directory_keeps_existing_model_when_disk_is_full(tmp_path: Path) -> None:
     (tmp_path / "model").mkdir()
     (tmp_path / "model" / "config.json").write_text("whole")
 
@@ -68,5 +68,5 @@ def test_a_full_disk_leaves_the_model_that_was_there(tmp_path: Path) -> None:
 
     with pytest.raises(WorkFailed, match="No space left on device"):
         write()
-    assert [one.name for one in tmp_path.iterdir()] == ["model"]
+    assert [path.name for path in tmp_path.iterdir()] == ["model"]
     assert (tmp_path / "model" / "config.json").read_text() == "whole"

@@ -9,7 +9,7 @@ from transformers import AutoTokenizer, RobertaConfig, RobertaForMaskedLM
 
 from mlscale.core.engine.jobs import Finished, Recorded
 from mlscale.core.runs import open_run
-from mlscale.pretrain.data import text as corpus
+from mlscale.pretrain.data import corpus
 from mlscale.pretrain.finetune import run as finetune
 from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.job import run_finetune_job

@@ -12,7 +12,7 @@ from transformers import AutoTokenizer, BertConfig, BertForMaskedLM
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.pretrain.boundaries import WordAlignment
-from mlscale.pretrain.data.framing import build_model_input
+from mlscale.pretrain.data.model_inputs import build_model_input
 from mlscale.pretrain.data.tokenizer import find_special_token_ids
 from mlscale.pretrain.export import write_tokenizer
 from mlscale.pretrain.model.batches import MaskedTokens, pack_sequences, split_into_sequences
@@ -29,7 +29,7 @@ TEXTS = ["a  longer text,\nwith words", "one"]
 
 
 @pytest.mark.parametrize("boundary", ["none", "subword-index", "space-token"])
-def test_a_trained_model_reads_text_as_in_training(
+def test_loaded_encoder_hidden_states_match_packed_training_inputs(
     boundary: str, config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(
@@ -42,14 +42,14 @@ def test_a_trained_model_reads_text_as_in_training(
     opened.finish(run(config, opened))
     trained = load_trained(tmp_path / "run")
     assert trained.boundary.name == boundary
-    began = make_masked_lm(
+    initial = make_masked_lm(
         config.architecture,
         "very-low",
         vocabulary_size=500,
         specials=trained.specials,
         seed=config.seed,
     )
-    for one, other in zip(trained.model.parameters(), began.parameters(), strict=False):
+    for one, other in zip(trained.model.parameters(), initial.parameters(), strict=False):
         assert not torch.equal(one, other)
     inputs = trained.inputs(TEXTS)
     with torch.no_grad():
@@ -68,14 +68,14 @@ def test_a_trained_model_reads_text_as_in_training(
     enable_packed_attention(trained.model)
     objective = PretrainingObjective(trained.model, has_head=False, head_weight=1.0)
     with torch.no_grad():
-        packed = objective._hidden(move_batch_to_device(batch, "cpu"))
-    long, short = sizes + 2  # the short one stands first
+        packed = objective._encode(move_batch_to_device(batch, "cpu"))
+    long, short = sizes + 2  # the shorter sequence is packed first
     torch.testing.assert_close(packed[:short], hidden[1, :short])
     torch.testing.assert_close(packed[short : short + long], hidden[0])
 
 
-def of_others(folder: Path, tokenizer: Path, *, positions: int = 512) -> LoadedEncoder:
-    shape = BertConfig(
+def load_third_party_bert(folder: Path, tokenizer: Path, *, positions: int = 512) -> LoadedEncoder:
+    config = BertConfig(
         vocab_size=500,
         hidden_size=16,
         num_hidden_layers=1,
@@ -83,24 +83,24 @@ def of_others(folder: Path, tokenizer: Path, *, positions: int = 512) -> LoadedE
         intermediate_size=16,
         max_position_embeddings=positions,
     )
-    BertForMaskedLM(shape).save_pretrained(folder)
+    BertForMaskedLM(config).save_pretrained(folder)
     shutil.copy(tokenizer / "tokenizer.json", folder)
     return load_trained(folder)
 
 
-def test_a_text_is_no_longer_than_what_a_model_reads(
+def test_loaded_encoder_truncates_to_model_max_length(
     tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    trained = of_others(tmp_path, tokenizer_folder("default"), positions=20)
+    trained = load_third_party_bert(tmp_path, tokenizer_folder("default"), positions=20)
     for text in ("word " * 99, "word " * 8):
         batch = trained.batch(trained.read([[text]]), multiple=16)
         assert trained.model(**batch).logits.shape[1] <= 20
 
 
-def test_a_model_of_others_is_told_which_of_two_texts_a_token_is_of(
+def test_third_party_encoder_receives_token_type_ids_for_pairs(
     tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    trained = of_others(tmp_path, tokenizer_folder("default"))
+    trained = load_third_party_bert(tmp_path, tokenizer_folder("default"))
     (pair,) = trained.read([["one text", "the other"]])
     batch = trained.batch([pair, *trained.read([["one text"]])])
     first = int(batch["attention_mask"][1].sum())
@@ -114,22 +114,22 @@ def test_a_model_of_others_is_told_which_of_two_texts_a_token_is_of(
     assert trained.model(**batch).logits.shape[-1] == 500
 
 
-def test_two_texts_are_joined_and_cut_as_with_the_tokenizer_that_is_written(
+def test_pair_truncation_matches_exported_tokenizer(
     tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
     tokenizer = load_tokenizer(tokenizer_folder("prime"))
     write_tokenizer(tokenizer, "removed", tmp_path, 20)
-    theirs = AutoTokenizer.from_pretrained(tmp_path)
+    reference = AutoTokenizer.from_pretrained(tmp_path)
     specials = find_special_token_ids(tokenizer)
     for sizes in ((30, 4), (4, 30), (30, 30), (9, 8), (8, 10), (2, 3)):
-        one, other = (word * size for word, size in zip(("a ", "b "), sizes, strict=True))
-        encoded = tokenizer.encode_all([one, other], stream="removed")
-        framed = build_model_input(encoded, specials, None, 20)
-        assert framed.ids_T.tolist() == theirs(one, other, truncation=True)["input_ids"]
-        assert framed.is_cut is (sum(sizes) > 17)
+        first, second = (word * size for word, size in zip(("a ", "b "), sizes, strict=True))
+        encoded = tokenizer.encode_all([first, second], stream="removed")
+        tokenized = build_model_input(encoded, specials, None, 20)
+        assert tokenized.ids_T.tolist() == reference(first, second, truncation=True)["input_ids"]
+        assert tokenized.is_cut is (sum(sizes) > 17)
 
 
-def test_code_in_a_folder_is_neither_run_nor_asked_about(
+def test_load_trained_never_runs_or_prompts_for_remote_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("builtins.input", lambda *_: pytest.fail("asked"))
@@ -137,19 +137,19 @@ def test_code_in_a_folder_is_neither_run_nor_asked_about(
     shape = {"model_type": "theirs", "auto_map": classes}
     (tmp_path / "config.json").write_text(json.dumps(shape))
     (tmp_path / "theirs.py").write_text("raise SystemExit")
-    with pytest.raises(UserError, match="cannot be read"):
+    with pytest.raises(UserError, match="cannot load"):
         load_trained(tmp_path)
     config = FillConfig(texts=("[MASK]",), ckpt=tmp_path)
-    with pytest.raises(UserError, match="cannot be read"):
+    with pytest.raises(UserError, match="cannot load"):
         fill.run(config, Run("pretrain.fill", config))
 
 
-def test_what_is_no_model_is_refused(tmp_path: Path) -> None:
+def test_load_trained_rejects_directory_without_model(tmp_path: Path) -> None:
     unfinished = tmp_path / "run"
     open_run("pretrain.run", RunConfig(), out=unfinished)
     for path in (tmp_path, unfinished):
-        with pytest.raises(UserError, match="has no trained model"):
+        with pytest.raises(UserError, match="no trained model"):
             load_trained(path)
     (tmp_path / "config.json").write_text('{"model_type": "bert"}')
-    with pytest.raises(UserError, match="cannot be read"):
+    with pytest.raises(UserError, match="cannot load"):
         load_trained(tmp_path)

@@ -8,7 +8,7 @@ from mlscale.core.data.text_files import read_text
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.tasks.base import make_task
 from mlscale.pretrain.finetune.tasks.files import find_split_files
-from mlscale.pretrain.finetune.tasks.kinds import RawExample, resolve_labels
+from mlscale.pretrain.finetune.tasks.labels import RawExample, resolve_labels
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

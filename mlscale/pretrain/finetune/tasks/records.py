@@ -11,7 +11,7 @@ from mlscale.core.data.header import blank
 from mlscale.core.data.numbers import Decimal, parse_number
 from mlscale.core.errors import UserError
 from mlscale.pretrain.finetune.tasks.base import make_task, normalize_split_tags
-from mlscale.pretrain.finetune.tasks.kinds import RawExample, resolve_labels
+from mlscale.pretrain.finetune.tasks.labels import RawExample, resolve_labels
 from mlscale.pretrain.finetune.tasks.tags import are_span_tags, join_words
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from mlscale.pretrain.finetune.tasks.columns import KNOWN_COLUMNS, ColumnSelecti
 from mlscale.pretrain.finetune.tasks.conll import load_conll
 from mlscale.pretrain.finetune.tasks.files import find_split_directories, find_split_files
 from mlscale.pretrain.finetune.tasks.hub import GLUE_PRIMARY_METRICS, load_glue, load_hub_task
-from mlscale.pretrain.finetune.tasks.kinds import TASK_TYPES_BY_OPTION
+from mlscale.pretrain.finetune.tasks.labels import TASK_TYPES_BY_OPTION
 from mlscale.pretrain.finetune.tasks.lines import (
     FASTTEXT_LABEL_PREFIX,
     load_class_directories,

@@ -2,5 +2,5 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def _small_models(small: None) -> None:
-    """Fine-tune models of a moment in all tests here."""
+def _use_tiny_models(small: None) -> None:
+    """Use tiny models in all fine-tuning tests."""

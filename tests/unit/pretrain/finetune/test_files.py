@@ -1,4 +1,4 @@
-"""Files in archives of packages: read without writing any, damage told in one line."""
+"""Reading files from package archives in memory, and errors for corrupt archives."""
 
 import bz2
 import io
@@ -15,7 +15,7 @@ from mlscale.pretrain.finetune.tasks.files import read_archive_members, read_tar
 TEXT = b"a line of text\n" * 50
 
 
-def tarred(name: str) -> bytes:
+def make_tar(name: str) -> bytes:
     file = io.BytesIO()
     with tarfile.open(fileobj=file, mode="w:gz") as archive:
         entry = tarfile.TarInfo(name)
@@ -24,16 +24,16 @@ def tarred(name: str) -> bytes:
     return file.getvalue()
 
 
-def zipped(name: str, content: bytes, method: int) -> bytes:
+def make_zip(name: str, content: bytes, method: int) -> bytes:
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w", method) as archive:
         archive.writestr(name, content)
     return file.getvalue()
 
 
-def test_files_come_out_of_every_archive(tmp_path: Path) -> None:
+def test_read_archive_members_supports_zip_and_tar(tmp_path: Path) -> None:
     path = tmp_path / "data"
-    for content in (zipped("a/x.txt", TEXT, zipfile.ZIP_DEFLATED), tarred("a/x.txt")):
+    for content in (make_zip("a/x.txt", TEXT, zipfile.ZIP_DEFLATED), make_tar("a/x.txt")):
         path.write_bytes(content)
         assert read_archive_members(path, r"x\.txt") == {"a/x.txt": TEXT}
 
@@ -41,11 +41,13 @@ def test_files_come_out_of_every_archive(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "whole",
     [
-        *(zipped("x.txt", TEXT, method) for method in (0, 8, 12, 14)),
-        tarred("x.txt"),
+        *(make_zip("x.txt", TEXT, method) for method in (0, 8, 12, 14)),
+        make_tar("x.txt"),
     ],
 )
-def test_a_damaged_archive_is_one_error(tmp_path: Path, whole: bytes) -> None:
+def test_read_archive_members_raises_user_error_for_corrupt_archive(
+    tmp_path: Path, whole: bytes
+) -> None:
     path = tmp_path / "data"
     middle = len(whole) // 3
     damaged = whole[:middle] + bytes(byte ^ 0xFF for byte in whole[middle : middle + 9])
@@ -54,14 +56,14 @@ def test_a_damaged_archive_is_one_error(tmp_path: Path, whole: bytes) -> None:
         read_archive_members(path, r"x\.txt")
 
 
-def test_damage_below_another_archive_too(tmp_path: Path) -> None:
+def test_corrupt_nested_archive_raises_user_error(tmp_path: Path) -> None:
     path = tmp_path / "data"
-    path.write_bytes(zipped("x.bz2", bz2.compress(TEXT)[:-9], zipfile.ZIP_STORED))
+    path.write_bytes(make_zip("x.bz2", bz2.compress(TEXT)[:-9], zipfile.ZIP_STORED))
     with pytest.raises(UserError, match=f"^cannot read {path}: "):
         read_archive_members(path, r"x\.bz2")
     wanted = re.compile("x.txt")
-    assert read_tar_members(tarred("x.txt"), wanted) == {"x.txt": TEXT}
-    with pytest.raises(UserError, match=r"^cannot read the archive within: "):
-        read_tar_members(tarred("x.txt")[:-20], wanted)
-    with pytest.raises(UserError, match="has none of the files"):
-        read_tar_members(tarred("y.txt"), wanted)
+    assert read_tar_members(make_tar("x.txt"), wanted) == {"x.txt": TEXT}
+    with pytest.raises(UserError, match=r"^cannot read the nested archive: "):
+        read_tar_members(make_tar("x.txt")[:-20], wanted)
+    with pytest.raises(UserError, match="none of the expected files"):
+        read_tar_members(make_tar("y.txt"), wanted)

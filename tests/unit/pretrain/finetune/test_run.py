@@ -1,4 +1,4 @@
-"""`mlscale pretrain finetune` with its jobs in this process: what is done is not done again."""
+"""`mlscale pretrain finetune` with in-process jobs: resuming, extending and model selection."""
 
 import dataclasses
 import json
@@ -19,16 +19,16 @@ from mlscale.pretrain.finetune.config import FinetuneConfig
 from mlscale.pretrain.finetune.job import make_paths_absolute, run_finetune_job
 from mlscale.pretrain.finetune.model import get_candidate_dir, select_best_model
 
-DONE: list[str] = []
+EXECUTED_JOBS: list[str] = []
 
 
-class Inline:
-    """An engine that runs one job after another where it is."""
+class InlineEngine:
+    """An engine that runs jobs sequentially in this process."""
 
     def run(self, work: str, jobs: list[Job], finished: Any) -> Iterator[Event]:
         assert work == "mlscale.pretrain.finetune.job:run_finetune_job"
         for job in jobs:
-            DONE.append(job.key)
+            EXECUTED_JOBS.append(job.key)
             for item in run_finetune_job(job.payload, finished[job.key]):
                 if isinstance(item, Progress):
                     yield Progressed(job, item.values)
@@ -41,7 +41,7 @@ class Inline:
 def config(
     model_folder: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> FinetuneConfig:
-    monkeypatch.setattr(study, "engine_for", lambda *_, **__: Inline())
+    monkeypatch.setattr(study, "engine_for", lambda *_, **__: InlineEngine())
     table = tmp_path / "words.csv"
     table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
     return FinetuneConfig(
@@ -49,51 +49,55 @@ def config(
     )
 
 
-def finetune(config: FinetuneConfig, out: Path) -> Result:
-    DONE.clear()
+def run_finetune(config: FinetuneConfig, out: Path) -> Result:
+    EXECUTED_JOBS.clear()
     run = open_run("pretrain.finetune", config, out=out)
     result = study.run(config, run)
     run.finish(result)
     return result
 
 
-def test_more_seeds_and_baselines_join_earlier_ones(config: FinetuneConfig, tmp_path: Path) -> None:
-    first = finetune(config, tmp_path / "tuned")
-    assert DONE == ["trained, seed 0"]
+def test_finetune_runs_only_added_seeds_and_baselines(
+    config: FinetuneConfig, tmp_path: Path
+) -> None:
+    first = run_finetune(config, tmp_path / "tuned")
+    assert EXECUTED_JOBS == ["trained, seed 0"]
     assert first.protocol["measured_on"] == "test"
     more = dataclasses.replace(config, seeds=2, floors=("random-start", "bag-of-words"))
-    result = finetune(more, tmp_path / "tuned")
-    assert DONE == [
+    result = run_finetune(more, tmp_path / "tuned")
+    assert EXECUTED_JOBS == [
         "random-start, seed 0",
         "bag-of-words, seed 0",
         "trained, seed 1",
         "random-start, seed 1",
     ]
-    whole = finetune(more, tmp_path / "at-once")
-    assert result.tables == whole.tables
+    from_scratch = run_finetune(more, tmp_path / "at-once")
+    assert result.tables == from_scratch.tables
     assert result.metrics["bag-of-words/accuracy"].value == 1.0
     assert result.metrics["trained/accuracy"].n == 2
-    own, other = (tmp_path / name / "model" for name in ("tuned", "at-once"))
-    for name in ("config.json", "model.safetensors"):  # of the training that is best on dev
-        assert (own / name).read_bytes() == (other / name).read_bytes()
-    assert result.protocol["model"] == whole.protocol["model"]
+    extended_dir, from_scratch_dir = (tmp_path / name / "model" for name in ("tuned", "at-once"))
+    for name in ("config.json", "model.safetensors"):  # of the run with the best validation score
+        assert (extended_dir / name).read_bytes() == (from_scratch_dir / name).read_bytes()
+    assert result.protocol["model"] == from_scratch.protocol["model"]
     assert not (tmp_path / "tuned" / "kept").exists()
 
 
-def test_the_best_model_is_kept(config: FinetuneConfig, tmp_path: Path) -> None:
+def test_select_best_model_skips_seeds_without_saved_model(
+    config: FinetuneConfig, tmp_path: Path
+) -> None:
     run = open_run("pretrain.finetune", config, out=tmp_path / "tuned")
     outcomes = [{"seed": seed, "dev": dev} for seed, dev in enumerate((0.5, 0.9, 0.9, 0.95))]
-    for seed in range(3):  # that of the last seed is not there, as from an earlier version
+    for seed in range(3):  # the best seed has no saved model, as in earlier versions
         folder = get_candidate_dir(tmp_path / "tuned", seed)
         folder.mkdir(parents=True)
         facts = {"mlscale_finetuned": {"seed": seed}}
         (folder / "config.json").write_text(json.dumps(facts))
     assert select_best_model(run, outcomes) == {"seed": 1}
-    assert run.notes == ["the model of seed 3 was not kept"]
+    assert run.notes == ["no saved model found for seed 3"]
     assert select_best_model(run, outcomes) == {"seed": 1}
 
 
-def test_trainings_take_turns_on_devices(config: FinetuneConfig) -> None:
+def test_finetune_jobs_assign_devices_round_robin(config: FinetuneConfig) -> None:
     config = dataclasses.replace(config, seeds=3)
     jobs = study.make_finetune_jobs(
         config, data="", devices=["cuda:0", "cuda:1"], checkpoint_dir=None
@@ -101,38 +105,40 @@ def test_trainings_take_turns_on_devices(config: FinetuneConfig) -> None:
     assert [job.payload["device"] for job in jobs] == ["cuda:0", "cuda:1", "cuda:0"]
 
 
-def test_texts_that_changed_are_noticed(config: FinetuneConfig) -> None:
+def test_finetune_job_rejects_changed_dataset(config: FinetuneConfig) -> None:
     (job,) = study.make_finetune_jobs(
         config, data="another hash", devices=["cpu"], checkpoint_dir=None
     )
-    with pytest.raises(UserError, match="the texts of words have changed"):
+    with pytest.raises(UserError, match="task words has changed"):
         list(run_finetune_job(job.payload, ()))
 
 
-def test_results_are_not_taken_for_those_of_other_texts(
+def test_finetune_rejects_resuming_with_different_dataset(
     config: FinetuneConfig, tmp_path: Path
 ) -> None:
-    finetune(config, tmp_path / "tuned")
+    run_finetune(config, tmp_path / "tuned")
     table = Path(config.task)
     table.write_text(table.read_text().replace("to write", "to sing"))
-    with pytest.raises(UserError, match="has results for other texts called words"):
-        finetune(config, tmp_path / "tuned")
+    with pytest.raises(UserError, match="different dataset named words"):
+        run_finetune(config, tmp_path / "tuned")
 
 
-def test_names_of_tasks_are_no_paths(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_make_paths_absolute_leaves_task_names_unchanged(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.chdir(tmp_path)
-    given = FinetuneConfig(ckpt=Path("run"), task="movies", data=Path("archive"))
-    found = make_paths_absolute(given)
-    assert (found.ckpt, found.task, found.data) == (
+    config = FinetuneConfig(ckpt=Path("run"), task="movies", data=Path("archive"))
+    resolved = make_paths_absolute(config)
+    assert (resolved.ckpt, resolved.task, resolved.data) == (
         tmp_path / "run",
         "movies",
         tmp_path / "archive",
     )
-    for task, whole in (("hf:a/b", "hf:a/b"), ("a/b.csv", str(tmp_path / "a" / "b.csv"))):
-        assert make_paths_absolute(dataclasses.replace(given, task=task)).task == whole
+    for task, expected in (("hf:a/b", "hf:a/b"), ("a/b.csv", str(tmp_path / "a" / "b.csv"))):
+        assert make_paths_absolute(dataclasses.replace(config, task=task)).task == expected
 
 
-def test_models_with_an_older_head_are_trained_anew_beside_new_ones() -> None:
+def test_models_with_legacy_head_are_retrained_only_in_unfinished_grid() -> None:
     old, new = (
         {"model": "trained", "seed": seed, "outcome": "trained", **head}
         for seed, head in ((0, {}), (1, {"head": "Classifier"}))

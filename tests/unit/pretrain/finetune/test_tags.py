@@ -1,4 +1,4 @@
-"""Tags of words in all the ways that files write them, and the spans that they make."""
+"""Tagging schemes, span extraction and CoNLL file formats."""
 
 from pathlib import Path
 
@@ -30,28 +30,29 @@ from mlscale.pretrain.finetune.tasks.tags import (
         ("B-PER E-PER I-PER", {TaggedSpan(0, 1, "PER"), TaggedSpan(2, 2, "PER")}),
     ],
 )
-def test_spans_of_every_way_to_tag(tags: str, expected: set[TaggedSpan]) -> None:
+def test_extract_spans_handles_iob_and_iobes(tags: str, expected: set[TaggedSpan]) -> None:
     assert extract_spans(tags.split()) == expected
 
 
-def test_scores_count_whole_spans_of_the_right_kind() -> None:
+def test_span_metrics_require_exact_boundaries_and_type() -> None:
     true = ["B-PER I-PER O B-LOC", "B-ORG O", "O O"]
-    told = ["B-PER I-PER O B-ORG", "B-ORG I-ORG", "O B-LOC"]
-    # Three spans there are, four are told, one is right: the others end elsewhere or are of
-    # another kind.
-    found = compute_span_metrics([one.split() for one in true], [one.split() for one in told])
-    assert found == {
+    predicted = ["B-PER I-PER O B-ORG", "B-ORG I-ORG", "O B-LOC"]
+    # Three true spans, four predicted, one correct. The others have a wrong boundary or type.
+    metrics = compute_span_metrics(
+        [sentence.split() for sentence in true], [sentence.split() for sentence in predicted]
+    )
+    assert metrics == {
         "span_precision": pytest.approx(1 / 4),
         "span_recall": pytest.approx(1 / 3),
         "span_f1": pytest.approx(2 / 7),
     }
 
 
-def test_no_spans_at_all_is_no_division_by_nought() -> None:
+def test_span_metrics_are_zero_without_spans() -> None:
     assert set(compute_span_metrics([["O"]], [["O"]]).values()) == {0.0}
 
 
-def write(folder: Path, files: dict[str, str]) -> Path:
+def write_files(folder: Path, files: dict[str, str]) -> Path:
     for name, content in files.items():
         (folder / name).write_text(content, encoding="utf-8")
     return folder
@@ -64,21 +65,21 @@ def write(folder: Path, files: dict[str, str]) -> Path:
         ("O B-PER E-PER S-LOC", "O B-PER I-PER B-LOC"),  # IOBES
         ("I-PER I-PER B-PER O", "B-PER I-PER B-PER O"),  # IOB1
         ("B-PER I-PER B-PER O", "B-PER I-PER B-PER O"),
-        ("PER PER LOC O O O O", "B-PER I-PER B-LOC O O O O"),  # kinds alone
+        ("PER PER LOC O O O O", "B-PER I-PER B-LOC O O O O"),  # bare entity types
         ("B I O B", "B I O B"),
     ],
 )
-def test_spans_are_written_in_one_way(tags: str, expected: str) -> None:
+def test_convert_to_iob2_normalizes_all_schemes(tags: str, expected: str) -> None:
     assert convert_to_iob2([tags.split()]) == [expected.split()]
 
 
-def test_parts_of_speech_are_no_spans_though_one_is_called_o() -> None:
+def test_convert_to_iob2_ignores_pos_tag_named_o() -> None:
     assert convert_to_iob2([["O", "V", "N", "P"]]) is None
     assert convert_to_iob2([["DET", "NOUN"]]) is None
     assert not are_span_tags(["O", "V"])
 
 
-UNIVERSAL = """# newdoc id = one
+CONLLU_SAMPLE = """# newdoc id = one
 # text = Zum 10 000
 1-2\tZum\t_\t_\t_\t_\t_\t_\t_\t_
 1\tZu\tzu\tADP\tAPPR\t_\t3\tcase\t_\t_
@@ -86,7 +87,7 @@ UNIVERSAL = """# newdoc id = one
 3\t10 000\t10000\tNUM\tCARD\t_\t0\troot\t_\t_
 3.1\tist\tsein\tAUX\tVAFIN\t_\t_\t_\t0:cop\t_
 """
-GERMEVAL = """#\thttp://de.wikipedia.org/wiki/Berlin\t[2010-03-05]
+GERMEVAL_SAMPLE = """#\thttp://de.wikipedia.org/wiki/Berlin\t[2010-03-05]
 1\tUni\tB-ORG\tO
 2\tBerlin\tI-ORG\tB-LOC
 """
@@ -95,34 +96,36 @@ GERMEVAL = """#\thttp://de.wikipedia.org/wiki/Berlin\t[2010-03-05]
 @pytest.mark.parametrize(
     ("content", "label", "text", "tags"),
     [
-        (UNIVERSAL, None, "Zu dem 10\xa0000", "ADP DET NUM"),
-        (UNIVERSAL, "xpos", "Zu dem 10\xa0000", "APPR ART CARD"),
-        (GERMEVAL, None, "Uni Berlin", "B-ORG I-ORG"),
-        (GERMEVAL, "4", "Uni Berlin", "O B-LOC"),
+        (CONLLU_SAMPLE, None, "Zu dem 10\xa0000", "ADP DET NUM"),
+        (CONLLU_SAMPLE, "xpos", "Zu dem 10\xa0000", "APPR ART CARD"),
+        (GERMEVAL_SAMPLE, None, "Uni Berlin", "B-ORG I-ORG"),
+        (GERMEVAL_SAMPLE, "4", "Uni Berlin", "O B-LOC"),
         ("# id 88c5\tdomain=en\nit _ _ O\n#wow _ _ B-X\n", None, "it #wow", "O B-X"),
         ("10\xa0000 O\nEuro O\n", None, "10\xa0000 Euro", "O O"),
         ("EU NNP B-NP B-ORG\n# SYM O O\n", "2", "EU #", "NNP SYM"),
     ],
 )
-def test_a_sentence_of_each_form(
+def test_read_conll_parses_each_supported_variant(
     content: str, label: str | None, text: str, tags: str, tmp_path: Path
 ) -> None:
-    write(tmp_path, {"a.conll": content})
-    (found,), notes = read_conll(tmp_path / "a.conll", label)
-    assert bool(notes) == (content == GERMEVAL and label is None)  # that inner spans are left out
-    assert (found.text, found.label) == (text, tags)
+    write_files(tmp_path, {"a.conll": content})
+    (example,), notes = read_conll(tmp_path / "a.conll", label)
+    assert bool(notes) == (
+        content == GERMEVAL_SAMPLE and label is None
+    )  # notes the ignored nested spans
+    assert (example.text, example.label) == (text, tags)
 
 
-def test_a_column_that_conll_u_does_not_have(tmp_path: Path) -> None:
-    write(tmp_path, {"a.conllu": UNIVERSAL})
+def test_unknown_conllu_column_suggests_closest_name(tmp_path: Path) -> None:
+    write_files(tmp_path, {"a.conllu": CONLLU_SAMPLE})
     with pytest.raises(UserError, match="has no column 'xpas'") as caught:
         load_task(str(tmp_path / "a.conllu"), columns=ColumnSelection(label="xpas"))
     assert caught.value.hint == "did you mean --label xpos?"
 
 
-def test_words_and_tags_as_conll_has_them(tmp_path: Path) -> None:
+def test_load_task_reads_conll_2003_splits(tmp_path: Path) -> None:
     train = "-DOCSTART- -X- O O\n\nU.N. NNP I-NP B-ORG\nheads VBZ I-VP O\n\n\nto TO O O\n"
-    folder = write(
+    folder = write_files(
         tmp_path,
         {"eng.train": train, "eng.testa": "Oslo NNP O B-LOC\n", "eng.testb": "it PRP O O\n"},
     )
@@ -132,15 +135,15 @@ def test_words_and_tags_as_conll_has_them(tmp_path: Path) -> None:
         Example("to", "O", group="document at line 1"),
     )
     assert (task.kind, task.primary_metric, task.labels) == ("tags", "span_f1", ("B-ORG", "O"))
-    assert task.targets(task.dev) == [[-1]]  # a tag that is not learnt
+    assert task.targets(task.dev) == [[-1]]  # a tag unseen in training
     assert len(task.test) == 1
 
 
-def test_sentences_of_one_document_stay_together(tmp_path: Path) -> None:
+def test_conll_split_keeps_documents_together(tmp_path: Path) -> None:
     documents = (f"-DOCSTART- O\n\nword{n} O\nhere B-X\n\nthe O\nend O\n" for n in range(10))
-    write(tmp_path, {"all.txt": "\n".join(documents)})
+    write_files(tmp_path, {"all.txt": "\n".join(documents)})
     task = load_task(str(tmp_path / "all.txt"))
-    documents_of = [{one.group for one in part} for part in (task.train, task.dev, task.test)]
-    assert [len(one) for one in documents_of] == [7, 1, 2]
-    assert len(set.union(*documents_of)) == 10
-    assert task.notes == ("3 of 6 texts held out are also learnt from",)  # "the end"
+    groups = [{ex.group for ex in split} for split in (task.train, task.dev, task.test)]
+    assert [len(split_groups) for split_groups in groups] == [7, 1, 2]
+    assert len(set.union(*groups)) == 10
+    assert task.notes == ("3 of 6 held-out examples also occur in the training split",)  # "the end"

@@ -14,7 +14,7 @@ from mlscale.pretrain.model.batches import (
 SPECIALS = SpecialTokenIds(pad=0, begin=2, end=3, mask=4)
 
 
-def some_tokens(sizes: list[int]) -> MaskedTokens:
+def make_tokens(sizes: list[int]) -> MaskedTokens:
     ids_N = np.arange(10, 10 + sum(sizes))
     return MaskedTokens(
         ids_N=ids_N,
@@ -25,8 +25,8 @@ def some_tokens(sizes: list[int]) -> MaskedTokens:
     )
 
 
-def test_documents_stand_by_length_with_special_tokens_at_their_ends() -> None:
-    tokens = some_tokens([3, 1, 0, 3])
+def test_pack_sequences_sorts_by_length_and_adds_special_tokens() -> None:
+    tokens = make_tokens([3, 1, 0, 3])
     batch = pack_sequences(tokens, *split_into_sequences(tokens.sizes, 8), SPECIALS, None)
     assert batch.ids_P.tolist() == [2, 13, 3, 2, 10, 11, 12, 3, 2, 14, 15, 16, 3]
     assert batch.positions_P.tolist() == [0, 1, 2, 0, 1, 2, 3, 4, 0, 1, 2, 3, 4]
@@ -37,33 +37,35 @@ def test_documents_stand_by_length_with_special_tokens_at_their_ends() -> None:
 
 
 @given(st.lists(st.integers(0, 30), min_size=1), st.integers(1, 9), st.integers(1, 50))
-def test_every_token_is_read_once(sizes: list[int], most: int, most_tokens: int) -> None:
-    tokens = some_tokens(sizes)
-    begin_S, length_S = split_into_sequences(tokens.sizes, most)
+def test_micro_batches_contain_every_token_once(
+    sizes: list[int], max_length: int, max_tokens: int
+) -> None:
+    tokens = make_tokens(sizes)
+    begin_S, length_S = split_into_sequences(tokens.sizes, max_length)
     assert length_S.tolist() == sorted(length_S.tolist())
-    read: list[int] = []
-    for run in slice_micro_batches(length_S + 2, most_tokens):
-        batch = pack_sequences(tokens, begin_S[run], length_S[run], SPECIALS, None)
-        assert len(batch.ids_P) <= most_tokens or run.stop - run.start == 1
+    packed: list[int] = []
+    for span in slice_micro_batches(length_S + 2, max_tokens):
+        batch = pack_sequences(tokens, begin_S[span], length_S[span], SPECIALS, None)
+        assert len(batch.ids_P) <= max_tokens or span.stop - span.start == 1
         assert len(batch.ids_P) == sum(number * length for number, length in batch.groups)
-        read += [one for one in batch.ids_P.tolist() if one >= 10]
-    assert sorted(read) == tokens.ids_N.tolist()
+        packed += [token_id for token_id in batch.ids_P.tolist() if token_id >= 10]
+    assert sorted(packed) == tokens.ids_N.tolist()
 
 
 @given(st.lists(st.integers(1, 30), min_size=5), st.integers(1, 50), st.integers(1, 5))
-def test_all_processes_have_as_many_batches(
-    sizes: list[int], most_tokens: int, num_processes: int
+def test_all_ranks_get_same_number_of_micro_batches(
+    sizes: list[int], max_tokens: int, num_processes: int
 ) -> None:
     length_S = np.sort(np.array(sizes))
-    runs = slice_micro_batches_for_ranks(length_S, most_tokens, num_processes)
+    slices = slice_micro_batches_for_ranks(length_S, max_tokens, num_processes)
     read: list[int] = []
     for rank in range(num_processes):
-        own = [length_S[rank::num_processes][run].tolist() for run in runs]
-        assert all(own)
-        assert all(sum(one) <= most_tokens or len(one) == 1 for one in own[:-1])
-        read += [length for one in own for length in one]
+        rank_batches = [length_S[rank::num_processes][span].tolist() for span in slices]
+        assert all(rank_batches)
+        assert all(sum(lengths) <= max_tokens or len(lengths) == 1 for lengths in rank_batches[:-1])
+        read += [length for lengths in rank_batches for length in lengths]
     assert sorted(read) == length_S.tolist()
     if num_processes == 1:
-        assert [length_S[run].tolist() for run in runs] == [
-            length_S[run].tolist() for run in slice_micro_batches(length_S, most_tokens)
+        assert [length_S[span].tolist() for span in slices] == [
+            length_S[span].tolist() for span in slice_micro_batches(length_S, max_tokens)
         ]

@@ -25,40 +25,42 @@ TEXT = "Return the mean, the median (or mode) of numbers."
     ("spaces", "stream"),
     [("default", "kept"), ("default", "removed"), ("prime", "kept"), ("prime", "removed")],
 )
-def test_a_mask_stands_where_its_piece_stood(
+def test_encode_masked_text_matches_unmasked_tokenization(
     spaces: str, stream: Stream, make_tokenizer: Callable[[str], Tokenizer]
 ) -> None:
     tokenizer = make_tokenizer(spaces)
     mask = find_special_token_ids(tokenizer).mask
-    whole = tokenizer.encode(TEXT, stream=stream)
+    unmasked = tokenizer.encode(TEXT, stream=stream)
     num_tried = 0
-    for place, (first, last) in enumerate(whole.offsets_T2.tolist()):
-        first += TEXT[first] == " "  # which a mark of the word stands for
+    for index, (first, last) in enumerate(unmasked.offsets_T2.tolist()):
+        first += TEXT[first] == " "  # the boundary marker covers the space
         if not TEXT[first:last].isalnum():
             continue
-        found = encode_masked_text(f"{TEXT[:first]}[MASK]{TEXT[last:]}", tokenizer, mask, stream)
-        if len(found.ids_T) != len(whole.ids_T):
-            continue  # what is left of the word is cut in another way
+        masked = encode_masked_text(f"{TEXT[:first]}[MASK]{TEXT[last:]}", tokenizer, mask, stream)
+        if len(masked.ids_T) != len(unmasked.ids_T):
+            continue  # the rest of the word is tokenized differently
         num_tried += 1
-        assert found.ids_T[place] == mask
-        assert (np.delete(found.ids_T, place) == np.delete(whole.ids_T, place)).all()
-        assert found.word_T.tolist() == whole.word_T.tolist()
-        assert found.in_word_T.tolist() == whole.in_word_T.tolist()
+        assert masked.ids_T[index] == mask
+        assert (np.delete(masked.ids_T, index) == np.delete(unmasked.ids_T, index)).all()
+        assert masked.word_T.tolist() == unmasked.word_T.tolist()
+        assert masked.in_word_T.tolist() == unmasked.in_word_T.tolist()
     assert num_tried > 8
 
 
-def test_two_masks_side_by_side_are_of_one_word(make_tokenizer: Callable[[str], Tokenizer]) -> None:
-    found = encode_masked_text("a [MASK][MASK]s [MASK]", make_tokenizer("prime"), 4, "removed")
-    assert found.word_T.tolist() == [0, 1, 1, 1, 2]
-    assert found.in_word_T.tolist() == [0, 0, 1, 2, 0]
+def test_adjacent_masks_belong_to_one_word(make_tokenizer: Callable[[str], Tokenizer]) -> None:
+    encoded = encode_masked_text("a [MASK][MASK]s [MASK]", make_tokenizer("prime"), 4, "removed")
+    assert encoded.word_T.tolist() == [0, 1, 1, 1, 2]
+    assert encoded.in_word_T.tolist() == [0, 0, 1, 2, 0]
 
 
-def test_no_bare_mark_stands_before_a_mask(make_tokenizer: Callable[[str], Tokenizer]) -> None:
+def test_encode_masked_text_adds_no_standalone_marker_before_mask(
+    make_tokenizer: Callable[[str], Tokenizer],
+) -> None:
     tokenizer = make_tokenizer("default")
-    found = encode_masked_text("the [MASK] [MASK] of [MASK]", tokenizer, 4, "kept")
+    encoded = encode_masked_text("the [MASK] [MASK] of [MASK]", tokenizer, 4, "kept")
     the, of = (tokenizer.vocabulary[f"\u2581{word}"] for word in ("the", "of"))
-    assert found.ids_T.tolist() == [the, 4, 4, of, 4]
-    assert found.word_T.tolist() == [0, 1, 2, 3, 4]
+    assert encoded.ids_T.tolist() == [the, 4, 4, of, 4]
+    assert encoded.word_T.tolist() == [0, 1, 2, 3, 4]
 
 
 @pytest.fixture
@@ -66,28 +68,28 @@ def model(model_folder: Callable[[str], Path]) -> Path:
     return model_folder("none")
 
 
-def fillings(folder: Path | None, text: str) -> list[dict[str, object]]:
+def fill_masks(folder: Path | None, text: str) -> list[dict[str, object]]:
     config = FillConfig(texts=(text,), ckpt=folder, top=3)
     return list(run(config, Run("pretrain.fill", config)).tables["fillings"])
 
 
-def test_ours_and_transformers_own_way_agree(model: Path) -> None:
-    ours = fillings(model, "the [MASK] of numbers")
-    assert len(ours) == 3
-    assert ours[0]["filled"] == f"the {ours[0]['piece']} of numbers"
-    shape = json.loads((model / "config.json").read_text())
-    del shape["mlscale_boundary"]  # as if another had made it
-    (model / "config.json").write_text(json.dumps(shape))
-    theirs = fillings(model, "the [MASK] of numbers")
-    assert [one["piece"] for one in theirs] == [one["piece"] for one in ours]
+def test_fill_matches_transformers_tokenization_path(model: Path) -> None:
+    native = fill_masks(model, "the [MASK] of numbers")
+    assert len(native) == 3
+    assert native[0]["filled"] == f"the {native[0]['piece']} of numbers"
+    model_config = json.loads((model / "config.json").read_text())
+    del model_config["mlscale_boundary"]  # load it as a third-party model
+    (model / "config.json").write_text(json.dumps(model_config))
+    third_party = fill_masks(model, "the [MASK] of numbers")
+    assert [row["piece"] for row in third_party] == [row["piece"] for row in native]
     torch.testing.assert_close(
-        [one["probability"] for one in theirs], [one["probability"] for one in ours]
+        [row["probability"] for row in third_party], [row["probability"] for row in native]
     )
 
 
 @pytest.mark.parametrize("mask", ["[MASK]", "<mask>"])
-def test_models_of_others_fill_in_what_the_pipeline_does(mask: str, tmp_path: Path) -> None:
-    own = [
+def test_fill_with_third_party_model_matches_pipeline(mask: str, tmp_path: Path) -> None:
+    vocabulary = [
         "[PAD]",
         "[UNK]",
         "[CLS]",
@@ -101,8 +103,8 @@ def test_models_of_others_fill_in_what_the_pipeline_does(mask: str, tmp_path: Pa
         "the",
         "book",
     ]
-    shape = BertConfig(
-        vocab_size=len(own),
+    model_config = BertConfig(
+        vocab_size=len(vocabulary),
         hidden_size=16,
         num_hidden_layers=1,
         num_attention_heads=2,
@@ -111,42 +113,42 @@ def test_models_of_others_fill_in_what_the_pipeline_does(mask: str, tmp_path: Pa
         initializer_range=1.0,
     )
     torch.manual_seed(0)
-    BertForMaskedLM(shape).save_pretrained(tmp_path)
-    (tmp_path / "vocab.txt").write_text("\n".join(own))
+    BertForMaskedLM(model_config).save_pretrained(tmp_path)
+    (tmp_path / "vocab.txt").write_text("\n".join(vocabulary))
     (tmp_path / "tokenizer_config.json").write_text('{"tokenizer_class": "BertTokenizer"}')
-    config = FillConfig(texts=(f"read the book {mask}, un",), ckpt=tmp_path, top=len(own))
-    found = run(config, Run("pretrain.fill", config)).tables["fillings"]
-    ask: Any = pipeline("fill-mask", str(tmp_path), top_k=len(own))
-    told = ask("read the book [MASK], un")
-    assert [one["piece"] for one in found] == [one["token_str"] for one in told]
+    config = FillConfig(texts=(f"read the book {mask}, un",), ckpt=tmp_path, top=len(vocabulary))
+    rows = run(config, Run("pretrain.fill", config)).tables["fillings"]
+    fill_mask: Any = pipeline("fill-mask", str(tmp_path), top_k=len(vocabulary))
+    expected = fill_mask("read the book [MASK], un")
+    assert [row["piece"] for row in rows] == [row["token_str"] for row in expected]
     torch.testing.assert_close(
-        [one["probability"] for one in found], [one["score"] for one in told]
+        [row["probability"] for row in rows], [row["score"] for row in expected]
     )
-    filled = {one["piece"]: one["filled"] for one in found}
+    filled = {row["piece"]: row["filled"] for row in rows}
     assert filled["##s"] == "read the books, un"
     assert filled["read"] == "read the book read, un"
 
 
-def test_mistakes_are_one_line(
+def test_fill_rejects_invalid_text_and_models(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(UserError, match=r"'able' has no \[MASK\]"):
+    with pytest.raises(UserError, match=r"'able' contains no \[MASK\]"):
         FillConfig(texts=("able",))
-    with pytest.raises(UserError, match="more tokens than the 510 that"):
-        fillings(model, "[MASK]" * 600)
-    with pytest.raises(UserError, match="has no trained model"):
-        fillings(tmp_path / "none", "[MASK]")
+    with pytest.raises(UserError, match="limit of 510 tokens"):
+        fill_masks(model, "[MASK]" * 600)
+    with pytest.raises(UserError, match="no trained model"):
+        fill_masks(tmp_path / "none", "[MASK]")
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(UserError, match="no run of `mlscale pretrain run` here"):
-        fillings(None, "[MASK]")
-    shape = json.loads((model / "config.json").read_text())
-    del shape["mlscale_boundary"]
-    (model / "config.json").write_text(json.dumps(shape))
+    with pytest.raises(UserError, match="no completed run of `mlscale pretrain run`"):
+        fill_masks(None, "[MASK]")
+    model_config = json.loads((model / "config.json").read_text())
+    del model_config["mlscale_boundary"]
+    (model / "config.json").write_text(json.dumps(model_config))
     weights = load_file(model / "model.safetensors")
     del weights["lm_head.dense.weight"]
     save_file(weights, model / "model.safetensors", metadata={"format": "pt"})
-    with pytest.raises(UserError, match="has not learnt to fill in masks"):
-        fillings(model, "[MASK]")
+    with pytest.raises(UserError, match="no trained masked language modeling head"):
+        fill_masks(model, "[MASK]")
     (model / "config.json").write_text('{"model_type": "who"}')
-    with pytest.raises(UserError, match="cannot be read"):
-        fillings(model, "[MASK]")
+    with pytest.raises(UserError, match="cannot load"):
+        fill_masks(model, "[MASK]")

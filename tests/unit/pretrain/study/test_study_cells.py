@@ -9,12 +9,12 @@ from mlscale.pretrain.study.cells import make_grid_cells, prepare_corpora
 from mlscale.pretrain.study.config import StudyConfig
 
 
-def test_every_way_comes_with_the_tokenizer_that_it_takes() -> None:
+def test_grid_cells_pair_each_method_with_its_tokenizer_variant() -> None:
     config = StudyConfig(
         tasks=("t",), tokenizers=("bpe", "unigram"), boundaries=("binary", "none", "marker")
     )
-    found = [(cell.tokenizer, cell.boundary, cell.corpus_name) for cell in make_grid_cells(config)]
-    assert found == [
+    cells = [(cell.tokenizer, cell.boundary, cell.corpus_name) for cell in make_grid_cells(config)]
+    assert cells == [
         ("bpe", "none", "bpe-prime-removed"),
         ("bpe", "binary", "bpe-prime-removed"),
         ("bpe", "marker", "bpe-default-kept"),
@@ -24,7 +24,7 @@ def test_every_way_comes_with_the_tokenizer_that_it_takes() -> None:
     ]
 
 
-def test_marks_are_for_marker_alone_and_tokens_of_spaces_for_space_token() -> None:
+def test_only_marker_and_space_token_need_their_own_corpus() -> None:
     config = StudyConfig(tasks=("t",), tokenizers=("bpe",), boundaries=tuple(BOUNDARY_METHODS))  # type: ignore[arg-type]
     texts = {cell.boundary: cell.corpus_name for cell in make_grid_cells(config)}
     assert texts.pop("marker") == "bpe-default-kept"
@@ -32,7 +32,7 @@ def test_marks_are_for_marker_alone_and_tokens_of_spaces_for_space_token() -> No
     assert set(texts.values()) == {"bpe-prime-removed"}
 
 
-def test_all_cells_are_legal_and_read_the_same_documents(tmp_path: Path, text: str) -> None:
+def test_prepare_corpora_uses_same_documents_for_all_cells(tmp_path: Path, text: str) -> None:
     (tmp_path / "text.txt").write_text(text[:40_000], encoding="utf-8")
     config = StudyConfig(
         corpus=(str(tmp_path / "text.txt"),),
@@ -40,15 +40,15 @@ def test_all_cells_are_legal_and_read_the_same_documents(tmp_path: Path, text: s
         boundaries=tuple(BOUNDARY_METHODS),  # type: ignore[arg-type]
         vocab_size=300,
     )
-    # `prepare_corpora` has `check_tokenizer` look at every tokenizer
-    found = prepare_corpora(config, make_grid_cells(config), Run("", config), tmp_path / "texts")
-    assert len(found) == 9
-    assert len({tuple(one.chars_D) for one in found.values()}) == 1
-    assert len({int(one.ids.end_D[-1]) for one in found.values()}) == 9
+    # This also checks each tokenizer's compatibility with its word-boundary method.
+    corpora = prepare_corpora(config, make_grid_cells(config), Run("", config), tmp_path / "texts")
+    assert len(corpora) == 9
+    assert len({tuple(corpus.chars_D) for corpus in corpora.values()}) == 1
+    assert len({int(corpus.ids.end_D[-1]) for corpus in corpora.values()}) == 9
 
 
-def test_without_none_there_is_nothing_to_compare_with() -> None:
-    with pytest.raises(UserError, match="must have none"):
+def test_study_config_requires_none_and_distinct_values() -> None:
+    with pytest.raises(UserError, match="must include none"):
         StudyConfig(tasks=("t",), boundaries=("marker",))
-    with pytest.raises(UserError, match="each once"):
+    with pytest.raises(UserError, match="distinct"):
         StudyConfig(tasks=("t", "t"))

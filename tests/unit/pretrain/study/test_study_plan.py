@@ -10,15 +10,15 @@ from mlscale.pretrain.study.plan import count_matmul_weights, run
 from mlscale.pretrain.training.trainer import FlopCounter
 
 
-def test_products_are_those_of_the_model() -> None:
+def test_plan_matmul_weight_count_matches_model() -> None:
     specials = SpecialTokenIds(pad=0, begin=1, end=2, mask=3)
     model = make_masked_lm("roberta", "very-low", vocabulary_size=500, specials=specials)
     costs = FlopCounter(model)
     block, head = count_matmul_weights("very-low", 500)
-    assert (costs._token, costs._asked) == (2 * block, 2 * head)
+    assert (costs._flops_per_token, costs._flops_per_masked_token) == (2 * block, 2 * head)
 
 
-def test_a_plan_counts_trainings_and_operations(tmp_path: Path) -> None:
+def test_plan_counts_training_runs_and_flops(tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text("a" * 399 + "\n")
     (tmp_path / "task.csv").write_text("text,label\n" + "abcd,1\nabce,0\n" * 50)
     config = StudyConfig(
@@ -33,6 +33,6 @@ def test_a_plan_counts_trainings_and_operations(tmp_path: Path) -> None:
     result = run(config, Run("pretrain.study_plan", config))
     (row,) = result.tables["scales"]
     assert (row["trainings"], row["parameters"]) == (12, 393_216 + 128_000)
-    # 12 trainings; 70 texts of 4 characters to learn from, twice; a quarter token a character
+    # 12 runs; two fine-tunings on 70 texts of 4 characters; 4 characters per token
     per_char = 400 * (393_216 + 0.3 * 128_000) + 2 * 280 * 393_216
     assert row["flops"] == pytest.approx(12 * 6 * per_char / 4, rel=0.01)

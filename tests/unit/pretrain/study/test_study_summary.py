@@ -1,4 +1,4 @@
-"""Statistics of records written by hand."""
+"""Study statistics and findings, computed from synthetic records."""
 
 from typing import Any
 
@@ -17,24 +17,24 @@ CELLS = [
     for tokenizer in ("bpe", "unigram")
     for boundary in ("none", "binary")
 ]
-NONE, BINARY, OTHER_NONE, OTHER_BINARY = CELLS
+NONE, BINARY, UNIGRAM_NONE, UNIGRAM_BINARY = CELLS
 TEXTS = [Example(str(place), "ab"[place % 2]) for place in range(80)]
 TASK = make_task("t", {"train": TEXTS, "dev": TEXTS}, origin="t")
 
 
-def rows_of(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[dict[str, Any]]:
-    return build_task_rows(logged, cells, {"t": "macro_f1"}, {"t": scored(logged)})
+def make_task_rows(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[dict[str, Any]]:
+    return build_task_rows(logged, cells, {"t": "macro_f1"}, {"t": make_task_scores(logged)})
 
 
-def scored(logged: list[dict[str, Any]]) -> TaskScores:
-    return TaskScores(TASK, [one for one in logged if one.get("task") == "t"], CELL_KEYS)
+def make_task_scores(logged: list[dict[str, Any]]) -> TaskScores:
+    return TaskScores(TASK, [record for record in logged if record.get("task") == "t"], CELL_KEYS)
 
 
-def answered(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[dict[str, Any]]:
-    return build_findings(rows_of(logged, cells), {"t": scored(logged)})
+def make_findings(logged: list[dict[str, Any]], cells: list[GridCell]) -> list[dict[str, Any]]:
+    return build_findings(make_task_rows(logged, cells), {"t": make_task_scores(logged)})
 
 
-def tuned(cell: GridCell, model: str, *values: float) -> list[dict[str, Any]]:
+def make_finetune_records(cell: GridCell, model: str, *values: float) -> list[dict[str, Any]]:
     return [
         {
             **cell.to_record(),
@@ -42,31 +42,35 @@ def tuned(cell: GridCell, model: str, *values: float) -> list[dict[str, Any]]:
             "task": "t",
             "model": model,
             "outcome": "trained",
-            "macro_f1": one,
+            "macro_f1": score,
         }
-        for seed, one in enumerate(values)
+        for seed, score in enumerate(values)
     ]
 
 
-def words(value: float) -> dict[str, Any]:
+def make_bag_of_words_record(value: float) -> dict[str, Any]:
     names = dict.fromkeys(("scale", "tokenizer", "boundary"))
     kind = {"task": "t", "model": "bag-of-words", "outcome": "trained"}
     return {**names, "seed": 0, **kind, "macro_f1": value}
 
 
-def records(floor: float) -> list[dict[str, Any]]:
+def make_grid_records(bag_of_words_score: float) -> list[dict[str, Any]]:
     return [
-        words(floor),
-        *tuned(NONE, "trained", 0.70, 0.72),
-        *tuned(BINARY, "trained", 0.80, 0.82),
-        *tuned(OTHER_NONE, "trained", 0.60, 0.62),
-        *tuned(OTHER_BINARY, "trained", 0.72, 0.72),
-        *[one for cell in CELLS for one in tuned(cell, "random-start", 0.50, 0.505)],
+        make_bag_of_words_record(bag_of_words_score),
+        *make_finetune_records(NONE, "trained", 0.70, 0.72),
+        *make_finetune_records(BINARY, "trained", 0.80, 0.82),
+        *make_finetune_records(UNIGRAM_NONE, "trained", 0.60, 0.62),
+        *make_finetune_records(UNIGRAM_BINARY, "trained", 0.72, 0.72),
+        *[
+            record
+            for cell in CELLS
+            for record in make_finetune_records(cell, "random-start", 0.50, 0.505)
+        ],
     ]
 
 
-def test_differences_are_seed_by_seed_and_within_a_tokenizer() -> None:
-    rows = rows_of(records(0.4), CELLS)
+def test_task_row_differences_are_paired_by_seed_and_tokenizer() -> None:
+    rows = make_task_rows(make_grid_records(0.4), CELLS)
     assert [row["trained"]["mean"] for row in rows] == pytest.approx([0.71, 0.81, 0.61, 0.72])
     assert rows[0]["to_none"] is None
     assert rows[1]["to_none"]["values"] == pytest.approx([0.10, 0.10])
@@ -75,108 +79,119 @@ def test_differences_are_seed_by_seed_and_within_a_tokenizer() -> None:
     assert rows[0]["above"]["bag-of-words"]["values"] == pytest.approx([0.30, 0.32])
 
 
-def test_an_answer_averages_over_tokenizers_before_seeds() -> None:
-    (found,) = answered(records(0.4), CELLS)
-    assert found["discriminates"] is True
-    assert found["effects"]["binary"]["values"] == pytest.approx([0.11, 0.10])
+def test_finding_averages_over_tokenizers_before_seeds() -> None:
+    (finding,) = make_findings(make_grid_records(0.4), CELLS)
+    assert finding["discriminates"] is True
+    assert finding["effects"]["binary"]["values"] == pytest.approx([0.11, 0.10])
     # 0.105 +- 12.706 * 0.00707 / sqrt(2)
-    assert found["effects"]["binary"]["ci95"] == pytest.approx((0.0415, 0.1685), abs=1e-4)
-    assert found["answer"] == "better: binary (+0.105)"
+    assert finding["effects"]["binary"]["ci95"] == pytest.approx((0.0415, 0.1685), abs=1e-4)
+    assert finding["answer"] == "better: binary (+0.105)"
 
 
-def test_what_does_not_beat_its_baselines_answers_nothing() -> None:
-    (found,) = answered(records(0.9), CELLS)
-    assert found["discriminates"] is False
-    assert found["answer"].startswith("this task cannot discriminate")
-    assert found["answer"].endswith("beat bag-of-words")
-    (found,) = answered([], CELLS)
-    assert found["answer"] == "not trained yet"
+def test_finding_is_withheld_when_baselines_are_not_beaten() -> None:
+    (finding,) = make_findings(make_grid_records(0.9), CELLS)
+    assert finding["discriminates"] is False
+    assert finding["answer"].startswith("this task cannot discriminate")
+    assert finding["answer"].endswith("beat bag-of-words")
+    (finding,) = make_findings([], CELLS)
+    assert finding["answer"] == "not trained yet"
 
 
-def test_a_tokenizer_that_does_not_beat_its_baselines_is_left_out() -> None:
-    # lower ends: bpe 0.76 - 0.127, unigram 0.665 - 0.064, and all cells together 0.7125 - 0.095
-    (found,) = answered(records(0.61), CELLS)
-    assert (found["discriminates"], found["left_out"]) == (True, ["unigram"])
-    assert found["effects"]["binary"]["values"] == pytest.approx([0.10, 0.10])
-    assert found["answer"] == (
-        "too few seeds to tell: binary (+0.100); without unigram, not clearly above the baselines"
+def test_finding_excludes_tokenizer_that_does_not_beat_baselines() -> None:
+    # CI lower bounds: bpe 0.76 - 0.127, unigram 0.665 - 0.064, and all cells together 0.7125 -
+    # 0.095
+    (finding,) = make_findings(make_grid_records(0.61), CELLS)
+    assert (finding["discriminates"], finding["left_out"]) == (True, ["unigram"])
+    assert finding["effects"]["binary"]["values"] == pytest.approx([0.10, 0.10])
+    assert finding["answer"] == (
+        "too few seeds: binary (+0.100); excludes unigram (not significantly above the baselines)"
     )
 
 
-def test_ways_are_sorted_by_where_their_intervals_lie() -> None:
-    ways = {"binary": (0.801, 0.819), "wwm": (0.601, 0.619), "wb-head": (0.60, 0.84)}
-    others = [GridCell(scale="low", tokenizer="bpe", boundary=way) for way in ways]  # type: ignore[arg-type]
+def test_finding_groups_methods_by_significance() -> None:
+    scores = {"binary": (0.801, 0.819), "wwm": (0.601, 0.619), "wb-head": (0.60, 0.84)}
+    others = [GridCell(scale="low", tokenizer="bpe", boundary=method) for method in scores]  # type: ignore[arg-type]
     cells = [NONE, *others]
     logged = [
-        words(0.1),
-        *tuned(NONE, "trained", 0.70, 0.72),
-        *[one for cell in others for one in tuned(cell, "trained", *ways[cell.boundary])],
-        *[one for cell in cells for one in tuned(cell, "random-start", 0.01, 0.02)],
+        make_bag_of_words_record(0.1),
+        *make_finetune_records(NONE, "trained", 0.70, 0.72),
+        *[
+            record
+            for cell in others
+            for record in make_finetune_records(cell, "trained", *scores[cell.boundary])
+        ],
+        *[
+            record
+            for cell in cells
+            for record in make_finetune_records(cell, "random-start", 0.01, 0.02)
+        ],
     ]
-    (found,) = answered(logged, cells)
-    assert found["answer"] == (
-        "better: binary (+0.100); worse: wwm (-0.100); no clear difference: wb-head (+0.010)"
+    (finding,) = make_findings(logged, cells)
+    assert finding["answer"] == (
+        "better: binary (+0.100); worse: wwm (-0.100); no significant difference: wb-head (+0.010)"
     )
 
 
-def test_trainings_that_diverged_are_not_called_missing() -> None:
-    lost = [{**cell.to_record(), "seed": 0, "outcome": "diverged", "why": "nan"} for cell in CELLS]
-    (found,) = answered([words(0.4), *lost], CELLS)
-    assert (found["discriminates"], found["answer"]) == (None, "all training runs diverged")
-    apart = [
-        one
-        for one in records(0.4)
-        if one["model"] == "bag-of-words" or one["seed"] == (one["boundary"] == "binary")
+def test_finding_distinguishes_diverged_from_unpaired_runs() -> None:
+    diverged = [
+        {**cell.to_record(), "seed": 0, "outcome": "diverged", "why": "nan"} for cell in CELLS
     ]
-    (found,) = answered(apart, CELLS)
-    assert found["discriminates"] is None
-    assert found["answer"].startswith("no seed has both")
+    (finding,) = make_findings([make_bag_of_words_record(0.4), *diverged], CELLS)
+    assert (finding["discriminates"], finding["answer"]) == (None, "all training runs diverged")
+    unpaired = [
+        record
+        for record in make_grid_records(0.4)
+        if record["model"] == "bag-of-words" or record["seed"] == (record["boundary"] == "binary")
+    ]
+    (finding,) = make_findings(unpaired, CELLS)
+    assert finding["discriminates"] is None
+    assert finding["answer"].startswith("no seed has both")
 
 
-def test_one_seed_is_too_few() -> None:
-    first = [one for one in records(0.4) if one["seed"] == 0]
-    (found,) = answered(first, CELLS)
-    assert found["discriminates"] is None
-    assert "too few seeds" in found["answer"]
+def test_finding_is_undetermined_with_one_seed() -> None:
+    first = [record for record in make_grid_records(0.4) if record["seed"] == 0]
+    (finding,) = make_findings(first, CELLS)
+    assert finding["discriminates"] is None
+    assert "too few seeds" in finding["answer"]
 
 
-def wrong(num: int, **names: Any) -> dict[str, Any]:
-    """Return the record of a model that is wrong on the first texts."""
+def make_record_with_errors(num: int, **names: Any) -> dict[str, Any]:
+    """Return the record of a model that mispredicts the first `num` examples."""
     true = TASK.targets(TEXTS)
-    told = [1 - one if place < num else one for place, one in enumerate(true)]
-    return {"task": "t", "outcome": "trained", **names, **compute_metrics(TASK, true, told)}
+    predicted = [1 - label if index < num else label for index, label in enumerate(true)]
+    return {"task": "t", "outcome": "trained", **names, **compute_metrics(TASK, true, predicted)}
 
 
-def test_answers_hold_for_other_texts_where_records_keep_predictions() -> None:
-    """All seeds agree, so only the variance over texts gives the differences an interval."""
+def test_finding_uses_example_variance_when_predictions_are_stored() -> None:
+    """All seeds agree, so the confidence intervals come only from the variance over examples."""
     binary, wwm = (
         GridCell(scale="low", tokenizer="bpe", boundary=way) for way in ("binary", "wwm")
     )
     cells = [NONE, binary, wwm]
 
-    def logged(num_floor: int) -> list[dict[str, Any]]:
+    def logged(num_baseline_errors: int) -> list[dict[str, Any]]:
         names = dict.fromkeys(("scale", "tokenizer", "boundary"))
-        found = [wrong(num_floor, **names, seed=0, model="bag-of-words")]
+        rows = [make_record_with_errors(num_baseline_errors, **names, seed=0, model="bag-of-words")]
         for cell, num in zip(cells, (22, 20, 2), strict=True):
             for seed in range(3):
-                own = {**cell.to_record(), "seed": seed}
-                found.append(wrong(num, **own, model="trained"))
-                found.append(wrong(60, **own, model="random-start"))
-        return found
+                cell_names = {**cell.to_record(), "seed": seed}
+                rows.append(make_record_with_errors(num, **cell_names, model="trained"))
+                rows.append(make_record_with_errors(60, **cell_names, model="random-start"))
+        return rows
 
-    (found,) = answered(logged(60), cells)
-    assert (found["discriminates"], found["over_texts"]) == (True, True)
-    assert found["answer"] == "better: wwm (+0.250); no clear difference: binary (+0.025)"
-    (found,) = answered(logged(16), cells)  # the encoders are wrong on 14.7 texts
-    assert found["discriminates"] is False
-    assert found["answer"].endswith("beat bag-of-words")
-    earlier = [{name: one[name] for name in one if name != "told"} for one in logged(60)]
-    (found,) = answered(earlier, cells)
-    assert found["over_texts"] is False
-    assert found["answer"].startswith("too few seeds to tell")
+    (finding,) = make_findings(logged(60), cells)
+    assert (finding["discriminates"], finding["over_texts"]) == (True, True)
+    assert finding["answer"] == "better: wwm (+0.250); no significant difference: binary (+0.025)"
+    (finding,) = make_findings(logged(16), cells)  # the encoders are wrong on 14.7 texts
+    assert finding["discriminates"] is False
+    assert finding["answer"].endswith("beat bag-of-words")
+    earlier = [{name: record[name] for name in record if name != "told"} for record in logged(60)]
+    (finding,) = make_findings(earlier, cells)
+    assert finding["over_texts"] is False
+    assert finding["answer"].startswith("too few seeds")
 
 
-def test_pretraining_is_compared_by_its_last_measurement() -> None:
+def test_pretraining_rows_compare_final_validation_loss() -> None:
     def trained(cell: GridCell, seed: int, *values: float) -> list[dict[str, Any]]:
         names = {**cell.to_record(), "seed": seed}
         steps = [
@@ -195,7 +210,7 @@ def test_pretraining_is_compared_by_its_last_measurement() -> None:
         *trained(NONE, 0, 3.0, 2.0),
         *trained(NONE, 1, 3.2, 2.2),
         *trained(BINARY, 1, 3.0, 1.9),
-        {**BINARY.names(), "seed": 0, "outcome": "diverged", "why": "nan"},
+        {**BINARY.to_record(), "seed": 0, "outcome": "diverged", "why": "nan"},
     ]
     none, binary = build_pretraining_rows(logged, CELLS[:2])
     assert none[VALIDATION_NLL_KEY]["mean"] == pytest.approx(2.1)

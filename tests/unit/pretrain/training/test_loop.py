@@ -6,11 +6,11 @@ from mlscale.pretrain.training.loop import RunningTotals
 from mlscale.pretrain.training.trainer import StepStats
 
 
-def taken(loss_sum: float, num_right: float, num_asked: int) -> StepStats:
+def make_step_stats(loss_sum: float, num_correct: float, num_masked: int) -> StepStats:
     return StepStats(
         loss_sum=loss_sum,
-        num_correct=num_right,
-        num_masked=num_asked,
+        num_correct=num_correct,
+        num_masked=num_masked,
         num_tokens=100,
         num_chars=400,
         grad_norm=0.5,
@@ -21,13 +21,13 @@ def taken(loss_sum: float, num_right: float, num_asked: int) -> StepStats:
     )
 
 
-def test_a_record_is_of_the_steps_since_the_last_one() -> None:
+def test_running_totals_record_covers_steps_since_last_record() -> None:
     totals = RunningTotals()
-    totals.add(taken(9.0, 9.0, 9), 9.0)
-    totals.record(taken(9.0, 9.0, 9), 1, 4, 1e10)
-    totals.add(taken(30.0, 2.0, 10), 1.0)
-    totals = RunningTotals(**asdict(totals))  # as a checkpoint keeps it
-    last = taken(60.0, 1.0, 20)
+    totals.add(make_step_stats(9.0, 9.0, 9), 9.0)
+    totals.record(make_step_stats(9.0, 9.0, 9), 1, 4, 1e10)
+    totals.add(make_step_stats(30.0, 2.0, 10), 1.0)
+    totals = RunningTotals(**asdict(totals))  # round trip through a checkpoint
+    last = make_step_stats(60.0, 1.0, 20)
     totals.add(last, 3.0)
     assert totals.record(last, 3, 4, 1e10) == {
         "step": 3,

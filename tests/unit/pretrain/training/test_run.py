@@ -1,7 +1,8 @@
-"""Trainings of a moment, as the command runs them."""
+"""`mlscale pretrain run` with tiny models."""
 
 import dataclasses
 import json
+import shlex
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +14,8 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import AutoModelForMaskedLM, AutoTokenizer
 
+from mlscale.cli.main import run_command
+from mlscale.commands.pretrain import RUN as PRETRAIN_RUN
 from mlscale.core.checkpoints import checkpoint_steps
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.results import Result
@@ -25,7 +28,7 @@ from mlscale.pretrain.training.run import _check_sizes, build_pretraining_result
 from mlscale.pretrain.training.trainer import MaskedLMTrainer, StepStats
 from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
-TIMES = ("tokens_per_s", "flops_utilisation")
+TIMING_KEYS = ("tokens_per_s", "flops_utilisation")
 
 
 @pytest.fixture(autouse=True)
@@ -37,9 +40,9 @@ def _small_model(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def records(folder: Path) -> list[dict[str, Any]]:
+def read_untimed_records(folder: Path) -> list[dict[str, Any]]:
     lines = (folder / "metrics.jsonl").read_text().splitlines()
-    return [{k: v for k, v in json.loads(line).items() if k not in TIMES} for line in lines]
+    return [{k: v for k, v in json.loads(line).items() if k not in TIMING_KEYS} for line in lines]
 
 
 def train(config: RunConfig, folder: Path) -> None:
@@ -51,7 +54,7 @@ def train(config: RunConfig, folder: Path) -> None:
         opened.finish(result)
 
 
-def stop_before(monkeypatch: pytest.MonkeyPatch, step: int, error: BaseException) -> None:
+def raise_at_step(monkeypatch: pytest.MonkeyPatch, step: int, error: BaseException) -> None:
     advance = MaskedLMTrainer.advance
 
     def stopping(trainer: MaskedLMTrainer, **options: bool) -> StepStats:
@@ -62,33 +65,33 @@ def stop_before(monkeypatch: pytest.MonkeyPatch, step: int, error: BaseException
     monkeypatch.setattr(MaskedLMTrainer, "advance", stopping)
 
 
-def test_going_on_from_a_checkpoint_equals_never_having_stopped(
+def test_pretraining_resumes_exactly_from_checkpoint(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = dataclasses.replace(config, epochs=2.0, boundary="wb-head")
     train(config, tmp_path / "whole")
-    logged = records(tmp_path / "whole")
+    logged = read_untimed_records(tmp_path / "whole")
     assert len(logged) == config.num_records
     are_validated = ["validation_nll_per_char" in record for record in logged]
     assert (sum(are_validated), are_validated[-1]) == (config.num_validations, True)
     assert logged[-1]["epoch"] == 2.0
     often = dataclasses.replace(config, checkpoint_every_s=0.0)  # after every step
     with monkeypatch.context() as patch:
-        stop_before(patch, 9, ConnectionError())  # as a kill: nothing is saved on the way out
+        raise_at_step(patch, 9, ConnectionError())  # like a kill, this saves nothing on exit
         with pytest.raises(ConnectionError):
             train(often, tmp_path / "killed")
     assert checkpoint_steps(tmp_path / "killed" / "checkpoints") == [8, 9]
     train(config, tmp_path / "killed")
-    assert records(tmp_path / "killed") == records(tmp_path / "whole")
-    one, other = (
+    assert read_untimed_records(tmp_path / "killed") == read_untimed_records(tmp_path / "whole")
+    expected, actual = (
         load_file(tmp_path / name / "model" / "model.safetensors") for name in ("whole", "killed")
     )
-    assert one.keys() == other.keys()
-    assert all(torch.equal(one[name], other[name]) for name in one)
+    assert expected.keys() == actual.keys()
+    assert all(torch.equal(expected[name], actual[name]) for name in expected)
 
 
 @pytest.mark.parametrize("architecture", ["roberta", "modernbert"])
-def test_activations_computed_twice_lead_to_the_same_model(
+def test_pretraining_with_activation_checkpointing_gives_same_weights(
     architecture: str, config: RunConfig, tmp_path: Path
 ) -> None:
     config = dataclasses.replace(config, architecture=architecture, epochs=0.5)
@@ -100,30 +103,30 @@ def test_activations_computed_twice_lead_to_the_same_model(
         train(dataclasses.replace(config, recompute=True), tmp_path / "twice")
     finally:
         hook.remove()
-    assert len(calls) > 2.2 * num_once  # of blocks alone, and not of validation
+    assert len(calls) > 2.2 * num_once  # only the layers of training steps are recomputed
     once, twice = (
         load_file(tmp_path / name / "model" / "model.safetensors") for name in ("once", "twice")
     )
-    assert all(torch.equal(one, twice[name]) for name, one in once.items())
+    assert all(torch.equal(weight, twice[name]) for name, weight in once.items())
 
 
-def test_a_training_goes_on_in_the_number_format_that_it_began_with(
+def test_resumed_pretraining_keeps_original_dtype(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = dataclasses.replace(config, number_format="auto", epochs=0.2)
-    for device_takes in ("bfloat16", "float32"):
+    for device_dtype in ("bfloat16", "float32"):
         monkeypatch.setattr(
             "mlscale.pretrain.runs.resolve_number_format",
-            lambda *_, taken=device_takes: taken,
+            lambda *_, taken=device_dtype: taken,
         )
         opened = open_run("pretrain.run", config, out=tmp_path / "run")
         result = run(config, opened)
         opened.finish(result)
         assert result.protocol["number_format"] == "bfloat16"
-    assert opened.notes[0].startswith("computes in bfloat16, as this run began")
+    assert opened.notes[0].startswith("using bfloat16")
 
 
-def test_a_finished_model_without_checkpoints_is_not_trained_again(
+def test_pretraining_rejects_finished_run_without_checkpoints(
     config: RunConfig, tmp_path: Path
 ) -> None:
     config, folder = dataclasses.replace(config, epochs=0.2), tmp_path / "run"
@@ -131,14 +134,14 @@ def test_a_finished_model_without_checkpoints_is_not_trained_again(
     shutil.rmtree(folder / "checkpoints")
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     opened = open_run("pretrain.run", config, out=folder)
-    with pytest.raises(UserError, match="is finished, and its checkpoints are deleted"):
+    with pytest.raises(UserError, match="already finished"):
         run(config, opened)
     opened.withdraw()
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
 
 
 @pytest.mark.parametrize("boundary", BOUNDARY_METHODS)
-def test_every_way_trains_and_loads_with_transformers(
+def test_every_boundary_method_trains_and_loads_with_transformers(
     boundary: str,
     config: RunConfig,
     tokenizer_folder: Callable[[str], Path],
@@ -152,13 +155,18 @@ def test_every_way_trains_and_loads_with_transformers(
     model = AutoModelForMaskedLM.from_pretrained(folder, trust_remote_code=has_table)
     assert hasattr(model, "boundary_embeddings") == has_table
     assert model.config.mlscale_boundary == boundary
-    read = AutoTokenizer.from_pretrained(folder)("one two", return_tensors="pt")
-    assert (read.tokens()[0], read.tokens()[-1]) == ("[CLS]", "[SEP]")
-    assert (" " in read.tokens()) == (boundary == "space-token")
-    assert model(read.input_ids).logits.shape[-1] == 500
+    encoded = AutoTokenizer.from_pretrained(folder)("one two", return_tensors="pt")
+    assert (encoded.tokens()[0], encoded.tokens()[-1]) == ("[CLS]", "[SEP]")
+    assert (" " in encoded.tokens()) == (boundary == "space-token")
+    assert model(encoded.input_ids).logits.shape[-1] == 500
+    (suggestion,) = (line for line in PRETRAIN_RUN.report.next_commands if " fill " in line)
+    arguments = shlex.split(suggestion.replace("RUN", str(tmp_path / "run")))
+    assert run_command(arguments[1:]) == 0
 
 
-def test_modernbert_trains_and_loads_too(config: RunConfig, tmp_path: Path) -> None:
+def test_modernbert_with_boundary_embedding_loads_with_transformers(
+    config: RunConfig, tmp_path: Path
+) -> None:
     config = dataclasses.replace(config, architecture="modernbert", boundary="binary", epochs=0.2)
     train(config, tmp_path / "run")
     folder = tmp_path / "run" / "model"
@@ -170,23 +178,23 @@ def test_modernbert_trains_and_loads_too(config: RunConfig, tmp_path: Path) -> N
     assert not hasattr(plain, "boundary_embeddings")
 
 
-def test_other_tokenizers_read_the_same_documents_and_fill_in_the_same_words(
+def test_all_tokenizers_train_on_same_characters_per_step(
     config: RunConfig, tokenizer_folder: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    found = []
+    logs = []
     for boundary, spaces in (("none", "prime"), ("space-token", "prime"), ("marker", "default")):
         config = dataclasses.replace(
             config, boundary=boundary, tokenizer=tokenizer_folder(spaces), epochs=0.5
         )
         folder = tmp_path / boundary
         train(config, folder)
-        found.append(records(folder))
-    assert len({tuple(record["chars"] for record in own) for own in found}) == 1
-    assert len({own[-1]["tokens"] for own in found}) == 3
+        logs.append(read_untimed_records(folder))
+    assert len({tuple(record["chars"] for record in log) for log in logs}) == 1
+    assert len({log[-1]["tokens"] for log in logs}) == 3
 
 
 @pytest.mark.parametrize("boundary", ["none", "marker"])
-def test_a_tokenizer_is_trained_where_none_is_given(
+def test_pretraining_trains_tokenizer_when_none_is_given(
     boundary: str, config: RunConfig, tmp_path: Path
 ) -> None:
     config = dataclasses.replace(
@@ -196,14 +204,14 @@ def test_a_tokenizer_is_trained_where_none_is_given(
     kept = tmp_path / "run" / "text"
     folder = kept / ("bpe-default" if boundary == "marker" else "bpe-prime")
     assert len(load_tokenizer(folder).vocabulary) == 300
-    Path(config.corpus[0]).unlink()  # it is not trained again
+    Path(config.corpus[0]).unlink()  # the stored tokenizer must be reused
     assert (
         load_or_train_tokenizer(config, get_boundary_method(boundary), Run("", config), kept).path
         == folder
     )
 
 
-def test_a_loss_that_is_no_number_ends_the_training(
+def test_nan_loss_stops_pretraining_and_deletes_bad_checkpoint(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = dataclasses.replace(config, checkpoint_every_s=0.0)
@@ -218,13 +226,14 @@ def test_a_loss_that_is_no_number_ends_the_training(
     monkeypatch.setattr(MaskedLMTrainer, "advance", broken)
     with pytest.raises(WorkFailed) as caught:
         train(config, tmp_path / "run")
-    assert caught.value.message == (
-        "step 4: training diverged: the loss became nan; the last checkpoint is that of step 2"
-    )
-    assert checkpoint_steps(tmp_path / "run" / "checkpoints") == [2]  # 3 led here
+    assert caught.value.message.startswith("step 4: training diverged: the loss became nan")
+    assert "step 2" in caught.value.message
+    assert checkpoint_steps(tmp_path / "run" / "checkpoints") == [
+        2
+    ]  # step 3's checkpoint led to the divergence
 
 
-def test_a_process_stops_where_another_is_asked_to(
+def test_pretraining_saves_and_stops_when_another_rank_is_interrupted(
     config: RunConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     advance = MaskedLMTrainer.advance
@@ -239,55 +248,52 @@ def test_a_process_stops_where_another_is_asked_to(
     assert checkpoint_steps(tmp_path / "run" / "checkpoints") == [3]
 
 
-def test_a_result_has_the_last_of_each_number() -> None:
+def test_pretraining_result_uses_last_value_of_each_metric() -> None:
     run = Run("pretrain.run", RunConfig())
     run.records = [{"loss": 3.0, "validation_nll_per_char": 1.5}, {"loss": 2.0}]
     metrics = build_pretraining_result(run, {}, "complete").metrics
-    assert {name: one.value for name, one in metrics.items()} == {
+    assert {name: metric.value for name, metric in metrics.items()} == {
         "loss": 2.0,
         "validation_nll_per_char": 1.5,
     }
 
 
-def test_a_step_has_two_documents_for_every_process() -> None:
+def test_batch_must_hold_two_documents_per_rank() -> None:
     RunConfig(batch_chars=600, passage_chars=300)
-    with pytest.raises(UserError, match="has no room for two documents"):
+    with pytest.raises(UserError, match="smaller than two documents"):
         RunConfig(batch_chars=599, passage_chars=300)
     config = RunConfig(batch_chars=3_600, passage_chars=300)
     _check_sizes(config, 6)
-    with pytest.raises(UserError, match="is too little for 7 processes") as caught:
+    with pytest.raises(UserError, match="too small for 7 processes") as caught:
         _check_sizes(config, 7)
     assert caught.value.hint == "use --batch-chars 4200 or more"
 
 
-def test_what_does_not_go_together_is_refused(config: RunConfig, tmp_path: Path) -> None:
-    def refused(**changes: Any) -> str:
+def test_pretraining_rejects_incompatible_settings(config: RunConfig, tmp_path: Path) -> None:
+    def get_error(**changes: Any) -> str:
         with pytest.raises(UserError) as caught:
-            ask(**changes)
+            run_with(**changes)
         return str(caught.value.message)
 
-    def ask(**changes: Any) -> None:
+    def run_with(**changes: Any) -> None:
         changed = dataclasses.replace(config, **changes)
         run(changed, Run("pretrain.run", changed))
 
     with pytest.raises(UserError):
         train(
-            dataclasses.replace(config, batch_chars=100_000, tokenizer=None), tmp_path / "refused"
+            dataclasses.replace(config, batch_chars=100_000, tokenizer=None), tmp_path / "rejected"
         )
-    assert not (tmp_path / "refused" / "text").exists()
-    assert "among the processes of torchrun, and this is none" in refused(sharded=True)
-    assert (
-        refused(length=513, architecture="roberta")
-        == "a length of 513: roberta reads 512 tokens at most"
-    )
-    assert "less than one batch of 100,000" in refused(batch_chars=100_000)
-    assert "has no room for two documents" in refused(batch_chars=400)
+    assert not (tmp_path / "rejected" / "text").exists()
+    assert "requires a launch with torchrun" in get_error(sharded=True)
+    assert "513 exceeds the roberta limit of 512" in get_error(length=513, architecture="roberta")
+    assert "one batch of 100,000" in get_error(batch_chars=100_000)
+    assert "smaller than two documents" in get_error(batch_chars=400)
     assert config.tokenizer is not None
     document = json.loads((config.tokenizer / "tokenizer.json").read_text())
     del document["model"]["vocab"]["[MASK]"]
     document["added_tokens"] = [
-        one for one in document["added_tokens"] if one["content"] != "[MASK]"
+        token for token in document["added_tokens"] if token["content"] != "[MASK]"
     ]
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "tokenizer.json").write_text(json.dumps(document))
-    assert "other has no [MASK]" in refused(tokenizer=tmp_path / "other")
+    assert "other has no [MASK]" in get_error(tokenizer=tmp_path / "other")

@@ -21,7 +21,7 @@ from mlscale.pretrain.training.validate import (
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
-def test_tokens_are_found_under_words() -> None:
+def test_map_tokens_to_spans_assigns_tokens_to_words() -> None:
     spans = [(0, 3), (8, 12)]  # of "the old cat, sat"
     offsets_T2 = np.array([[0, 2], [2, 3], [3, 4], [3, 7], [7, 11], [11, 12], [13, 16]])
     has_word_T = np.array([True, True, False, True, True, True, True])
@@ -29,7 +29,7 @@ def test_tokens_are_found_under_words() -> None:
     assert map_tokens_to_spans([], offsets_T2, has_word_T).tolist() == [-1] * 7
 
 
-def test_about_one_word_in_seven_is_chosen_whatever_cuts_the_text(text: str) -> None:
+def test_sample_masked_words_is_deterministic_at_15_percent(text: str) -> None:
     spans = sample_masked_words(text, 3)
     assert len(spans) / len(text.split()) == pytest.approx(0.15, abs=0.01)
     assert spans == sample_masked_words(text, 3) != sample_masked_words(text, 4)
@@ -39,7 +39,7 @@ def test_about_one_word_in_seven_is_chosen_whatever_cuts_the_text(text: str) -> 
 @pytest.mark.parametrize(
     ("boundary", "spaces"), [("none", "prime"), ("space-token", "prime"), ("marker", "default")]
 )
-def test_every_tokenizer_is_asked_for_the_same_letters(
+def test_validation_masks_same_words_for_every_tokenizer(
     boundary: str,
     spaces: str,
     make_tokenizer: Callable[[str], Tokenizer],
@@ -49,34 +49,38 @@ def test_every_tokenizer_is_asked_for_the_same_letters(
     tokenizer = make_tokenizer(spaces)
     texts = [" ".join(text[begin : begin + 300].split()) for begin in range(0, 3_000, 300)]
     specials = find_special_token_ids(tokenizer)
-    config = dataclasses.replace(config, length=512)  # no text is cut, so words stay in order
-    asked = WholeWordValidator(
+    config = dataclasses.replace(config, length=512)  # no text is split, so words stay in order
+    masked = WholeWordValidator(
         texts, tokenizer, get_boundary_method(boundary), specials=specials, config=config
     )._masked
     words: dict[int, str] = {}
-    targets = [one for batch in asked.batches for one in batch.targets_M.tolist()]
-    for word, target in zip(asked.word_M.tolist(), targets, strict=True):
+    targets = [token_id for batch in masked.batches for token_id in batch.targets_M.tolist()]
+    for word, target in zip(masked.word_M.tolist(), targets, strict=True):
         words[word] = words.get(word, "") + tokenizer.surface(target)
-    spans = [(one, span) for n, one in enumerate(texts) for span in sample_masked_words(one, n)]
-    assert [words[n] for n in range(len(spans))] == [one[a:b] for one, (a, b) in spans]
-    assert asked.num_chars == sum(b - a for _, (a, b) in spans)
-    for batch in asked.batches:
+    spans = [
+        (document, span)
+        for n, document in enumerate(texts)
+        for span in sample_masked_words(document, n)
+    ]
+    assert [words[n] for n in range(len(spans))] == [document[a:b] for document, (a, b) in spans]
+    assert masked.num_chars == sum(b - a for _, (a, b) in spans)
+    for batch in masked.batches:
         assert (batch.ids_P[batch.masked_M] == specials.mask).all()
 
 
-def test_no_sequence_is_longer_than_those_trained_on(
+def test_validation_sequences_respect_training_max_length(
     make_tokenizer: Callable[[str], Tokenizer], config: RunConfig, text: str
 ) -> None:
     tokenizer = make_tokenizer("prime")
     specials = find_special_token_ids(tokenizer)
-    asked = WholeWordValidator(
+    masked = WholeWordValidator(
         [text[:3_000]], tokenizer, get_boundary_method("none"), specials=specials, config=config
     )._masked
-    lengths = [length for batch in asked.batches for _, length in batch.groups]
+    lengths = [length for batch in masked.batches for _, length in batch.groups]
     assert max(lengths) == config.length
 
 
-def test_a_score_is_of_whole_words_and_by_character(
+def test_validation_metrics_are_per_character_and_per_word(
     make_tokenizer: Callable[[str], Tokenizer], config: RunConfig, text: str
 ) -> None:
     tokenizer = make_tokenizer("prime")
@@ -84,18 +88,18 @@ def test_a_score_is_of_whole_words_and_by_character(
     specials = find_special_token_ids(tokenizer)
     model = make_masked_lm("roberta", "very-low", vocabulary_size=500, specials=specials)
     output = model.get_output_embeddings()
-    with torch.no_grad():  # whatever it reads, it has all tokens with even ids first
+    with torch.no_grad():  # the model always ranks even token IDs highest
         output.weight.zero_()
         output.bias[::2] = 1.0
     trainer: Any = SimpleNamespace(
         objective=PretrainingObjective(model, has_head=False, head_weight=1.0),
-        computing=contextlib.nullcontext,
+        autocast=contextlib.nullcontext,
         device="cpu",
     )
-    asked = WholeWordValidator(
+    validator = WholeWordValidator(
         texts, tokenizer, get_boundary_method("none"), specials=specials, config=config
     )
-    score = asked.score(trainer)
+    score = validator.score(trainer)
 
     words = [one[a:b] for n, one in enumerate(texts) for a, b in sample_masked_words(one, n)]
     ids = [tokenizer.encode(word, stream="removed").ids_T for word in words]

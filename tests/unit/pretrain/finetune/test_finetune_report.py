@@ -1,4 +1,4 @@
-"""The page of a fine-tuning has what its tables have."""
+"""The HTML report of `mlscale pretrain finetune`."""
 
 from pathlib import Path
 
@@ -16,16 +16,21 @@ from mlscale.pretrain.finetune.scores import compute_metrics
 from mlscale.pretrain.finetune.tasks.base import Example, make_task
 
 
-def test_scores_by_class_and_a_confusion_matrix_are_shown(tmp_path: Path) -> None:
-    texts = [Example(str(place), ("<calm>", "wild")[place % 2]) for place in range(40)]
+def test_finetune_report_shows_verdict_and_escaped_confusion_matrix(tmp_path: Path) -> None:
+    texts = [Example(str(index), ("<calm>", "wild")[index % 2]) for index in range(40)]
     task = make_task("moods", {"train": texts, "dev": texts}, origin="x")
     true = task.targets(texts)
     records = [
-        {"model": model, "seed": seed, "outcome": "trained", **compute_metrics(task, true, told)}
-        for model, told in (("trained", true), ("random-start", [0] * 40))
+        {
+            "model": model,
+            "seed": seed,
+            "outcome": "trained",
+            **compute_metrics(task, true, predicted),
+        }
+        for model, predicted in (("trained", true), ("random-start", [0] * 40))
         for seed in range(2)
     ]
-    rows, told = (
+    rows, predicted = (
         build_model_rows(records, ("trained", "random-start")),
         collect_predictions(records),
     )
@@ -34,14 +39,14 @@ def test_scores_by_class_and_a_confusion_matrix_are_shown(tmp_path: Path) -> Non
         "differences": compare_with_baselines(task, records, ("random-start",)),
         "verdict": "it learns",
         "measured_texts": 40,
-        **build_class_tables(task, told),
+        **build_class_tables(task, predicted),
     }
     config = FinetuneConfig(ckpt=tmp_path, task="moods")
     run = open_run("pretrain.finetune", config, out=tmp_path / "run")
     protocol = {"task": "moods", "headline": task.primary_metric}
     write_report(run, Result(study=run.study, protocol=protocol, tables=tables))
-    page = (tmp_path / "run" / "report.html").read_text()
-    assert "it learns" in page
-    assert "&lt;calm&gt; taken for &lt;calm&gt;: 20" in page
-    assert "wild taken for &lt;calm&gt;: 20" in page  # random-start
-    assert "<calm>" not in page.replace("&lt;", "")
+    html = (tmp_path / "run" / "report.html").read_text()
+    assert "it learns" in html
+    assert "&lt;calm&gt; predicted as &lt;calm&gt;: 20" in html
+    assert "wild predicted as &lt;calm&gt;: 20" in html  # random-start
+    assert "<calm>" not in html.replace("&lt;", "")

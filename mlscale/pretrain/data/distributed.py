@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.core.runs import Run
-    from mlscale.pretrain.data.text import TokenizedCorpus
+    from mlscale.pretrain.data.corpus import TokenizedCorpus
     from mlscale.pretrain.training.config import RunConfig
     from mlscale.pretrain.training.distributed import TrainingGroup
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer

@@ -27,7 +27,7 @@ from mlscale.core.data.source import Source
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json, write_atomic, writing
 from mlscale.pretrain.boundaries import WordAlignment, check_tokenizer_compatibility
-from mlscale.pretrain.data.shared_text import load_on_all_ranks
+from mlscale.pretrain.data.distributed import load_on_all_ranks
 from mlscale.pretrain.data.tokenizer import find_special_token_ids, load_or_train_tokenizer
 from mlscale.tokenize.corpus.read import corpus_of
 from mlscale.tokenize.encoding.choose import coder_for

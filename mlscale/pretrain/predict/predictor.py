@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 from scipy.special import expit, softmax
 
-from mlscale.pretrain.data.framing import TokenizedInput
+from mlscale.pretrain.data.model_inputs import TokenizedInput
 from mlscale.pretrain.finetune.tasks.tags import (
     IOBES_PREFIX_TRANSLATION,
     are_span_tags,

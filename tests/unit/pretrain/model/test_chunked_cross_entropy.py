@@ -6,31 +6,29 @@ from mlscale.pretrain.model import objective
 from mlscale.pretrain.model.objective import chunked_cross_entropy, compute_token_losses
 
 
-def test_loss_hits_and_gradients_are_those_of_cross_entropy(
+def test_chunked_cross_entropy_matches_pytorch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(
-        objective, "MAX_LOGITS_PER_CHUNK", 4 * 50
-    )  # four rows at a time, the last alone
+    monkeypatch.setattr(objective, "MAX_LOGITS_PER_CHUNK", 4 * 50)  # four rows per chunk
     torch.manual_seed(0)
-    own = [torch.randn(*shape, requires_grad=True) for shape in ((13, 6), (50, 6), (50,))]
-    others = [one.detach().clone().requires_grad_() for one in own]
+    inputs = [torch.randn(*shape, requires_grad=True) for shape in ((13, 6), (50, 6), (50,))]
+    reference_inputs = [tensor.detach().clone().requires_grad_() for tensor in inputs]
     targets = torch.randint(0, 50, (13,))
-    total, hits = chunked_cross_entropy(*own, targets)
+    total, correct = chunked_cross_entropy(*inputs, targets)
     (2 * total).backward()
-    logits = F.linear(*others)
+    logits = F.linear(*reference_inputs)
     expected = F.cross_entropy(logits, targets, reduction="sum")
     (2 * expected).backward()
     torch.testing.assert_close(total, expected)
-    assert hits.tolist() == (logits.argmax(1) == targets).tolist()
-    for one, other in zip(own, others, strict=True):
-        torch.testing.assert_close(one.grad, other.grad)
-    nll, again = compute_token_losses(*own, targets)
+    assert correct.tolist() == (logits.argmax(1) == targets).tolist()
+    for tensor, reference in zip(inputs, reference_inputs, strict=True):
+        torch.testing.assert_close(tensor.grad, reference.grad)
+    nll, correct_no_grad = compute_token_losses(*inputs, targets)
     torch.testing.assert_close(nll, F.cross_entropy(logits, targets, reduction="none"))
-    assert again.tolist() == hits.tolist()
+    assert correct_no_grad.tolist() == correct.tolist()
 
 
-def test_nothing_to_predict_costs_nothing() -> None:
+def test_chunked_cross_entropy_is_zero_without_targets() -> None:
     x, weight, bias = torch.zeros(0, 6), torch.randn(50, 6, requires_grad=True), torch.zeros(50)
     total, hits = chunked_cross_entropy(x, weight, bias, torch.zeros(0, dtype=torch.long))
     total.backward()

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from typing import TextIO
 
     from mlscale.core.data.tables import Table
-    from mlscale.pretrain.predict.answers import Prediction
     from mlscale.pretrain.predict.config import PredictConfig
+    from mlscale.pretrain.predict.predictor import Prediction
 
 TEXT_FILE_SUFFIX = ".txt"
 CSV_LABEL_SEPARATOR = " | "

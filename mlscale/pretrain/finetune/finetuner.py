@@ -19,7 +19,7 @@ from mlscale.core.seeding import derive_seed, generator
 from mlscale.core.training import eager
 from mlscale.core.training.optimizers import PARAMETER, decay_groups, restore, stored
 from mlscale.core.training.schedules import rise_and_fall
-from mlscale.pretrain.data.framing import IntArray, TokenizedInput
+from mlscale.pretrain.data.model_inputs import IntArray, TokenizedInput
 from mlscale.pretrain.finetune.model import get_task_head, make_task_model, save_finetuned_model
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""A corpus in tokens."""
+"""Corpus tokenization, document splitting and the validation holdout."""
 
 import dataclasses
 from collections.abc import Callable
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.runs import Run
-from mlscale.pretrain.data.text import (
+from mlscale.pretrain.data.corpus import (
     iter_documents,
     load_tokenized_corpus,
     write_tokenized_documents,
@@ -18,7 +18,7 @@ from mlscale.pretrain.training.config import RunConfig
 from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
-def test_documents_read_back_as_the_tokenizer_cuts_them(
+def test_tokenized_corpus_round_trips_documents(
     config: RunConfig, make_tokenizer: Callable[[str], Tokenizer], tmp_path: Path
 ) -> None:
     tokenizer = make_tokenizer("prime")
@@ -27,25 +27,25 @@ def test_documents_read_back_as_the_tokenizer_cuts_them(
     held_out = sum(map(len, text.held_out))
     assert 0 < held_out < 0.05 * len(corpus)
     assert np.diff(text.ids.begin_D).min() > 0
-    wanted = np.array([5, 0, 17])
-    read = text.read(wanted)
+    indices = np.array([5, 0, 17])
+    read = text.read(indices)
     begin = 0
-    for number, size in zip(wanted, read.sizes, strict=True):
-        own = slice(begin, begin + size)
-        letters = "".join(tokenizer.surface(one) for one in read.ids_N[own].tolist())
+    for number, size in zip(indices, read.sizes, strict=True):
+        span = slice(begin, begin + size)
+        letters = "".join(tokenizer.surface(token_id) for token_id in read.ids_N[span].tolist())
         assert len(letters) == text.chars_D[number]
-        again = tokenizer.encode(letters, stream="kept")
-        assert again.ids_T.tolist() == read.ids_N[own].tolist()
-        assert again.word_T.tolist() == read.words.word_N[own].tolist()
-        assert again.in_word_T.tolist() == read.words.in_word_N[own].tolist()
+        encoded = tokenizer.encode(letters, stream="kept")
+        assert encoded.ids_T.tolist() == read.ids_N[span].tolist()
+        assert encoded.word_T.tolist() == read.words.word_N[span].tolist()
+        assert encoded.in_word_T.tolist() == read.words.in_word_N[span].tolist()
         begin += size
-    Path(config.corpus[0]).unlink()  # what was written is enough
+    Path(config.corpus[0]).unlink()  # the tokenized copy must suffice
     assert load_tokenized_corpus(
         config, tokenizer, "kept", Run("", config), tmp_path / "text"
     ).source
 
 
-def test_held_out_text_is_from_all_over_the_corpus(
+def test_validation_documents_are_spread_across_corpus(
     config: RunConfig, make_tokenizer: Callable[[str], Tokenizer], tmp_path: Path
 ) -> None:
     lines = [str(number) for number in range(10_000, 20_000)]
@@ -53,7 +53,7 @@ def test_held_out_text_is_from_all_over_the_corpus(
     config = dataclasses.replace(config, passage_chars=5, validation_chars=104)
     tokenizer = make_tokenizer("prime")
     text = load_tokenized_corpus(config, tokenizer, "kept", Run("", config), tmp_path / "text")
-    assert len(text.held_out) == 20  # of 200 that might have been
+    assert len(text.held_out) == 20  # out of 200 candidates
     assert np.histogram([int(one) for one in text.held_out], 4, (10_000, 20_000))[0].min() > 0
     assert list(text.held_out) == sorted(text.held_out)
     read = text.read(np.arange(len(text.chars_D)))
@@ -62,23 +62,29 @@ def test_held_out_text_is_from_all_over_the_corpus(
     assert sorted([*trained, *text.held_out]) == lines
 
 
-def test_characters_are_counted(make_tokenizer: Callable[[str], Tokenizer], tmp_path: Path) -> None:
+def test_write_tokenized_documents_returns_character_counts(
+    make_tokenizer: Callable[[str], Tokenizer], tmp_path: Path
+) -> None:
     texts = (str(number) for number in range(2_000))
     chars = write_tokenized_documents(texts, make_tokenizer("prime"), "removed", tmp_path)
     assert chars == [len(str(number)) for number in range(2_000)]
 
 
-def test_lines_are_joined_up_to_a_length() -> None:
+def test_iter_documents_joins_lines_up_to_max_chars() -> None:
     blocks = ["one two\n\nthree\n", "a  longer\tline\n", "end"]
     assert list(iter_documents(blocks, 13)) == ["one two three", "a longer line", "end"]
 
 
-def test_a_long_line_is_cut_behind_words_and_a_long_word_inside() -> None:
+def test_iter_documents_splits_long_lines_at_spaces_then_within_words() -> None:
     assert list(iter_documents(["aa bb cc dddddddd"], 5)) == ["aa bb", "cc", "ddddd", "ddd"]
 
 
 @given(st.lists(st.text(alphabet="ab \n\t", max_size=40)), st.integers(1, 12))
-def test_no_letter_is_lost_and_none_is_too_long(lines: list[str], most: int) -> None:
-    found = list(iter_documents((line + "\n" for line in lines), most))
-    assert "".join("".join(found).split()) == "".join("".join(lines).split())
-    assert all(0 < len(one) <= most and one == one.strip() for one in found)
+def test_iter_documents_preserves_text_and_respects_max_chars(
+    lines: list[str], max_chars: int
+) -> None:
+    documents = list(iter_documents((line + "\n" for line in lines), max_chars))
+    assert "".join("".join(documents).split()) == "".join("".join(lines).split())
+    assert all(
+        0 < len(document) <= max_chars and document == document.strip() for document in documents
+    )
