@@ -1,20 +1,19 @@
-"""Evaluation speed: mlscale against Stable-Baselines3, gymnasium and bare AtariVectorEnv.
+"""Benchmark Atari evaluation speed against Stable-Baselines3, Gymnasium and AtariVectorEnv.
 
 Run: python benchmarks/atari_eval.py [--rounds 5] [--games pong,breakout]
-The peers need `pip install stable-baselines3 opencv-python-headless`.
+The baselines require `pip install stable-baselines3 opencv-python-headless`.
 
-Every contender plays the same game with the same policy: sticky actions, all 18 actions, frame
-skip 4, 84x84 gray frames, four stacked, unclipped rewards, whole games. Contenders take turns
-within each round and ratios are taken within a round. A figure is emulator frames per second of
-wall time. Unequal, and in whose favor:
+Every method runs the same policy on the same game, with sticky actions, all 18 actions, frame skip
+4, four stacked 84x84 grayscale frames, unclipped rewards and full episodes. Methods are
+interleaved, and ratios are computed within each round. Throughput is in emulator frames per second
+of wall time. The remaining differences are:
 
-- peers' environments exist before their clock starts; mlscale's clock includes making its
-  emulators and seeding its stretches of episodes (which no peer does);
-- peers keep their usual form: ALE's cap of 108,000 frames, and Stable-Baselines3's wrapper
-  presses FIRE after a reset; mlscale plays its `saber` protocol. No episode here gets that far;
-- peers have eight environments and one torch thread: two threads, or sixteen environments, were
-  no faster for them;
-  mlscale has what `mlscale atari eval` uses: sixteen lanes, one torch thread.
+- Baseline environments are created before timing starts. mlscale's time includes creating its
+  emulators and seeding each episode chunk, which no baseline does.
+- Baselines keep their defaults: ALE's cap of 108,000 frames, and FIRE on reset in
+  Stable-Baselines3. mlscale uses the `saber` protocol. No episode here reaches the cap.
+- Baselines use eight environments and one torch thread; two threads or sixteen environments were no
+  faster. mlscale uses the `atari eval` defaults: sixteen environments, one torch thread.
 """
 
 from __future__ import annotations
@@ -32,15 +31,15 @@ import numpy as np
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-NUM_ENVS = 8  # of the peers
+BASELINE_NUM_ENVS = 8
 STICKY_PROB = 0.25
 NUM_ACTIONS = 18
-NUM_LANES = 16  # of mlscale, as by default
-PEER_THREADS = 1
+MLSCALE_NUM_ENVS = 16  # the default of `atari eval`
+BASELINE_TORCH_THREADS = 1
 
 
-def nature_cnn() -> Any:
-    """Return the Nature-DQN network with fixed random weights, from uint8 frames to values."""
+def build_nature_cnn() -> Any:
+    """Build the Nature DQN network with fixed random weights."""
     import torch
     from torch import nn
 
@@ -60,8 +59,8 @@ def nature_cnn() -> Any:
     return network.eval()
 
 
-def mlscale_eval(game: str, policy: str, episodes: int, number_format: str = "float32") -> float:
-    """Return the frames/s of mlscale's evaluation."""
+def measure_mlscale(game: str, policy: str, episodes: int, number_format: str = "float32") -> float:
+    """Measure mlscale's evaluation throughput in frames per second."""
     from mlscale.rl.atari.agents.actions import FULL_ACTION_SET
     from mlscale.rl.atari.agents.base import Task
     from mlscale.rl.atari.agents.baselines import RandomAgent
@@ -77,34 +76,34 @@ def mlscale_eval(game: str, policy: str, episodes: int, number_format: str = "fl
         import torch
 
         torch.set_num_threads(POLICY_THREADS)
-        network = acting_network(nature_cnn(), number_format)
+        network = acting_network(build_nature_cnn(), number_format)
 
-    def make(group: int) -> Any:
+    def make_agent(group: int) -> Any:
         if policy == "random":
             return RandomAgent(task)
         return NetworkAgent(network, FULL_ACTION_SET, task)
 
     starts = [EpisodeSeeds(episode=n, emulator_seed=n, agent_seed=n) for n in range(episodes)]
-    began_s = time.perf_counter()
-    played = play_episodes(
+    start_s = time.perf_counter()
+    events = play_episodes(
         game,
         PROTOCOLS["saber"],
         split_into_chunks(starts, episodes),
-        make,
+        make_agent,
         num_actions=NUM_ACTIONS,
-        max_envs=NUM_LANES,
+        max_envs=MLSCALE_NUM_ENVS,
     )
-    frames = sum(event.frames for event in played if isinstance(event, Episode))
-    return frames / (time.perf_counter() - began_s)
+    frames = sum(event.frames for event in events if isinstance(event, Episode))
+    return frames / (time.perf_counter() - start_s)
 
 
-def atari_vector_env(game: str, policy: str, episodes: int) -> float:
-    """Return the frames/s of ale-py's vector environment stepped with random actions."""
+def measure_atari_vector_env(game: str, policy: str, episodes: int) -> float:
+    """Measure the throughput of ale-py's vector environment under random actions."""
     from ale_py.vector_env import AtariVectorEnv
 
     env = AtariVectorEnv(
         game,
-        NUM_ENVS,
+        BASELINE_NUM_ENVS,
         repeat_action_probability=STICKY_PROB,
         full_action_space=True,
         reward_clipping=False,
@@ -114,43 +113,43 @@ def atari_vector_env(game: str, policy: str, episodes: int) -> float:
     generator = np.random.default_rng(0)
     env.reset(seed=0)
     steps = ended = 0
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     while ended < episodes:
-        actions = generator.integers(NUM_ACTIONS, size=NUM_ENVS)
+        actions = generator.integers(NUM_ACTIONS, size=BASELINE_NUM_ENVS)
         _, _, terminated, truncated, _ = env.step(actions)
         ended += int((terminated | truncated).sum())
-        steps += NUM_ENVS
-    return 4 * steps / (time.perf_counter() - began_s)
+        steps += BASELINE_NUM_ENVS
+    return 4 * steps / (time.perf_counter() - start_s)
 
 
-def gymnasium_async(game: str, policy: str, episodes: int) -> float:
-    """Return the frames/s of a plain loop over gymnasium's AsyncVectorEnv."""
+def measure_gymnasium_async(game: str, policy: str, episodes: int) -> float:
+    """Measure the throughput of a plain loop over Gymnasium's `AsyncVectorEnv`."""
     import gymnasium
     import torch
 
-    torch.set_num_threads(PEER_THREADS)
-    network = nature_cnn()
-    env = gymnasium.vector.AsyncVectorEnv([_gymnasium_env(game)] * NUM_ENVS)
+    torch.set_num_threads(BASELINE_TORCH_THREADS)
+    network = build_nature_cnn()
+    env = gymnasium.vector.AsyncVectorEnv([_make_gymnasium_factory(game)] * BASELINE_NUM_ENVS)
     generator = np.random.default_rng(0)
     observations, _ = env.reset(seed=0)
     steps = ended = 0
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     with torch.inference_mode():
         while ended < episodes:
             if policy == "random":
-                actions = generator.integers(NUM_ACTIONS, size=NUM_ENVS)
+                actions = generator.integers(NUM_ACTIONS, size=BASELINE_NUM_ENVS)
             else:
                 frames = torch.from_numpy(np.ascontiguousarray(observations))
                 actions = network(frames.float() / 255).argmax(dim=1).numpy()
             observations, _, terminated, truncated, _ = env.step(actions)
             ended += int((terminated | truncated).sum())
-            steps += NUM_ENVS
-    elapsed_s = time.perf_counter() - began_s
+            steps += BASELINE_NUM_ENVS
+    elapsed_s = time.perf_counter() - start_s
     env.close()
     return 4 * steps / elapsed_s
 
 
-def _gymnasium_env(game: str) -> Callable[[], Any]:
+def _make_gymnasium_factory(game: str) -> Callable[[], Any]:
     def make() -> Any:
         import ale_py
         import gymnasium
@@ -174,8 +173,8 @@ def _ale_id(game: str) -> str:
     return find_game(game).ale_id
 
 
-def sb3_evaluate_policy(game: str, policy: str, episodes: int) -> float:
-    """Return the frames/s of Stable-Baselines3's evaluate_policy on a SubprocVecEnv."""
+def measure_sb3_evaluate_policy(game: str, policy: str, episodes: int) -> float:
+    """Measure the throughput of Stable-Baselines3's `evaluate_policy` on a `SubprocVecEnv`."""
     import ale_py
     import gymnasium
     import torch
@@ -185,7 +184,7 @@ def sb3_evaluate_policy(game: str, policy: str, episodes: int) -> float:
     from stable_baselines3.common.monitor import Monitor
     from stable_baselines3.common.vec_env import SubprocVecEnv, VecFrameStack, VecTransposeImage
 
-    torch.set_num_threads(PEER_THREADS)
+    torch.set_num_threads(BASELINE_TORCH_THREADS)
 
     def make() -> Any:
         gymnasium.register_envs(ale_py)
@@ -198,7 +197,7 @@ def sb3_evaluate_policy(game: str, policy: str, episodes: int) -> float:
         wrapped = AtariWrapper(env, noop_max=0, terminal_on_life_loss=False, clip_reward=False)
         return Monitor(wrapped)
 
-    env = VecTransposeImage(VecFrameStack(SubprocVecEnv([make] * NUM_ENVS), 4))
+    env = VecTransposeImage(VecFrameStack(SubprocVecEnv([make] * BASELINE_NUM_ENVS), 4))
     model = DQN("CnnPolicy", env, buffer_size=1, device="cpu")
     _copy_weights(model)
     if policy == "random":
@@ -213,72 +212,76 @@ def sb3_evaluate_policy(game: str, policy: str, episodes: int) -> float:
         nonlocal steps
         steps += 1
 
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
     evaluate_policy(model, env, n_eval_episodes=episodes, callback=count)
-    elapsed_s = time.perf_counter() - began_s
+    elapsed_s = time.perf_counter() - start_s
     env.close()
     return 4 * steps / elapsed_s
 
 
 def _copy_weights(model: Any) -> None:
-    """Give Stable-Baselines3's network the weights of `nature_cnn`: it has the same layers."""
-    source = nature_cnn().state_dict()
+    """Copy the benchmark's Nature CNN weights into a Stable-Baselines3 model."""
+    source = build_nature_cnn().state_dict()
     target = model.q_net.state_dict()
     values = iter(source.values())
     model.q_net.load_state_dict({name: next(values) for name in target})
 
 
-CONTENDERS: dict[str, dict[str, Callable[[str, str, int], float]]] = {
+METHODS_BY_POLICY: dict[str, dict[str, Callable[[str, str, int], float]]] = {
     "random": {
-        "mlscale": mlscale_eval,
-        "AtariVectorEnv alone": atari_vector_env,
-        "gymnasium AsyncVectorEnv": gymnasium_async,
-        "SB3 evaluate_policy": sb3_evaluate_policy,
+        "mlscale": measure_mlscale,
+        "AtariVectorEnv only": measure_atari_vector_env,
+        "gymnasium AsyncVectorEnv": measure_gymnasium_async,
+        "SB3 evaluate_policy": measure_sb3_evaluate_policy,
     },
     "cnn": {
-        "mlscale": mlscale_eval,
-        "mlscale bfloat16": lambda *task: mlscale_eval(*task, number_format="bfloat16"),
-        "gymnasium AsyncVectorEnv": gymnasium_async,
-        "SB3 evaluate_policy": sb3_evaluate_policy,
+        "mlscale": measure_mlscale,
+        "mlscale bfloat16": lambda *task: measure_mlscale(*task, number_format="bfloat16"),
+        "gymnasium AsyncVectorEnv": measure_gymnasium_async,
+        "SB3 evaluate_policy": measure_sb3_evaluate_policy,
     },
 }
 
 
-def measure(games: list[str], rounds: int, episodes: int) -> None:
-    """Play every contender in turns and print a Markdown table per game and policy."""
+def run_benchmark(games: list[str], rounds: int, episodes: int) -> None:
+    """Run the methods in interleaved rounds and print a Markdown table per game and policy."""
     from mlscale.core.devices import resolve_number_format
 
-    print(_machine())
-    left_out = ""
+    print(_describe_machine())
+    skipped = ""
     if resolve_number_format("auto", "cpu") != "bfloat16":
-        left_out = "mlscale bfloat16"
-        print(f"without {left_out}: this processor emulates it, tens of times as slowly")
+        skipped = "mlscale bfloat16"
+        print(f"skipping {skipped}: this CPU emulates bfloat16, which is tens of times slower")
     for game in games:
-        for policy, everyone in CONTENDERS.items():
-            contenders = {name: one for name, one in everyone.items() if name != left_out}
-            figures: dict[str, list[float]] = {name: [] for name in contenders}
+        for policy, all_methods in METHODS_BY_POLICY.items():
+            methods = {name: method for name, method in all_methods.items() if name != skipped}
+            throughputs: dict[str, list[float]] = {name: [] for name in methods}
             for _ in range(rounds):
-                for name, contender in contenders.items():
-                    figures[name].append(contender(game, policy, episodes))
+                for name, measure_fps in methods.items():
+                    throughputs[name].append(measure_fps(game, policy, episodes))
             print(f"\n{game}, {policy} policy, {episodes} episodes, {rounds} rounds\n")
-            _print_table(figures)
+            _print_table(throughputs)
 
 
-def _print_table(figures: dict[str, list[float]]) -> None:
-    print("| contender | frames/s median (min to max) | mlscale / contender, median (min to max) |")
+def _print_table(throughputs: dict[str, list[float]]) -> None:
+    print("| method | frames/s median (min to max) | mlscale / method, median (min to max) |")
     print("| --- | ---: | ---: |")
-    own = figures["mlscale"]
-    for name, values in figures.items():
-        ratios = [mine / other for mine, other in zip(own, values, strict=True)]
-        print(f"| {name} | {_spread(values, '.0f')} | {_spread(ratios, '.2f')} |", flush=True)
+    mlscale_fps = throughputs["mlscale"]
+    for name, values in throughputs.items():
+        ratios = [ours / other for ours, other in zip(mlscale_fps, values, strict=True)]
+        print(
+            f"| {name} | {_format_median_and_range(values, '.0f')} | "
+            f"{_format_median_and_range(ratios, '.2f')} |",
+            flush=True,
+        )
 
 
-def _spread(values: list[float], form: str) -> str:
-    middle = statistics.median(values)
-    return f"{middle:{form}} ({min(values):{form}} to {max(values):{form}})"
+def _format_median_and_range(values: list[float], number_spec: str) -> str:
+    median = statistics.median(values)
+    return f"{median:{number_spec}} ({min(values):{number_spec}} to {max(values):{number_spec}})"
 
 
-def _machine() -> str:
+def _describe_machine() -> str:
     packages = ("ale-py", "gymnasium", "stable-baselines3", "torch", "numpy")
     versions = ", ".join(f"{name} {version(name)}" for name in packages)
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
@@ -291,4 +294,4 @@ if __name__ == "__main__":
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--episodes", type=int, default=96)
     arguments = parser.parse_args()
-    measure(arguments.games.split(","), arguments.rounds, arguments.episodes)
+    run_benchmark(arguments.games.split(","), arguments.rounds, arguments.episodes)

@@ -128,6 +128,9 @@ TRAIN = Command(
         panels=(
             Panel("Episode return", {"return": "return"}),
             Panel("TD loss", {"loss": "loss"}),
+            Panel("Episode length (agent steps)", {"length": "length"}),
+            Panel("Exploration rate (epsilon)", {"epsilon": "epsilon"}),
+            Panel("Novelty of exploratory actions", {"novelty": "novelty"}),
         ),
         next_commands=("mlscale atari eval --ckpt RUN", "mlscale atari watch --ckpt RUN"),
     ),

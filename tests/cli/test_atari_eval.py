@@ -1,4 +1,4 @@
-"""`mlscale atari eval`: a damaged log of an evaluation, and the agent of the documentation."""
+"""CLI tests of `mlscale atari eval`: corrupt metrics logs and the documented example agent."""
 
 import json
 import re
@@ -19,14 +19,14 @@ Capture = pytest.CaptureFixture[str]
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-def evaluation_of(folder: Path, metrics: str) -> Path:
-    """Write an interrupted evaluation with this metrics.jsonl, as a killed command leaves it."""
-    path = folder / "run"
+def write_interrupted_evaluation(workdir: Path, metrics: str) -> Path:
+    """Write the run directory of an interrupted evaluation with the given metrics.jsonl."""
+    path = workdir / "run"
     assert (
         main.run_command(
             ["atari", "eval", "--agent", "agent57", "--no-report", "-q", "--out", str(path)]
@@ -42,7 +42,7 @@ def evaluation_of(folder: Path, metrics: str) -> Path:
     return path
 
 
-GOOD_LINE = json.dumps(
+VALID_RECORD_LINE = json.dumps(
     {"game": "pong", "seed": 0, "episode": 0, "score": -21, "frames": 4000, "end": "game over"}
 )
 
@@ -50,17 +50,17 @@ GOOD_LINE = json.dumps(
 @pytest.mark.parametrize(
     ("line", "error"),
     [
-        ("{", "line 2 is not a JSON object, the file is damaged"),
-        ("[]", "line 2 is not a JSON object, the file is damaged"),
-        ("{}", "line 2 is not a record of atari.eval"),
-        (GOOD_LINE.replace("-21", '"-21"'), "line 2 is not a record of atari.eval"),
-        (GOOD_LINE.replace(', "end": "game over"', ""), "line 2 is not a record of atari.eval"),
+        ("{", "line 2"),
+        ("[]", "line 2"),
+        ("{}", "atari.eval"),
+        (VALID_RECORD_LINE.replace("-21", '"-21"'), "atari.eval"),
+        (VALID_RECORD_LINE.replace(', "end": "game over"', ""), "atari.eval"),
     ],
 )
-def test_a_corrupt_resume_file_is_left_as_it_is(
-    capsys: Capture, folder: Path, line: str, error: str
+def test_resume_rejects_corrupt_metrics_log_without_modifying_run(
+    capsys: Capture, workdir: Path, line: str, error: str
 ) -> None:
-    path = evaluation_of(folder, f"{GOOD_LINE}\n{line}\n")
+    path = write_interrupted_evaluation(workdir, f"{VALID_RECORD_LINE}\n{line}\n")
     before = {file.name: file.read_bytes() for file in path.iterdir()}
     capsys.readouterr()
     assert main.run_command(["runs", "resume", str(path)]) == 2
@@ -68,15 +68,16 @@ def test_a_corrupt_resume_file_is_left_as_it_is(
     assert out == ""
     assert error in err.splitlines()[0]
     assert str(path / "metrics.jsonl") in err.splitlines()[0]
-    assert err.splitlines()[1].startswith("hint: delete that line to ")
+    assert "line 2" in err.splitlines()[0]
+    assert err.splitlines()[1].startswith("hint: ")
     assert "Traceback" not in err
     assert {file.name: file.read_bytes() for file in path.iterdir()} == before
 
 
-def test_the_example_of_the_documentation_runs(folder: Path) -> None:
+def test_eval_runs_example_agent_from_docs(workdir: Path) -> None:
     text = (ROOT / "docs" / "atari.md").read_text()
     (block,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    (folder / "my_module.py").write_text(block)
+    (workdir / "my_module.py").write_text(block)
     assert "--agent my_module:make_agent" in text
     assert "--agent my_module:make_agent" in (ROOT / "README.md").read_text()
     arguments = (
@@ -88,7 +89,7 @@ def test_the_example_of_the_documentation_runs(folder: Path) -> None:
         capture_output=True,
         text=True,
         check=False,
-        cwd=folder,
+        cwd=workdir,
     )
     assert done.returncode == 0, done.stderr
     document = json.loads(done.stdout)

@@ -1,4 +1,4 @@
-"""Tables of `mlscale atari` on a terminal of 80 columns, and in a pipe."""
+"""`mlscale atari` output in an 80-column terminal and in a pipe."""
 
 import contextlib
 import fcntl
@@ -18,16 +18,16 @@ MLSCALE = [sys.executable, "-m", "mlscale"]
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
-CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+ANSI_ESCAPE_PATTERN = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
-def on_terminal(*arguments: str, columns: int = 80) -> str:
-    """Return what a command draws on a terminal, as text."""
+def run_in_terminal(*arguments: str, columns: int = 80) -> str:
+    """Run an `atari` command in a pseudo-terminal and return its standard output."""
     leader, follower = pty.openpty()
     fcntl.ioctl(follower, termios.TIOCSWINSZ, struct.pack("HHHH", 40, columns, 0, 0))
     env = {**os.environ, "COLUMNS": str(columns), "TERM": "xterm-256color"}
@@ -37,7 +37,7 @@ def on_terminal(*arguments: str, columns: int = 80) -> str:
     ) as process:
         os.close(follower)
         parts = []
-        with contextlib.suppress(OSError):  # how a terminal says that its other end is closed
+        with contextlib.suppress(OSError):  # raised once the other end of the pty is closed
             while part := os.read(leader, 65536):
                 parts.append(part)
         os.close(leader)
@@ -45,7 +45,7 @@ def on_terminal(*arguments: str, columns: int = 80) -> str:
     return b"".join(parts).decode()
 
 
-WITH_SEEDS = "agent,game,seed,score\n" + "".join(
+MULTI_SEED_CSV = "agent,game,seed,score\n" + "".join(
     f"{agent},{game},{seed},{seed}\n"
     for agent in (
         "my_own_agent",
@@ -69,27 +69,34 @@ WITH_SEEDS = "agent,game,seed,score\n" + "".join(
         "compare agent57 muzero r2d2 ngu dreamerv2 go_explore gdi_h3 gdi_i3 laser_no_sweep"
         " muzero_res2 rainbow --metric all --no-report",
         "score s.csv --no-report --metric all --resamples 100",
+        "eval --agent agent57 --metric all --no-report",
+        "eval --agent random --games montezuma_revenge,video_pinball --episodes 1 --seeds 3 "
+        "--max-frames 40 --resamples 100 --no-report",
     ],
 )
-def test_tables_fit_a_terminal_of_80_columns(folder: Path, arguments: str) -> None:
-    (folder / "s.csv").write_text(WITH_SEEDS)
-    drawn = on_terminal(*arguments.split())
-    plain = CONTROL.sub("", drawn)
+def test_atari_tables_fit_80_column_terminal(workdir: Path, arguments: str) -> None:
+    (workdir / "s.csv").write_text(MULTI_SEED_CSV)
+    output = run_in_terminal(*arguments.split())
+    plain = ANSI_ESCAPE_PATTERN.sub("", output)
     lines = [line.rstrip() for line in plain.replace("\r\n", "\n").split("\n")]
     assert max(map(len, lines)) <= 80
-    assert "\x07" not in drawn  # of an agent's name, which would set the terminal's title
-    assert "\x1b[1m" in drawn  # headers stand out
-    # A folded cell shows as a number without its sign, a sign alone, or a bare fragment.
-    tables = itertools.takewhile(lambda line: not line.startswith("records "), lines)
-    folded = [line for line in tables if re.fullmatch(r"[\s%]+|\s*\w{1,4}|(\s+%)+\s*", line)]
-    assert [line for line in folded if line.strip()] == []
+    if arguments.startswith("eval"):
+        assert "…" not in plain  # no cell is truncated to fit
+    assert "\x07" not in output  # an agent name must not set the terminal title
+    assert "\x1b[1m" in output  # bold headers
+    # A wrapped cell appears as a line with only a percent sign or a short fragment.
+    tables = itertools.takewhile(
+        lambda line: not line.startswith(("world record", "protocol ")), lines
+    )
+    wrapped = [line for line in tables if re.fullmatch(r"[\s%]+|\s*\w{1,4}|(\s+%)+\s*", line)]
+    assert [line for line in wrapped if line.strip()] == []
     for line in lines:
         if line.startswith(("median HNS ", "median HWRNS ", "IQM SABER ")):
             assert re.search(r" [\d,]+\.\d\d$", line)
 
 
-def test_a_pipe_has_no_control_codes_and_no_folded_lines(folder: Path) -> None:
-    (folder / "s.csv").write_text(WITH_SEEDS)
+def test_piped_atari_output_has_no_control_codes_or_wrapped_rows(workdir: Path) -> None:
+    (workdir / "s.csv").write_text(MULTI_SEED_CSV)
     for arguments in ("games", "agents", "score s.csv --no-report --resamples 100 --metric all"):
         env = {**os.environ, "COLUMNS": "40", "TERM": "xterm-256color"}
         done = subprocess.run(

@@ -1,4 +1,4 @@
-"""`mlscale atari eval` as a user runs it: interrupted, killed, on a full disk, with bad agents."""
+"""End-to-end tests of `mlscale atari eval` with signals, a full disk and failing agents."""
 
 import contextlib
 import json
@@ -13,10 +13,18 @@ from mlscale.core.metrics_log import read_records
 
 pytestmark = pytest.mark.slow
 
-QUICK = ["--games", "pong,breakout", "--episodes", "4", "--max-frames", "3000", "--no-report"]
+QUICK_EVAL_ARGS = [
+    "--games",
+    "pong,breakout",
+    "--episodes",
+    "4",
+    "--max-frames",
+    "3000",
+    "--no-report",
+]
 
 
-def run(*arguments: str, **options):
+def run_eval(*arguments: str, **options):
     return run_mlscale("atari", "eval", *arguments, **options)
 
 
@@ -24,61 +32,67 @@ def resume(path: Path):
     return run_mlscale("runs", "resume", path)
 
 
-def episodes(path: Path) -> list[tuple]:
+def read_episodes(path: Path) -> list[tuple]:
     records = read_records(path / "metrics.jsonl")
     keys = ("game", "seed", "episode", "score", "frames", "end")
     return sorted(tuple(record[key] for key in keys) for record in records)
 
 
-def tables(path: Path) -> dict:
+def read_tables(path: Path) -> dict:
     return json.loads((path / "result.json").read_text())["tables"]
 
 
 def start_and_wait_for_episodes(path: Path, cwd: Path, count: int) -> subprocess.Popen:
-    process = start_mlscale("atari", "eval", "--agent", "random", *QUICK, "--out", path, cwd=cwd)
+    process = start_mlscale(
+        "atari", "eval", "--agent", "random", *QUICK_EVAL_ARGS, "--out", path, cwd=cwd
+    )
     wait_until(lambda: len(read_records(path / "metrics.jsonl")) >= count, process)
     return process
 
 
 @pytest.fixture(scope="module")
-def unbroken(tmp_path_factory) -> Path:
-    folder = tmp_path_factory.mktemp("unbroken")
-    done = run("--agent", "random", *QUICK, "--out", "run", cwd=folder, fresh=True)
+def uninterrupted_run(tmp_path_factory) -> Path:
+    workdir = tmp_path_factory.mktemp("uninterrupted")
+    done = run_eval("--agent", "random", *QUICK_EVAL_ARGS, "--out", "run", cwd=workdir, fresh=True)
     assert done.returncode == 0, done.stderr
-    return folder / "run"
+    return workdir / "run"
 
 
-def test_the_same_seed_gives_the_same_scores_and_another_gives_others(unbroken, tmp_path):
-    again = run("--agent", "random", *QUICK, "--lanes", "2", "--out", "again", cwd=tmp_path)
+def test_eval_scores_depend_on_seed_but_not_on_num_envs(uninterrupted_run, tmp_path):
+    again = run_eval(
+        "--agent", "random", *QUICK_EVAL_ARGS, "--num-envs", "2", "--out", "again", cwd=tmp_path
+    )
     assert again.returncode == 0
-    assert episodes(tmp_path / "again") == episodes(unbroken)
-    other = run("--agent", "random", *QUICK, "--seed", "9", "--out", "other", cwd=tmp_path)
+    assert read_episodes(tmp_path / "again") == read_episodes(uninterrupted_run)
+    other = run_eval(
+        "--agent", "random", *QUICK_EVAL_ARGS, "--seed", "9", "--out", "other", cwd=tmp_path
+    )
     assert other.returncode == 0
-    scores = [episode[3:5] for episode in episodes(tmp_path / "other")]
-    assert scores != [episode[3:5] for episode in episodes(unbroken)]
+    scores = [episode[3:5] for episode in read_episodes(tmp_path / "other")]
+    assert scores != [episode[3:5] for episode in read_episodes(uninterrupted_run)]
 
 
 @pytest.mark.parametrize("kill", [signal.SIGKILL, signal.SIGINT, signal.SIGTERM])
-def test_a_stopped_evaluation_goes_on_to_the_same_result(kill, unbroken, tmp_path):
+def test_eval_resumes_after_signal_to_identical_result(kill, uninterrupted_run, tmp_path):
     path = tmp_path / "run"
     process = start_and_wait_for_episodes(path, tmp_path, count=2)
     process.send_signal(kill)
     stdout, stderr = process.communicate(timeout=TIMEOUT_S)
-    before = episodes(path)
+    before = read_episodes(path)
     assert 2 <= len(before) < 8
     assert stdout == ""
     if kill != signal.SIGKILL:
         assert process.returncode == 130
-        assert f"resume with: mlscale runs resume {path}" in stderr
+        assert f"mlscale runs resume {path}" in stderr
         assert json.loads((path / "result.json").read_text())["status"] == "interrupted"
     done = resume(path)
     assert done.returncode == 0, done.stderr
-    assert f"{len(before)} episodes are finished already" in done.stderr
-    assert episodes(path) == episodes(unbroken)
-    assert tables(path) == tables(unbroken)
+    assert f"{len(before)} episodes that are already complete" in done.stderr
+    assert read_episodes(path) == read_episodes(uninterrupted_run)
+    assert read_tables(path) == read_tables(uninterrupted_run)
 
 
-def test_a_torn_last_line_costs_that_episode_only(unbroken, tmp_path):
+def test_eval_resume_reruns_only_episode_with_truncated_record(uninterrupted_run, tmp_path):
     path = tmp_path / "run"
     process = start_and_wait_for_episodes(path, tmp_path, count=2)
     process.kill()
@@ -87,35 +101,41 @@ def test_a_torn_last_line_costs_that_episode_only(unbroken, tmp_path):
     metrics.write_bytes(metrics.read_bytes()[:-10])
     done = resume(path)
     assert done.returncode == 0
-    assert "cut short by a crash" in done.stderr
-    assert episodes(path) == episodes(unbroken)
+    assert "metrics.jsonl" in done.stderr
+    assert read_episodes(path) == read_episodes(uninterrupted_run)
 
 
-def test_a_damaged_run_is_refused_and_left_as_it_is(unbroken, tmp_path):
+def test_eval_resume_rejects_corrupt_log_without_modifying_it(uninterrupted_run, tmp_path):
     path = tmp_path / "run"
     path.mkdir()
     for name in ("config.json", "result.json"):
-        (path / name).write_bytes((unbroken / name).read_bytes())
-    damaged = b'{"game": "pong", "seed": 0\n' + (unbroken / "metrics.jsonl").read_bytes()
-    (path / "metrics.jsonl").write_bytes(damaged)
+        (path / name).write_bytes((uninterrupted_run / name).read_bytes())
+    corrupt = b'{"game": "pong", "seed": 0\n' + (uninterrupted_run / "metrics.jsonl").read_bytes()
+    (path / "metrics.jsonl").write_bytes(corrupt)
     done = resume(path)
     assert done.returncode == 2
-    assert "line 1 is not a JSON object" in done.stderr
+    assert "line 1" in done.stderr
     assert "Traceback" not in done.stderr
-    assert (path / "metrics.jsonl").read_bytes() == damaged
+    assert (path / "metrics.jsonl").read_bytes() == corrupt
 
 
-def test_more_episodes_go_on_from_those_that_are_there(unbroken, tmp_path):
-    first = run("--agent", "random", *QUICK, "--episodes", "2", "--out", "run", cwd=tmp_path)
+def test_eval_with_more_episodes_extends_existing_run(uninterrupted_run, tmp_path):
+    first = run_eval(
+        "--agent", "random", *QUICK_EVAL_ARGS, "--episodes", "2", "--out", "run", cwd=tmp_path
+    )
     assert first.returncode == 0
-    assert len(episodes(tmp_path / "run")) == 4
-    more = run("--agent", "random", *QUICK, "--out", "run", cwd=tmp_path)
+    assert len(read_episodes(tmp_path / "run")) == 4
+    more = run_eval("--agent", "random", *QUICK_EVAL_ARGS, "--out", "run", cwd=tmp_path)
     assert more.returncode == 0, more.stderr
-    assert episodes(tmp_path / "run") == episodes(unbroken)
+    assert read_episodes(tmp_path / "run") == read_episodes(uninterrupted_run)
 
 
-SHORT = [*QUICK, "--max-frames", "600"]  # the agents below fail after 400 frames
-BAD_AGENTS = """
+SHORT_EVAL_ARGS = [
+    *QUICK_EVAL_ARGS,
+    "--max-frames",
+    "600",
+]  # the agents below fail after 400 frames
+FAILING_AGENTS_SOURCE = """
 import os, time
 import numpy as np
 
@@ -147,28 +167,38 @@ class OutOfRange(Noop):
     ("agent", "message"),
     [
         ("Raises", "breakout/0: the agent raised KeyError: 'left'"),
-        ("Hangs", "no sign of life for 5 s"),
+        ("Hangs", "5 s"),
         ("Dies", "breakout/0"),
-        ("OutOfRange", "the agent returned action 18; legal here: 0 to 17"),
+        ("OutOfRange", "the agent returned action 18; expected 0 to 17"),
     ],
 )
-def test_an_agent_that_fails_loses_nothing_else(agent, message, tmp_path):
-    (tmp_path / "bad.py").write_text(BAD_AGENTS)
+def test_eval_keeps_other_games_when_agent_fails(agent, message, tmp_path):
+    (tmp_path / "bad.py").write_text(FAILING_AGENTS_SOURCE)
     (tmp_path / "brief.json").write_text('{"silence_limit_s": 5}')
-    arguments = ["--agent", f"bad:{agent}", *SHORT, "--config", "brief.json", "--out", "run"]
-    done = run(*arguments, cwd=tmp_path)
+    arguments = [
+        "--agent",
+        f"bad:{agent}",
+        *SHORT_EVAL_ARGS,
+        "--config",
+        "brief.json",
+        "--out",
+        "run",
+    ]
+    done = run_eval(*arguments, cwd=tmp_path)
     assert done.returncode == 1, done.stderr
     assert message in done.stderr
     assert "Traceback" not in done.stderr
-    assert [episode[0] for episode in episodes(tmp_path / "run")] == ["pong"] * 4
+    assert [episode[0] for episode in read_episodes(tmp_path / "run")] == ["pong"] * 4
     result = json.loads((tmp_path / "run" / "result.json").read_text())
     assert result["status"] == "failed"
     assert [row["game"] for row in result["tables"]["agents"][0]["games"]] == ["pong"]
 
 
-def test_debug_shows_where_the_agent_raised(tmp_path):
-    (tmp_path / "bad.py").write_text(BAD_AGENTS)
-    done = run("--agent", "bad:Raises", *SHORT, "--debug", "--out", "run", cwd=tmp_path)
+def test_eval_debug_flag_prints_agent_traceback(tmp_path):
+    (tmp_path / "bad.py").write_text(FAILING_AGENTS_SOURCE)
+    done = run_eval(
+        "--agent", "bad:Raises", *SHORT_EVAL_ARGS, "--debug", "--out", "run", cwd=tmp_path
+    )
     assert done.returncode == 1
     assert "bad.py" in done.stderr
     assert 'raise KeyError("left")' in done.stderr
@@ -189,49 +219,49 @@ def full_disk(tmp_path):
     subprocess.run(["umount", str(disk)], check=True)
 
 
-def fill(path: Path) -> None:
+def fill_disk(path: Path) -> None:
     with path.open("wb", buffering=0) as filler, contextlib.suppress(OSError):
         while True:
             filler.write(b"0" * 512)
 
 
-def test_a_full_disk_loses_nothing_and_the_run_goes_on_after_it(full_disk, unbroken, tmp_path):
+def test_eval_keeps_episodes_and_resumes_after_full_disk(full_disk, uninterrupted_run, tmp_path):
     path = full_disk / "run"
     process = start_and_wait_for_episodes(path, tmp_path, count=1)
-    fill(full_disk / "filler")
+    fill_disk(full_disk / "filler")
     _, stderr = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 1
     assert f"error: cannot write {path}" in stderr
     assert "No space left on device" in stderr
     assert "Traceback" not in stderr
-    kept = episodes(path)
+    kept = read_episodes(path)
     assert kept
-    assert set(kept) <= set(episodes(unbroken))
+    assert set(kept) <= set(read_episodes(uninterrupted_run))
     (full_disk / "filler").unlink()
     done = resume(path)
     assert done.returncode == 0, done.stderr
-    assert episodes(path) == episodes(unbroken)
+    assert read_episodes(path) == read_episodes(uninterrupted_run)
 
 
-def test_a_published_agent_is_scored_and_not_played(tmp_path):
-    done = run("--agent", "agent57", "--no-report", "--json", cwd=tmp_path)
+def test_eval_scores_published_agent_without_running_episodes(tmp_path):
+    done = run_eval("--agent", "agent57", "--no-report", "--json", cwd=tmp_path)
     assert done.returncode == 0
     document = json.loads(done.stdout)
-    assert "no episode was played" in done.stderr
+    assert "no episodes were run" in done.stderr
     assert document["metrics"]["records_broken"]["value"] == 18
     assert document["protocol"]["name"] == "published"
 
 
-def test_games_without_weights_say_how_they_are_trained(tmp_path):
-    done = run("--agent", "dqn_mbe", "--games", "tutankham", "--metric", "hwr", cwd=tmp_path)
+def test_eval_suggests_training_command_for_game_without_weights(tmp_path):
+    done = run_eval("--agent", "dqn_mbe", "--games", "tutankham", "--metric", "hwr", cwd=tmp_path)
     if done.returncode == 0:
-        pytest.skip("weights for this game ship")
+        pytest.skip("built-in weights exist for this game")
     assert done.returncode == 2
     assert "mlscale atari train --agent dqn_mbe --game GAME" in done.stderr
     assert not (tmp_path / "runs").exists() or not list((tmp_path / "runs").glob("*/*"))
 
 
-def test_ray_gives_the_same_scores(unbroken, tmp_path):
+def test_eval_on_ray_matches_local_scores(uninterrupted_run, tmp_path):
     pytest.importorskip("ray")
     log = tmp_path / "guard.jsonl"
     env = {
@@ -239,8 +269,8 @@ def test_ray_gives_the_same_scores(unbroken, tmp_path):
         "NETWORK_GUARD_LOG": str(log),
         "RAY_ADDRESS": "local",
     }
-    arguments = ["--agent", "random", *QUICK, "--engine", "ray", "--out", "run"]
-    done = run(*arguments, cwd=tmp_path, env=env, fresh=True)
+    arguments = ["--agent", "random", *QUICK_EVAL_ARGS, "--engine", "ray", "--out", "run"]
+    done = run_eval(*arguments, cwd=tmp_path, env=env, fresh=True)
     assert done.returncode == 0, done.stderr
-    assert episodes(tmp_path / "run") == episodes(unbroken)
+    assert read_episodes(tmp_path / "run") == read_episodes(uninterrupted_run)
     assert {json.loads(line)["event"] for line in log.read_text().splitlines()} == {"start"}

@@ -137,18 +137,22 @@ def detect_normalized_scores(rows: Sequence[GameRow]) -> GameRow | None:
     Normalized ratios fall below 1/20 of the random score in most games, and percentages below half
     of it in many. Zero scores are ignored because weak policies produce them.
     """
-    informative = [row for row in rows if row["score"] and _is_informative_baseline(row["random"])]
-    ratios = [row for row in informative if abs(row["score"]) < abs(row["random"]) / 20]
-    percent = [row for row in informative if abs(row["score"]) < abs(row["random"]) / 2]
+    informative = [
+        (row, abs(row["score"]), abs(random))
+        for row in rows
+        if row["score"] and (random := row["random"]) and _is_informative_baseline(random)
+    ]
+    ratios = [row for row, score, random in informative if score < random / 20]
+    percent = [(score / random, row) for row, score, random in informative if score < random / 2]
     if len(ratios) > len(informative) / 4 or (
         len(informative) >= 8 and len(percent) > len(informative) / 5
     ):
-        return min(percent, key=lambda row: abs(row["score"] / row["random"]))
+        return min(percent, key=lambda candidate: candidate[0])[1]
     return None
 
 
-def _is_informative_baseline(random: float | None) -> bool:
-    return random is not None and (random >= 100 or random <= -1000)
+def _is_informative_baseline(random: float) -> bool:
+    return random >= 100 or random <= -1000
 
 
 def _note_missing_records(agents: Sequence[AgentRow], reference: ReferenceScores) -> Iterator[str]:

@@ -7,6 +7,8 @@ from typing import Literal, NotRequired, TypeAlias, TypedDict
 
 ScaleName: TypeAlias = Literal["hwrns", "hns", "saber"]
 """Key of a normalized score in a `GameRow`."""
+ScoreKey: TypeAlias = Literal["score", "random", "human", "record", "hns", "chns", "hwrns", "saber"]
+"""Key of a raw, reference or normalized score in a `GameRow`."""
 ConfidenceInterval: TypeAlias = Sequence[float] | None
 """Lower and upper bound of a 95% confidence interval, or None with too few seeds."""
 

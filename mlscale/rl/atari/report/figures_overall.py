@@ -78,9 +78,9 @@ def plot_learning_efficiency(figure: Figure, agents: Sequence[AgentRow], scale: 
     panels = figure.subplots(1, 2)
     for axes, name in zip(panels, ("mean", "median"), strict=True):
         points = [
-            (agent["frames"], agent["aggregates"][f"{scale.name}_{name}"]["value"], k)
+            (budget, agent["aggregates"][f"{scale.name}_{name}"]["value"], k)
             for k, agent in enumerate(agents)
-            if has_efficiency_data(agent, scale)
+            if (budget := agent["frames"]) and has_efficiency_data(agent, scale)
         ]
         axes.set_xscale("log")
         for frames, value, k in points:
@@ -225,7 +225,9 @@ def plot_improvement_heatmap(
             y, x = rows[pair["x"]], columns[pair["y"]]
             grid[y][x] = pair["probability"]
             if has_numbers:
-                text = _format_probability(pair, with_interval=len(rows) <= 6)
+                text = _format_probability(
+                    pair["probability"], pair["ci95"] if len(rows) <= 6 else None
+                )
                 axes.text(x, y, text, ha="center", va="center", fontsize=8.5)
     axes.set_facecolor("#f2f2f2")
     # Avoid the ends of the colormap, which are too dark for the annotations.
@@ -250,9 +252,9 @@ def plot_improvement_heatmap(
     axes.set_xlabel("Agent Y")
 
 
-def _format_probability(row: ImprovementRow, *, with_interval: bool) -> str:
-    text = f"{100 * row['probability']:.0f}%"
-    if with_interval and row["ci95"]:
-        low, high = row["ci95"]
+def _format_probability(probability: float, ci95: Sequence[float] | None) -> str:
+    text = f"{100 * probability:.0f}%"
+    if ci95:
+        low, high = ci95
         text += f"\n{100 * low:.0f} to {100 * high:.0f}"
     return text

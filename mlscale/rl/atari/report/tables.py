@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         AgentRow,
         GameRow,
         ImprovementRow,
+        ScoreKey,
     )
     from mlscale.rl.atari.measures.scales import Scale
 
@@ -57,7 +58,12 @@ COMPARED = {
 }
 """The aggregates used to compare agents on each scale, with their column titles."""
 FRAMES_PER_MILLION = 1_000_000
-_TITLES = {"score": "score", "hns": "HNS %", "hwrns": "HWRNS %", "saber": "SABER %"}
+_TITLES: dict[ScoreKey, str] = {
+    "score": "score",
+    "hns": "HNS %",
+    "hwrns": "HWRNS %",
+    "saber": "SABER %",
+}
 
 
 def format_aggregate_title(name: str) -> str:
@@ -217,16 +223,16 @@ def compared_table(agents: Sequence[AgentRow], scale: Scale) -> SortableTable:
     def short(title: str) -> str:
         return title.removesuffix(f" {scale.title}").removeprefix("optimality ")
 
+    def get_value(agent: AgentRow, name: str) -> float | None:
+        return agent["aggregates"][name]["value"] if name in agent["aggregates"] else None
+
     return _build_table(
         f"{scale.title} aggregated over games, in percent. 100% is the {scale.full}",
         (
             Column("Agent", short=f"{scale.title} (%)"),
             *(Column(title, "percent", short=short(title)) for title in titles.values()),
         ),
-        [
-            (agent["agent"], *(agent["aggregates"].get(name, {}).get("value") for name in titles))
-            for agent in agents
-        ],
+        [(agent["agent"], *(get_value(agent, name) for name in titles)) for agent in agents],
     )
 
 
@@ -309,7 +315,16 @@ def build_aggregates_csv_table(agents: Sequence[AgentRow]) -> Table:
 
 def build_games_csv_table(agents: Sequence[AgentRow]) -> Table:
     """Build the `games.csv` table (one row per agent and game), which `atari score` can read."""
-    metric_keys = ("score", "random", "human", "record", "hns", "chns", "hwrns", "saber")
+    metric_keys: tuple[ScoreKey, ...] = (
+        "score",
+        "random",
+        "human",
+        "record",
+        "hns",
+        "chns",
+        "hwrns",
+        "saber",
+    )
     return Table.from_records(
         [
             {"agent": agent["agent"], "game": row["game"], "num_runs": row["seeds"]}
@@ -329,7 +344,7 @@ def build_publication_table(agents: Sequence[AgentRow], scale: Scale) -> Table:
     chosen = {"hns", "hwrns", scale.name} if len(agents) == 1 else {scale.name}
     metric_keys = [name for name in _TITLES if name == "score" or name in chosen]
 
-    def header(agent: AgentRow, metric: str) -> str:
+    def header(agent: AgentRow, metric: ScoreKey) -> str:
         name = _TITLES[metric]
         return f"{agent['agent']} {name}" if len(agents) > 1 else name
 
@@ -345,7 +360,7 @@ def build_publication_table(agents: Sequence[AgentRow], scale: Scale) -> Table:
                 record[header(agent, metric)] = _to_percent(row[metric], metric)
 
     # Aggregates go in the footer
-    footer = [
+    footer: list[dict[str, Cell]] = [
         {"game": title}
         | {
             header(agent, metric): 100 * agent["aggregates"][f"{metric}_{name}"]["value"]

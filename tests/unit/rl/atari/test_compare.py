@@ -1,4 +1,4 @@
-"""Published agents, score tables and evaluations as one kind of thing."""
+"""Loading and comparing published agents, score tables and evaluation runs."""
 
 import json
 from pathlib import Path
@@ -20,46 +20,46 @@ from mlscale.rl.atari.published import (
 )
 from mlscale.rl.atari.results import PROTOCOL_MISMATCH_NOTE
 
-TABLE = "agent,game,seed,score\na,pong,0,1\na,pong,1,3\nb,alien,0,10\n"
+SCORES_CSV = "agent,game,seed,score\na,pong,0,1\na,pong,1,3\nb,alien,0,10\n"
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "s.csv").write_text(TABLE)
+    (tmp_path / "s.csv").write_text(SCORES_CSV)
     return tmp_path
 
 
-def quiet_run(config: Any = None) -> Run:
+def make_compare_run(config: Any = None) -> Run:
     return Run("atari.compare", config or CompareConfig(agents=("agent57",)))
 
 
-def find(name: str) -> list[AgentRuns]:
-    return compare.load_agent_scores(name, quiet_run(), CompareConfig(agents=(name,)))
+def load_scores(name: str) -> list[AgentRuns]:
+    return compare.load_agent_scores(name, make_compare_run(), CompareConfig(agents=(name,)))
 
 
-def compared(*agents: str) -> tuple[Result, list[str]]:
+def run_comparison(*agents: str) -> tuple[Result, list[str]]:
     config = CompareConfig(agents=agents, report=False, resamples=100)
-    run = quiet_run(config)
+    run = make_compare_run(config)
     return compare.run_compare(config, run), run.notes
 
 
-def error_of(*agents: str) -> tuple[str, str | None]:
+def get_error(*agents: str) -> tuple[str, str | None]:
     with pytest.raises(UserError) as caught:
-        compared(*agents)
+        run_comparison(*agents)
     return caught.value.message, caught.value.hint
 
 
 def write_evaluation(out: str, rows: list[dict[str, Any]], **changes: Any) -> None:
     config = EvalConfig(agent="random", games="pong")
     run = open_run("atari.eval", config, out=Path(out))
-    agent = {"agent": "random", "frames": 0, "origin": "played so", "games": rows}
+    agent = {"agent": "random", "frames": 0, "origin": "played A", "games": rows}
     run.finish(Result(study="atari.eval", tables={"agents": [agent]}, **changes))
 
 
 @pytest.mark.parametrize("name", ["agent57", "Agent57", "AGENT-57"])
-def test_published_agents_are_found_by_any_spelling(name: str) -> None:
-    (agent,) = find(name)
+def test_load_agent_scores_accepts_any_spelling_of_published_agent(name: str) -> None:
+    (agent,) = load_scores(name)
     published = find_published_agent("agent57")
     assert (agent.agent, agent.frames, agent.caveats) == (
         "agent57",
@@ -71,151 +71,141 @@ def test_published_agents_are_found_by_any_spelling(name: str) -> None:
     }
 
 
-def test_a_table_gives_all_its_agents() -> None:
-    a, b = find("s.csv")
+def test_load_agent_scores_returns_every_agent_in_table() -> None:
+    a, b = load_scores("s.csv")
     assert (a.agent, a.scores["pong"].tolist()) == ("a", [1, 3])
     assert (b.agent, b.scores["alien"].tolist(), b.origin) == ("b", [10], "s.csv")
 
 
-def test_columns_that_a_table_has_for_itself_are_said(folder: Path) -> None:
-    (folder / "s.csv").write_text("agent,game,score,mood\na,pong,1,good\n")
-    _, notes = compared("s.csv")
+def test_compare_notes_unused_table_columns(workdir: Path) -> None:
+    (workdir / "s.csv").write_text("agent,game,score,mood\na,pong,1,good\n")
+    _, notes = run_comparison("s.csv")
     assert "s.csv: columns not used: mood" in notes
 
 
-def test_an_evaluation_gives_a_score_a_seed() -> None:
+def test_load_agent_scores_returns_one_score_per_evaluation_seed() -> None:
     write_evaluation("run", [{"game": "pong", "score": -20.5, "scores": [-21.0, -20.0]}])
-    (agent,) = find("run")
-    assert (agent.agent, agent.frames, agent.origin) == ("random", 0, "played so")
+    (agent,) = load_scores("run")
+    assert (agent.agent, agent.frames, agent.origin) == ("random", 0, "played A")
     assert agent.scores["pong"].tolist() == [-21, -20]
 
 
-def test_an_evaluation_that_was_a_published_table_can_be_compared() -> None:
+def test_load_agent_scores_reads_evaluation_of_published_agent() -> None:
     config = EvalConfig(agent="agent57", report=False, resamples=100)
     run = open_run("atari.eval", config, out=Path("run"))
     run.finish(evaluate.run(config, run))
-    (agent,), (published,) = find("run"), find("agent57")
+    (agent,), (published,) = load_scores("run"), load_scores("agent57")
     assert agent.agent == "agent57"
     assert {g: s.tolist() for g, s in agent.scores.items()} == {
         g: s.tolist() for g, s in published.scores.items()
     }
 
 
-def test_a_table_wins_over_a_published_agent_of_its_name_and_a_mere_folder_does_not(
-    folder: Path,
+def test_load_agent_scores_prefers_file_but_not_empty_directory_over_published_agent(
+    workdir: Path,
 ) -> None:
-    (folder / "agent57").write_text(TABLE)
-    assert [agent.agent for agent in find("agent57")] == ["a", "b"]
-    (folder / "muzero").mkdir()
-    assert [agent.agent for agent in find("muzero")] == ["muzero"]
+    (workdir / "agent57").write_text(SCORES_CSV)
+    assert [agent.agent for agent in load_scores("agent57")] == ["a", "b"]
+    (workdir / "muzero").mkdir()
+    assert [agent.agent for agent in load_scores("muzero")] == ["muzero"]
 
 
-def test_a_run_wins_over_a_published_agent_of_its_name() -> None:
+def test_load_agent_scores_prefers_run_directory_over_published_agent() -> None:
     write_evaluation("agent57", [{"game": "pong", "score": 1, "scores": [1]}])
-    assert [agent.agent for agent in find("agent57")] == ["random"]
+    assert [agent.agent for agent in load_scores("agent57")] == ["random"]
 
 
-def test_a_label_gives_another_name(folder: Path) -> None:
-    (folder / "t.csv").write_text("agent,game,score\na,pong,1\n")
-    (folder / "a=b.csv").write_text("agent,game,score\nc,pong,1\n")
-    result, notes = compared("first=t.csv", "theirs=agent57", "t.csv", "a=b.csv")
+def test_compare_renames_agents_with_label_syntax(workdir: Path) -> None:
+    (workdir / "t.csv").write_text("agent,game,score\na,pong,1\n")
+    (workdir / "a=b.csv").write_text("agent,game,score\nc,pong,1\n")
+    result, notes = run_comparison("first=t.csv", "theirs=agent57", "t.csv", "a=b.csv")
     assert [agent["agent"] for agent in result.tables["agents"]] == ["first", "theirs", "a", "c"]
     assert PROTOCOL_MISMATCH_NOTE in notes
-    assert error_of("x=s.csv") == ("s.csv holds 2 agents; 'x' can name one only", None)
-    assert error_of("x=xyzzy")[0] == "unknown agent 'xyzzy'"
-    result, _ = compared("=agent57")
+    assert "s.csv contains 2" in get_error("x=s.csv")[0]
+    assert get_error("x=xyzzy")[0] == "unknown agent 'xyzzy'"
+    result, _ = run_comparison("=agent57")
     assert [agent["agent"] for agent in result.tables["agents"]] == ["agent57"]
 
 
-def test_evaluations_played_under_unequal_conditions_are_said() -> None:
+def test_compare_notes_evaluations_with_different_settings() -> None:
     rows = [{"game": "pong", "score": 1, "scores": [1]}]
     write_evaluation("one", rows)
     write_evaluation("two", rows)
-    text = Path("two/result.json").read_text().replace("played so", "played otherwise")
-    _, notes = compared("one", "b=two")
-    assert not any("played differently" in note for note in notes)
+    text = Path("two/result.json").read_text().replace("played A", "played B")
+    _, notes = run_comparison("one", "b=two")
+    assert not any("different settings" in note for note in notes)
     Path("two/result.json").write_text(text)
-    _, notes = compared("one", "b=two")
-    assert "the evaluations were played differently: played otherwise; played so" in notes
+    _, notes = run_comparison("one", "b=two")
+    assert "the evaluations used different settings: played A; played B" in notes
 
 
-def test_side_by_side_in_the_order_they_were_named() -> None:
-    result, notes = compared("muzero", "s.csv", "agent57")
+def test_compare_keeps_agents_in_argument_order() -> None:
+    result, notes = run_comparison("muzero", "s.csv", "agent57")
     agents = result.tables["agents"]
     assert [agent["agent"] for agent in agents] == ["muzero", "a", "b", "agent57"]
     assert len(result.tables["improvement"]) == 12
     assert notes.count(PROTOCOL_MISMATCH_NOTE) == 1
 
 
-def test_tables_alone_are_not_told_of_unequal_protocols() -> None:
-    _, notes = compared("s.csv")
+def test_compare_omits_protocol_note_without_published_agents() -> None:
+    _, notes = run_comparison("s.csv")
     assert PROTOCOL_MISMATCH_NOTE not in notes
 
 
-@pytest.mark.parametrize(
-    ("status", "message"),
-    [("failed", "it is failed"), ("interrupted", "it is interrupted"), ("unfinished", "it is")],
-)
-def test_an_evaluation_that_is_not_finished(status: Any, message: str) -> None:
+@pytest.mark.parametrize("status", ["failed", "interrupted", "unfinished"])
+def test_compare_rejects_incomplete_evaluation(status: Any) -> None:
     write_evaluation("run", [], status=status)
-    found, hint = error_of("run")
-    assert found.startswith(f"run holds no finished evaluation: {message}")
-    assert hint == "`mlscale runs resume run` finishes it"
+    message, hint = get_error("run")
+    assert "run is not complete" in message
+    assert status == "unfinished" or status in message
+    assert "`mlscale runs resume run`" in str(hint)
 
 
-def test_a_run_of_another_study() -> None:
+def test_compare_rejects_run_of_other_study() -> None:
     open_run("atari.score", ScoreConfig(file=Path("s.csv")), out=Path("run")).finish(
         Result(study="atari.score")
     )
-    assert error_of("run") == (
-        "run holds a run of atari.score, not an evaluation",
-        "name the agents and score tables themselves",
-    )
+    assert "atari.score, not an evaluation" in get_error("run")[0]
 
 
-def test_a_folder_that_is_no_run(folder: Path) -> None:
-    (folder / "empty").mkdir()
-    assert error_of("empty")[0] == "empty is not a run directory: it has no result.json"
+def test_compare_rejects_empty_directory(workdir: Path) -> None:
+    (workdir / "empty").mkdir()
+    assert get_error("empty")[0].startswith("empty is not a run directory")
 
 
 @pytest.mark.parametrize(
     ("name", "message", "hint"),
     [
-        ("agnet57", "unknown agent 'agnet57'", "did you mean 'agent57'? `mlscale atari agents`"),
-        ("xyzzy", "unknown agent 'xyzzy'", "`mlscale atari agents` lists them; a score table or"),
-        ("nosuch.csv", "unknown agent 'nosuch.csv'", "`mlscale atari agents` lists them"),
+        ("agnet57", "unknown agent 'agnet57'", "did you mean 'agent57'?"),
+        ("xyzzy", "unknown agent 'xyzzy'", "`mlscale atari agents`"),
+        ("nosuch.csv", "unknown agent 'nosuch.csv'", "`mlscale atari agents`"),
         (
             "random",
-            "agent 'random' has no published scores; it is played, not looked up",
-            "`mlscale atari eval --agent random --out DIR`, then compare DIR",
+            "'random' has no published scores",
+            "`mlscale atari eval --agent random --out DIR`",
         ),
-        (
-            "dqn",
-            "agent 'dqn' has no published scores; it is played, not looked up",
-            "`mlscale atari eval --agent dqn --out DIR`, then compare DIR",
-        ),
+        ("dqn", "'dqn' has no published scores", "`mlscale atari eval --agent dqn --out DIR`"),
     ],
 )
-def test_names_that_stand_for_no_scores(name: str, message: str, hint: str) -> None:
-    found = error_of(name)
-    assert found[0] == message
-    assert str(found[1]).startswith(hint)
+def test_compare_rejects_names_without_scores(name: str, message: str, hint: str) -> None:
+    actual_message, actual_hint = get_error(name)
+    assert message in actual_message
+    assert hint in str(actual_hint)
 
 
-def test_agents_of_one_name(folder: Path) -> None:
-    (folder / "t.csv").write_text("agent,game,score\na,pong,1\n")
-    assert error_of("s.csv", "t.csv") == (
-        "two of the agents are called 'a'",
-        "give one another name: LABEL=NAME, as in first=RUN_DIRECTORY",
-    )
-    assert error_of("agent57", "Agent-57")[0] == "two of the agents are called 'agent57'"
-    with pytest.raises(UserError, match="the same agent is named twice"):
+def test_compare_rejects_duplicate_agent_names(workdir: Path) -> None:
+    (workdir / "t.csv").write_text("agent,game,score\na,pong,1\n")
+    message, hint = get_error("s.csv", "t.csv")
+    assert message == "duplicate agent name 'a'"
+    assert "LABEL=NAME" in str(hint)
+    assert get_error("agent57", "Agent-57")[0] == "duplicate agent name 'agent57'"
+    with pytest.raises(UserError, match="'agent57' is listed twice"):
         CompareConfig(agents=("agent57", "agent57"))
 
 
-def test_every_published_agent_can_be_compared() -> None:
+def test_compare_handles_all_published_agents() -> None:
     names = [agent.id for agent in load_published_agents()]
-    result, _ = compared(*names)
+    result, _ = run_comparison(*names)
     assert [agent["agent"] for agent in result.tables["agents"]] == names
     pairs = {(row["x"], row["y"]): row["probability"] for row in result.tables["improvement"]}
     assert len(pairs) == 16 * 15

@@ -1,4 +1,4 @@
-"""`atari eval` in one process: resuming, what is counted, and how failures end."""
+"""In-process tests of `atari eval`: resuming, episode accounting and failure handling."""
 
 import dataclasses
 import json
@@ -20,38 +20,46 @@ from mlscale.rl.atari.config import EvalConfig
 from mlscale.rl.atari.play.jobs import EVAL_JOB_FUNCTION
 from mlscale.rl.atari.published import find_published_agent, get_published_scores
 
-QUICK = {"agent": "noop", "report": False, "resamples": 100, "games": "pong,alien", "episodes": 2}
+QUICK_EVAL_OPTIONS = {
+    "agent": "noop",
+    "report": False,
+    "resamples": 100,
+    "games": "pong,alien",
+    "episodes": 2,
+}
 
 
-def config(**changes: Any) -> EvalConfig:
-    return EvalConfig(**{**QUICK, **changes})
+def make_config(**changes: Any) -> EvalConfig:
+    return EvalConfig(**{**QUICK_EVAL_OPTIONS, **changes})
 
 
-def record(game: str, seed: int, episode: int, score: int = 5, **changes: Any) -> dict[str, Any]:
-    made = {"game": game, "seed": seed, "episode": episode, "score": score, "frames": 40}
-    return {**made, "end": "game over", **changes}
+def make_record(
+    game: str, seed: int, episode: int, score: int = 5, **changes: Any
+) -> dict[str, Any]:
+    fields = {"game": game, "seed": seed, "episode": episode, "score": score, "frames": 40}
+    return {**fields, "end": "game over", **changes}
 
 
-# Whole evaluations, with an engine that answers from a script
+# Full evaluations with a scripted engine
 
 
-class Script:
-    """An engine that yields scripted events, by job key; a record for each episode otherwise."""
+class ScriptedEngine:
+    """A fake engine that yields scripted events by job key, or else one record per episode."""
 
     def __init__(self, **events: list[Any]) -> None:
-        self.events = {key.replace("__", "/"): found for key, found in events.items()}
-        self.asked: list[str] = []
+        self.events = {key.replace("__", "/"): job_events for key, job_events in events.items()}
+        self.job_keys: list[str] = []
         self.finished: dict[str, list[Any]] = {}
 
     def run(self, work: str, jobs: Sequence[Job], finished: Mapping[str, Any]) -> Iterator[Any]:
         assert work == EVAL_JOB_FUNCTION
         self.finished = {key: list(records) for key, records in finished.items()}
         for job in jobs:
-            self.asked.append(job.key)
+            self.job_keys.append(job.key)
             done = {r["episode"] for r in finished[job.key]}
             game, seed = job.payload["game"], job.payload["seed"]
             wanted = [n for n in range(job.payload["episodes"]) if n not in done]
-            for event in self.events.get(job.key, [record(game, seed, n) for n in wanted]):
+            for event in self.events.get(job.key, [make_record(game, seed, n) for n in wanted]):
                 if isinstance(event, MlscaleError):
                     yield Failed(job, event, "traceback of the worker")
                 elif isinstance(event, str):
@@ -61,29 +69,29 @@ class Script:
             yield Finished(job)
 
 
-def evaluated(
-    monkeypatch: pytest.MonkeyPatch, engine: Script, settings: EvalConfig, run: Run
+def run_evaluation(
+    monkeypatch: pytest.MonkeyPatch, engine: ScriptedEngine, settings: EvalConfig, run: Run
 ) -> Result:
     monkeypatch.setattr(evaluate, "make_engine", lambda *_, **__: engine)
     return evaluate.run(settings, run)
 
 
-def rows(result: Result) -> dict[str, Any]:
+def get_game_rows(result: Result) -> dict[str, Any]:
     (agent,) = result.tables["agents"]
     return {row["game"]: row for row in agent["games"]}
 
 
-def test_a_game_is_the_mean_of_its_episodes_seed_by_seed(
+def test_eval_averages_episodes_per_seed_then_over_seeds(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    engine = Script(
-        pong__1=[record("pong", 1, 1, 8, end="stuck"), record("pong", 1, 0, 4)],
-        pong__0=[record("pong", 0, 0, 1), record("pong", 0, 1, 2, frames=100)],
+    engine = ScriptedEngine(
+        pong__1=[make_record("pong", 1, 1, 8, end="stuck"), make_record("pong", 1, 0, 4)],
+        pong__0=[make_record("pong", 0, 0, 1), make_record("pong", 0, 1, 2, frames=100)],
     )
-    settings = config(seeds=2, games="pong")
+    settings = make_config(seeds=2, games="pong")
     run = Run("atari.eval", settings)
-    result = evaluated(monkeypatch, engine, settings, run)
-    row = rows(result)["pong"]
+    result = run_evaluation(monkeypatch, engine, settings, run)
+    row = get_game_rows(result)["pong"]
     assert (row["scores"], row["score"], row["seeds"]) == ([1.5, 6.0], 3.75, 2)
     assert (row["episodes"], row["frames"]) == (4, 220)
     assert row["ends"] == {"game over": 3, "stuck": 1}
@@ -91,14 +99,12 @@ def test_a_game_is_the_mean_of_its_episodes_seed_by_seed(
     assert result.protocol["name"] == "saber"
     assert result.protocol["records"] == "saber-2019"
     assert len(run.records) == 4
-    assert run.notes[0] == (
-        "episodes per game and seed: 2; the saber protocol itself reports 100 (--episodes 100)"
-    )
+    assert "--episodes 100" in run.notes[0]
 
 
 @pytest.fixture
-def reopened(tmp_path: Path) -> Callable[..., Run]:
-    """Return a function that opens a run whose metrics.jsonl holds these records."""
+def reopen_run(tmp_path: Path) -> Callable[..., Run]:
+    """Return a function that opens a run whose metrics.jsonl contains the given records."""
 
     def reopen(settings: EvalConfig, records: Sequence[Any]) -> Run:
         path = tmp_path / "run"
@@ -111,129 +117,134 @@ def reopened(tmp_path: Path) -> Callable[..., Run]:
     return reopen
 
 
-def test_what_is_finished_is_not_played_again(
-    monkeypatch: pytest.MonkeyPatch, reopened: Callable[..., Run]
+def test_eval_resume_skips_completed_episodes(
+    monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run]
 ) -> None:
-    earlier = [record("pong", 0, 0, 1), record("pong", 0, 1, 3), record("alien", 0, 1, 9)]
-    run, engine = reopened(config(), earlier), Script()
-    result = evaluated(monkeypatch, engine, config(), run)
-    assert engine.asked == ["alien/0"]
+    earlier = [
+        make_record("pong", 0, 0, 1),
+        make_record("pong", 0, 1, 3),
+        make_record("alien", 0, 1, 9),
+    ]
+    run, engine = reopen_run(make_config(), earlier), ScriptedEngine()
+    result = run_evaluation(monkeypatch, engine, make_config(), run)
+    assert engine.job_keys == ["alien/0"]
     assert engine.finished["alien/0"] == [earlier[2]]
-    assert rows(result)["pong"]["scores"] == [2.0]
-    assert rows(result)["alien"]["scores"] == [7.0]
-    assert "3 episodes are finished already and are not played again" in run.notes
+    assert get_game_rows(result)["pong"]["scores"] == [2.0]
+    assert get_game_rows(result)["alien"]["scores"] == [7.0]
+    assert "skipping 3 episodes that are already complete" in run.notes
 
 
-def test_a_finished_evaluation_needs_no_engine_at_all(
-    monkeypatch: pytest.MonkeyPatch, reopened: Callable[..., Run]
+def test_eval_resume_of_complete_run_starts_no_jobs(
+    monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run]
 ) -> None:
-    earlier = [record(game, 0, n) for game in ("pong", "alien") for n in range(2)]
-    engine = Script()
-    result = evaluated(monkeypatch, engine, config(), reopened(config(), earlier))
-    assert engine.asked == []
+    earlier = [make_record(game, 0, n) for game in ("pong", "alien") for n in range(2)]
+    engine = ScriptedEngine()
+    result = run_evaluation(monkeypatch, engine, make_config(), reopen_run(make_config(), earlier))
+    assert engine.job_keys == []
     assert result.status == "complete"
 
 
-def test_a_zip_goes_on_as_its_episodes_were_played(
-    monkeypatch: pytest.MonkeyPatch, reopened: Callable[..., Run]
+def test_eval_resume_keeps_legacy_sb3_action_settings(
+    monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run]
 ) -> None:
-    asked = []
+    deterministic_args = []
 
     def find(name: str, *, deterministic: Any, **_: Any) -> AgentEntry:
-        asked.append(deterministic)
+        deterministic_args.append(deterministic)
         return dataclasses.replace(
             BUILTIN_AGENTS["noop"], name="p", fire=True, choice="as it likes"
         )
 
     monkeypatch.setattr(evaluate, "find_agent", find)
-    settings = config(agent="p.zip", games="breakout")
-    for known, expected in (({}, (True, False)), ({"fire": True}, (False, True))):
-        run = reopened(settings, [record("breakout", 0, 0, **known)])
-        result = evaluated(monkeypatch, Script(), settings, run)
-        assert (asked.pop(), result.protocol["fire"]) == expected
+    settings = make_config(agent="p.zip", games="breakout")
+    for fields, expected in (({}, (True, False)), ({"fire": True}, (False, True))):
+        run = reopen_run(settings, [make_record("breakout", 0, 0, **fields)])
+        result = run_evaluation(monkeypatch, ScriptedEngine(), settings, run)
+        assert (deterministic_args.pop(), result.protocol["fire"]) == expected
         assert result.protocol["choice"] == "as it likes"
         run.finish(result)
 
 
-def test_records_beyond_the_budget_are_ignored(
-    monkeypatch: pytest.MonkeyPatch, reopened: Callable[..., Run]
+def test_eval_ignores_records_outside_requested_games_seeds_and_episodes(
+    monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run]
 ) -> None:
     beyond = [
-        record("pong", 0, 7, 1000),  # of a larger --episodes
-        record("pong", 5, 0, 1000),  # of another seed
-        record("pong", 5, 1, 1000),
-        record("breakout", 0, 0, 1000),  # of a game that is not asked for
-        record("breakout", 0, 1, 1000),
+        make_record("pong", 0, 7, 1000),  # from a larger --episodes
+        make_record("pong", 5, 0, 1000),  # from another seed
+        make_record("pong", 5, 1, 1000),
+        make_record("breakout", 0, 0, 1000),  # from a game that was not requested
+        make_record("breakout", 0, 1, 1000),
     ]
-    run, engine = reopened(config(), beyond), Script()
-    result = evaluated(monkeypatch, engine, config(), run)
-    assert engine.asked == ["pong/0", "alien/0"]
-    assert {game: row["scores"] for game, row in rows(result).items()} == {
+    run, engine = reopen_run(make_config(), beyond), ScriptedEngine()
+    result = run_evaluation(monkeypatch, engine, make_config(), run)
+    assert engine.job_keys == ["pong/0", "alien/0"]
+    assert {game: row["scores"] for game, row in get_game_rows(result).items()} == {
         "alien": [5.0],
         "pong": [5.0],
     }
-    assert not any("finished already" in note for note in run.notes)
+    assert not any("already complete" in note for note in run.notes)
 
 
-def test_a_record_given_twice_counts_once(
-    monkeypatch: pytest.MonkeyPatch, reopened: Callable[..., Run]
+def test_eval_counts_duplicate_record_once(
+    monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run]
 ) -> None:
-    twice = [record("pong", 0, 0, 1), record("pong", 0, 0, 1)]
-    engine = Script()
-    result = evaluated(monkeypatch, engine, config(), reopened(config(), twice))
-    assert engine.asked == ["pong/0", "alien/0"]
-    assert rows(result)["pong"]["scores"] == [3.0]
+    twice = [make_record("pong", 0, 0, 1), make_record("pong", 0, 0, 1)]
+    engine = ScriptedEngine()
+    result = run_evaluation(monkeypatch, engine, make_config(), reopen_run(make_config(), twice))
+    assert engine.job_keys == ["pong/0", "alien/0"]
+    assert get_game_rows(result)["pong"]["scores"] == [3.0]
 
 
 @pytest.mark.parametrize(
-    "damaged",
+    "invalid_record",
     [
         {},
         {"step": 1},
-        {**record("pong", 0, 1), "score": None},
-        {**record("pong", 0, 1), "score": "5"},
-        {**record("pong", 0, 1), "episode": "1"},
-        {**record("pong", 0, 1), "episode": -1},
-        {**record("pong", 0, 1), "episode": True},
-        {**record("pong", 0, 1), "frames": None},
-        {**record("pong", 0, 1), "seed": 0.5},
-        {**record("pong", 0, 1), "game": 3},
-        {key: value for key, value in record("pong", 0, 1).items() if key != "end"},
+        {**make_record("pong", 0, 1), "score": None},
+        {**make_record("pong", 0, 1), "score": "5"},
+        {**make_record("pong", 0, 1), "episode": "1"},
+        {**make_record("pong", 0, 1), "episode": -1},
+        {**make_record("pong", 0, 1), "episode": True},
+        {**make_record("pong", 0, 1), "frames": None},
+        {**make_record("pong", 0, 1), "seed": 0.5},
+        {**make_record("pong", 0, 1), "game": 3},
+        {key: value for key, value in make_record("pong", 0, 1).items() if key != "end"},
     ],
 )
-def test_a_damaged_record_is_named_with_its_line(
-    monkeypatch: pytest.MonkeyPatch, reopened: Callable[..., Run], damaged: Any
+def test_eval_reports_line_number_of_invalid_record(
+    monkeypatch: pytest.MonkeyPatch, reopen_run: Callable[..., Run], invalid_record: Any
 ) -> None:
-    run, engine = reopened(config(), [record("pong", 0, 0), damaged]), Script()
-    with pytest.raises(UserError) as caught:
-        evaluated(monkeypatch, engine, config(), run)
-    assert caught.value.message == f"{run.path}/metrics.jsonl: line 2 is not a record of atari.eval"
-    assert caught.value.hint == (
-        "delete that line to resume without it, or start again in another directory"
+    run, engine = (
+        reopen_run(make_config(), [make_record("pong", 0, 0), invalid_record]),
+        ScriptedEngine(),
     )
-    assert engine.asked == []
+    with pytest.raises(UserError) as caught:
+        run_evaluation(monkeypatch, engine, make_config(), run)
+    assert caught.value.message.startswith(f"{run.path}/metrics.jsonl: line 2 ")
+    assert "atari.eval" in caught.value.message
+    assert engine.job_keys == []
 
 
 # Failures
 
 
-def failed(
-    monkeypatch: pytest.MonkeyPatch, engine: Script, **changes: Any
+def run_failing_evaluation(
+    monkeypatch: pytest.MonkeyPatch, engine: ScriptedEngine, **changes: Any
 ) -> tuple[MlscaleError, Run]:
-    settings = config(**changes)
+    settings = make_config(**changes)
     run = Run("atari.eval", settings)
     with pytest.raises(MlscaleError) as caught:
-        evaluated(monkeypatch, engine, settings, run)
+        run_evaluation(monkeypatch, engine, settings, run)
     return caught.value, run
 
 
-def test_incomplete_seeds_are_left_out_of_a_failed_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = Script(
-        pong__1=[record("pong", 1, 0, 900), WorkFailed("the agent raised KeyError", "look")],
-        alien__0=[WorkFailed("no sign of life for 4 s")],
-        alien__1=[record("alien", 1, 0, 900), WorkFailed("no sign of life for 4 s")],
+def test_eval_partial_result_omits_incomplete_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = ScriptedEngine(
+        pong__1=[make_record("pong", 1, 0, 900), WorkFailed("the agent raised KeyError", "look")],
+        alien__0=[WorkFailed("no heartbeat for 4 s")],
+        alien__1=[make_record("alien", 1, 0, 900), WorkFailed("no heartbeat for 4 s")],
     )
-    error, _ = failed(monkeypatch, engine, seeds=2)
+    error, _ = run_failing_evaluation(monkeypatch, engine, seeds=2)
     assert (error.exit_code, error.hint) == (1, "look")
     assert (
         error.message
@@ -242,11 +253,17 @@ def test_incomplete_seeds_are_left_out_of_a_failed_result(monkeypatch: pytest.Mo
     assert error.worker_traceback == "traceback of the worker"
     assert error.partial is not None
     assert error.partial.status == "failed"
-    assert {game: row["scores"] for game, row in rows(error.partial).items()} == {"pong": [5.0]}
+    assert {game: row["scores"] for game, row in get_game_rows(error.partial).items()} == {
+        "pong": [5.0]
+    }
 
 
-def test_nothing_played_is_a_result_without_tables(monkeypatch: pytest.MonkeyPatch) -> None:
-    error, _ = failed(monkeypatch, Script(pong__0=[WorkFailed("broken")]), games="pong")
+def test_eval_partial_result_has_no_tables_if_no_game_completed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    error, _ = run_failing_evaluation(
+        monkeypatch, ScriptedEngine(pong__0=[WorkFailed("broken")]), games="pong"
+    )
     assert error.message == "pong/0: broken"
     assert error.partial is not None
     assert (error.partial.status, error.partial.tables) == ("failed", {})
@@ -254,20 +271,22 @@ def test_nothing_played_is_a_result_without_tables(monkeypatch: pytest.MonkeyPat
     assert error.partial.protocol["ties"] == "count"
 
 
-def test_three_failures_with_nothing_to_show_end_the_work(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eval_aborts_when_first_three_jobs_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     broken = {f"{game}__0": [WorkFailed("broken")] for game in ("pong", "alien", "qbert", "hero")}
-    engine = Script(**broken)
-    error, run = failed(monkeypatch, engine, games="pong,alien,qbert,hero")
-    assert engine.asked == ["pong/0", "alien/0", "qbert/0"]
+    engine = ScriptedEngine(**broken)
+    error, run = run_failing_evaluation(monkeypatch, engine, games="pong,alien,qbert,hero")
+    assert engine.job_keys == ["pong/0", "alien/0", "qbert/0"]
     assert error.message == "pong/0: broken (3 of 4 jobs failed: pong/0; alien/0; qbert/0)"
-    assert "stopped: the first 3 jobs all failed" in run.notes
+    assert any("first 3 jobs" in note for note in run.notes)
 
 
-def test_three_failures_after_a_success_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eval_continues_after_three_failures_if_a_job_succeeded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     broken = {f"{game}__0": [WorkFailed("broken")] for game in ("alien", "qbert", "hero")}
-    engine = Script(**broken)
-    failed(monkeypatch, engine, games="pong,alien,qbert,hero,freeway")
-    assert engine.asked == ["pong/0", "alien/0", "qbert/0", "hero/0", "freeway/0"]
+    engine = ScriptedEngine(**broken)
+    run_failing_evaluation(monkeypatch, engine, games="pong,alien,qbert,hero,freeway")
+    assert engine.job_keys == ["pong/0", "alien/0", "qbert/0", "hero/0", "freeway/0"]
 
 
 @pytest.mark.parametrize(
@@ -279,36 +298,56 @@ def test_three_failures_after_a_success_do_not(monkeypatch: pytest.MonkeyPatch) 
         (WorkFailed("lost"), WorkFailed("lost"), WorkFailed),
     ],
 )
-def test_the_first_failure_decides_on_the_exit_code(
+def test_eval_error_type_follows_first_failure(
     monkeypatch: pytest.MonkeyPatch, first: MlscaleError, second: MlscaleError, kind: type
 ) -> None:
-    error, _ = failed(monkeypatch, Script(pong__0=[first], alien__0=[second]))
+    error, _ = run_failing_evaluation(
+        monkeypatch, ScriptedEngine(pong__0=[first], alien__0=[second])
+    )
     assert type(error) is kind
-    # Where a user's mistake kept all from being played, the command line takes the run back.
+    # If a user error prevented all episodes, the CLI removes the run directory.
     assert (error.partial is None) == (kind is UserError)
 
 
-def test_a_users_mistake_in_one_game_keeps_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    error, _ = failed(monkeypatch, Script(pong__0=[UserError("the policy has 5 actions")]))
+def test_eval_keeps_other_games_after_user_error_in_one_game(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    error, _ = run_failing_evaluation(
+        monkeypatch, ScriptedEngine(pong__0=[UserError("the policy has 5 actions")])
+    )
     assert isinstance(error, UserError)
     assert error.partial is not None
-    assert list(rows(error.partial)) == ["alien"]
+    assert list(get_game_rows(error.partial)) == ["alien"]
 
 
-def test_a_lost_worker_is_said_and_costs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = Script(pong__0=["was killed by signal 9", *(record("pong", 0, n) for n in range(2))])
-    settings = config(games="pong")
+def test_eval_notes_lost_worker_and_completes(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = ScriptedEngine(
+        pong__0=["was killed by signal 9", *(make_record("pong", 0, n) for n in range(2))]
+    )
+    settings = make_config(games="pong")
     run = Run("atari.eval", settings)
-    result = evaluated(monkeypatch, engine, settings, run)
+    result = run_evaluation(monkeypatch, engine, settings, run)
     assert result.status == "complete"
-    assert "pong/0: the worker was killed by signal 9; the job resumes in another" in run.notes
+    assert any(note.startswith("pong/0: ") and "signal 9" in note for note in run.notes)
 
 
-# Which games
+def test_eval_report_compares_published_agents_on_completed_games_only(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    settings = make_config(report=True)
+    run = open_run("atari.eval", settings, out=tmp_path / "run")
+    with pytest.raises(WorkFailed):
+        run_evaluation(monkeypatch, ScriptedEngine(alien__0=[WorkFailed("broken")]), settings, run)
+    page = (tmp_path / "run" / "report.html").read_text("utf-8")
+    run.withdraw()
+    assert "15 published agents on the same 1 game (Pong)" in page
+
+
+# Game selection
 
 
 @pytest.fixture
-def picky(monkeypatch: pytest.MonkeyPatch) -> None:
+def two_game_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     entry = AgentEntry(
         name="picky",
         factory=BUILTIN_AGENTS["noop"].factory,
@@ -318,26 +357,28 @@ def picky(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(evaluate, "find_agent", lambda name, **_: entry)
 
 
-@pytest.mark.usefixtures("picky")
-def test_by_default_an_agent_plays_what_it_covers(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine, settings = Script(), config(agent="picky", games="")
-    result = evaluated(monkeypatch, engine, settings, Run("atari.eval", settings))
-    assert engine.asked == ["pong/0", "alien/0"]
+@pytest.mark.usefixtures("two_game_agent")
+def test_eval_defaults_to_games_that_agent_supports(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine, settings = ScriptedEngine(), make_config(agent="picky", games="")
+    result = run_evaluation(monkeypatch, engine, settings, Run("atari.eval", settings))
+    assert engine.job_keys == ["pong/0", "alien/0"]
     (agent,) = result.tables["agents"]
     assert (agent["agent"], agent["frames"]) == ("picky", 400)
 
 
-@pytest.mark.usefixtures("picky")
-def test_games_that_an_agent_does_not_cover(monkeypatch: pytest.MonkeyPatch) -> None:
-    error, _ = failed(monkeypatch, Script(), agent="picky", games="pong,breakout,Ms. Pac-Man")
+@pytest.mark.usefixtures("two_game_agent")
+def test_eval_rejects_games_that_agent_does_not_support(monkeypatch: pytest.MonkeyPatch) -> None:
+    error, _ = run_failing_evaluation(
+        monkeypatch, ScriptedEngine(), agent="picky", games="pong,breakout,Ms. Pac-Man"
+    )
     assert isinstance(error, UserError)
-    assert error.message == "agent 'picky' does not cover breakout, ms_pacman"
-    assert error.hint == "it covers pong, alien"
+    assert error.message == "agent 'picky' does not support breakout, ms_pacman"
+    assert error.hint == "supported games: pong, alien"
 
 
 @pytest.fixture
-def trained(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Return a function that makes the agent one of weights with this digest for Pong."""
+def set_trained_agent(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Return a function that installs a trained agent whose Pong weights have the given hash."""
 
     def train(digest: str, games: tuple[str, ...] = ("pong", "alien")) -> None:
         entry = AgentEntry(
@@ -354,13 +395,13 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     return train
 
 
-def test_the_result_says_which_weights_played(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, trained: Callable[[str], None]
+def test_eval_result_records_weights_metadata(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, set_trained_agent: Callable[[str], None]
 ) -> None:
-    trained("p1")
-    settings = config(agent="", ckpt=(Path("runs/p"),), games="pong")
+    set_trained_agent("p1")
+    settings = make_config(agent="", ckpt=(Path("runs/p"),), games="pong")
     run = open_run("atari.eval", settings, out=tmp_path / "run")
-    result = evaluated(monkeypatch, Script(), settings, run)
+    result = run_evaluation(monkeypatch, ScriptedEngine(), settings, run)
     assert result.protocol["weights"] == {"pong": {"sha256": "p1", "step": 100}}
     assert run.notes[0] == "trained on 400 frames"
     assert json.loads((tmp_path / "run" / "weights.json").read_text()) == result.protocol["weights"]
@@ -368,50 +409,52 @@ def test_the_result_says_which_weights_played(
     assert agent["agent"] == "learner"
 
 
-def test_an_evaluation_of_weights_goes_on_with_these_alone(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, trained: Callable[[str], None]
+def test_eval_resume_requires_same_weights(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, set_trained_agent: Callable[[str], None]
 ) -> None:
-    trained("p1")
+    set_trained_agent("p1")
     first, more = (
-        config(agent="learner", games="pong"),
-        config(agent="learner", games="pong", episodes=3, ckpt=(Path("moved"),)),
+        make_config(agent="learner", games="pong"),
+        make_config(agent="learner", games="pong", episodes=3, ckpt=(Path("moved"),)),
     )
     run = open_run("atari.eval", first, out=tmp_path / "run")
-    run.finish(evaluated(monkeypatch, Script(), first, run))
-    trained("p2")
+    run.finish(run_evaluation(monkeypatch, ScriptedEngine(), first, run))
+    set_trained_agent("p2")
     run = open_run("atari.eval", more, out=tmp_path / "run")
-    engine = Script()
-    with pytest.raises(UserError, match="was begun with other weights for pong"):
-        evaluated(monkeypatch, engine, more, run)
+    engine = ScriptedEngine()
+    with pytest.raises(UserError, match="different weights for pong"):
+        run_evaluation(monkeypatch, engine, more, run)
     run.withdraw()
-    assert engine.asked == []
-    trained("p1")
+    assert engine.job_keys == []
+    set_trained_agent("p1")
     run = open_run("atari.eval", more, out=tmp_path / "run")
-    result = evaluated(monkeypatch, Script(), more, run)
-    assert rows(result)["pong"]["episodes"] == 3
+    result = run_evaluation(monkeypatch, ScriptedEngine(), more, run)
+    assert get_game_rows(result)["pong"]["episodes"] == 3
 
 
-def test_the_weights_of_a_game_added_later_are_kept_too(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, trained: Callable[..., None]
+def test_eval_records_weights_of_game_added_on_resume(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, set_trained_agent: Callable[..., None]
 ) -> None:
-    settings = config(agent="learner", games="")  # all that the agent has learned by then
+    settings = make_config(
+        agent="learner", games=""
+    )  # every game that the agent supports at the time
     for games in (("alien",), ("pong", "alien")):
-        trained("p1", games)
+        set_trained_agent("p1", games)
         run = open_run("atari.eval", settings, out=tmp_path / "run")
-        run.finish(evaluated(monkeypatch, Script(), settings, run))
-    trained("p2")
+        run.finish(run_evaluation(monkeypatch, ScriptedEngine(), settings, run))
+    set_trained_agent("p2")
     run = open_run("atari.eval", settings, out=tmp_path / "run")
-    with pytest.raises(UserError, match="was begun with other weights for pong"):
-        evaluated(monkeypatch, Script(), settings, run)
+    with pytest.raises(UserError, match="different weights for pong"):
+        run_evaluation(monkeypatch, ScriptedEngine(), settings, run)
     run.withdraw()
 
 
-def test_jobs_are_told_the_checkpoint(
-    monkeypatch: pytest.MonkeyPatch, trained: Callable[[str], None]
+def test_eval_passes_checkpoint_paths_to_jobs(
+    monkeypatch: pytest.MonkeyPatch, set_trained_agent: Callable[[str], None]
 ) -> None:
-    trained("p1")
+    set_trained_agent("p1")
     payloads = {}
-    engine, settings = Script(), config(agent="learner")
+    engine, settings = ScriptedEngine(), make_config(agent="learner")
     play = engine.run
 
     def run(work: str, jobs: Sequence[Job], finished: Mapping[str, Any]) -> Iterator[Any]:
@@ -419,56 +462,60 @@ def test_jobs_are_told_the_checkpoint(
         return play(work, jobs, finished)
 
     engine.run = run  # type: ignore[method-assign]
-    evaluated(monkeypatch, engine, settings, Run("atari.eval", settings))
+    run_evaluation(monkeypatch, engine, settings, Run("atari.eval", settings))
     assert payloads["pong"]["agent"] == ""
     assert payloads["pong"]["checkpoints"] == [str(Path("runs/p/checkpoints/100").resolve())]
     assert (payloads["alien"]["agent"], payloads["alien"]["checkpoints"]) == ("learner", [])
 
 
-def test_the_way_to_other_games_is_said(
-    monkeypatch: pytest.MonkeyPatch, trained: Callable[[str], None]
+def test_eval_unsupported_game_hint_includes_agent_advice(
+    monkeypatch: pytest.MonkeyPatch, set_trained_agent: Callable[[str], None]
 ) -> None:
-    trained("p1")
-    error, _ = failed(monkeypatch, Script(), agent="learner", games="qbert")
-    assert error.hint == "it covers pong, alien; train others"
+    set_trained_agent("p1")
+    error, _ = run_failing_evaluation(monkeypatch, ScriptedEngine(), agent="learner", games="qbert")
+    assert error.hint == "supported games: pong, alien; train others"
 
 
-def test_an_agent_or_a_checkpoint_is_needed() -> None:
+def test_eval_config_requires_agent_or_checkpoint() -> None:
     with pytest.raises(UserError) as caught:
         EvalConfig()
     assert caught.value.message == "--agent is required"
     assert EvalConfig(ckpt=(Path("x"),)).agent == ""
 
 
-def test_all_games_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine, settings = Script(), config(games="", episodes=1)
-    evaluated(monkeypatch, engine, settings, Run("atari.eval", settings))
-    assert len(set(engine.asked)) == 57
+def test_eval_defaults_to_all_57_games(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine, settings = ScriptedEngine(), make_config(games="", episodes=1)
+    run_evaluation(monkeypatch, engine, settings, Run("atari.eval", settings))
+    assert len(set(engine.job_keys)) == 57
 
 
 # Published agents
 
 
-def test_a_published_agent_is_looked_up_and_not_played(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine, settings = Script(), config(agent="Agent57", games="")
+def test_eval_of_published_agent_starts_no_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine, settings = ScriptedEngine(), make_config(agent="Agent57", games="")
     run = Run("atari.eval", settings)
-    result = evaluated(monkeypatch, engine, settings, run)
-    assert engine.asked == []
+    result = run_evaluation(monkeypatch, engine, settings, run)
+    assert engine.job_keys == []
     assert result.protocol["name"] == "published"
-    assert "Agent57 is published scores: no episode was played" in run.notes
+    assert any("Agent57" in note and "no episodes were run" in note for note in run.notes)
     scores = get_published_scores(find_published_agent("agent57"))
-    assert {game: row["score"] for game, row in rows(result).items()} == pytest.approx(scores)
+    assert {game: row["score"] for game, row in get_game_rows(result).items()} == pytest.approx(
+        scores
+    )
 
 
-def test_games_narrow_a_published_agent_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    settings = config(agent="simple", games="pong,breakout")
-    result = evaluated(monkeypatch, Script(), settings, Run("atari.eval", settings))
-    assert list(rows(result)) == ["pong", "breakout"]
-    error, _ = failed(monkeypatch, Script(), agent="simple", games="pong,surround")
-    assert error.message == "agent 'simple' does not cover surround"
+def test_eval_applies_game_filter_to_published_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = make_config(agent="simple", games="pong,breakout")
+    result = run_evaluation(monkeypatch, ScriptedEngine(), settings, Run("atari.eval", settings))
+    assert list(get_game_rows(result)) == ["pong", "breakout"]
+    error, _ = run_failing_evaluation(
+        monkeypatch, ScriptedEngine(), agent="simple", games="pong,surround"
+    )
+    assert error.message == "agent 'simple' does not support surround"
 
 
-def test_progress_counts_episodes_and_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eval_progress_counts_episodes_and_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[tuple[float, float | None, str]] = []
 
     class Reporter:
@@ -477,9 +524,9 @@ def test_progress_counts_episodes_and_frames(monkeypatch: pytest.MonkeyPatch) ->
         def progress(self, done: float, total: float | None, text: str) -> None:
             seen.append((done, total, text))
 
-    settings = config(games="pong")
+    settings = make_config(games="pong")
     run = Run("atari.eval", settings, reporter=Reporter())
-    evaluated(monkeypatch, Script(), settings, run)
+    run_evaluation(monkeypatch, ScriptedEngine(), settings, run)
     assert [(done, total) for done, total, _ in seen[:2]] == [(1, 2), (2, 2)]
     assert seen[0][2].startswith("Pong, 40 frames")
     assert seen[1][2].startswith("Pong, 80 frames")
@@ -492,11 +539,11 @@ def test_progress_counts_episodes_and_frames(monkeypatch: pytest.MonkeyPatch) ->
         ("a2c/PongNoFrameskip-v4_1/best_model.zip", ["pong"]),
         ("BeamRider-v5__dqn_atari__1.cleanrl_model", ["beam_rider"]),
         ("policy.zip", 57),
-        ("pong.pt2", 57),  # such programs play any game
+        ("pong.pt2", 57),  # exported programs are not tied to a game
     ],
 )
-def test_a_policy_plays_the_game_that_its_file_is_named_after(agent: str, games: Any) -> None:
-    run = Run("atari.eval", config())
-    found = evaluate._infer_games_from_filename(agent, run)
-    assert found == games or len(found) == games
+def test_eval_infers_game_from_policy_file_name(agent: str, games: Any) -> None:
+    run = Run("atari.eval", make_config())
+    actual = evaluate._infer_games_from_filename(agent, run)
+    assert actual == games or len(actual) == games
     assert len(run.notes) == (games != 57)

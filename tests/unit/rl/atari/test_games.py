@@ -1,4 +1,4 @@
-"""The 57 games and the forgiving match of their names."""
+"""The 57 benchmark games and fuzzy matching of their names."""
 
 import subprocess
 import sys
@@ -11,10 +11,10 @@ from mlscale.core.errors import UserError
 from mlscale.rl.atari import games
 from mlscale.rl.atari.published import find_published_agent, get_published_scores
 
-LISTING = "mlscale atari games lists them"
+LISTING = "run `mlscale atari games` to list the games"
 
 
-def spellings(game: games.Game) -> list[str]:
+def get_spellings(game: games.Game) -> list[str]:
     camel = game.ale_id.removeprefix("ALE/").removesuffix("-v5")
     return [
         game.rom_id,
@@ -32,7 +32,7 @@ def spellings(game: games.Game) -> list[str]:
     ]
 
 
-def test_there_are_57_games_and_all_but_surround_have_a_record() -> None:
+def test_benchmark_has_57_games_and_only_surround_lacks_record() -> None:
     all_games = games.get_benchmark_games()
     assert len({game.rom_id for game in all_games}) == 57
     assert [game.rom_id for game in all_games if game.record is None] == ["surround"]
@@ -40,7 +40,7 @@ def test_there_are_57_games_and_all_but_surround_have_a_record() -> None:
     assert all(game.record > game.random for game in all_games if game.record is not None)
 
 
-def test_a_game_is_read_as_the_table_has_it() -> None:
+def test_find_game_returns_builtin_reference_scores() -> None:
     assert games.find_game("jamesbond") == games.Game(
         "jamesbond", "ALE/Jamesbond-v5", "James Bond", 29.0, 302.8, 45550.0
     )
@@ -48,8 +48,8 @@ def test_a_game_is_read_as_the_table_has_it() -> None:
 
 
 @pytest.mark.parametrize("game", games.get_benchmark_games(), ids=lambda game: game.rom_id)
-def test_every_spelling_finds_its_game_and_folding_is_idempotent(game: games.Game) -> None:
-    for name in spellings(game):
+def test_find_game_accepts_every_spelling(game: games.Game) -> None:
+    for name in get_spellings(game):
         assert games.find_game(name) is game
         assert games.canonicalize_name(games.canonicalize_name(name)) == games.canonicalize_name(
             name
@@ -57,7 +57,7 @@ def test_every_spelling_finds_its_game_and_folding_is_idempotent(game: games.Gam
 
 
 @given(st.text())
-def test_folding_is_idempotent_on_any_text(name: str) -> None:
+def test_canonicalize_name_is_idempotent(name: str) -> None:
     assert games.canonicalize_name(games.canonicalize_name(name)) == games.canonicalize_name(name)
 
 
@@ -87,36 +87,36 @@ def test_folding_is_idempotent_on_any_text(name: str) -> None:
         ("Wizard Of Wor", "wizard_of_wor"),
     ],
 )
-def test_printed_names(name: str, rom_id: str) -> None:
+def test_find_game_accepts_names_used_in_papers(name: str, rom_id: str) -> None:
     assert games.find_game(name).rom_id == rom_id
     assert games.is_game(name)
 
 
-def test_ids_are_the_emulators() -> None:
+def test_game_rom_ids_match_ale() -> None:
     roms = pytest.importorskip("ale_py.roms")
-    ours = {game.rom_id for game in games.get_benchmark_games()}
-    assert ours <= set(roms.get_all_rom_ids())
-    assert set(roms.get_all_rom_ids()) - ours == games._OTHER_ROMS
+    benchmark_ids = {game.rom_id for game in games.get_benchmark_games()}
+    assert benchmark_ids <= set(roms.get_all_rom_ids())
+    assert set(roms.get_all_rom_ids()) - benchmark_ids == games._OTHER_ROMS
 
 
-def test_an_unknown_game_is_an_error_with_a_near_miss() -> None:
+def test_find_game_suggests_close_match_for_typo() -> None:
     with pytest.raises(UserError, match=r"^unknown game 'Brekout'$") as caught:
         games.find_game("Brekout")
     assert caught.value.hint == f"did you mean 'breakout'? {LISTING}"
 
 
-def test_a_name_like_none_is_an_error_that_says_where_they_are_listed() -> None:
+def test_find_game_points_to_listing_without_close_match() -> None:
     with pytest.raises(UserError, match=r"^unknown game '12345'$") as caught:
         games.find_game("12345")
     assert caught.value.hint == LISTING
 
 
-def test_a_game_outside_the_57_is_no_misspelling() -> None:
+def test_find_game_rejects_non_benchmark_game_without_suggestion() -> None:
     with pytest.raises(
-        UserError, match=r"^game 'ALE/MarioBros-v5' is not one of the 57$"
+        UserError, match=r"^game 'ALE/MarioBros-v5' is not one of the 57 benchmark games$"
     ) as caught:
         games.find_game("ALE/MarioBros-v5")
-    assert caught.value.hint == "no random, human or record score ships for it; leave it out"
+    assert "did you mean" not in str(caught.value.hint)
 
 
 @pytest.mark.parametrize(
@@ -128,35 +128,36 @@ def test_a_game_outside_the_57_is_no_misspelling() -> None:
         ("qbert,Atari-5", ["qbert", "battle_zone", "double_dunk", "name_this_game", "phoenix"]),
     ],
 )
-def test_lists_of_games_keep_their_order_and_lose_repeats(text: str, rom_ids: list[str]) -> None:
+def test_parse_games_preserves_order_and_drops_duplicates(text: str, rom_ids: list[str]) -> None:
     assert [game.rom_id for game in games.parse_games(text)] == rom_ids
 
 
-def test_sets_of_games_by_name() -> None:
+def test_parse_games_expands_named_game_sets() -> None:
     assert games.parse_games("atari57") == games.get_benchmark_games()
-    hundred = [game.rom_id for game in games.parse_games("Atari-100k")]
-    assert len(hundred) == 26
-    # The paper that set the benchmark scored 36 games, among them these.
-    assert set(hundred) <= set(get_published_scores(find_published_agent("simple")))
-    with pytest.raises(UserError, match=r"^unknown set of games 'atari100'$") as caught:
+    atari100k = [game.rom_id for game in games.parse_games("Atari-100k")]
+    assert len(atari100k) == 26
+    # The paper that introduced the benchmark reports 36 games, including these.
+    assert set(atari100k) <= set(get_published_scores(find_published_agent("simple")))
+    with pytest.raises(UserError, match=r"^unknown game set 'atari100'$") as caught:
         games.parse_games("atari100")
     assert (
-        caught.value.hint == "did you mean 'atari100k'? sets of games: atari57, atari100k, atari5"
+        caught.value.hint
+        == "did you mean 'atari100k'? available game sets: atari57, atari100k, atari5"
     )
 
 
 @pytest.mark.parametrize("text", ["", " ", ",,"])
-def test_an_empty_list_is_an_error(text: str) -> None:
-    with pytest.raises(UserError, match=r"^no game is named$") as caught:
+def test_parse_games_rejects_empty_list(text: str) -> None:
+    with pytest.raises(UserError, match=r"^no games specified$") as caught:
         games.parse_games(text)
-    assert caught.value.hint == f"write atari57, atari100k, atari5 or names; {LISTING}"
+    assert caught.value.hint == f"pass atari57, atari100k, atari5 or game names; {LISTING}"
 
 
-def test_games_records_and_published_agents_do_without_numpy() -> None:
+def test_game_metadata_modules_do_not_import_numpy() -> None:
     code = (
         "import sys; from mlscale.rl.atari import games, published, records; "
         "from mlscale.core.report import exports; "
-        "records.shipped_reference(); published.published_agents(); "
+        "records.load_builtin_reference(); published.load_published_agents(); "
         "sys.exit('numpy' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

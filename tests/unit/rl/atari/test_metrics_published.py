@@ -1,4 +1,4 @@
-"""Aggregates of the shipped scores: published ones, and ones computed by other code."""
+"""Aggregates of the built-in scores, checked against papers and an independent implementation."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from mlscale.rl.atari.measures import aggregates as metrics
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# Percent, SABER clipped into [0, 2], from the shipped scores as they stand. Columns: games for
+# Percent, SABER clipped into [0, 2], from the built-in scores. Columns: games for
 # HNS, mean HNS, median HNS, mean CHNS, games for HWRNS, mean HWRNS, median HWRNS, mean SABER,
 # median SABER, records broken.
-TABLE = """
+EXPECTED_AGGREGATES = """
 dqn_200m            57  227.74   79.08  65.56 56  15.56  1.34 15.56  1.34  0
 rainbow_200m        57  874.03  230.99  84.06 56  27.07  4.65 27.07  4.65  3
 impala_deep_200m    57  957.28  191.82  78.35 56  33.51  3.79 28.35  3.79  3
@@ -38,8 +38,8 @@ gdi_i3_200m         49 8638.68  976.51  92.96 48 127.08 22.42 60.19 22.42 12
 
 
 @functools.cache
-def columns() -> dict[str, dict[str, float]]:
-    """Return the shipped scores: column -> game -> points."""
+def read_score_columns() -> dict[str, dict[str, float]]:
+    """Read the built-in scores as {column: {game: raw score}}."""
     file = importlib.resources.files("mlscale.rl.atari") / "data" / "scores.csv"
     rows = list(csv.DictReader(file.read_text(encoding="utf-8").splitlines()))
     return {
@@ -56,7 +56,7 @@ def score_column(
     clip: metrics.SaberClipMode = "upper",
     ties: metrics.RecordTieRule = "count",
 ) -> metrics.AgentMetrics:
-    table = columns()
+    table = read_score_columns()
     return metrics.score_agent(
         {game: [score] for game, score in table[column].items()},
         random=table["random"],
@@ -67,32 +67,34 @@ def score_column(
     )
 
 
-def percent(result: metrics.AgentMetrics, name: str) -> float:
+def get_percent(result: metrics.AgentMetrics, name: str) -> float:
     return 100 * result.aggregates[name].value
 
 
-@pytest.mark.parametrize("row", TABLE.strip().splitlines(), ids=lambda row: row.split()[0])
-def test_shipped_scores_give_the_known_aggregates(row: str) -> None:
+@pytest.mark.parametrize(
+    "row", EXPECTED_AGGREGATES.strip().splitlines(), ids=lambda row: row.split()[0]
+)
+def test_score_agent_reproduces_known_aggregates_of_published_agents(row: str) -> None:
     agent, *expected = row.split()
     result = score_column(agent, clip="both")
     computed = [
         f"{len(result.hns_games)}",
-        f"{percent(result, 'hns_mean'):.2f}",
-        f"{percent(result, 'hns_median'):.2f}",
-        f"{percent(result, 'chns_mean'):.2f}",
+        f"{get_percent(result, 'hns_mean'):.2f}",
+        f"{get_percent(result, 'hns_median'):.2f}",
+        f"{get_percent(result, 'chns_mean'):.2f}",
         f"{len(result.record_games)}",
-        f"{percent(result, 'hwrns_mean'):.2f}",
-        f"{percent(result, 'hwrns_median'):.2f}",
-        f"{percent(result, 'saber_mean'):.2f}",
-        f"{percent(result, 'saber_median'):.2f}",
+        f"{get_percent(result, 'hwrns_mean'):.2f}",
+        f"{get_percent(result, 'hwrns_median'):.2f}",
+        f"{get_percent(result, 'saber_mean'):.2f}",
+        f"{get_percent(result, 'saber_median'):.2f}",
         f"{result.aggregates['records_broken'].value:.0f}",
     ]
     assert computed == expected
 
 
-def test_saber_without_the_lower_clip() -> None:
-    # No score of SimPLe reaches twice a record, and two lie below random play.
-    assert f"{percent(score_column('simple_100k'), 'saber_mean'):.2f}" == "4.79"
+def test_saber_mean_keeps_negative_scores_with_upper_clip() -> None:
+    # No SimPLe score reaches twice the record, and two are below the random score.
+    assert f"{get_percent(score_column('simple_100k'), 'saber_mean'):.2f}" == "4.79"
 
 
 @pytest.mark.parametrize(
@@ -109,15 +111,18 @@ def test_saber_without_the_lower_clip() -> None:
         ("dreamerv2_200m", "upper", "31.65"),
     ],
 )
-def test_saber_with_another_record_list(
+def test_saber_mean_with_modified_record_list(
     agent: str, clip: metrics.SaberClipMode, expected: str
 ) -> None:
     # Two records here are hypothetical: this checks arithmetic, not a fact about the games.
-    record = columns()["human_world_record"] | {"surround": 9.6, "double_dunk": 21.0}
-    assert f"{percent(score_column(agent, record=record, clip=clip), 'saber_mean'):.2f}" == expected
+    record = read_score_columns()["human_world_record"] | {"surround": 9.6, "double_dunk": 21.0}
+    assert (
+        f"{get_percent(score_column(agent, record=record, clip=clip), 'saber_mean'):.2f}"
+        == expected
+    )
 
 
-def test_gdi_h3_breaks_22_records_and_equals_four_of_them() -> None:
+def test_gdi_h3_breaks_22_records_including_four_ties() -> None:
     # 22 as published (GDI, arXiv 2106.06232).
     counted = score_column("gdi_h3_200m")
     strict = score_column("gdi_h3_200m", ties="strict")
@@ -131,7 +136,7 @@ def test_gdi_h3_breaks_22_records_and_equals_four_of_them() -> None:
     assert tied == {"boxing", "breakout", "chopper_command", "pong"}
 
 
-def test_dreamerv2_record_means_are_those_published() -> None:
+def test_dreamerv2_record_means_match_paper() -> None:
     # DreamerV2, table 1: record mean 0.44, clipped record mean 0.28, gamer median 2.15.
     aggregates = score_column("dreamerv2_200m").aggregates
     assert f"{aggregates['hwrns_mean'].value:.3f}" == "0.438"
@@ -139,7 +144,7 @@ def test_dreamerv2_record_means_are_those_published() -> None:
     assert f"{aggregates['hns_median'].value:.2f}" == "2.15"
 
 
-def test_surround_has_no_record_and_is_said_to_be_skipped() -> None:
+def test_score_agent_lists_surround_as_without_record() -> None:
     result = score_column("agent57_100b")
     surround = next(game for game in result.games if game.game == "surround")
     assert result.without_record == ("surround",)
@@ -149,7 +154,7 @@ def test_surround_has_no_record_and_is_said_to_be_skipped() -> None:
     assert (surround.hwrns, surround.saber, surround.record_broken) == (None, None, None)
 
 
-def test_a_published_column_has_no_intervals() -> None:
+def test_score_agent_gives_no_intervals_for_published_scores() -> None:
     result = score_column("agent57_100b")
     assert {aggregate.ci95 for aggregate in result.aggregates.values()} == {None}
     assert result.num_resamples == 0

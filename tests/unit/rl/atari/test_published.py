@@ -8,13 +8,13 @@ from mlscale.core.errors import UserError
 from mlscale.rl.atari import games, published
 
 
-def test_every_column_of_the_table_is_an_agent_and_the_other_way_round() -> None:
+def test_published_agents_match_score_table_columns() -> None:
     reference = ["game", "ale_id", "random", "human_average", "human_world_record"]
     columns = list(games.read_builtin_score_rows()[0])
     assert columns == reference + [agent.column for agent in published.load_published_agents()]
 
 
-def test_ids_are_distinct_and_leave_dqn_to_the_runnable_agent() -> None:
+def test_published_agent_ids_are_unique_and_exclude_dqn() -> None:
     names = [
         games.canonicalize_name(name)
         for agent in published.load_published_agents()
@@ -37,12 +37,12 @@ def test_ids_are_distinct_and_leave_dqn_to_the_runnable_agent() -> None:
         ("dqn_200m", "dqn_200m"),
     ],
 )
-def test_agents_answer_to_ids_columns_and_printed_names(name: str, agent_id: str) -> None:
+def test_find_published_agent_accepts_id_column_and_display_name(name: str, agent_id: str) -> None:
     assert published.find_published_agent(name).id == agent_id
     assert published.is_published_agent(name)
 
 
-def test_an_unknown_agent_is_an_error_with_a_near_miss_and_the_list() -> None:
+def test_find_published_agent_suggests_close_match_and_lists_agents() -> None:
     with pytest.raises(UserError, match=r"^unknown published agent 'agent56'$") as caught:
         published.find_published_agent("agent56")
     hint = caught.value.hint
@@ -54,13 +54,13 @@ def test_an_unknown_agent_is_an_error_with_a_near_miss_and_the_list() -> None:
     ("agent_id", "num_games"),
     [("agent57", 57), ("dreamerv2", 55), ("simple", 36), ("gdi_h3", 56), ("gdi_i3", 49)],
 )
-def test_missing_games_are_left_out(agent_id: str, num_games: int) -> None:
+def test_published_scores_omit_missing_games(agent_id: str, num_games: int) -> None:
     assert (
         len(published.get_published_scores(published.find_published_agent(agent_id))) == num_games
     )
 
 
-def test_scores_are_the_tables_and_zero_has_no_sign() -> None:
+def test_published_scores_match_table_without_negative_zero() -> None:
     assert (
         published.get_published_scores(published.find_published_agent("agent57"))["pong"] == 20.67
     )
@@ -68,16 +68,16 @@ def test_scores_are_the_tables_and_zero_has_no_sign() -> None:
     assert str(tennis) == "0.0"
 
 
-def test_scores_are_a_copy() -> None:
+def test_get_published_scores_returns_copy() -> None:
     agent = published.find_published_agent("agent57")
     published.get_published_scores(agent).clear()
     assert len(published.get_published_scores(agent)) == 57
 
 
-def human_normalised(agent_id: str) -> list[float]:
+def compute_hns_percent(agent_id: str) -> list[float]:
     scores = published.get_published_scores(published.find_published_agent(agent_id))
-    found = [(games.find_game(rom_id), score) for rom_id, score in scores.items()]
-    return [100 * (score - game.random) / (game.human - game.random) for game, score in found]
+    game_scores = [(games.find_game(rom_id), score) for rom_id, score in scores.items()]
+    return [100 * (score - game.random) / (game.human - game.random) for game, score in game_scores]
 
 
 @pytest.mark.parametrize(
@@ -88,13 +88,15 @@ def human_normalised(agent_id: str) -> list[float]:
         ("agent57", 4766.3, 1933.5),
     ],
 )
-def test_aggregates_meet_the_published_ones(agent_id: str, mean: float, median: float) -> None:
-    values = human_normalised(agent_id)
+def test_published_scores_reproduce_reported_mean_and_median_hns(
+    agent_id: str, mean: float, median: float
+) -> None:
+    values = compute_hns_percent(agent_id)
     assert statistics.mean(values) == pytest.approx(mean, abs=0.1)
     assert statistics.median(values) == pytest.approx(median, abs=0.1)
 
 
-def test_frames_are_given_only_where_a_source_states_them() -> None:
+def test_published_agent_frames_are_none_only_if_unreported() -> None:
     frames = {agent.id: agent.frames for agent in published.load_published_agents()}
     assert frames["r2d2"] == 10_000_000_000
     assert [agent_id for agent_id, value in frames.items() if value is None] == [
@@ -104,7 +106,7 @@ def test_frames_are_given_only_where_a_source_states_them() -> None:
     assert all(type(value) is int for value in frames.values() if value is not None)
 
 
-def test_every_agent_says_where_it_comes_from() -> None:
+def test_published_agents_cite_paper_protocol_and_source() -> None:
     for agent in published.load_published_agents():
         assert agent.paper
         assert agent.protocol

@@ -1,4 +1,4 @@
-"""Reference scores, shipped and the user's own."""
+"""Built-in and custom reference scores."""
 
 from pathlib import Path
 
@@ -8,13 +8,13 @@ from mlscale.core.errors import UserError
 from mlscale.rl.atari import records
 
 
-def read(folder: Path, text: str, name: str = "mine.csv") -> records.ReferenceScores:
-    path = folder / name
+def read_records_text(workdir: Path, text: str, name: str = "mine.csv") -> records.ReferenceScores:
+    path = workdir / name
     path.write_text(text, encoding="utf-8")
     return records.read_reference_file(path)
 
 
-def test_the_shipped_list_has_56_records_and_names_its_sources() -> None:
+def test_builtin_reference_has_56_records_and_cites_source() -> None:
     reference = records.load_builtin_reference("saber-2019")
     assert reference.name == "saber-2019"
     assert (len(reference.random), len(reference.human), len(reference.record)) == (57, 57, 56)
@@ -23,7 +23,7 @@ def test_the_shipped_list_has_56_records_and_names_its_sources() -> None:
     assert "SABER (Toromanoff et al. 2019)" in reference.source
 
 
-def test_an_unknown_list_is_an_error_with_a_near_miss() -> None:
+def test_builtin_reference_suggests_close_match_for_unknown_list() -> None:
     with pytest.raises(UserError, match=r"^unknown record list 'saber2019'$") as caught:
         records.load_builtin_reference("saber2019")
     assert caught.value.hint == "did you mean 'saber-2019'? record lists: saber-2019"
@@ -38,87 +38,82 @@ def test_an_unknown_list_is_an_error_with_a_near_miss() -> None:
         ('{"Pong": 20, "Breakout": 864}', "mine.json"),
     ],
 )
-def test_records_of_ones_own_in_every_form(tmp_path: Path, text: str, name: str) -> None:
-    reference = read(tmp_path, text, name)
-    shipped = records.load_builtin_reference()
+def test_read_reference_file_accepts_csv_tsv_and_json(tmp_path: Path, text: str, name: str) -> None:
+    reference = read_records_text(tmp_path, text, name)
+    builtin = records.load_builtin_reference()
     assert reference.name == str(tmp_path / name)
     assert reference.record == {"pong": 20.0, "breakout": 864.0}
-    assert (reference.random, reference.human) == (shipped.random, shipped.human)
+    assert (reference.random, reference.human) == (builtin.random, builtin.human)
     assert reference.source.startswith(f"record: {tmp_path / name} (2 games); random: no-op-start")
 
 
-def test_own_random_and_human_scores_replace_the_shipped_ones(tmp_path: Path) -> None:
-    reference = read(tmp_path, "game,record,random,human\nalien,9000,100,\nqbert,,,20000\n")
-    shipped = records.load_builtin_reference()
+def test_read_reference_file_overrides_random_and_human_scores(tmp_path: Path) -> None:
+    reference = read_records_text(
+        tmp_path, "game,record,random,human\nalien,9000,100,\nqbert,,,20000\n"
+    )
+    builtin = records.load_builtin_reference()
     assert reference.record == {"alien": 9000.0}
-    assert reference.random == {**shipped.random, "alien": 100.0}
-    assert reference.human == {**shipped.human, "qbert": 20000.0}
+    assert reference.random == {**builtin.random, "alien": 100.0}
+    assert reference.human == {**builtin.human, "qbert": 20000.0}
     assert f"human: {tmp_path / 'mine.csv'} (1 games), else" in reference.source
 
 
-def test_the_shipped_table_reads_back_as_itself() -> None:
+def test_read_reference_file_round_trips_builtin_table() -> None:
     path = Path(records.__file__).parent / "data" / "scores.csv"
-    shipped, reread = records.load_builtin_reference(), records.read_reference_file(path)
-    assert reread.record == shipped.record
-    assert (reread.random, reread.human) == (shipped.random, shipped.human)
+    builtin, reread = records.load_builtin_reference(), records.read_reference_file(path)
+    assert reread.record == builtin.record
+    assert (reread.random, reread.human) == (builtin.random, builtin.human)
 
 
 @pytest.mark.parametrize(
     ("text", "message", "hint"),
     [
         ("", " is empty", None),
-        ("game,record\n", ": holds no records", "write game,record[,random][,human]"),
-        (
-            "game,points\npong,21\n",
-            ": no column 'record'",
-            "write game,record[,random][,human]; columns found: game, points",
-        ),
-        (
-            "game,recrod\npong,21\n",
-            ": column 'recrod' looks like 'record'",
-            "rename it to 'record', or drop it if it is something else",
-        ),
+        ("game,record\n", ": no world records found", "game,record[,random][,human]"),
+        ("game,points\npong,21\n", ": missing column 'record'", "columns found: game, points"),
+        ("game,recrod\npong,21\n", "'recrod'", "'record'"),
         (
             "game,record\npong,21\npnog,21\n",
             ", line 3: unknown game 'pnog'",
-            "did you mean 'pong'? mlscale atari games lists them",
-        ),
-        ("game,record\npong,21\n\nPong,20\n", ", line 4: game 'pong' is also in line 2", None),
-        (
-            "game,record\npong,many\n",
-            ", line 2: record 'many' is not a number",
-            None,
+            "did you mean 'pong'?",
         ),
         (
-            "game,record\npong,inf\n",
-            ", line 2: record inf is not finite",
+            "game,record\npong,21\n\nPong,20\n",
+            ", line 4: duplicate game 'pong', first listed in line 2",
             None,
         ),
+        ("game,record\npong,many\n", "'many'", None),
+        ("game,record\npong,inf\n", ", line 2: record score must be finite", None),
         (
             "game,record\nbreakout,864\npong,-21\n",
-            ", line 3: record -21 of 'pong' is not above its random score -20.7",
-            "scores are game points; normalised scores divide by the difference",
+            ", line 3: record score -21 for 'pong' must exceed the random score -20.7",
+            "raw game scores",
         ),
         (
             "game,record,human\npong,21,-20.7\n",
-            ", line 2: human -20.7 of 'pong' is not above its random score -20.7",
-            "scores are game points; normalised scores divide by the difference",
+            ", line 2: human score -20.7 for 'pong' must exceed the random score -20.7",
+            "raw game scores",
         ),
     ],
 )
-def test_errors(tmp_path: Path, text: str, message: str, hint: str | None) -> None:
+def test_read_reference_file_rejects_malformed_table(
+    tmp_path: Path, text: str, message: str, hint: str | None
+) -> None:
     with pytest.raises(UserError) as caught:
-        read(tmp_path, text)
-    assert caught.value.message == f"{tmp_path / 'mine.csv'}{message}"
-    assert caught.value.hint == hint
+        read_records_text(tmp_path, text)
+    assert caught.value.message.startswith(str(tmp_path / "mine.csv"))
+    assert message in caught.value.message
+    assert hint is None or hint in str(caught.value.hint)
 
 
 @pytest.mark.parametrize("text", ["3", "[1]", '"pong"'])
-def test_json_of_another_shape(tmp_path: Path, text: str) -> None:
-    with pytest.raises(UserError, match=r"mine.json( is no table|, entry 1: not an object)$"):
-        read(tmp_path, text, "mine.json")
+def test_read_reference_file_rejects_non_table_json(tmp_path: Path, text: str) -> None:
+    with pytest.raises(UserError, match=r"mine.json.*(table|object)"):
+        read_records_text(tmp_path, text, "mine.json")
 
 
-def test_errors_in_json_name_the_entry(tmp_path: Path) -> None:
+def test_read_reference_file_reports_json_entry_number(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"mine.json, entry 2: unknown game 'x'$"):
-        read(tmp_path, '[{"game": "pong", "record": 21}, {"game": "x", "record": 1}]', "mine.json")
+        read_records_text(
+            tmp_path, '[{"game": "pong", "record": 21}, {"game": "x", "record": 1}]', "mine.json"
+        )

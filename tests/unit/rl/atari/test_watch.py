@@ -1,4 +1,4 @@
-"""Watching an agent: what the film is told, and what is refused."""
+"""`atari watch`: video frames, captions and invalid options."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,49 +18,51 @@ from mlscale.rl.atari.watch import VideoFrame
 
 
 @pytest.fixture
-def shown(monkeypatch: pytest.MonkeyPatch) -> list[np.ndarray]:
-    """The pictures of the film, which is not written: that takes most of the time."""
-    pictures: list[np.ndarray] = []
+def video_frames(monkeypatch: pytest.MonkeyPatch) -> list[np.ndarray]:
+    """Capture the video frames without encoding them, which would dominate the test time."""
+    frames: list[np.ndarray] = []
 
-    def keep(path: Path, source: Iterator[np.ndarray], kind: str, speed: float) -> Film:
+    def capture(path: Path, source: Iterator[np.ndarray], kind: str, speed: float) -> Film:
         assert speed == 15
-        pictures.extend(source)
+        frames.extend(source)
         path.write_bytes(b"")
-        return Film(len(pictures), 0)
+        return Film(len(frames), 0)
 
-    monkeypatch.setattr(video, "write_film", keep)
-    return pictures
-
-
-def settings(**changes: Any) -> WatchConfig:
-    chosen: dict[str, Any] = {"agent": "noop", "game": "pong", "format": "gif"}
-    return WatchConfig(**{**chosen, **changes})
+    monkeypatch.setattr(video, "write_film", capture)
+    return frames
 
 
-def test_a_picture_a_step_and_a_second_at_the_end(shown: list[np.ndarray]) -> None:
-    config = settings(max_frames=240)
+def make_config(**changes: Any) -> WatchConfig:
+    defaults: dict[str, Any] = {"agent": "noop", "game": "pong", "format": "gif"}
+    return WatchConfig(**{**defaults, **changes})
+
+
+def test_watch_records_one_frame_per_step_and_holds_last_for_one_second(
+    video_frames: list[np.ndarray],
+) -> None:
+    config = make_config(max_frames=240)
     run = Run("atari.watch", config)
     result = watch.run(config, run)
-    assert len(shown) == 1 + 240 // 4 + 15
-    assert {picture.shape for picture in shown} == {shown[0].shape}
-    assert shown[0].shape[1:] == (480, 3)
+    assert len(video_frames) == 1 + 240 // 4 + 15
+    assert {frame.shape for frame in video_frames} == {video_frames[0].shape}
+    assert video_frames[0].shape[1:] == (480, 3)
     assert run.records == [{"episode": 0, "score": 0, "frames": 240, "end": "frame cap"}]
-    assert run.notes == ["the episode is cut off at 240 frames (--max-frames)"]
+    assert run.notes == ["the episode was truncated at 240 frames (--max-frames)"]
     assert (result.metrics["score"].value, result.metrics["frames"].value) == (0, 240)
     assert result.protocol["max_frames"] == 240
     assert result.tables["film"] == {
-        "pictures": len(shown),
+        "pictures": len(video_frames),
         "pictures_per_s": 15,
-        "length_s": len(shown) / 15,
+        "length_s": len(video_frames) / 15,
     }
 
 
-def test_a_protocol_cap_that_comes_first_is_no_cut(shown: list[np.ndarray]) -> None:
+def test_watch_frame_cap_keeps_lower_protocol_limit(video_frames: list[np.ndarray]) -> None:
     assert watch._apply_frame_cap(watch.PROTOCOLS["nature"], 200_000).max_frames == 108_000
     assert watch._apply_frame_cap(watch.PROTOCOLS["saber"], 200_000).max_frames == 200_000
 
 
-def test_the_caption_counts_minutes_of_play() -> None:
+def test_video_caption_shows_score_and_game_time() -> None:
     written: list[Any] = []
     caption = watch.VideoCaption("Pong", "random, saber", 15)
     screen = np.zeros((210, 160, 3), np.uint8)
@@ -78,19 +80,19 @@ def test_the_caption_counts_minutes_of_play() -> None:
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"agent": "agent57"}, "Agent57 is published scores: nothing can be seen"),
+        ({"agent": "agent57"}, "cannot record Agent57"),
         ({"agent": "radnom"}, "unknown agent 'radnom'"),
         ({"game": "pnog"}, "unknown game 'pnog'"),
         ({"game": ""}, "--game is required"),
     ],
 )
-def test_what_cannot_be_watched_is_one_line(changes: dict[str, str], message: str) -> None:
-    config = settings(**changes)
+def test_watch_rejects_invalid_agent_or_game(changes: dict[str, str], message: str) -> None:
+    config = make_config(**changes)
     with pytest.raises(UserError) as caught:
         watch.run(config, Run("atari.watch", config))
-    assert caught.value.message == message
+    assert caught.value.message.startswith(message)
 
 
-def test_somebody_has_to_play() -> None:
+def test_watch_config_requires_agent() -> None:
     with pytest.raises(UserError, match="--agent is required"):
-        settings(agent="")
+        make_config(agent="")

@@ -1,4 +1,4 @@
-"""Acting greedily on a network's values, by hand."""
+"""Greedy action selection of `NetworkAgent`."""
 
 import numpy as np
 import pytest
@@ -8,8 +8,8 @@ from torch import Tensor
 from mlscale.rl.atari.agents.base import EpisodicAgent, Task
 from mlscale.rl.atari.agents.network_agent import NetworkAgent
 
-ALL = tuple(range(18))
-PONG = (0, 1, 3, 4, 11, 12)
+ALL_ACTIONS = tuple(range(18))
+PONG_ACTIONS = (0, 1, 3, 4, 11, 12)
 
 
 def act(values: list[list[float]], policy_ids: tuple[int, ...], offered: tuple[int, ...]):
@@ -19,53 +19,57 @@ def act(values: list[list[float]], policy_ids: tuple[int, ...], offered: tuple[i
     return agent.act(np.zeros((len(values), 4, 84, 84), np.uint8))
 
 
-def values_of(best: dict[int, float]) -> list[float]:
-    return [best.get(action, -1.0) for action in ALL]
+def make_values(best: dict[int, float]) -> list[float]:
+    return [best.get(action, -1.0) for action in ALL_ACTIONS]
 
 
 @pytest.mark.parametrize(
     ("offered", "expected"),
     [
-        (PONG, [5, 0, 2]),  # the place of the best output among the game's own actions
-        (ALL, [12, 0, 3]),  # its number among all 18
+        (PONG_ACTIONS, [5, 0, 2]),  # indices into the minimal action set
+        (ALL_ACTIONS, [12, 0, 3]),  # indices into the full action set
     ],
 )
-def test_a_policy_of_the_games_own_actions(offered: tuple[int, ...], expected: list[int]) -> None:
+def test_network_agent_maps_minimal_action_policy_to_task_actions(
+    offered: tuple[int, ...], expected: list[int]
+) -> None:
     values = [[0, 1, 2, 3, 4, 5], [5, 4, 3, 2, 1, 0], [0, 0, 9, 0, 0, 0]]
-    assert act(values, PONG, offered).tolist() == expected
+    assert act(values, PONG_ACTIONS, offered).tolist() == expected
 
 
-def test_a_policy_of_all_actions_under_a_protocol_of_few_takes_the_best_legal_one() -> None:
+def test_network_agent_masks_actions_outside_minimal_set() -> None:
     values = [
-        values_of({2: 9.0, 11: 8.0, 0: 7.0}),  # up is best and not offered; right and fire is next
-        values_of({12: 9.0}),
-        values_of({17: 9.0, 16: 8.0, 15: 7.0, 3: 6.0}),
+        make_values({2: 9.0, 11: 8.0, 0: 7.0}),  # UP is best but unavailable; RIGHTFIRE is next
+        make_values({12: 9.0}),
+        make_values({17: 9.0, 16: 8.0, 15: 7.0, 3: 6.0}),
     ]
-    assert act(values, ALL, PONG).tolist() == [4, 5, 2]
+    assert act(values, ALL_ACTIONS, PONG_ACTIONS).tolist() == [4, 5, 2]
 
 
-def test_a_policy_of_all_actions_under_a_protocol_of_all() -> None:
-    assert act([values_of({17: 1.0}), values_of({2: 1.0})], ALL, ALL).tolist() == [17, 2]
+def test_network_agent_takes_argmax_over_full_action_set() -> None:
+    assert act(
+        [make_values({17: 1.0}), make_values({2: 1.0})], ALL_ACTIONS, ALL_ACTIONS
+    ).tolist() == [17, 2]
 
 
-def test_negative_values_are_no_worse_than_masked_ones() -> None:
+def test_network_agent_prefers_negative_legal_value_over_masked_action() -> None:
     values = [[-5.0] * 18]
     values[0][4] = -4.0
-    assert act(values, ALL, PONG).tolist() == [3]
+    assert act(values, ALL_ACTIONS, PONG_ACTIONS).tolist() == [3]
 
 
-def test_ties_go_to_the_first() -> None:
-    assert act([[1.0] * 6], PONG, ALL).tolist() == [0]
-    assert act([values_of({2: 1.0, 4: 1.0, 3: 1.0})], ALL, PONG).tolist() == [2]
+def test_network_agent_breaks_ties_by_lowest_index() -> None:
+    assert act([[1.0] * 6], PONG_ACTIONS, ALL_ACTIONS).tolist() == [0]
+    assert act([make_values({2: 1.0, 4: 1.0, 3: 1.0})], ALL_ACTIONS, PONG_ACTIONS).tolist() == [2]
 
 
-def test_actions_are_integers_in_numpy() -> None:
-    actions_N = act([[0, 1, 2, 3, 4, 5]], PONG, ALL)
+def test_network_agent_returns_int64_numpy_array() -> None:
+    actions_N = act([[0, 1, 2, 3, 4, 5]], PONG_ACTIONS, ALL_ACTIONS)
     assert isinstance(actions_N, np.ndarray)
     assert actions_N.dtype == np.int64
 
 
-def test_the_network_sees_the_frames_as_they_are_and_without_gradients() -> None:
+def test_network_agent_passes_uint8_frames_without_gradients() -> None:
     seen = []
 
     def network(frames_NFHW: Tensor) -> Tensor:
@@ -74,7 +78,7 @@ def test_the_network_sees_the_frames_as_they_are_and_without_gradients() -> None
 
     frames_NFHW = np.arange(2 * 4 * 84 * 84, dtype=np.uint32).astype(np.uint8)
     frames_NFHW = frames_NFHW.reshape(2, 4, 84, 84)
-    agent = NetworkAgent(network, PONG, Task(game="pong", action_ids=PONG))
+    agent = NetworkAgent(network, PONG_ACTIONS, Task(game="pong", action_ids=PONG_ACTIONS))
     agent.reset(2)
     agent.act(frames_NFHW)
     ((frames, grad),) = seen
@@ -83,8 +87,10 @@ def test_the_network_sees_the_frames_as_they_are_and_without_gradients() -> None
     assert not grad
 
 
-def test_it_keeps_no_state_of_an_episode() -> None:
+def test_network_agent_is_not_episodic() -> None:
     agent = NetworkAgent(
-        lambda frames: torch.zeros((len(frames), 6)), PONG, Task(game="pong", action_ids=PONG)
+        lambda frames: torch.zeros((len(frames), 6)),
+        PONG_ACTIONS,
+        Task(game="pong", action_ids=PONG_ACTIONS),
     )
     assert not isinstance(agent, EpisodicAgent)

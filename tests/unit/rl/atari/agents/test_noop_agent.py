@@ -8,7 +8,7 @@ from mlscale.rl.atari.agents.baselines import NoopAgent
 
 
 @pytest.mark.parametrize(("action_ids", "index"), [((0, 1, 3), 0), ((5, 3, 0), 2)])
-def test_it_answers_the_index_of_the_no_op_in_every_lane(
+def test_noop_agent_returns_noop_index_for_every_env(
     action_ids: tuple[int, ...], index: int
 ) -> None:
     agent = NoopAgent(Task(game="pong", action_ids=action_ids))

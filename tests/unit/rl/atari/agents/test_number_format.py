@@ -1,4 +1,4 @@
-"""Number formats: float32 is the network itself, bfloat16 keeps its outputs apart."""
+"""`acting_network` in float32 and bfloat16."""
 
 import copy
 
@@ -30,13 +30,13 @@ def network() -> nn.Sequential:
 
 
 @torch.no_grad()
-def test_float32_is_the_network_itself_bit_for_bit(network: nn.Sequential) -> None:
+def test_acting_network_float32_is_bitwise_identical(network: nn.Sequential) -> None:
     expected = network(FRAMES.float() / 255)
     assert torch.equal(acting_network(network, "float32")(FRAMES), expected)
 
 
 @torch.no_grad()
-def test_bfloat16_is_near_and_its_values_are_finer_than_bfloat16(network: nn.Sequential) -> None:
+def test_acting_network_bfloat16_is_close_and_outputs_float32(network: nn.Sequential) -> None:
     expected = network(FRAMES.float() / 255)
     values = acting_network(network, "bfloat16")(FRAMES)
     assert values.dtype == torch.float32
@@ -46,8 +46,8 @@ def test_bfloat16_is_near_and_its_values_are_finer_than_bfloat16(network: nn.Seq
 
 
 @torch.no_grad()
-def test_in_bfloat16_all_layers_but_the_last_are(network: nn.Sequential) -> None:
-    """What the last layer takes is bfloat16's; what it does with it, by hand, is float32's."""
+def test_acting_network_bfloat16_keeps_last_layer_in_float32(network: nn.Sequential) -> None:
+    """The output equals a float32 linear layer applied to bfloat16 hidden features."""
     hidden = network[:-1].bfloat16()(FRAMES.bfloat16() / 255).float()
     last = network[-1].float()
     expected = hidden @ last.weight.T + last.bias
@@ -58,7 +58,7 @@ def test_in_bfloat16_all_layers_but_the_last_are(network: nn.Sequential) -> None
 
 @torch.no_grad()
 @pytest.mark.parametrize("number_format", ["float32", "bfloat16"])
-def test_a_row_does_not_depend_on_the_others(network: nn.Sequential, number_format: str) -> None:
+def test_acting_network_rows_are_independent(network: nn.Sequential, number_format: str) -> None:
     act = acting_network(network, number_format)
     others = FRAMES.flip(1).roll(1, 0)
     others[2] = FRAMES[2]
@@ -67,7 +67,7 @@ def test_a_row_does_not_depend_on_the_others(network: nn.Sequential, number_form
 
 
 @pytest.mark.parametrize("number_format", ["float32", "bfloat16"])
-def test_the_network_and_the_frames_are_left_as_they_are(
+def test_acting_network_does_not_modify_network_or_frames(
     network: nn.Sequential, number_format: str
 ) -> None:
     before, frames = copy.deepcopy(network.state_dict()), FRAMES.clone()
@@ -81,22 +81,22 @@ def test_the_network_and_the_frames_are_left_as_they_are(
     assert not network[-1]._forward_pre_hooks
 
 
-def test_it_acts_without_dropout() -> None:
+def test_acting_network_disables_dropout() -> None:
     torch.manual_seed(0)
     network = nn.Sequential(nn.Flatten(), nn.Dropout(0.5), nn.Linear(4 * 84 * 84, 6))
     act = acting_network(network, "float32")
     assert torch.equal(act(FRAMES), act(FRAMES))
 
 
-def test_frames_become_0_to_1() -> None:
-    class Ends(nn.Module):
+def test_acting_network_scales_frames_to_unit_range() -> None:
+    class MinMax(nn.Module):
         def forward(self, frames: Tensor) -> Tensor:
             return torch.stack([frames.amin(), frames.amax()])
 
     frames = torch.tensor([0, 51, 255], dtype=torch.uint8)
-    assert acting_network(Ends(), "float32")(frames).tolist() == [0.0, 1.0]
+    assert acting_network(MinMax(), "float32")(frames).tolist() == [0.0, 1.0]
 
 
-def test_bfloat16_needs_a_layer_to_end_with() -> None:
-    with pytest.raises(UserError, match="a network without a linear layer cannot act in bfloat16"):
+def test_acting_network_bfloat16_requires_linear_layer() -> None:
+    with pytest.raises(UserError, match=r"bfloat16.*linear layer"):
         acting_network(nn.Sequential(nn.Conv2d(4, 6, 84)), "bfloat16")

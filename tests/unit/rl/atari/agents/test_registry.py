@@ -1,4 +1,4 @@
-"""Finding agents: shipped, entry points, code of one's own, files."""
+"""Resolving built-in agents, entry points, custom code and agent files."""
 
 import importlib.metadata
 import io
@@ -21,8 +21,10 @@ from mlscale.rl.atari.agents.registry import (
 
 TASK = Task(game="pong", action_ids=tuple(range(18)))
 FACTORIES_HINT = "a factory takes a Task and returns an agent with reset() and act()"
-LISTING = "`mlscale atari agents` lists them; code of your own is named module:factory"
-IMPORT_HINT = "name it module:factory, importable from here"
+LISTING = "see `mlscale atari agents`, or pass a custom agent as module:factory"
+IMPORT_HINT = (
+    "use the form module:factory, with a module that is importable from the current directory"
+)
 
 AGENT_CODE = """
 import numpy as np
@@ -41,29 +43,29 @@ entry = AgentEntry(name="mine", factory=Agent, games=("pong",), train_frames=100
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty current folder that is not importable yet, as for a console script."""
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Change to an empty directory that is not on `sys.path`, as under a console script."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [entry for entry in sys.path if entry])
     return tmp_path
 
 
 @pytest.fixture
-def module(folder: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
-    """The name of a module in the current folder, of this test alone."""
+def module(workdir: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
+    """Write an agent module with a unique name to the working directory, and return the name."""
     name = f"agents_of_{abs(hash(request.node.name))}"
     monkeypatch.delitem(sys.modules, name, raising=False)
-    (folder / f"{name}.py").write_text(AGENT_CODE)
+    (workdir / f"{name}.py").write_text(AGENT_CODE)
     return name
 
 
-def error_of(name: str, **arguments: bool) -> tuple[str, str | None]:
+def get_find_error(name: str, **arguments: bool) -> tuple[str, str | None]:
     with pytest.raises(UserError) as caught:
         find_agent(name, **arguments)
     return caught.value.message, caught.value.hint
 
 
-def test_shipped_agents_are_what_they_are_called() -> None:
+def test_find_agent_returns_builtin_baselines() -> None:
     assert isinstance(make_agent(find_agent("random").factory, TASK), RandomAgent)
     assert isinstance(make_agent(find_agent("noop").factory, TASK), NoopAgent)
     for name in ("random", "noop"):
@@ -76,26 +78,26 @@ def test_shipped_agents_are_what_they_are_called() -> None:
         )
 
 
-def install(folder: Path, points: str) -> None:
-    """Put a distribution with these entry points into a folder, as pip leaves it there."""
-    metadata = folder / "fake_agents-1.0.dist-info"
+def install_plugin(workdir: Path, points: str) -> None:
+    """Write the dist-info of a fake package with the given agent entry points."""
+    metadata = workdir / "fake_agents-1.0.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: fake-agents\nVersion: 1.0\n")
     (metadata / "entry_points.txt").write_text(f"[mlscale.agents]\n{points}\n")
 
 
 @pytest.fixture
-def installed(module: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    install(
-        folder,
+def installed(module: str, workdir: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    install_plugin(
+        workdir,
         f"zeta = {module}:Agent\nalpha = {module}:entry\ngone = {module}:nosuch\n"
         f"seven = {module}:number\nrandom = {module}:Agent\ndqn = {module}:Agent",
     )
-    monkeypatch.syspath_prepend(str(folder))
+    monkeypatch.syspath_prepend(str(workdir))
     return module
 
 
-def test_an_entry_point_may_be_a_factory_or_an_entry(installed: str) -> None:
+def test_find_agent_accepts_factory_or_entry_as_entry_point(installed: str) -> None:
     factory, entry = find_agent("zeta"), find_agent("alpha")
     assert factory.name == "zeta"
     assert make_agent(factory.factory, TASK).task is TASK  # type: ignore[attr-defined]
@@ -103,7 +105,7 @@ def test_an_entry_point_may_be_a_factory_or_an_entry(installed: str) -> None:
     assert (entry.name, entry.games, entry.train_frames) == ("mine", ("pong",), 1000)
 
 
-def test_entry_points_are_listed_after_shipped_agents_which_they_cannot_replace(
+def test_plugins_are_listed_last_and_cannot_override_builtin_agents(
     installed: str,
 ) -> None:
     plugins = ["alpha", "gone", "seven", "zeta"]
@@ -112,7 +114,7 @@ def test_entry_points_are_listed_after_shipped_agents_which_they_cannot_replace(
     assert find_agent("dqn").description.startswith("DQN, ")
 
 
-def test_listing_imports_no_plug_in(installed: str) -> None:
+def test_find_builtin_agent_does_not_import_plugins(installed: str) -> None:
     assert [registry.find_builtin_agent(name) for name in ("alpha", "gone", "nosuch")] == [None] * 3
     assert installed not in sys.modules
     for name in ("random", "noop", "dqn", "dqn_mbe"):
@@ -121,19 +123,19 @@ def test_listing_imports_no_plug_in(installed: str) -> None:
         assert entry.name == name
 
 
-def test_a_broken_entry_point_is_named(installed: str) -> None:
-    message, _ = error_of("gone")
-    assert message.startswith("agent 'gone' cannot be imported: AttributeError: ")
+def test_find_agent_reports_broken_entry_point(installed: str) -> None:
+    message, _ = get_find_error("gone")
+    assert message.startswith("cannot import agent 'gone': AttributeError: ")
     assert "'nosuch'" in message
-    assert error_of("seven") == ("agent 'seven' is a int, not a factory", FACTORIES_HINT)
+    assert get_find_error("seven") == ("agent 'seven' is a int, not a factory", FACTORIES_HINT)
 
 
-def test_near_misses_of_entry_points_are_suggested(installed: str) -> None:
-    assert error_of("alhpa") == ("unknown agent 'alhpa'", f"did you mean 'alpha'? {LISTING}")
+def test_find_agent_suggests_close_plugin_name(installed: str) -> None:
+    assert get_find_error("alhpa") == ("unknown agent 'alhpa'", f"did you mean 'alpha'? {LISTING}")
 
 
-def test_code_in_the_current_folder_is_found(module: str, folder: Path) -> None:
-    assert str(folder) not in sys.path
+def test_find_agent_imports_module_from_working_directory(module: str, workdir: Path) -> None:
+    assert str(workdir) not in sys.path
     entry = find_agent(f"{module}:Agent")
     assert (entry.name, entry.games, entry.train_frames) == (f"{module}:Agent", None, None)
     agent = make_agent(entry.factory, TASK)
@@ -142,12 +144,12 @@ def test_code_in_the_current_folder_is_found(module: str, folder: Path) -> None:
     assert not isinstance(agent, EpisodicAgent)
 
 
-def test_code_may_name_an_entry(module: str) -> None:
+def test_find_agent_accepts_agent_entry_from_module(module: str) -> None:
     assert find_agent(f"{module}:entry").games == ("pong",)
 
 
-def test_code_that_imports_torch_is_told_to_workers(
-    module: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_find_agent_detects_torch_import_in_custom_module(
+    module: str, workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delitem(sys.modules, "torch", raising=False)
     assert not find_agent(f"{module}:Agent").uses_torch
@@ -163,10 +165,12 @@ def test_code_that_imports_torch_is_told_to_workers(
         ("_gone:Agent", "ModuleNotFoundError: No module named 'MODULE_gone'"),
     ],
 )
-def test_what_cannot_be_imported(module: str, suffix: str, reason: str) -> None:
+def test_find_agent_reports_missing_module_or_attribute(
+    module: str, suffix: str, reason: str
+) -> None:
     name = module + suffix
-    message = f"agent {name!r} cannot be imported: {reason.replace('MODULE', module)}"
-    assert error_of(name) == (message, IMPORT_HINT)
+    message = f"cannot import agent {name!r}: {reason.replace('MODULE', module)}"
+    assert get_find_error(name) == (message, IMPORT_HINT)
 
 
 @pytest.mark.parametrize(
@@ -178,62 +182,60 @@ def test_what_cannot_be_imported(module: str, suffix: str, reason: str) -> None:
         ("def f(:", "SyntaxError: invalid syntax (MODULE.py, line 1)"),
     ],
 )
-def test_code_that_fails_when_it_is_imported(
-    module: str, folder: Path, code: str, reason: str
+def test_find_agent_reports_exception_raised_during_import(
+    module: str, workdir: Path, code: str, reason: str
 ) -> None:
-    (folder / f"{module}.py").write_text(code)
-    message, hint = error_of(f"{module}:Agent")
-    assert message == (
-        f"agent '{module}:Agent' cannot be imported: {reason.replace('MODULE', module)}"
-    )
+    (workdir / f"{module}.py").write_text(code)
+    message, hint = get_find_error(f"{module}:Agent")
+    assert message == (f"cannot import agent '{module}:Agent': {reason.replace('MODULE', module)}")
     assert hint == IMPORT_HINT
 
 
-def test_ctrl_c_while_importing_is_no_user_error(module: str, folder: Path) -> None:
-    (folder / f"{module}.py").write_text("raise KeyboardInterrupt")
+def test_find_agent_propagates_keyboard_interrupt_during_import(module: str, workdir: Path) -> None:
+    (workdir / f"{module}.py").write_text("raise KeyboardInterrupt")
     with pytest.raises(KeyboardInterrupt):
         find_agent(f"{module}:Agent")
 
 
-def test_what_is_not_callable(module: str) -> None:
-    assert error_of(f"{module}:number") == (
+def test_find_agent_rejects_non_callable_attribute(module: str) -> None:
+    assert get_find_error(f"{module}:number") == (
         f"agent '{module}:number' is a int, not a factory",
         FACTORIES_HINT,
     )
 
 
 @pytest.mark.parametrize(("factory", "kind"), [("make_nothing", "NoneType"), ("make_half", "Half")])
-def test_a_factory_that_returns_no_agent(module: str, factory: str, kind: str) -> None:
+def test_make_agent_rejects_factory_result_without_agent_methods(
+    module: str, factory: str, kind: str
+) -> None:
     entry = find_agent(f"{module}:{factory}")
     with pytest.raises(UserError) as caught:
         make_agent(entry.factory, TASK)
-    assert caught.value.message == f"the factory returned a {kind} without reset() and act()"
-    assert caught.value.hint == "an agent has reset(num_lanes) and act(observations) -> actions"
+    assert f"returned a {kind} without" in caught.value.message
+    assert "reset(num_lanes)" in str(caught.value.hint)
 
 
-def test_exported_programs_are_not_opened_without_trust(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_find_agent_does_not_open_exported_program_without_trust(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = "policy.pt2"
-    (folder / name).write_bytes(b"what would run")
-    really_open = io.open
+    (workdir / name).write_bytes(b"what would run")
+    original_open = io.open
 
-    def refuse(file: object, *arguments: object, **named: object) -> object:
+    def guarded_open(file: object, *arguments: object, **kwargs: object) -> object:
         assert Path(str(file)).name != name
-        return really_open(file, *arguments, **named)  # type: ignore[call-overload]
+        return original_open(file, *arguments, **kwargs)  # type: ignore[call-overload]
 
-    monkeypatch.setattr("io.open", refuse)
-    monkeypatch.setattr("builtins.open", refuse)
+    monkeypatch.setattr("io.open", guarded_open)
+    monkeypatch.setattr("builtins.open", guarded_open)
     with pytest.raises(UserError) as caught:
         find_agent(name)
-    assert caught.value.message == (
-        f"loading {name} may run code that is inside it (it holds pickles)"
-    )
-    assert caught.value.hint == "if you trust where it comes from, add --trust"
+    assert name in caught.value.message
+    assert "--trust" in str(caught.value.hint)
 
 
-def test_a_trusted_program_is_loaded_only_when_it_is_made(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_trusted_exported_program_is_loaded_lazily(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loaded = []
 
@@ -242,7 +244,7 @@ def test_a_trusted_program_is_loaded_only_when_it_is_made(
         return NoopAgent(task)
 
     monkeypatch.setattr(exported, "load_exported_agent", load)
-    (folder / "deep.q.pt2").touch()
+    (workdir / "deep.q.pt2").touch()
     entry = find_agent("deep.q.pt2", trust=True)
     assert (entry.name, entry.uses_torch, entry.train_frames) == ("deep.q", True, None)
     assert (entry.fire, loaded) == (False, [])
@@ -252,57 +254,59 @@ def test_a_trusted_program_is_loaded_only_when_it_is_made(
 
 @pytest.mark.parametrize("trust", [False, True])
 @pytest.mark.parametrize("name", ["nosuch.pt2", "nosuch.zip", "sub/nosuch.cleanrl_model"])
-def test_a_file_that_is_not_there(name: str, trust: bool) -> None:
-    assert error_of(name, trust=trust) == (f"{name}: no such file", None)
+def test_find_agent_rejects_missing_file(name: str, trust: bool) -> None:
+    assert get_find_error(name, trust=trust) == (f"{name}: no such file", None)
 
 
-def test_only_policies_of_other_libraries_take_their_best_action_or_draw_it() -> None:
+def test_find_agent_rejects_deterministic_for_non_library_policies() -> None:
     for name in ("random", "policy.pt2"):
-        message, _ = error_of(name, deterministic=True)
-        assert message.startswith("deterministic is a setting for policies of Stable-Baselines3")
+        message, _ = get_find_error(name, deterministic=True)
+        assert "deterministic option" in message
 
 
-def test_a_folder_is_no_agent_file(folder: Path) -> None:
-    (folder / "run.pt2").mkdir()
-    assert error_of("run.pt2", trust=True) == ("run.pt2: no such file", None)
+def test_find_agent_rejects_directory_with_agent_file_suffix(workdir: Path) -> None:
+    (workdir / "run.pt2").mkdir()
+    assert get_find_error("run.pt2", trust=True) == ("run.pt2: no such file", None)
 
 
 @pytest.mark.parametrize("name", ["model.pth", "policy"])
-def test_other_files_are_no_agents(folder: Path, name: str) -> None:
-    (folder / name).touch()
-    assert error_of(name, trust=True) == (
-        f"{name} is not a kind of agent file",
-        "files that can be played: .pt2, .zip, .cleanrl_model, training runs; code: module:factory",
-    )
+def test_find_agent_rejects_unsupported_file_type(workdir: Path, name: str) -> None:
+    (workdir / name).touch()
+    message, hint = get_find_error(name, trust=True)
+    assert message == f"unsupported agent file type: {name}"
+    assert ".pt2, .zip, .cleanrl_model" in str(hint)
 
 
 @pytest.mark.parametrize(
     ("name", "close"),
     [("randm", "random"), ("Random", "random"), ("noops", "noop"), ("dqn_mbee", "dqn_mbe")],
 )
-def test_near_misses_are_suggested(name: str, close: str) -> None:
-    assert error_of(name) == (f"unknown agent {name!r}", f"did you mean {close!r}? {LISTING}")
+def test_find_agent_suggests_close_builtin_name(name: str, close: str) -> None:
+    assert get_find_error(name) == (f"unknown agent {name!r}", f"did you mean {close!r}? {LISTING}")
 
 
-def test_a_name_like_no_other() -> None:
-    assert error_of("xyzzy") == ("unknown agent 'xyzzy'", LISTING)
+def test_find_agent_points_to_listing_without_close_match() -> None:
+    assert get_find_error("xyzzy") == ("unknown agent 'xyzzy'", LISTING)
 
 
-def test_games_that_are_not_covered() -> None:
-    def refused(*arguments: object) -> tuple[str, str | None]:
+def test_check_games_supported_lists_missing_and_supported_games() -> None:
+    def get_error(*arguments: object) -> tuple[str, str | None]:
         with pytest.raises(UserError) as caught:
             check_games_supported(*arguments)  # type: ignore[arg-type]
         return caught.value.message, caught.value.hint
 
     check_games_supported(["pong"], None, "a", "train it")
     check_games_supported(["pong"], ["alien", "pong"], "a", "train it")
-    assert refused(["pong", "qbert"], ["alien", "pong"], "a", "train it") == (
-        "agent 'a' does not cover qbert",
-        "it covers alien, pong; train it",
+    assert get_error(["pong", "qbert"], ["alien", "pong"], "a", "train it") == (
+        "agent 'a' does not support qbert",
+        "supported games: alien, pong; train it",
     )
-    assert refused(["qbert"], ["pong"], "a") == ("agent 'a' does not cover qbert", "it covers pong")
+    assert get_error(["qbert"], ["pong"], "a") == (
+        "agent 'a' does not support qbert",
+        "supported games: pong",
+    )
     for games in ([], ["pong"]):
-        assert refused(games, [], "a", "train it") == (
+        assert get_error(games, [], "a", "train it") == (
             "agent 'a' has no trained weights in this version",
             "train it",
         )

@@ -1,4 +1,4 @@
-"""The Atari-5 regression: by hand, and against what its authors' data gives."""
+"""The Atari-5 regression, checked by hand and against the authors' dataset."""
 
 import math
 from pathlib import Path
@@ -20,28 +20,28 @@ from mlscale.rl.atari.records import load_builtin_reference
 from mlscale.rl.atari.report.tables import aggregates_table
 from mlscale.rl.atari.results import build_score_notes
 
-RESAMPLES = {"num_resamples": 200, "seed": 0}
+BOOTSTRAP_KWARGS = {"num_resamples": 200, "seed": 0}
 
 
-def five(agent: str) -> dict[str, list[float]]:
+def get_atari5_scores(agent: str) -> dict[str, list[float]]:
     scores = get_published_scores(find_published_agent(agent))
     return {game: [scores[game]] for game in ATARI_5_GAMES}
 
 
-def test_the_games_are_the_five() -> None:
+def test_atari5_weights_cover_atari5_games_in_order() -> None:
     assert tuple(ATARI5_REGRESSION_WEIGHTS) == ATARI_5_GAMES
 
 
-def test_by_hand() -> None:
+def test_predict_median_hns_matches_hand_computation() -> None:
     # 10 ** (w1 + 2 w5) - 1 percent: 9 % in Battle Zone, 99 % in Q*bert, others at or below random.
     expected = (10 ** (0.3819751237831753 + 2 * 0.08048518286466755) - 1) / 100
     hns_BG = np.array([[0.09, 0.0, -3.0, 0.0, 0.99]])
     assert predict_median_hns(hns_BG).tolist() == pytest.approx([expected])
 
 
-def test_the_human_is_predicted_at_85_percent() -> None:
+def test_atari5_predicts_85_percent_for_average_human() -> None:
     human = {game: [find_game(game).human] for game in ATARI_5_GAMES}
-    prediction = predict_atari57_median(human, **RESAMPLES)
+    prediction = predict_atari57_median(human, **BOOTSTRAP_KWARGS)
     assert prediction is not None
     assert prediction.value == pytest.approx(
         (101 ** math.fsum(ATARI5_REGRESSION_WEIGHTS.values()) - 1) / 100
@@ -51,7 +51,7 @@ def test_the_human_is_predicted_at_85_percent() -> None:
 
 
 # Percent, from the least-squares fit to dataset.csv of maitchison/Atari-5. Its random scores have
-# a digit more (Double Dunk -18.55, here -18.6), which moves a prediction by up to 0.2 %.
+# one more digit (Double Dunk -18.55 vs. -18.6), which changes a prediction by up to 0.2%.
 @pytest.mark.parametrize(
     ("agent", "percent"),
     [
@@ -65,46 +65,46 @@ def test_the_human_is_predicted_at_85_percent() -> None:
         ("laser_shared", 507.7),
     ],
 )
-def test_published_agents_come_out_as_in_the_authors_data(agent: str, percent: float) -> None:
-    prediction = predict_atari57_median(five(agent), **RESAMPLES)
+def test_atari5_predictions_match_authors_dataset(agent: str, percent: float) -> None:
+    prediction = predict_atari57_median(get_atari5_scores(agent), **BOOTSTRAP_KWARGS)
     assert prediction is not None
     assert 100 * prediction.value == pytest.approx(percent, rel=3e-3)
 
 
-def test_the_order_of_the_games_does_not_matter() -> None:
-    scores = five("agent57")
+def test_atari5_prediction_ignores_game_order() -> None:
+    scores = get_atari5_scores("agent57")
     assert predict_atari57_median(
-        dict(reversed(scores.items())), **RESAMPLES
-    ) == predict_atari57_median(scores, **RESAMPLES)
+        dict(reversed(scores.items())), **BOOTSTRAP_KWARGS
+    ) == predict_atari57_median(scores, **BOOTSTRAP_KWARGS)
 
 
 @pytest.mark.parametrize("change", ["one less", "one more"])
-def test_other_games_give_no_prediction(change: str) -> None:
-    scores = five("agent57")
+def test_atari5_prediction_requires_exactly_five_games(change: str) -> None:
+    scores = get_atari5_scores("agent57")
     if change == "one less":
         del scores["qbert"]
     else:
         scores["pong"] = [21.0]
-    assert predict_atari57_median(scores, **RESAMPLES) is None
+    assert predict_atari57_median(scores, **BOOTSTRAP_KWARGS) is None
 
 
-def test_three_runs_give_an_interval_of_the_prediction() -> None:
+def test_atari5_prediction_has_interval_with_three_runs() -> None:
     scores = {
         game: [0.5 * find_game(game).human * (1 + 0.1 * k) for k in range(3)]
         for game in ATARI_5_GAMES
     }
-    prediction = predict_atari57_median(scores, **RESAMPLES)
+    prediction = predict_atari57_median(scores, **BOOTSTRAP_KWARGS)
     assert prediction is not None
     assert prediction.ci95 is not None
     low, high = prediction.ci95
     assert low < prediction.value < high
     least, most = ({game: [runs[k]] for game, runs in scores.items()} for k in (0, 2))
-    assert predict_atari57_median(least, **RESAMPLES).value <= low  # type: ignore[union-attr]
-    assert high <= predict_atari57_median(most, **RESAMPLES).value  # type: ignore[union-attr]
+    assert predict_atari57_median(least, **BOOTSTRAP_KWARGS).value <= low  # type: ignore[union-attr]
+    assert high <= predict_atari57_median(most, **BOOTSTRAP_KWARGS).value  # type: ignore[union-attr]
 
 
-def test_the_result_the_notes_and_the_report_name_it() -> None:
-    scores = {game: np.array(runs) for game, runs in five("agent57").items()}
+def test_atari5_prediction_appears_in_metrics_notes_and_report() -> None:
+    scores = {game: np.array(runs) for game, runs in get_atari5_scores("agent57").items()}
     agent = AgentRuns(agent="agent57", scores=scores, origin="published")
     reference = load_builtin_reference("saber-2019")
     config = ScoreConfig(file=Path("s.csv"), resamples=100)
@@ -114,7 +114,7 @@ def test_the_result_the_notes_and_the_report_name_it() -> None:
     assert (metric.unit, metric.n) == ("human-normalised", 5)
     assert ATARI5_PREDICTION_NOTE in build_score_notes(tables, reference)
     rows = aggregates_table(tables["agents"]).rows
-    assert rows[-1][0] == "median HNS of 57 games, predicted"
+    assert rows[-1][0] == "predicted Atari-57 median HNS"
     assert rows[-1][-1] == 5
     del scores["qbert"]
     tables = score_agents([agent], config, reference)

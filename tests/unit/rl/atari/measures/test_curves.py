@@ -1,4 +1,4 @@
-"""Learning curves made by hand."""
+"""Learning curve aggregation on small hand-computed examples."""
 
 import numpy as np
 import pytest
@@ -23,17 +23,18 @@ REFERENCE = ReferenceScores(
     record={"alien": 100.0},
     source="made up",
 )
-DRAWN = {"num_resamples": 200, "seed": 0}
+BOOTSTRAP_KWARGS = {"num_resamples": 200, "seed": 0}
 
 
-def curve(game: str, frames: list[int], *rows: list[float], agent: str = "a") -> Curve:
+def make_curve(game: str, frames: list[int], *rows: list[float], agent: str = "a") -> Curve:
     return Curve(agent, game, np.array(frames), np.array(rows, float))
 
 
-def test_a_games_curve_reaches_as_far_as_all_its_seeds() -> None:
-    # The second seed begins at 2 and has no point at 3, where it is half way from 4 to 8.
+def test_game_band_covers_only_range_shared_by_all_seeds() -> None:
+    # The second seed starts at frame 2. Its score at frame 3 is interpolated between 4 and 8.
     band = compute_game_band(
-        curve("pong", [1, 2, 3, 4, 5], [0, 2, 4, 6, 9], [NAN, 4, NAN, 8, NAN]), **DRAWN
+        make_curve("pong", [1, 2, 3, 4, 5], [0, 2, 4, 6, 9], [NAN, 4, NAN, 8, NAN]),
+        **BOOTSTRAP_KWARGS,
     )
     assert band is not None
     assert band.frames.tolist() == [2, 3, 4]
@@ -41,60 +42,68 @@ def test_a_games_curve_reaches_as_far_as_all_its_seeds() -> None:
     assert band.low is band.high is None  # two seeds
 
 
-def test_the_aggregate_is_the_iqm_of_all_runs_with_its_bootstrap_interval() -> None:
-    alien = curve("alien", [10, 20], [1, 10], [2, 30], [3, 50])
-    pong = curve("pong", [10, 15, 20], [0, 0, 10], [1, 0, 20], [2, 0, 60])
-    band = compute_iqm_band([alien, pong], HNS_SCALE, REFERENCE, "upper", **DRAWN)
+def test_iqm_band_matches_stats_iqm_and_bootstrap() -> None:
+    alien = make_curve("alien", [10, 20], [1, 10], [2, 30], [3, 50])
+    pong = make_curve("pong", [10, 15, 20], [0, 0, 10], [1, 0, 20], [2, 0, 60])
+    band = compute_iqm_band([alien, pong], HNS_SCALE, REFERENCE, "upper", **BOOTSTRAP_KWARGS)
     assert band is not None
     assert band.frames.tolist() == [10, 15, 20]
     ends = [np.array([alien.scores[:, p], pong.scores[:, p]]) / 10 for p in (0, -1)]
     assert band.value[[0, 2]] == pytest.approx([stats.iqm(list(end)) for end in ends])
-    expected = stats.bootstrap(list(ends[1]), lambda x_BN: stats.iqm_rows(x_BN)[:, None], **DRAWN)
+    expected = stats.bootstrap(
+        list(ends[1]), lambda x_BN: stats.iqm_rows(x_BN)[:, None], **BOOTSTRAP_KWARGS
+    )
     assert expected is not None
     assert band.low is not None
     assert band.high is not None
     assert (band.low[2], band.high[2]) == pytest.approx(expected.at(0))
-    # Pong has no record here: the record's scales are those of Alien alone.
-    alone = compute_iqm_band([alien, pong], HWRNS_SCALE, REFERENCE, "upper", **DRAWN)
-    assert alone is not None
-    assert alone.frames.tolist() == [10, 20]
-    assert alone.value == pytest.approx([0.02, 0.3])
-
-
-def test_runs_that_share_no_time_have_no_curve() -> None:
-    early, late = curve("pong", [1, 2], [1, 1]), curve("alien", [3, 4], [1, 1])
-    assert compute_iqm_band([early, late], HNS_SCALE, REFERENCE, "upper", **DRAWN) is None
-    assert compute_iqm_band([early], HWRNS_SCALE, REFERENCE, "upper", **DRAWN) is None  # no record
-    found = compute_learning_curves(
-        [early, late], [HNS_SCALE, SABER_SCALE], REFERENCE, "upper", **DRAWN
+    # Pong has no record here, so HWRNS uses only Alien.
+    alien_only = compute_iqm_band(
+        [alien, pong], HWRNS_SCALE, REFERENCE, "upper", **BOOTSTRAP_KWARGS
     )
-    assert [(row["metric"], row["agent"]) for row in found["aggregates"]] == [("saber", "a")]
-    assert [row["game"] for row in found["games"]] == ["pong", "alien"]
+    assert alien_only is not None
+    assert alien_only.frames.tolist() == [10, 20]
+    assert alien_only.value == pytest.approx([0.02, 0.3])
 
 
-def test_long_curves_are_thinned_and_keep_their_ends() -> None:
-    frames = curves.shared_frames([curve("pong", list(range(1000)), list(range(1000)))])
+def test_learning_curves_omit_runs_without_shared_frames() -> None:
+    early, late = make_curve("pong", [1, 2], [1, 1]), make_curve("alien", [3, 4], [1, 1])
+    assert (
+        compute_iqm_band([early, late], HNS_SCALE, REFERENCE, "upper", **BOOTSTRAP_KWARGS) is None
+    )
+    assert (
+        compute_iqm_band([early], HWRNS_SCALE, REFERENCE, "upper", **BOOTSTRAP_KWARGS) is None
+    )  # no record
+    actual = compute_learning_curves(
+        [early, late], [HNS_SCALE, SABER_SCALE], REFERENCE, "upper", **BOOTSTRAP_KWARGS
+    )
+    assert [(row["metric"], row["agent"]) for row in actual["aggregates"]] == [("saber", "a")]
+    assert [row["game"] for row in actual["games"]] == ["pong", "alien"]
+
+
+def test_shared_frames_subsample_long_curves_and_keep_endpoints() -> None:
+    frames = curves.shared_frames([make_curve("pong", list(range(1000)), list(range(1000)))])
     assert (frames.size, frames[0], frames[-1]) == (curves.MAX_CURVE_POINTS, 0, 999)
     assert np.ptp(np.diff(frames)) <= 1
 
 
-def test_tables_take_the_last_point_or_that_of_a_given_time() -> None:
-    known = curve("pong", [1, 2, 3], [5, 6, 7], [NAN, 8, NAN])
-    assert get_final_scores(known).tolist() == [7, 8]
-    assert get_final_scores(known, 2).tolist() == [6, 8]
-    assert get_final_scores(known, 1).tolist() == [5]
+def test_final_scores_use_last_point_within_budget() -> None:
+    pong = make_curve("pong", [1, 2, 3], [5, 6, 7], [NAN, 8, NAN])
+    assert get_final_scores(pong).tolist() == [7, 8]
+    assert get_final_scores(pong, 2).tolist() == [6, 8]
+    assert get_final_scores(pong, 1).tolist() == [5]
 
 
 @pytest.mark.parametrize(
     ("frames", "rows", "message"),
     [
         ([1, 2], [[1.0]], "expected"),
-        ([2, 1], [[1.0, 2.0]], "frames that ascend"),
-        ([1, 2], [[1.0, 2.0], [NAN, NAN]], "a point of every seed"),
+        ([2, 1], [[1.0, 2.0]], "strictly ascending"),
+        ([1, 2], [[1.0, 2.0], [NAN, NAN]], "at least one score"),
     ],
 )
-def test_curves_of_the_wrong_shape(
+def test_learning_curve_rejects_invalid_arrays(
     frames: list[int], rows: list[list[float]], message: str
 ) -> None:
     with pytest.raises(ValueError, match=message):
-        curve("pong", frames, *rows)
+        make_curve("pong", frames, *rows)

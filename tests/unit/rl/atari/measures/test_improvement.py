@@ -1,4 +1,4 @@
-"""P(X > Y) of many pairs at once, against `stats`, which agrees with rliable, pair by pair."""
+"""Vectorized P(X > Y), checked pair by pair against `stats`, which agrees with rliable."""
 
 import itertools
 
@@ -13,7 +13,7 @@ from mlscale.rl.atari.measures.improvement import (
 )
 
 GENERATOR = np.random.default_rng(0)
-# Unequal numbers of runs, games that only some have, and many ties.
+# Unequal run counts, partly overlapping games, and many ties.
 AGENTS = [
     (name, {game: GENERATOR.integers(0, 6, size).astype(float) for game, size in sizes.items()})
     for name, sizes in (
@@ -27,20 +27,20 @@ AGENTS = [
 ]
 
 
-@pytest.mark.parametrize("limits", [{}, {"MAX_RUN_PAIRS": 20}, {"BLOCK_CELLS": 1}])
-def test_all_pairs_are_those_of_stats(
+@pytest.mark.parametrize("limits", [{}, {"MAX_RUN_PAIRS": 20}, {"MAX_WIN_MATRIX_ELEMENTS": 1}])
+def test_improvement_probabilities_match_pairwise_stats(
     monkeypatch: pytest.MonkeyPatch, limits: dict[str, int]
 ) -> None:
     for name, value in limits.items():
         monkeypatch.setattr(improvement, name, value)
     pairs = list(itertools.combinations(range(len(AGENTS)), 2))
     rows = compute_improvement_probabilities(AGENTS, pairs, num_resamples=300, seed=3)
-    places = [(row["x"], row["y"]) for row in rows]
-    assert places == list(itertools.permutations("abcdef", 2))
-    by_name, found = dict(AGENTS), dict(zip(places, rows, strict=True))
+    name_pairs = [(row["x"], row["y"]) for row in rows]
+    assert name_pairs == list(itertools.permutations("abcdef", 2))
+    by_name, row_by_pair = dict(AGENTS), dict(zip(name_pairs, rows, strict=True))
     for x, y in itertools.combinations("abcdef", 2):
         games = [game for game in by_name[x] if game in by_name[y]]
-        row, mirror = found[x, y], found[y, x]
+        row, mirror = row_by_pair[x, y], row_by_pair[y, x]
         assert row["num_games"] == mirror["num_games"] == len(games)
         if not games:
             assert row["probability"] is row["ci95"] is mirror["probability"] is None
@@ -52,7 +52,7 @@ def test_all_pairs_are_those_of_stats(
         assert row["ci95"] == (pytest.approx(expected.at(0)) if expected else None)
 
 
-def test_many_agents_are_compared_with_the_first_and_the_best(
+def test_select_comparison_pairs_uses_first_and_best_for_many_agents(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(improvement, "MAX_AGENTS_FOR_ALL_PAIRS", 4)

@@ -1,4 +1,4 @@
-"""Formulas and intervals by hand; `test_metrics_published.py` has the published aggregates."""
+"""Hand-computed metrics and intervals. See `test_metrics_published.py` for published values."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ HUMAN = {"pong": 10.0, "boxing": 20.0}
 RECORD = {"pong": 100.0, "boxing": 30.0}
 
 
-def score_by_hand(
+def score_toy_agent(
     scores: Mapping[str, list[float]], clip: aggregates.SaberClipMode = "upper"
 ) -> aggregates.AgentMetrics:
     return aggregates.score_agent(scores, random=RANDOM, human=HUMAN, record=RECORD, clip=clip)
 
 
-def test_every_value_by_hand() -> None:
-    result = score_by_hand({"pong": [20.0, 30.0], "boxing": [0.0, 4.0]}, clip="both")
+def test_score_agent_matches_hand_computed_metrics() -> None:
+    result = score_toy_agent({"pong": [20.0, 30.0], "boxing": [0.0, 4.0]}, clip="both")
     pong, boxing = result.games
     assert pong == aggregates.GameMetrics(
         "pong", 2, 25.0, 2.5, 1.0, 0.25, 0.25, record_broken=False
@@ -64,9 +64,9 @@ def test_every_value_by_hand() -> None:
     assert {name: a.value for name, a in result.aggregates.items()} == pytest.approx(expected)
 
 
-def test_means_average_the_runs_before_clipping() -> None:
+def test_score_agent_means_average_runs_before_clipping() -> None:
     # HWRNS 0 and 4: their mean of 2 is at SABER's cap, while the capped runs would average 1.
-    result = score_by_hand({"pong": [0.0, 400.0]})
+    result = score_toy_agent({"pong": [0.0, 400.0]})
     assert result.aggregates["saber_mean"].value == 2
     assert result.aggregates["saber_iqm"].value == 1
     assert result.aggregates["hwrns_clipped_mean"].value == 1
@@ -77,7 +77,9 @@ def test_means_average_the_runs_before_clipping() -> None:
     ("score", "clip", "expected"),
     [(-0.5, "upper", -0.5), (-0.5, "both", 0.0), (1.5, "both", 1.5), (2.5, "upper", 2.0)],
 )
-def test_saber_clips(score: float, clip: aggregates.SaberClipMode, expected: float) -> None:
+def test_saber_score_clips_according_to_mode(
+    score: float, clip: aggregates.SaberClipMode, expected: float
+) -> None:
     assert aggregates.compute_saber_score(np.array([score]), clip)[0] == expected
 
 
@@ -85,21 +87,21 @@ def test_saber_clips(score: float, clip: aggregates.SaberClipMode, expected: flo
     ("score", "counted", "strict"),
     [(9.5, False, False), (9.6, True, False), (9.7, True, True)],
 )
-def test_records_and_ties(score: float, counted: bool, strict: bool) -> None:
+def test_find_broken_records_applies_tie_rule(score: float, counted: bool, strict: bool) -> None:
     args = (np.array([score]), np.array([-10.0]), np.array([9.6]))
     assert aggregates.find_broken_records(*args, "count")[0] == counted
     assert aggregates.find_broken_records(*args, "strict")[0] == strict
 
 
 @pytest.mark.parametrize(("score", "broken"), [(29.0, True), (30.0, True), (31.0, False)])
-def test_a_record_below_random_play_is_broken_from_below(score: float, broken: bool) -> None:
+def test_find_broken_records_handles_record_below_random_score(score: float, broken: bool) -> None:
     assert (
         aggregates.find_broken_records(np.array([score]), np.array([90.0]), np.array([30.0]))
         == broken
     )
 
 
-def test_a_mean_of_runs_that_all_equal_the_record_is_a_tie() -> None:
+def test_score_agent_treats_rounding_error_as_record_tie() -> None:
     # The three runs add up to 0.30000000000000004.
     args = ({"pong": [0.1, 0.1, 0.1]},)
     references = {"random": {"pong": 0.0}, "human": {}, "record": {"pong": 0.1}}
@@ -110,7 +112,7 @@ def test_a_mean_of_runs_that_all_equal_the_record_is_a_tie() -> None:
     assert strict.games[0].record_broken is False
 
 
-def test_one_point_beyond_the_largest_record_is_no_tie() -> None:
+def test_find_broken_records_detects_small_lead_over_largest_record() -> None:
     record = 89_218_328.0  # Video Pinball
     args = (np.array([record + 1 / 100]), np.array([0.0]), np.array([record]))
     assert aggregates.find_broken_records(*args, "strict")[0]
@@ -122,38 +124,36 @@ def test_learning_efficiency_is_a_ratio_per_frame() -> None:
         aggregates.compute_learning_efficiency(1.0, 0)
 
 
-def test_game_time_counts_sixty_frames_a_second() -> None:
-    assert aggregates.frames_to_game_days(108_000) == pytest.approx(
-        0.5 / 24
-    )  # the usual cap of 30 minutes
+def test_frames_to_game_days_uses_60_fps() -> None:
+    assert aggregates.frames_to_game_days(108_000) == pytest.approx(0.5 / 24)  # 30 minutes
     assert aggregates.frames_to_game_days(200e6) == pytest.approx(38.58, abs=0.005)
 
 
-def test_intervals_are_those_of_the_normalized_scores() -> None:
+def test_score_agent_intervals_match_bootstrap_of_normalized_scores() -> None:
     pong, boxing = [20.0, 30.0, 80.0, 10.0], [0.0, 4.0, 25.0]
-    result = score_by_hand({"pong": pong, "boxing": boxing})
+    result = score_toy_agent({"pong": pong, "boxing": boxing})
     hwrns = [np.array(pong) / 100, (np.array(boxing) - 10) / 20]
 
-    def two(x_BN: NDArray[np.float64]) -> NDArray[np.float64]:
+    def iqm_and_mean(x_BN: NDArray[np.float64]) -> NDArray[np.float64]:
         mean_B = (x_BN[:, :4].mean(axis=-1) + x_BN[:, 4:].mean(axis=-1)) / 2
         return np.stack([stats.iqm_rows(x_BN), mean_B], axis=-1)
 
-    intervals = stats.bootstrap(hwrns, two)
+    intervals = stats.bootstrap(hwrns, iqm_and_mean)
     assert intervals is not None
     assert result.num_resamples == stats.NUM_RESAMPLES
     assert result.aggregates["hwrns_iqm"].ci95 == pytest.approx(intervals.at(0))
     assert result.aggregates["hwrns_mean"].ci95 == pytest.approx(intervals.at(1))
 
 
-def test_no_intervals_when_one_counted_game_has_two_runs() -> None:
+def test_score_agent_omits_intervals_if_scored_game_has_two_runs() -> None:
     three, two = [1.0, 2.0, 3.0], [1.0, 2.0]
-    assert score_by_hand({"pong": three, "boxing": two}).aggregates["hns_mean"].ci95 is None
-    assert score_by_hand({"pong": three, "boxing": three}).aggregates["hns_mean"].ci95 is not None
-    # A game that counts for nothing does not matter either.
-    assert score_by_hand({"pong": three, "other": two}).aggregates["hns_mean"].ci95 is not None
+    assert score_toy_agent({"pong": three, "boxing": two}).aggregates["hns_mean"].ci95 is None
+    assert score_toy_agent({"pong": three, "boxing": three}).aggregates["hns_mean"].ci95 is not None
+    # A game without reference scores does not affect the intervals.
+    assert score_toy_agent({"pong": three, "other": two}).aggregates["hns_mean"].ci95 is not None
 
 
-def test_missing_references_leave_a_game_out_of_what_needs_them() -> None:
+def test_score_agent_excludes_games_without_reference_scores() -> None:
     result = aggregates.score_agent(
         {"pong": [50.0], "boxing": [15.0], "skiing": [1.0]},
         random=RANDOM,
@@ -168,7 +168,7 @@ def test_missing_references_leave_a_game_out_of_what_needs_them() -> None:
     assert result.aggregates["hwrns_iqm"].value == 0.5
 
 
-def test_an_aggregate_without_games_is_absent() -> None:
+def test_score_agent_omits_aggregates_without_eligible_games() -> None:
     result = aggregates.score_agent({"pong": [5.0]}, random=RANDOM, human=HUMAN, record={})
     assert set(result.aggregates) == {
         f"{family}_{kind}"
@@ -187,7 +187,7 @@ def test_an_aggregate_without_games_is_absent() -> None:
         ({}, RECORD, "no game has a random score and a human average or"),
     ],
 )
-def test_unusable_input_is_refused(
+def test_score_agent_rejects_invalid_scores_and_references(
     scores: dict[str, list[float]], record: dict[str, float], message: str
 ) -> None:
     with pytest.raises(UserError, match=message):
@@ -198,7 +198,7 @@ points = st.floats(-1e6, 1e6, allow_subnormal=False)
 
 
 @given(points, points, points, st.floats(0.5, 100), points)
-def test_normalized_scores_do_not_depend_on_the_unit(
+def test_normalize_scores_is_invariant_to_affine_rescaling(
     score: float, low: float, high: float, scale: float, shift: float
 ) -> None:
     triple = np.array([score, low, high])
@@ -209,14 +209,14 @@ def test_normalized_scores_do_not_depend_on_the_unit(
 
 
 @given(st.floats(-5, 5), st.floats(0, 5), st.sampled_from(["upper", "both"]))
-def test_a_better_score_never_lowers_saber(
+def test_saber_score_is_monotonic_and_capped(
     score: float, by: float, clip: aggregates.SaberClipMode
 ) -> None:
     worse, better = aggregates.compute_saber_score(np.array([score, score + by]), clip)
     assert worse <= better <= 2
 
 
-def test_a_game_that_counts_for_nothing_takes_no_intervals_away() -> None:
+def test_score_agent_keeps_hwrns_intervals_when_game_without_record_has_one_run() -> None:
     runs = {"pong": [20.0, 30.0, 40.0], "surround": [1.0]}
     human = {**HUMAN, "surround": 6.5}
     random = {**RANDOM, "surround": -10.0}

@@ -1,4 +1,4 @@
-"""Episodes on the real emulator: protocols, pitfalls, and independence of one another."""
+"""Episodes on the real emulator: protocol settings, failure modes and reproducibility."""
 
 import dataclasses
 
@@ -16,70 +16,70 @@ from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
 SABER = PROTOCOLS["saber"]
 
 
-def starts(*numbers: int) -> list[EpisodeSeeds]:
+def make_seeds(*numbers: int) -> list[EpisodeSeeds]:
     return [
         EpisodeSeeds(episode=number, emulator_seed=1_000 + number, agent_seed=2_000 + number)
         for number in numbers
     ]
 
 
-def play(
+def run_episodes(
     game: str,
     protocol: Protocol,
     episodes: list[EpisodeSeeds],
     agent=RandomAgent,
-    max_lanes: int = 2,
-    stretches=None,
+    max_envs: int = 2,
+    chunks=None,
 ) -> dict[int, Episode]:
     task = Task(game=game, action_ids=offered_actions(game, protocol))
     played = play_episodes(
         game,
         protocol,
-        stretches or [[episode] for episode in episodes],
+        chunks or [[episode] for episode in episodes],
         lambda group: agent(task),
         num_actions=task.num_actions,
-        max_envs=max_lanes,
+        max_envs=max_envs,
     )
     return {event.episode: event for event in played if isinstance(event, Episode)}
 
 
-def test_an_episode_depends_on_its_seeds_alone():
-    together = play("breakout", SABER, starts(0, 1, 2, 3), max_lanes=3)
-    alone = play("breakout", SABER, starts(2), max_lanes=1)
+def test_episode_result_depends_only_on_its_seeds():
+    together = run_episodes("breakout", SABER, make_seeds(0, 1, 2, 3), max_envs=3)
+    alone = run_episodes("breakout", SABER, make_seeds(2), max_envs=1)
     assert sorted(together) == [0, 1, 2, 3]
     assert together[2] == alone[2]
     assert len({(episode.score, episode.frames) for episode in together.values()}) > 1
 
 
-def test_a_stretch_shares_one_seed_and_depends_on_nothing_else():
-    stretches = [starts(0, 1, 2), starts(3, 4, 5), starts(6, 7)]
-    together = play("breakout", SABER, [], stretches=stretches, max_lanes=3)
-    one_lane = play("breakout", SABER, [], stretches=stretches[::-1], max_lanes=1)
+def test_episode_chunk_shares_one_seed_and_ignores_scheduling():
+    chunks = [make_seeds(0, 1, 2), make_seeds(3, 4, 5), make_seeds(6, 7)]
+    together = run_episodes("breakout", SABER, [], chunks=chunks, max_envs=3)
+    single_env = run_episodes("breakout", SABER, [], chunks=chunks[::-1], max_envs=1)
     assert sorted(together) == list(range(8))
-    assert together == one_lane
-    alone = play("breakout", SABER, starts(0, 1))
+    assert together == single_env
+    alone = run_episodes("breakout", SABER, make_seeds(0, 1))
     assert together[0] == alone[0]
-    assert together[1] != alone[1]  # it went on in the random stream of episode 0
+    assert together[1] != alone[1]  # it continues episode 0's random stream
 
 
-def test_a_long_stretch_starts_afresh(monkeypatch):
-    alone = play("breakout", SABER, starts(0, 1, 2))
+def test_episode_chunk_is_reseeded_at_frame_limit(monkeypatch):
+    alone = run_episodes("breakout", SABER, make_seeds(0, 1, 2))
     monkeypatch.setattr("mlscale.rl.atari.play.lanes.MAX_CHUNK_FRAMES", alone[0].frames)
-    stretch = play("breakout", SABER, [], stretches=[starts(0, 1, 2)], max_lanes=1)
-    assert (stretch[0], stretch[1]) == (alone[0], alone[1])  # the limit is met: 1 is seeded anew
+    chunk = run_episodes("breakout", SABER, [], chunks=[make_seeds(0, 1, 2)], max_envs=1)
+    assert (chunk[0], chunk[1]) == (alone[0], alone[1])  # episode 1 is reseeded at the limit
     monkeypatch.setattr("mlscale.rl.atari.play.lanes.MAX_CHUNK_FRAMES", alone[0].frames + 1)
-    stretch = play("breakout", SABER, [], stretches=[starts(0, 1, 2)], max_lanes=1)
-    assert stretch[1] != alone[1]
-    assert stretch[2] == alone[2]  # two episodes are beyond the limit
+    chunk = run_episodes("breakout", SABER, [], chunks=[make_seeds(0, 1, 2)], max_envs=1)
+    assert chunk[1] != alone[1]
+    assert chunk[2] == alone[2]  # two episodes exceed the limit
 
 
-def test_episodes_of_a_stretch_come_together():
+def test_episodes_of_one_chunk_are_yielded_together():
     task = Task(game="breakout", action_ids=offered_actions("breakout", SABER))
     capped = dataclasses.replace(SABER, max_frames=200)
     played = play_episodes(
         "breakout",
         capped,
-        [starts(0, 1), starts(2)],
+        [make_seeds(0, 1), make_seeds(2)],
         lambda group: NoopAgent(task),
         num_actions=18,
         max_envs=2,
@@ -88,34 +88,34 @@ def test_episodes_of_a_stretch_come_together():
     assert numbers in ([0, 1, 2], [2, 0, 1])
 
 
-def test_breakout_without_a_button_ends_by_the_stuck_limit():
+def test_episode_without_rewards_ends_at_stuck_limit():
     limit = dataclasses.replace(SABER, stuck_frames=400)
-    episode = play("breakout", limit, starts(0), agent=NoopAgent)[0]
+    episode = run_episodes("breakout", limit, make_seeds(0), agent=NoopAgent)[0]
     assert episode == Episode(episode=0, score=0, frames=400, end="stuck")
 
 
-def test_breakout_with_fire_pressed_loses_all_its_lives():
+def test_fire_protocol_lets_noop_agent_finish_breakout():
     pressed = dataclasses.replace(SABER, fire=True)
-    episode = play("breakout", pressed, starts(0), agent=NoopAgent)[0]
+    episode = run_episodes("breakout", pressed, make_seeds(0), agent=NoopAgent)[0]
     assert episode.end == "game over"
     assert episode.frames < 2_000
 
 
-def test_a_reward_restarts_the_stuck_limit():
+def test_reward_resets_stuck_limit():
     limit = dataclasses.replace(SABER, stuck_frames=400)
-    episode = play("pong", limit, starts(0), agent=NoopAgent)[0]
+    episode = run_episodes("pong", limit, make_seeds(0), agent=NoopAgent)[0]
     # Pong's opponent scores against a still paddle every few seconds, first within 400 frames.
     assert episode.end == "game over"
     assert episode.score == -21
 
 
-def test_the_frame_cap_counts_emulator_frames():
+def test_frame_cap_counts_emulator_frames():
     capped = dataclasses.replace(SABER, max_frames=200)
-    episode = play("pong", capped, starts(0), agent=NoopAgent)[0]
+    episode = run_episodes("pong", capped, make_seeds(0), agent=NoopAgent)[0]
     assert (episode.frames, episode.end) == (200, "frame cap")
 
 
-def test_rewards_are_not_clipped():
+def test_make_emulator_does_not_clip_rewards():
     emulator = make_emulator("alien", SABER)
     emulator.reset(seed=0)
     generator = np.random.default_rng(0)
@@ -124,44 +124,44 @@ def test_rewards_are_not_clipped():
 
 
 @pytest.mark.parametrize(("protocol", "num_actions"), [("saber", 18), ("v5", 6), ("nature", 6)])
-def test_the_protocol_sets_the_actions(protocol, num_actions):
+def test_make_emulator_uses_protocol_action_set(protocol, num_actions):
     assert make_emulator("pong", PROTOCOLS[protocol]).single_action_space.n == num_actions
 
 
-def test_skiing_has_no_fire_button_and_takes_nine_actions():
+def test_skiing_episode_runs_with_nine_legal_actions():
     capped = dataclasses.replace(SABER, max_frames=400)
     assert get_action_sets("skiing").legal == (0, 2, 3, 4, 5, 6, 7, 8, 9)
-    assert play("skiing", capped, starts(0))[0].frames == 400
+    assert run_episodes("skiing", capped, make_seeds(0))[0].frames == 400
 
 
-def test_fire_is_not_pressed_at_the_start():
+def test_make_emulator_does_not_press_fire_on_reset():
     emulator = make_emulator("breakout", SABER)
     emulator.reset(seed=0)
     frames = [emulator.step(np.zeros(1, dtype=np.int64))[0] for _ in range(50)]
-    # The ball appears only after FIRE: with no-ops alone the picture stands still.
+    # The ball appears only after FIRE, so the screen is static under no-ops.
     assert np.array_equal(frames[10], frames[-1])
 
 
 @pytest.mark.parametrize(("protocol", "expected"), [("saber", {0}), ("nature", set(range(30)))])
-def test_noop_starts(protocol, expected):
+def test_make_emulator_applies_protocol_noop_starts(protocol, expected):
     emulator = make_emulator("pong", PROTOCOLS[protocol])
     counts = {int(emulator.reset(seed=seed)[1]["episode_frame_number"][0]) for seed in range(6)}
     assert counts <= expected
     assert protocol == "saber" or len(counts) > 2
 
 
-def test_nature_has_no_sticky_actions_and_saber_has():
+def test_sticky_actions_are_enabled_in_saber_but_not_nature():
     def frames(protocol: str) -> list[int]:
         without_noops = dataclasses.replace(PROTOCOLS[protocol], noop_max=0)
-        played = play("breakout", without_noops, starts(0, 1, 2), agent=Pattern)
+        played = run_episodes("breakout", without_noops, make_seeds(0, 1, 2), agent=PatternAgent)
         return [episode.frames for episode in played.values()]
 
     assert len(set(frames("nature"))) == 1
     assert len(set(frames("saber"))) > 1
 
 
-class Pattern:
-    """Moves in a fixed pattern of game steps."""
+class PatternAgent:
+    """Cycles through the actions in a fixed pattern."""
 
     def __init__(self, task: Task) -> None:
         self._num_actions = task.num_actions
@@ -180,45 +180,45 @@ class Pattern:
 @pytest.mark.parametrize(
     ("answer", "message"),
     [
-        (np.array([0, 18]), "returned action 18; legal here: 0 to 17"),
-        (np.array([-1, 0]), "returned action -1; legal here: 0 to 17"),
+        (np.array([0, 18]), "returned action 18; expected 0 to 17"),
+        (np.array([-1, 0]), "returned action -1; expected 0 to 17"),
         (np.array([0]), r"actions of shape \(1,\), not \(2,\)"),
         (np.array([[0, 1]]), r"actions of shape \(1, 2\), not \(2,\)"),
         (np.array([0.0, 1.0]), "of type float64, not integers"),
         (None, r"actions of shape \(\), not \(2,\)"),
     ],
 )
-def test_an_answer_that_is_no_batch_of_actions(answer, message):
+def test_check_actions_rejects_invalid_agent_output(answer, message):
     with pytest.raises(WorkFailed, match=message):
         check_actions(answer, num_envs=2, num_actions=18)
 
 
-def test_legal_answers_pass():
+def test_check_actions_accepts_valid_indices():
     assert check_actions([0, 17], num_envs=2, num_actions=18).tolist() == [0, 17]
 
 
-class Failing(NoopAgent):
+class RaisingAgent(NoopAgent):
     def act(self, observations_NFHW):
         raise ZeroDivisionError("by zero")
 
 
-def test_an_agent_that_raises_is_named_as_the_cause():
+def test_play_episodes_reports_agent_exception():
     with pytest.raises(WorkFailed, match="the agent raised ZeroDivisionError: by zero"):
-        play("pong", SABER, starts(0), agent=Failing)
+        run_episodes("pong", SABER, make_seeds(0), agent=RaisingAgent)
 
 
-class OutOfRange(NoopAgent):
+class OutOfRangeAgent(NoopAgent):
     def act(self, observations_NFHW):
         return np.full(len(observations_NFHW), 99)
 
 
-def test_an_action_out_of_range_does_not_hang_the_emulator():
+def test_play_episodes_rejects_out_of_range_action_before_stepping():
     with pytest.raises(WorkFailed, match="returned action 99"):
-        play("pong", SABER, starts(0), agent=OutOfRange)
+        run_episodes("pong", SABER, make_seeds(0), agent=OutOfRangeAgent)
 
 
-class Recorder(NoopAgent):
-    seen: list = []  # noqa: RUF012 - shared on purpose: groups have an agent each
+class SeedRecordingAgent(NoopAgent):
+    seen: list = []  # noqa: RUF012 - shared, because each group has its own agent
 
     def reset(self, num_lanes: int) -> None:
         super().reset(num_lanes)
@@ -226,7 +226,7 @@ class Recorder(NoopAgent):
 
     def begin(self, lane: int, seed: int) -> None:
         assert 0 <= lane < self._num_lanes
-        Recorder.seen.append(seed)
+        SeedRecordingAgent.seen.append(seed)
 
     def act(self, observations_NFHW):
         assert observations_NFHW.shape == (self._num_lanes, 4, 84, 84)
@@ -234,13 +234,15 @@ class Recorder(NoopAgent):
         return super().act(observations_NFHW)
 
 
-def test_agents_are_told_of_each_episode_and_see_full_batches():
-    Recorder.seen.clear()
+def test_play_episodes_calls_begin_per_episode_and_passes_full_batches():
+    SeedRecordingAgent.seen.clear()
     capped = dataclasses.replace(SABER, max_frames=40)
-    episodes = play("pong", capped, starts(*range(5)), agent=Recorder, max_lanes=3)
+    episodes = run_episodes(
+        "pong", capped, make_seeds(*range(5)), agent=SeedRecordingAgent, max_envs=3
+    )
     assert sorted(episodes) == [0, 1, 2, 3, 4]
-    assert sorted(Recorder.seen) == [2_000, 2_001, 2_002, 2_003, 2_004]
+    assert sorted(SeedRecordingAgent.seen) == [2_000, 2_001, 2_002, 2_003, 2_004]
 
 
-def test_no_episodes_need_no_emulator():
-    assert play("pong", SABER, []) == {}
+def test_play_episodes_yields_nothing_for_empty_input():
+    assert run_episodes("pong", SABER, []) == {}

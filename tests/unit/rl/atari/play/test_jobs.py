@@ -1,4 +1,4 @@
-"""Jobs of an evaluation: plain data, seeds of their own, going on where they stopped."""
+"""Evaluation jobs: serializable payloads, per-episode seeds and resuming."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -14,18 +14,18 @@ from mlscale.rl.atari.play.jobs import make_jobs, play_job
 from mlscale.rl.atari.play.lanes import Episode
 
 
-def config(**changes: Any) -> EvalConfig:
+def make_config(**changes: Any) -> EvalConfig:
     return EvalConfig(**{"agent": "noop", "episodes": 2, **changes})
 
 
-def test_jobs_are_games_times_seeds_as_plain_data() -> None:
-    made = make_jobs(
-        config(seed=3, seeds=2, max_frames=400, lanes=4, trust=True),
+def test_make_jobs_creates_json_payload_per_game_and_seed() -> None:
+    eval_jobs = make_jobs(
+        make_config(seed=3, seeds=2, max_frames=400, lanes=4, trust=True),
         ["pong", "alien"],
         ["cuda:0", "cuda:1"],
     )
-    assert [job.key for job in made] == ["pong/3", "pong/4", "alien/3", "alien/4"]
-    payload = made[1].payload
+    assert [job.key for job in eval_jobs] == ["pong/3", "pong/4", "alien/3", "alien/4"]
+    payload = eval_jobs[1].payload
     assert json.loads(json.dumps(payload)) == payload
     assert {key: payload[key] for key in payload if key != "protocol"} == {
         "agent": "noop",
@@ -42,12 +42,14 @@ def test_jobs_are_games_times_seeds_as_plain_data() -> None:
     assert payload["protocol"]["stuck_frames"] == 18_000
 
 
-def job(**changes: Any) -> dict[str, Any]:
-    settings = config(games="pong", max_frames=80, **changes)
+def make_payload(**changes: Any) -> dict[str, Any]:
+    settings = make_config(games="pong", max_frames=80, **changes)
     return dict(make_jobs(settings, ["pong"])[0].payload)
 
 
-def played(payload: Mapping[str, Any], finished: Sequence[Any] = ()) -> list[dict[str, Any]]:
+def collect_records(
+    payload: Mapping[str, Any], finished: Sequence[Any] = ()
+) -> list[dict[str, Any]]:
     return [
         event
         for event in play_job(payload, finished)
@@ -55,45 +57,45 @@ def played(payload: Mapping[str, Any], finished: Sequence[Any] = ()) -> list[dic
     ]
 
 
-def test_a_job_goes_on_to_the_records_of_an_unbroken_one() -> None:
-    payload = job(agent="random", episodes=4)
-    whole = sorted(played(payload), key=lambda r: r["episode"])
-    assert [r["episode"] for r in whole] == [0, 1, 2, 3]
-    assert set(whole[0]) == {"game", "seed", "episode", "score", "frames", "end"}
-    rest = played(payload, [whole[0], whole[2]])
-    assert sorted(rest, key=lambda r: r["episode"]) == [whole[1], whole[3]]
+def test_resumed_job_matches_uninterrupted_job() -> None:
+    payload = make_payload(agent="random", episodes=4)
+    complete = sorted(collect_records(payload), key=lambda r: r["episode"])
+    assert [r["episode"] for r in complete] == [0, 1, 2, 3]
+    assert set(complete[0]) == {"game", "seed", "episode", "score", "frames", "end"}
+    rest = collect_records(payload, [complete[0], complete[2]])
+    assert sorted(rest, key=lambda r: r["episode"]) == [complete[1], complete[3]]
 
 
-def test_a_job_of_stretches_goes_on_to_the_records_of_an_unbroken_one() -> None:
-    payload = job(agent="random", episodes=32, lanes=3)
-    whole = played(payload)
-    kept = whole[:11]  # within a stretch of two, as no interruption leaves it; and out of order
+def test_resumed_job_with_episode_chunks_matches_uninterrupted_job() -> None:
+    payload = make_payload(agent="random", episodes=32, lanes=3)
+    complete = collect_records(payload)
+    kept = complete[:11]  # out of order; the next line drops any incomplete chunk
     kept = [r for r in kept if r["episode"] ^ 1 in {other["episode"] for other in kept}]
-    rest = played(payload, kept)
+    rest = collect_records(payload, kept)
     assert len(rest) == 32 - len(kept)
     assert sorted(kept + rest, key=lambda r: r["episode"]) == sorted(
-        whole, key=lambda r: r["episode"]
+        complete, key=lambda r: r["episode"]
     )
 
 
-def test_a_finished_job_makes_neither_emulator_nor_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_completed_job_creates_no_emulator_or_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "make_agent", lambda *_: pytest.fail("made an agent"))
     monkeypatch.setattr(
         "mlscale.rl.atari.play.episodes.AsyncAtariEnv", lambda *_: pytest.fail("made an emulator")
     )
-    assert played(job(), [{"episode": 0}, {"episode": 1}]) == []
+    assert collect_records(make_payload(), [{"episode": 0}, {"episode": 1}]) == []
 
 
 @pytest.fixture
-def starts_of(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-    """Return a function that says how a job would start its episodes, playing none."""
+def inspect_job(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    """Return a function that captures a job's `play_episodes` arguments without emulating."""
 
     def starts(payload: Mapping[str, Any]) -> Any:
         seen = {}
 
-        def play(game: str, protocol: Any, starts: Any, make_agent: Any, **named: Any) -> Any:
+        def play(game: str, protocol: Any, starts: Any, make_agent: Any, **kwargs: Any) -> Any:
             seen.update(
-                starts=[start for part in starts for start in part], make_agent=make_agent, **named
+                starts=[start for part in starts for start in part], make_agent=make_agent, **kwargs
             )
             yield RolloutHeartbeat(frames=12)
             yield Episode(episode=0, score=1, frames=4, end="stuck")
@@ -106,43 +108,46 @@ def starts_of(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     return starts
 
 
-def test_events_become_progress_and_records(starts_of: Callable[..., Any]) -> None:
-    assert starts_of(job(seed=6))["events"] == [
+def test_job_converts_events_to_progress_and_records(inspect_job: Callable[..., Any]) -> None:
+    assert inspect_job(make_payload(seed=6))["events"] == [
         Progress({"frames": 12}),
         {"game": "pong", "seed": 6, "episode": 0, "score": 1, "frames": 4, "end": "stuck"},
     ]
 
 
-def test_every_episode_has_seeds_of_its_own(starts_of: Callable[..., Any]) -> None:
+def test_job_derives_distinct_31_bit_seeds_per_episode(inspect_job: Callable[..., Any]) -> None:
     seeds = [
         seed
-        for payload in (job(episodes=50), job(episodes=50, seed=1))
-        for start in starts_of(payload)["starts"]
+        for payload in (make_payload(episodes=50), make_payload(episodes=50, seed=1))
+        for start in inspect_job(payload)["starts"]
         for seed in (start.emulator_seed, start.agent_seed)
     ]
     assert len(set(seeds)) == 200
     assert all(0 <= seed < 2**31 for seed in seeds)
 
 
-def test_an_episodes_seeds_do_not_depend_on_how_many_are_asked_for(
-    starts_of: Callable[..., Any],
+def test_job_episode_seeds_do_not_depend_on_episode_count(
+    inspect_job: Callable[..., Any],
 ) -> None:
-    assert starts_of(job(episodes=2))["starts"] == starts_of(job(episodes=5, lanes=1))["starts"][:2]
+    assert (
+        inspect_job(make_payload(episodes=2))["starts"]
+        == inspect_job(make_payload(episodes=5, lanes=1))["starts"][:2]
+    )
 
 
-def test_lanes_and_actions_are_the_jobs(starts_of: Callable[..., Any]) -> None:
-    few = starts_of(job(lanes=3, episodes=5, protocol="v5"))
-    assert (few["max_lanes"], few["num_actions"]) == (3, 6)
-    assert starts_of(job(lanes=3, episodes=2))["max_lanes"] == 2
-    assert starts_of(job(protocol="saber"))["num_actions"] == 18
+def test_job_passes_num_envs_and_action_count(inspect_job: Callable[..., Any]) -> None:
+    few = inspect_job(make_payload(lanes=3, episodes=5, protocol="v5"))
+    assert (few["max_envs"], few["num_actions"]) == (3, 6)
+    assert inspect_job(make_payload(lanes=3, episodes=2))["max_envs"] == 2
+    assert inspect_job(make_payload(protocol="saber"))["num_actions"] == 18
 
 
-def test_each_group_of_lanes_has_an_agent_with_a_seed_of_its_own(
-    starts_of: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+def test_job_gives_each_env_group_a_distinct_agent_seed(
+    inspect_job: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tasks = []
     monkeypatch.setattr(jobs, "make_agent", lambda factory, task: tasks.append(task))
-    make_agent = starts_of(job(seed=6, protocol="v5"))["make_agent"]
+    make_agent = inspect_job(make_payload(seed=6, protocol="v5"))["make_agent"]
     for group in (0, 1, 0):
         make_agent(group)
     assert [(task.game, task.num_actions, task.device) for task in tasks] == [

@@ -1,4 +1,4 @@
-"""The protocols' values against the table of `facts/atari_protocols.md`, section 2."""
+"""Parameters of the evaluation protocols."""
 
 import dataclasses
 
@@ -19,7 +19,7 @@ from mlscale.rl.atari.play.protocols import PROTOCOLS, Protocol
         ("v5", 0.25, False, 108_000, None, 0, None),
     ],
 )
-def test_a_protocols_values(
+def test_protocol_parameters_match_published_definitions(
     name: str,
     sticky_prob: float,
     full_actions: bool,
@@ -44,19 +44,19 @@ def test_a_protocols_values(
     assert protocol.source
 
 
-def test_limits_are_times_at_the_consoles_sixty_frames_a_second() -> None:
+def test_protocol_frame_limits_match_durations_at_60_fps() -> None:
     assert PROTOCOLS["saber"].max_frames == 100 * 3600 * 60  # 100 hours
     assert PROTOCOLS["saber"].stuck_frames == 5 * 60 * 60  # 5 minutes
     assert PROTOCOLS["machado"].max_frames == 30 * 60 * 60  # half an hour
 
 
-def test_there_are_no_others_and_saber_is_the_default() -> None:
+def test_protocol_list_is_complete_and_defaults_to_saber() -> None:
     assert list(PROTOCOLS) == ["saber", "machado", "nature", "atari100k", "v5"]
     assert EvalConfig(agent="random").protocol == "saber"
 
 
 @pytest.mark.parametrize("name", PROTOCOLS)
-def test_a_frame_cap_of_ones_own_is_named_and_changes_nothing_else(name: str) -> None:
+def test_resolve_protocol_applies_max_frames_and_renames_protocol(name: str) -> None:
     capped = resolve_protocol(EvalConfig(agent="random", protocol=name, max_frames=400))
     assert capped == dataclasses.replace(PROTOCOLS[name], name=f"{name}, cap 400", max_frames=400)
     assert resolve_protocol(EvalConfig(agent="random", protocol=name)) == PROTOCOLS[name]

@@ -1,4 +1,4 @@
-"""The score of an episode: counters that roll over are repaired, and one that gets stuck ends."""
+"""Episode scores: counter rollover correction and the no-reward limit."""
 
 from __future__ import annotations
 
@@ -25,40 +25,40 @@ from mlscale.rl.atari.play.score import (
 SABER = PROTOCOLS["saber"]
 
 
-def test_points_add_up_and_roll_overs_are_repaired() -> None:
-    tally = EpisodeScore("alien", SABER)  # its counter starts again at a million
-    assert [tally.take(reward, 4) for reward in (10, 0, -999_950, -20)] == [10, 0, 50, -20]
-    assert tally.score == 40
+def test_episode_score_accumulates_rewards_and_corrects_rollover() -> None:
+    tracker = EpisodeScore("alien", SABER)  # its counter wraps at one million
+    assert [tracker.take(reward, 4) for reward in (10, 0, -999_950, -20)] == [10, 0, 50, -20]
+    assert tracker.score == 40
 
 
-def test_a_game_without_a_counter_to_repair_loses_what_it_loses() -> None:
-    tally = EpisodeScore("pong", SABER)
-    assert tally.take(-999_950, 4) == tally.score == -999_950
+def test_episode_score_keeps_negative_reward_in_game_without_modulus() -> None:
+    tracker = EpisodeScore("pong", SABER)
+    assert tracker.take(-999_950, 4) == tracker.score == -999_950
 
 
-def test_the_marks_of_a_full_counter_count_to_999_999() -> None:
-    tally = EpisodeScore("hero", SABER)  # its marks read as 1,222,221
-    tally.take(999_900, 4)
-    assert tally.take(222_321, 8) == 99
-    assert tally.take(0, 12) == 0
-    assert tally.score == 999_999
+def test_episode_score_caps_overflow_symbols_at_999_999() -> None:
+    tracker = EpisodeScore("hero", SABER)  # its overflow symbols read as 1,222,221
+    tracker.take(999_900, 4)
+    assert tracker.take(222_321, 8) == 99
+    assert tracker.take(0, 12) == 0
+    assert tracker.score == 999_999
 
 
-def test_an_episode_is_stuck_so_many_frames_after_its_last_points() -> None:
-    tally = EpisodeScore("pong", dataclasses.replace(SABER, stuck_frames=8))
+def test_episode_score_is_stuck_after_limit_without_reward() -> None:
+    tracker = EpisodeScore("pong", dataclasses.replace(SABER, stuck_frames=8))
     stuck = []
     for number, reward in enumerate((0, -1, 0, 0, 1, 0, 0)):
-        tally.take(reward, 4 * (number + 1))
-        stuck.append(tally.is_stuck)
+        tracker.take(reward, 4 * (number + 1))
+        stuck.append(tracker.is_stuck)
     assert stuck == [False, False, False, True, False, False, True]
-    tally.begin()
-    assert (tally.score, tally.frames, tally.is_stuck) == (0, 0, False)
+    tracker.begin()
+    assert (tracker.score, tracker.frames, tracker.is_stuck) == (0, 0, False)
 
 
-def test_without_a_limit_no_episode_is_stuck() -> None:
-    tally = EpisodeScore("pong", dataclasses.replace(SABER, stuck_frames=None))
-    tally.take(0, 10**9)
-    assert not tally.is_stuck
+def test_episode_score_is_never_stuck_without_limit() -> None:
+    tracker = EpisodeScore("pong", dataclasses.replace(SABER, stuck_frames=None))
+    tracker.take(0, 10**9)
+    assert not tracker.is_stuck
 
 
 MILLION = 1_000_000
@@ -69,9 +69,9 @@ MILLION = 1_000_000
     [
         (-999_950, MILLION, 50),  # 999,990 -> 40
         (-999_999, MILLION, 1),
-        (-900_000, MILLION, 100_000),  # the largest repaired reward ...
-        (-899_999, MILLION, -899_999),  # ... and the first loss
-        (-500_000, MILLION, -500_000),  # a half-full counter set back
+        (-900_000, MILLION, 100_000),  # the largest corrected reward ...
+        (-899_999, MILLION, -899_999),  # ... and the first that counts as a real loss
+        (-500_000, MILLION, -500_000),  # a half-full counter reset to zero
         (-1_000_001, MILLION, -1_000_001),  # more than the counter holds
         (999_950, MILLION, 999_950),
         (0, MILLION, 0),
@@ -83,23 +83,23 @@ MILLION = 1_000_000
         (7, 0, 7),
     ],
 )
-def test_hand_computed(reward, modulus, expected):
+def test_rollover_correction_matches_hand_computed_rewards(reward, modulus, expected):
     assert correct_counter_rollover(reward, modulus) == expected
 
 
-def test_many_games_at_once():
+def test_rollover_correction_broadcasts_over_games():
     rewards_TG = [[-999_950, -99, -21], [100, -1, 21]]
     repaired_TG = correct_counter_rollover(np.array(rewards_TG, dtype=np.int32), [MILLION, 100, 0])
     np.testing.assert_array_equal(repaired_TG, [[50, 1, -21], [100, -1, 21]])
 
 
-def test_the_argument_is_left_alone():
+def test_rollover_correction_does_not_modify_input():
     rewards = np.array([-999_950.0, 1.0])
     correct_counter_rollover(rewards, MILLION)
     np.testing.assert_array_equal(rewards, [-999_950, 1])
 
 
-def test_a_negative_modulus_is_refused():
+def test_rollover_correction_rejects_negative_modulus():
     with pytest.raises(ValueError, match="modulus must not be negative, got -100"):
         correct_counter_rollover(1, -100)
 
@@ -108,20 +108,20 @@ moduli = st.sampled_from(sorted(set(SCORE_COUNTER_MODULUS.values())))
 
 
 @given(st.data(), moduli)
-def test_the_true_reward_comes_back_from_any_counter_value(data, modulus):
+def test_rollover_correction_recovers_true_reward_from_any_counter_value(data, modulus):
     before = data.draw(st.integers(0, modulus - 1))
     reward = data.draw(st.integers(0, int(MAX_STEP_REWARD_FRACTION * modulus)))
     assert correct_counter_rollover((before + reward) % modulus - before, modulus) == reward
 
 
 @given(st.data(), moduli)
-def test_ordinary_rewards_pass_through(data, modulus):
+def test_rollover_correction_leaves_ordinary_rewards_unchanged(data, modulus):
     largest_loss = (1 - MAX_STEP_REWARD_FRACTION) * modulus
     reward = data.draw(st.integers(-int(largest_loss) + 1, modulus))
     assert correct_counter_rollover(reward, modulus) == reward
 
 
-def test_the_table_names_games_of_the_57():
+def test_counter_modulus_table_lists_34_benchmark_games():
     assert SCORE_COUNTER_MODULUS.keys() <= {game.rom_id for game in get_benchmark_games()}
     assert len(SCORE_COUNTER_MODULUS) == 34
 
@@ -130,8 +130,8 @@ def bcd(*low_to_high):
     return [(byte, shift) for byte in low_to_high for shift in (0, 4)]
 
 
-# Where a game keeps its score: per digit, lowest first, the byte of RAM and the bit it starts at.
-DIGITS = {
+# RAM location of each score digit, least significant first, as (byte address, bit offset).
+SCORE_DIGIT_LOCATIONS = {
     "alien": [(byte, 3) for byte in (0x0B, 0x09, 0x07, 0x05, 0x03)],
     "amidar": bcd(0x59, 0x5A, 0x5B),
     "assault": bcd(0x02, 0x01, 0x00),
@@ -172,7 +172,7 @@ DIGITS = {
     "yars_revenge": bcd(0x62, 0x61, 0x60),
     "zaxxon": bcd(0x69, 0x68),
 }
-UNIT = {"alien": 10, "phoenix": 10, "solaris": 10} | dict.fromkeys(
+SCORE_UNITS = {"alien": 10, "phoenix": 10, "solaris": 10} | dict.fromkeys(
     [
         "atlantis",
         "battle_zone",
@@ -194,8 +194,8 @@ def write_score(ale, game, score):
         ale.setRAM(0x36, score // 12)
         ale.setRAM(0x35, score % 12)
         return
-    number = score // UNIT.get(game, 1)
-    for byte, shift in DIGITS[game]:
+    number = score // SCORE_UNITS.get(game, 1)
+    for byte, shift in SCORE_DIGIT_LOCATIONS[game]:
         others = 0 if shift == 3 else int(ale.getRAM()[byte]) & ~(0xF << shift)
         ale.setRAM(byte, others | number % 10 << shift)
         number //= 10
@@ -208,7 +208,7 @@ class Crossing:
     game_over: bool
 
 
-def start(game, seed):
+def start_emulator(game, seed):
     from ale_py import ALEInterface, LoggerMode, roms
 
     ALEInterface.setLoggerMode(LoggerMode.Error)
@@ -219,18 +219,18 @@ def start(game, seed):
     ale.loadROM(roms.get_rom_path(game))
     ale.reset_game()
     actions = ale.getLegalActionSet()
-    draw = random.Random(seed)
-    keep = {"ice_hockey": 0.9, "venture": 0.97, "zaxxon": 0.9}.get(game, 0.0)
+    rng = random.Random(seed)
+    repeat_prob = {"ice_hockey": 0.9, "venture": 0.97, "zaxxon": 0.9}.get(game, 0.0)
 
     def choose(last):
-        return last if last is not None and draw.random() < keep else draw.choice(actions)
+        return last if last is not None and rng.random() < repeat_prob else rng.choice(actions)
 
     return ale, choose
 
 
-def cross_limit(game, limit, seed, max_steps=1500):
-    """Play until a step scores, then again from just before it with a counter near its limit."""
-    ale, choose = start(game, seed)
+def cross_counter_limit(game, limit, seed, max_steps=1500):
+    """Find a step that scores, then replay it with the score counter just below its limit."""
+    ale, choose = start_emulator(game, seed)
     action, reward, state = None, 0.0, None
     for step in range(max_steps):
         before, state = state, ale.cloneState()
@@ -244,9 +244,11 @@ def cross_limit(game, limit, seed, max_steps=1500):
     else:
         pytest.fail(f"{game} gave no reward in {max_steps} steps")
     ale.restoreState(before)
-    # Defender drops what passes its limit and River Raid's marks read as 0: meet those exactly.
+    # Defender drops points beyond its limit and River Raid's symbols read as 0, so hit it exactly.
     exact = game in {"battle_zone", "defender", "riverraid"}
-    write_score(ale, game, limit - (reward if exact else min(reward, max(10, UNIT.get(game, 1)))))
+    write_score(
+        ale, game, limit - (reward if exact else min(reward, max(10, SCORE_UNITS.get(game, 1))))
+    )
     write_reward = ale.act(last)
     assert write_reward == 1 if game == "ice_hockey" else write_reward > 0.8 * limit
     if game == "montezuma_revenge":
@@ -255,8 +257,8 @@ def cross_limit(game, limit, seed, max_steps=1500):
     return Crossing(reward, ale.act(action), ale.game_over())
 
 
-# A seed of random play whose first reward comes early.
-SEEDS = {
+# Seeds for which a random policy gets its first reward early.
+EARLY_REWARD_SEEDS = {
     "alien": 29,
     "amidar": 11,
     "asterix": 25,
@@ -295,8 +297,8 @@ SEEDS = {
 
 
 @pytest.mark.parametrize(("game", "modulus"), SCORE_COUNTER_MODULUS.items())
-def test_the_emulator_rolls_over_and_the_repair_finds_the_true_reward(game, modulus):
-    crossing = cross_limit(game, modulus, SEEDS[game])
+def test_rollover_correction_recovers_true_reward_on_emulator(game, modulus):
+    crossing = cross_counter_limit(game, modulus, EARLY_REWARD_SEEDS[game])
     assert -modulus < crossing.raw_reward < -0.9 * modulus
     assert correct_counter_rollover(crossing.raw_reward, modulus) == crossing.true_reward
 
@@ -312,8 +314,8 @@ def test_the_emulator_rolls_over_and_the_repair_finds_the_true_reward(game, modu
         ("kung_fu_master", 15, 666_675, False),  # 999,990 -> 1,666,665
     ],
 )
-def test_counters_that_stop_need_no_modulus(game, seed, raw_reward, game_over):
-    crossing = cross_limit(game, MILLION, seed)
+def test_saturating_score_counters_need_no_modulus(game, seed, raw_reward, game_over):
+    crossing = cross_counter_limit(game, MILLION, seed)
     assert (crossing.raw_reward, crossing.game_over) == (raw_reward, game_over)
     assert game not in SCORE_COUNTER_MODULUS
 
@@ -321,14 +323,14 @@ def test_counters_that_stop_need_no_modulus(game, seed, raw_reward, game_over):
 @pytest.mark.parametrize(
     ("game", "reward", "score_before", "expected"),
     [
-        ("kung_fu_master", 1_666_665 - 999_800, 999_800, 199),  # the marks appear: 999,999 it is
+        ("kung_fu_master", 1_666_665 - 999_800, 999_800, 199),  # capped at 999,999
         ("kung_fu_master", 500, 999_000, 500),
         ("kung_fu_master", 0, 999_999, 0),
         ("hero", 1_222_221 - 999_995, 999_995, 4),
         ("hero", -3, 10, -3),
     ],
 )
-def test_marks_of_a_full_counter_give_no_points(
+def test_remove_overflow_reward_caps_score_at_999_999(
     game: str, reward: int, score_before: int, expected: int
 ) -> None:
     assert remove_overflow_reward(reward, score_before, OVERFLOW_SYMBOL_SCORES[game]) == expected

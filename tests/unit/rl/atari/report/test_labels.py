@@ -1,4 +1,4 @@
-"""Names of agents as labels: short, one line, each its own."""
+"""Short, unique, single-line labels for agent names."""
 
 from mlscale.rl.atari.report.labels import (
     MAX_LABEL_LENGTH,
@@ -9,7 +9,7 @@ from mlscale.rl.atari.report.labels import (
 )
 
 
-def test_labels_are_short_and_each_their_own() -> None:
+def test_make_unique_labels_truncates_escapes_and_deduplicates() -> None:
     long = "my experiment with a long name"
     names = [
         "dqn",
@@ -22,18 +22,18 @@ def test_labels_are_short_and_each_their_own() -> None:
         "",
         " ",
     ]
-    found = make_unique_labels(names)
-    assert list(found) == names
-    assert found["dqn"] == "dqn"
-    assert found[f"{long}, lr 1e-4"] == "my experime…e, lr 1e-4"
-    assert found["a\x1b[31m\nb"] == r"a\x1b[31m\nb"
-    assert found["\u202eabc"] == r"\u202eabc"
-    assert (found[""], found[" "]) == ("(no name)", "(no name) (2)")
-    assert len(set(found.values())) == len(names)
-    assert max(map(len, found.values())) <= MAX_LABEL_LENGTH
+    labels = make_unique_labels(names)
+    assert list(labels) == names
+    assert labels["dqn"] == "dqn"
+    assert labels[f"{long}, lr 1e-4"] == "my experime…e, lr 1e-4"
+    assert labels["a\x1b[31m\nb"] == r"a\x1b[31m\nb"
+    assert labels["\u202eabc"] == r"\u202eabc"
+    assert (labels[""], labels[" "]) == ("(no name)", "(no name) (2)")
+    assert len(set(labels.values())) == len(names)
+    assert max(map(len, labels.values())) <= MAX_LABEL_LENGTH
 
 
-def test_tables_take_labels_wherever_they_name_agents() -> None:
+def test_short_labels_replace_agent_names_in_all_tables() -> None:
     long = "W" * 3000
     tables = {
         "agents": [{"agent": long, "origin": long}, {"agent": "b"}],
@@ -51,6 +51,6 @@ def test_tables_take_labels_wherever_they_name_agents() -> None:
     assert tables["improvement_against"] == [long]
 
 
-def test_of_many_names_the_first_are_listed() -> None:
+def test_format_name_list_abbreviates_long_lists() -> None:
     assert format_name_list(["a", "b"]) == "a, b"
     assert format_name_list([*"abcdefgh"]) == "a, b, c, d, e, f and 2 more"

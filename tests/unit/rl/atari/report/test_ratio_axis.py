@@ -1,4 +1,4 @@
-"""Logarithmic axes of ratios: what they reach from, and their labels."""
+"""Range and tick labels of the log axis for normalized scores."""
 
 import math
 
@@ -19,7 +19,9 @@ from mlscale.rl.atari.report.ratio_axis import LogAxisRange, set_log_percent_tic
         ([1.5e-5, 9.9e-6], 1e-5, True),
     ],
 )
-def test_log_range(values: list[float], floor: float, has_strip: bool) -> None:
+def test_log_axis_range_covers_values_and_adds_strip_when_needed(
+    values: list[float], floor: float, has_strip: bool
+) -> None:
     span = LogAxisRange.from_values(values)
     assert span.floor == pytest.approx(floor)
     assert span.has_strip is (span.left < span.floor) is has_strip
@@ -29,7 +31,7 @@ def test_log_range(values: list[float], floor: float, has_strip: bool) -> None:
     assert span.left <= span.strip_center <= span.floor
 
 
-def test_percent_labels_never_crowd_and_keep_the_record() -> None:
+def test_log_percent_ticks_are_limited_and_include_100_percent() -> None:
     from matplotlib.figure import Figure
 
     for floor in (1e-5, 1e-3, 0.1):

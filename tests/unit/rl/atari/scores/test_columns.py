@@ -63,7 +63,7 @@ def test_read_scores_finds_raw_scores(
     [
         ("agent,game,train_reward,test_reward\na,pong,1,2\n", "several columns"),
         ("game,hns,train_reward,test_reward\npong,0.5,1,2\n", "several columns"),
-        ("agent,game,foo\na,pong,1\n", "no column 'score'"),
+        ("agent,game,foo\na,pong,1\n", "missing column 'score'"),
         ("game,hns,std\npong,0.5,0.1\n", "already normalized"),
     ],
 )

@@ -95,7 +95,7 @@ def test_read_scores_rejects_mixed_training_and_evaluation_returns(write: Write)
 def test_read_scores_rejects_stale_monitor(write: Write) -> None:
     monitor = '#{{"t_start": {}, "env_id": "Pong-v4"}}\nr,l,t\n3,100,1\n'
     root = write({"0.monitor.csv": monitor.format(90_000), "1.monitor.csv": monitor.format(0)})
-    with pytest.raises(UserError, match=r"1\.monitor\.csv: ended before another monitor"):
+    with pytest.raises(UserError, match=r"1\.monitor\.csv: this monitor file ended before"):
         read_scores(root)
 
 
@@ -161,11 +161,11 @@ def test_read_scores_detects_truncated_and_corrupt_events(tmp_path: Path) -> Non
 def test_read_scores_without_tensorboard(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     root = write({"tb/events.out.tfevents.1": ""})
-    with pytest.raises(UserError, match="needs the extra 'tensorboard'"):
+    with pytest.raises(UserError, match="requires the 'tensorboard' extra"):
         read_scores(root)
     write({"csv/ppo_pong.csv": "score\n1\n"})
     assert get_pong_scores(root) == {"ppo": [1]}
-    assert "needs the extra" in read_scores(root).notes[0]
+    assert "'tensorboard' extra" in read_scores(root).notes[0]
 
 
 def test_read_scores_flags_rollover_before_averaging(write: Write) -> None:

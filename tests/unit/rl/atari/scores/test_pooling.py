@@ -105,7 +105,10 @@ def test_read_scores_never_pools_files_of_different_variants(tmp_path: Path, see
             continue
         scores = [games["pong"] for games in agents.values()]
         assert sum(map(len, scores)) == 4, (layout, variants)
-        assert all(len({score // 10 for score in own}) == 1 for own in scores), (layout, variants)
+        assert all(len({score // 10 for score in agent_scores}) == 1 for agent_scores in scores), (
+            layout,
+            variants,
+        )
 
 
 @pytest.mark.parametrize(
