@@ -1,17 +1,18 @@
-"""Training time and memory: `mlscale tokenize train` beside the trainers that there are.
+"""Benchmark the time and memory of `mlscale tokenize train` against other trainers.
 
 Run: python benchmarks/tokenize_train.py FILE [--mb 50,1000] [--only PART,PART] [--limit-s 600]
      [--peers PYTHON]
 
-Each contender trains 32,000 pieces on the same file in a process of its own, one after the other.
-Printed are wall and processor time, from reading the file to the vocabulary on disk or in memory,
-and the largest resident memory. All cut text as `prime` does: words, runs of punctuation and single
-whitespace characters; SentencePiece is given the space as a piece of its own, which comes closest.
+Each trainer learns 32,000 tokens from the same file, sequentially and in its own process. The table
+shows wall and CPU time, from reading the file to having the vocabulary on disk or in memory, and
+peak resident memory. All trainers pre-tokenize like `prime`, into words, punctuation runs and
+single whitespace characters. For SentencePiece, the closest equivalent is to make the space a
+user-defined symbol.
 
-Texts larger than FILE repeat it with noise: in every copy but the first, 3 letters of 1,000 are
-others, which makes new words as more text does.
+Texts larger than FILE are noisy repetitions of it: every copy after the first has 3 in 1,000
+letters replaced, which creates new words as additional text would.
 
-Peers need an environment of their own, since mlscale does not:
+The other trainers are not dependencies of mlscale and need a separate environment:
 
     python -m venv peers && peers/bin/pip install sentencepiece tokenizers rustbpe bpeasy
     python benchmarks/tokenize_train.py FILE --peers peers/bin/python
@@ -29,40 +30,40 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-PIECES = 32_000
-CUT = r"\w+|[^\w\s]+|\s"
-NOISE = 0.003
-MB = 1_000_000
+VOCAB_SIZE = 32_000
+SPLIT_PATTERN = r"\w+|[^\w\s]+|\s"
+LETTER_NOISE_RATE = 0.003
+BYTES_PER_MB = 1_000_000
 
 
-def plain_tokenizers(file: str, model: str) -> None:
-    """Train with Hugging Face's trainers on the text itself."""
+def train_with_tokenizers(file: str, model: str) -> None:
+    """Train directly on the text with the trainers of Hugging Face `tokenizers`."""
     from tokenizers import Regex, Tokenizer, models, pre_tokenizers, trainers
 
     if model == "bpe":
         tokenizer = Tokenizer(models.BPE())
-        trainer = trainers.BpeTrainer(vocab_size=PIECES, show_progress=False)
+        trainer = trainers.BpeTrainer(vocab_size=VOCAB_SIZE, show_progress=False)
     else:
         tokenizer = Tokenizer(models.Unigram())
         trainer = trainers.UnigramTrainer(
-            vocab_size=PIECES,
-            unk_token="[UNK]",  # noqa: S106 - the name of a piece
+            vocab_size=VOCAB_SIZE,
+            unk_token="[UNK]",  # noqa: S106 - not a password
             special_tokens=["[UNK]"],
             show_progress=False,
         )
-    tokenizer.pre_tokenizer = pre_tokenizers.Split(Regex(CUT), "isolated")
+    tokenizer.pre_tokenizer = pre_tokenizers.Split(Regex(SPLIT_PATTERN), "isolated")
     tokenizer.train([file], trainer)
 
 
-def sentencepiece(file: str, model: str) -> None:
-    """Train with SentencePiece; characters are left out as mlscale leaves them out."""
-    import sentencepiece as spm
+def train_with_sentencepiece(file: str, model: str) -> None:
+    """Train with SentencePiece, whose default character coverage equals mlscale's."""
+    import train_with_sentencepiece as spm
 
     spm.SentencePieceTrainer.train(
         input=file,
         model_prefix=str(Path(tempfile.mkdtemp()) / "trained"),
         model_type=model,
-        vocab_size=PIECES,
+        vocab_size=VOCAB_SIZE,
         user_defined_symbols=["\u2581"],
         add_dummy_prefix=False,
         normalization_rule_name="identity",
@@ -73,31 +74,31 @@ def sentencepiece(file: str, model: str) -> None:
     )
 
 
-def rustbpe(file: str, model: str) -> None:
-    """Train byte-pair encoding on bytes."""
-    import rustbpe
+def train_with_rustbpe(file: str, model: str) -> None:
+    """Train byte-level BPE with rustbpe."""
+    import train_with_rustbpe
 
     with Path(file).open(encoding="utf-8") as lines:
-        rustbpe.Tokenizer().train_from_iterator(lines, PIECES, pattern=CUT)
+        train_with_rustbpe.Tokenizer().train_from_iterator(lines, VOCAB_SIZE, pattern=SPLIT_PATTERN)
 
 
-def bpeasy(file: str, model: str) -> None:
-    """Train byte-pair encoding on bytes."""
-    import bpeasy
+def train_with_bpeasy(file: str, model: str) -> None:
+    """Train byte-level BPE with bpeasy."""
+    import train_with_bpeasy
 
     with Path(file).open(encoding="utf-8") as lines:
-        bpeasy.train_bpe(lines, CUT, 128, PIECES)
+        train_with_bpeasy.train_bpe(lines, SPLIT_PATTERN, 128, VOCAB_SIZE)
 
 
-PEERS = {
-    "tokenizers bpe": plain_tokenizers,
-    "sentencepiece bpe": sentencepiece,
-    "rustbpe bpe, bytes": rustbpe,
-    "bpeasy bpe, bytes": bpeasy,
-    "tokenizers unigram": plain_tokenizers,
-    "sentencepiece unigram": sentencepiece,
+PEER_TRAINERS = {
+    "tokenizers bpe": train_with_tokenizers,
+    "sentencepiece bpe": train_with_sentencepiece,
+    "rustbpe bpe, bytes": train_with_rustbpe,
+    "bpeasy bpe, bytes": train_with_bpeasy,
+    "tokenizers unigram": train_with_tokenizers,
+    "sentencepiece unigram": train_with_sentencepiece,
 }
-OURS = {
+MLSCALE_TRAINERS = {
     "mlscale bpe": ("bpe", "prime"),
     "mlscale bpe, bytes": ("bpe", "prime", "--byte-level"),
     "mlscale unigram": ("unigram", "prime"),
@@ -105,20 +106,20 @@ OURS = {
 }
 
 
-def command(name: str, file: Path, peers: str, folder: str) -> list[str]:
-    """Return what trains as a contender does."""
-    if name not in OURS:
+def build_command(name: str, file: Path, peers: str, folder: str) -> list[str]:
+    """Build the command line that runs one trainer."""
+    if name not in MLSCALE_TRAINERS:
         return [peers, __file__, str(file), "--alone", name]
-    model, spaces, *more = OURS[name]
+    model, spaces, *more = MLSCALE_TRAINERS[name]
     return [
         *(sys.executable, "-m", "mlscale", "tokenize", "train", str(file), "--quiet"),
-        *("--model", model, "--spaces", spaces, "--vocab-size", str(PIECES), *more),
+        *("--model", model, "--spaces", spaces, "--vocab-size", str(VOCAB_SIZE), *more),
         *("--out", str(Path(folder) / "run")),
     ]
 
 
-class Cost(NamedTuple):
-    """What a contender took; `status` is not 0 where it did not finish."""
+class ResourceUsage(NamedTuple):
+    """Time and memory used by one trainer; `status` is nonzero if it did not finish."""
 
     wall_s: float
     cpu_s: float
@@ -126,68 +127,85 @@ class Cost(NamedTuple):
     status: int
 
 
-def measure(arguments: list[str], limit_s: float) -> Cost:
-    """Return what a process takes, ended after a time."""
-    began_s = time.monotonic()
+def measure_process(arguments: list[str], limit_s: float) -> ResourceUsage:
+    """Run a command under a CPU time limit and measure its resource usage."""
+    start_s = time.monotonic()
     process = subprocess.Popen(
         arguments, stdout=subprocess.DEVNULL, preexec_fn=lambda: _limit_cpu(limit_s)
     )
     _, status, used = os.wait4(process.pid, 0)
     process.returncode = status
-    wall_s = time.monotonic() - began_s
-    return Cost(wall_s, used.ru_utime + used.ru_stime, used.ru_maxrss * 1024 / MB, status)
+    wall_s = time.monotonic() - start_s
+    return ResourceUsage(
+        wall_s, used.ru_utime + used.ru_stime, used.ru_maxrss * 1024 / BYTES_PER_MB, status
+    )
 
 
 def _limit_cpu(limit_s: float) -> None:
     resource.setrlimit(resource.RLIMIT_CPU, (int(limit_s), int(limit_s)))
 
 
-def grown(file: Path, size: int, folder: str) -> Path:
-    """Return a text of about so many bytes: a part of a file, or more of the same with noise."""
+def write_resized_corpus(file: Path, size: int, folder: str) -> Path:
+    """Write a corpus of about `size` bytes by truncating a file or repeating it with noise."""
     import numpy as np
 
     source = np.frombuffer(file.read_bytes(), np.uint8)
     rng = np.random.default_rng(0)
-    found = Path(folder) / f"{size}.txt"
-    with found.open("wb") as out:
+    path = Path(folder) / f"{size}.txt"
+    with path.open("wb") as out:
         while (left := size - out.tell()) > 0:
             copy = source[:left].copy()
             if out.tell():
                 letters = np.flatnonzero((copy >= ord("a")) & (copy <= ord("z")))
-                chosen = rng.choice(letters, int(NOISE * len(letters)))
+                chosen = rng.choice(letters, int(LETTER_NOISE_RATE * len(letters)))
                 copy[chosen] = rng.integers(ord("a"), ord("z") + 1, len(chosen), np.uint8)
             whole = copy.tobytes()
             out.write(whole[: whole.rfind(b"\n") + 1] or whole)
             if len(copy) < len(source):
                 break
-    return found
+    return path
 
 
 def main() -> None:
-    """Train as each contender does and print a table for each size."""
+    """Run every trainer and print one table per corpus size."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("file", type=Path, help="text in UTF-8")
-    parser.add_argument("--mb", default="50", help="sizes, with commas")
-    parser.add_argument("--only", default="", help="parts of contenders' names, with commas")
-    parser.add_argument("--limit-s", type=float, default=600, help="processor time for each")
-    parser.add_argument("--peers", default=sys.executable, help="python that has the peers")
+    parser.add_argument("file", type=Path, help="UTF-8 text file.")
+    parser.add_argument("--mb", default="50", help="Comma-separated corpus sizes in MB.")
+    parser.add_argument(
+        "--only", default="", help="Comma-separated substrings of the trainer names to run."
+    )
+    parser.add_argument(
+        "--limit-s", type=float, default=600, help="CPU time limit per trainer, in seconds."
+    )
+    parser.add_argument(
+        "--peers",
+        default=sys.executable,
+        help="Python interpreter that has the other trainers installed.",
+    )
     parser.add_argument("--alone", help=argparse.SUPPRESS)
-    given = parser.parse_args()
-    if given.alone:
-        PEERS[given.alone](str(given.file), given.alone.replace(",", " ").split()[1])
+    args = parser.parse_args()
+    if args.alone:
+        PEER_TRAINERS[args.alone](str(args.file), args.alone.replace(",", " ").split()[1])
         return
-    wanted = [part for part in given.only.split(",") if part]
-    names = [one for one in (*OURS, *PEERS) if not wanted or any(part in one for part in wanted)]
-    for size in given.mb.split(","):
+    filters = [part for part in args.only.split(",") if part]
+    names = [
+        candidate
+        for candidate in (*MLSCALE_TRAINERS, *PEER_TRAINERS)
+        if not filters or any(part in candidate for part in filters)
+    ]
+    for size in args.mb.split(","):
         with tempfile.TemporaryDirectory() as folder:
-            file = grown(given.file, int(float(size) * MB), folder)
+            file = write_resized_corpus(args.file, int(float(size) * BYTES_PER_MB), folder)
             print(
-                f"\n{file.stat().st_size / MB:,.0f} MB, {PIECES:,} pieces, {os.cpu_count()} cores"
+                f"\n{file.stat().st_size / BYTES_PER_MB:,.0f} MB, {VOCAB_SIZE:,} tokens, "
+                f"{os.cpu_count()} cores"
             )
-            print("| contender | wall, s | processor, s | peak, MB |\n| --- | ---: | ---: | ---: |")
+            print("| trainer | wall, s | CPU, s | peak, MB |\n| --- | ---: | ---: | ---: |")
             for name in names:
-                with tempfile.TemporaryDirectory() as own:
-                    cost = measure(command(name, file, given.peers, own), given.limit_s)
+                with tempfile.TemporaryDirectory() as output_dir:
+                    cost = measure_process(
+                        build_command(name, file, args.peers, output_dir), args.limit_s
+                    )
                 numbers = f"{cost.wall_s:,.1f} | {cost.cpu_s:,.1f} | {cost.peak_mb:,.0f}"
                 failed = f" (status {cost.status})" if cost.status else ""
                 print(f"| {name}{failed} | {numbers} |", flush=True)

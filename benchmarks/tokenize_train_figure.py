@@ -1,4 +1,4 @@
-"""Draw what training costs against the size of the text, from what `tokenize_train.py` printed.
+"""Plot training time and memory against corpus size from the output of `tokenize_train.py`.
 
 Run: python benchmarks/tokenize_train_figure.py OUTPUT... FIGURE.svg
 """
@@ -14,49 +14,53 @@ from matplotlib.ticker import NullFormatter, StrMethodFormatter
 
 from mlscale.core.figures import look, styled
 
-SIZE = re.compile(r"^([\d,]+) MB, ")
-ROW = re.compile(r"^\| ([^|]+) \| [\d,.]+ \| ([\d,.]+) \| ([\d,.]+) \|$")
+SIZE_LINE_PATTERN = re.compile(r"^([\d,]+) MB, ")
+TABLE_ROW_PATTERN = re.compile(r"^\| ([^|]+) \| [\d,.]+ \| ([\d,.]+) \| ([\d,.]+) \|$")
 Costs = dict[str, dict[float, tuple[float, float]]]
 
 
-def costs_in(text: str) -> Costs:
-    """Return processor time in s and peak memory in MB by contender and size in MB."""
+def parse_costs(text: str) -> Costs:
+    """Parse the CPU seconds and peak memory (MB) of each trainer, keyed by corpus size in MB."""
     costs: Costs = {}
     size = 0.0
     for line in text.splitlines():
-        if found := SIZE.match(line):
-            size = number(found[1])
-        elif found := ROW.match(line):
-            costs.setdefault(found[1], {})[size] = (number(found[2]), number(found[3]))
+        if match := SIZE_LINE_PATTERN.match(line):
+            size = parse_number(match[1])
+        elif match := TABLE_ROW_PATTERN.match(line):
+            costs.setdefault(match[1], {})[size] = (parse_number(match[2]), parse_number(match[3]))
     return costs
 
 
-def number(text: str) -> float:
-    """Return a number whose thousands are set apart."""
+def parse_number(text: str) -> float:
+    """Parse a number with thousands separators."""
     return float(text.replace(",", ""))
 
 
 def main() -> None:
-    """Draw the figure."""
+    """Plot the benchmark results and save the figure."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("output", type=Path, nargs="+", help="what tokenize_train.py printed")
+    parser.add_argument(
+        "output", type=Path, nargs="+", help="Files with the output of tokenize_train.py."
+    )
     parser.add_argument("figure", type=Path)
-    given = parser.parse_args()
-    costs = costs_in("\n".join(one.read_text(encoding="utf-8") for one in given.output))
+    args = parser.parse_args()
+    costs = parse_costs("\n".join(path.read_text(encoding="utf-8") for path in args.output))
     with styled():
         figure = Figure(figsize=(7.2, 2.9), layout="constrained")
-        for which, label in enumerate(("processor time, s", "peak memory, MB")):
-            axes = figure.add_subplot(1, 2, which + 1)
-            for place, (name, by_size) in enumerate(costs.items()):
-                own, sizes = look(place), sorted(by_size)
-                values = [by_size[size][which] for size in sizes]
-                axes.plot(sizes, values, own.dashes, color=own.color, marker=own.marker, label=name)
-            axes.set(xscale="log", yscale="log", xlabel="text, MB", ylabel=label)
+        for column, label in enumerate(("CPU time, s", "peak memory, MB")):
+            axes = figure.add_subplot(1, 2, column + 1)
+            for index, (name, by_size) in enumerate(costs.items()):
+                style, sizes = look(index), sorted(by_size)
+                values = [by_size[size][column] for size in sizes]
+                axes.plot(
+                    sizes, values, style.dashes, color=style.color, marker=style.marker, label=name
+                )
+            axes.set(xscale="log", yscale="log", xlabel="corpus size, MB", ylabel=label)
             for axis in (axes.xaxis, axes.yaxis):
                 axis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
                 axis.set_minor_formatter(NullFormatter())
         figure.axes[0].legend()
-        figure.savefig(given.figure, metadata={"Date": None, "Creator": None})
+        figure.savefig(args.figure, metadata={"Date": None, "Creator": None})
 
 
 if __name__ == "__main__":

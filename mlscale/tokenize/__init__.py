@@ -1,21 +1,19 @@
-"""Subword vocabularies with and without word boundary markers: trained, measured, compared.
+"""Training, evaluation and comparison of subword tokenizers with and without boundary markers.
 
-Source works: Gow-Smith et al. 2022, "Improving tokenization by alternative treatment of spaces"
+Papers: Gow-Smith et al. 2022, "Improving tokenization by alternative treatment of spaces"
 (arXiv 2204.04058), and Gow-Smith et al. 2024, "Word boundary information isn't useful for encoder
 language models" (arXiv 2401.07923).
 
-Reproduced: three treatments of spaces for BPE, WordPiece and Unigram. `default` marks boundaries
-inside pieces ("\u2581" in front of a word, "##" where one continues); in
-`prime` a space is always a token of its own and occurs in no other piece; `removed` is the same
-vocabulary with spaces deleted.
+Reproduced: three space treatments for BPE, WordPiece and Unigram. `default` puts word-boundary
+markers in tokens ("\u2581" at the start of a word, or "##" on a continuation). In `prime`, a space
+is always a separate token. `removed` uses the same vocabulary as `prime` but drops the spaces.
 
-Deviations: vocabularies are trained by Hugging Face's `tokenizers`, not by SentencePiece, on other
-texts; the marks are put in by a normalizer that can be undone, so that text round-trips; words and
-punctuation are never joined in one piece, in any of the nine; scores of Unigram are rounded to six
-decimals and its pieces put in a fixed order, as are WordPiece's first pieces, since the trainers'
-own order differs from run to run.
+Deviations: vocabularies are trained with Hugging Face `tokenizers` instead of SentencePiece, and on
+different corpora. Markers are inserted by a reversible normalizer, so text round-trips. No variant
+joins a word and punctuation in one token. Unigram scores are rounded to six decimals, and Unigram
+tokens and WordPiece's initial tokens are sorted, because the trainers' order is not deterministic.
 
-Not known: the full text of the 2024 study was not at hand, so no table of it is quoted.
+The full text of the 2024 paper was not available, so none of its tables are quoted.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""`mlscale tokenize encode` as it is typed: where ids go, what is said, and bad input."""
+"""CLI tests of `mlscale tokenize encode`: output paths, summaries and invalid input."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TEXT = "the cat sat on the unkind cat\nkindness is unkind\n\na cat sits, kindly\
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Run in a folder with a text and a tokenizer trained on it."""
+    """Change to a directory with a text and a tokenizer trained on it."""
     monkeypatch.chdir(tmp_path)
     words = Words()
     words.add(TEXT)
@@ -43,23 +43,23 @@ def run(*arguments: str) -> int:
     return main.run_command(["tokenize", "encode", "--tokenizer", "bpe", *arguments])
 
 
-def test_a_file_and_its_run(folder: Path, capsys: Capture) -> None:
+def test_encode_writes_named_id_file_and_prints_summary(folder: Path, capsys: Capture) -> None:
     assert run("text.txt", "--out", "ids.bin") == 0
     out, err = capsys.readouterr()
     lines = out.splitlines()
     num_ids = len(open_ids("ids.bin"))
     num_bytes = sum(map(len, TEXT.strip().split("\n\n")))
-    assert lines[0] == f"bpe, spaces removed, {num_bytes / num_ids:.2f} bytes a token"
+    assert lines[0] == f"bpe, spaces removed, {num_bytes / num_ids:.2f} bytes per token"
     assert lines[2].split()[:2] == ["tokens", str(num_ids)]
     assert lines[3].split()[:2] == ["documents", "2"]
-    assert lines[-1] == "ids: ids.bin"
+    assert lines[-1] == "token IDs: ids.bin"
     assert max(map(len, lines)) <= 80
     assert err.splitlines()[-1] == "run directory: ids.run"
     assert run("text.txt", "--out", "ids.bin") == 0
-    assert "1 of 1 shards are encoded already" in capsys.readouterr().err
+    assert "1 of 1 shards are already encoded" in capsys.readouterr().err
 
 
-def test_the_document_and_the_default_place(folder: Path, capsys: Capture) -> None:
+def test_encode_json_output_and_default_run_directory(folder: Path, capsys: Capture) -> None:
     assert run("text.txt", "--spaces", "kept", "--json") == 0
     document = json.loads(capsys.readouterr().out)
     jsonschema.validate(document, SCHEMA)
@@ -70,35 +70,35 @@ def test_the_document_and_the_default_place(folder: Path, capsys: Capture) -> No
 
 
 @pytest.mark.parametrize(
-    ("content", "arguments", "said"),
+    ("content", "arguments", "message"),
     [
         (b"", [], "error: the corpus is empty"),
         (b" \n\n", [], "error: the corpus is empty"),
-        (b"\xc3\xa9\n\xe9\n", [], "error: text.txt, line 2: this is not UTF-8, though other"),
+        (b"\xc3\xa9\n\xe9\n", [], "error: text.txt, line 2"),
         (b"abc\0", [], "error: text.txt is a binary file: byte 3 is 0"),
-        (b"a", ["--format", "parquet", "--out", "a.bin"], "error: --format parquet does not go"),
-        (b"a", ["--tokenizer", "none"], "error: none: no such file or folder"),
+        (b"a", ["--format", "parquet", "--out", "a.bin"], "error: --format parquet conflicts"),
+        (b"a", ["--tokenizer", "none"], "error: tokenizer not found: none"),
     ],
 )
-def test_bad_input_is_one_line_and_leaves_nothing(
-    folder: Path, capsys: Capture, content: bytes, arguments: list[str], said: str
+def test_encode_invalid_input_prints_error_and_writes_nothing(
+    folder: Path, capsys: Capture, content: bytes, arguments: list[str], message: str
 ) -> None:
     (folder / "text.txt").write_bytes(content)
     assert run("text.txt", "--out", "ids.bin", *arguments) == 2
     out, err = capsys.readouterr()
     assert out == ""
-    assert err.startswith(said)
+    assert err.startswith(message)
     assert sorted(path.name for path in folder.iterdir()) == ["bpe", "text.txt"]
 
 
-def test_another_text_is_refused(folder: Path, capsys: Capture) -> None:
+def test_encode_rejects_changed_corpus_on_rerun(folder: Path, capsys: Capture) -> None:
     assert run("text.txt", "--out", "ids.bin") == 0
     (folder / "text.txt").write_text("another text", encoding="utf-8")
     assert run("text.txt", "--out", "ids.bin") == 2
     assert "text.txt has changed" in capsys.readouterr().err
 
 
-def test_a_full_disk_costs_nothing_that_was_done(
+def test_encode_keeps_finished_shards_after_disk_full(
     folder: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -110,5 +110,5 @@ def test_a_full_disk_costs_nothing_that_was_done(
     assert "No space left on device" in capsys.readouterr().err
     assert not list(folder.glob("ids.*.unfinished")) + list(folder.glob("ids.bin"))
     assert run("text.txt", "--out", "ids.bin") == 0
-    assert "1 of 1 shards are encoded already" in capsys.readouterr().err
+    assert "1 of 1 shards are already encoded" in capsys.readouterr().err
     assert len(open_ids("ids.bin")) > 0

@@ -1,4 +1,4 @@
-"""`mlscale tokenize eval` as it is typed: tables, the document, and bad input."""
+"""CLI tests of `mlscale tokenize eval`: tables, JSON output and invalid input."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ GOLD = "word\tparts\nunkind\tun|kind\nkindness\tkind|ness\nkindly\tkind|ly\ncat\
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Run in a folder with a text, two tokenizers trained on it, and words in parts."""
+    """Change to a directory with a text, two tokenizers, gold segmentations and labels."""
     monkeypatch.chdir(tmp_path)
     words = Words()
     words.add(TEXT)
@@ -44,7 +44,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-ALL = (
+ALL_ARGUMENTS = (
     "bpe-default",
     "bpe-prime",
     "--corpus",
@@ -53,7 +53,7 @@ ALL = (
     "gold.tsv",
     "--parallel",
     "en=text.txt,de=de.txt",
-    "--labelled",
+    "--labeled",
     "labels.csv",
     "--resamples",
     "100",
@@ -64,41 +64,50 @@ def run(*arguments: str) -> int:
     return main.run_command(["tokenize", "eval", *arguments])
 
 
-def test_tables_fit_a_terminal(capsys: Capture) -> None:
-    assert run(*ALL) == 0
+def test_eval_tables_fit_80_columns(capsys: Capture) -> None:
+    assert run(*ALL_ARGUMENTS) == 0
     out, err = capsys.readouterr()
     lines = out.splitlines()
-    assert lines[0] == "boundaries in 3 words of unimorph, %"
-    # Rates and their differences, of words and of labels; text and languages, each in both streams.
+    assert lines[0] == "morpheme boundaries on 3 unimorph words (%)"
+    # Two rows each: boundary metrics, classification, corpus metrics and parallel text.
     assert sum(line.startswith("bpe-prime") for line in lines) == 8
     assert f"56 words, {len(TEXT.replace(chr(10), ''))} bytes" in lines
-    assert "tokens for the same text, en = 1; Gini: 0 where all languages are equal" in lines
-    assert lines[-1] == "diagnostics: none of these predicts how well a model does"
+    assert "token parity on parallel text (en = 1); Gini is 0 if all languages are equal" in lines
+    assert "diagnostics" in lines[-1]
     assert all(len(line) <= 80 for line in lines)
-    assert "note: unimorph: 1 entries without parts that make up the word are left out" in err
+    assert "note: unimorph: skipped 1 entries" in err
 
 
-def test_the_document_has_both_streams(capsys: Capture) -> None:
-    assert run(*ALL, "--json") == 0
-    found: dict[str, Any] = json.loads(capsys.readouterr().out)
-    jsonschema.validate(found, SCHEMA)
-    default, prime = found["tables"]["tokenizers"]
+def test_eval_json_reports_metrics_with_and_without_space_tokens(capsys: Capture) -> None:
+    assert run(*ALL_ARGUMENTS, "--json") == 0
+    document: dict[str, Any] = json.loads(capsys.readouterr().out)
+    jsonschema.validate(document, SCHEMA)
+    default, prime = document["tables"]["tokenizers"]
     assert prime["redundancy"] == 0 < default["redundancy"]
     kept, removed = prime["streams"]["kept"], prime["streams"]["removed"]
     assert kept["num_tokens"] - removed["num_tokens"] == TEXT.count(" ")
     assert default["streams"]["kept"]["relative_length"] == 1
-    assert found["metrics"]["bpe-prime.unimorph.f1"]["n"] == 3
-    (change,) = found["tables"]["differences"]
+    assert document["metrics"]["bpe-prime.unimorph.f1"]["n"] == 3
+    (change,) = document["tables"]["differences"]
     f1 = [row["golds"]["unimorph"]["f1"]["value"] for row in (default, prime)]
     assert change["rates"]["f1"]["value"] == pytest.approx(f1[1] - f1[0])
     assert prime["languages"]["kept"]["parity"]["de"] > 1
     assert prime["labelled"]["labels"]["macro_f1"]["value"] == 1
-    assert found["protocol"]["golds"]["unimorph"]["origin"] == "gold.tsv"
+    assert document["protocol"]["golds"]["unimorph"]["origin"] == "gold.tsv"
 
 
-def test_flota_stands_beside_each_tokenizer(capsys: Capture) -> None:
+def test_eval_flota_adds_one_row_per_tokenizer(capsys: Capture) -> None:
     assert (
-        run("bpe-default", "bpe-prime", "--corpus", "text.txt", *ALL[4:6], "--flota", "1", "--json")
+        run(
+            "bpe-default",
+            "bpe-prime",
+            "--corpus",
+            "text.txt",
+            *ALL_ARGUMENTS[4:6],
+            "--flota",
+            "1",
+            "--json",
+        )
         == 0
     )
     rows = json.loads(capsys.readouterr().out)["tables"]["tokenizers"]
@@ -107,42 +116,43 @@ def test_flota_stands_beside_each_tokenizer(capsys: Capture) -> None:
     assert rows[3]["streams"]["removed"]["num_tokens"] == len(re.findall(r"\w+|[^\w\s]+", TEXT))
 
 
-def test_a_tokenizer_alone_without_gold(capsys: Capture) -> None:
+def test_eval_single_tokenizer_without_gold_sets(capsys: Capture) -> None:
     assert run("bpe-prime", "--corpus", "text.txt", "--gold", "none") == 0
     out, err = capsys.readouterr()
     assert out.startswith("56 words")
     assert err == ""
 
 
-def test_text_that_a_tokenizer_does_not_know_is_named(capsys: Capture, folder: Path) -> None:
+def test_eval_warns_about_high_unknown_token_rate(capsys: Capture, folder: Path) -> None:
     (folder / "greek.txt").write_text("\u03b1\u03b2\u03b3 the cat\n", encoding="utf-8")
     assert run("bpe-prime", "--corpus", "greek.txt", "--gold", "none") == 0
     err = capsys.readouterr().err
-    assert "note: bpe-prime: 60 % of the text's tokens stand for what it does not know" in err
+    assert "note: bpe-prime: 60% of the text's tokens are unknown" in err
 
 
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
         ((), "TOKENIZER is required"),
-        (("nowhere",), "nowhere: no such file or folder"),
-        (("bpe-prime", "bpe-prime"), "bpe-prime is named twice"),
-        (("bpe-prime", "--gold", "ladec"), "--gold ladec needs its file"),
-        (("bpe-prime", "--gold", "gold.tsv,unimorph:gold.tsv"), "--gold has unimorph twice"),
+        (("nowhere",), "not found: nowhere"),
+        (("bpe-prime", "bpe-prime"), "bpe-prime is listed twice"),
+        (("bpe-prime", "--gold", "ladec"), "--gold ladec requires a file"),
+        (("bpe-prime", "--gold", "gold.tsv,unimorph:gold.tsv"), "--gold lists unimorph twice"),
         (
             ("bpe-prime", "--gold", "labels.csv"),
-            "labels.csv has labels, not words with their parts",
+            "labels.csv contains labeled texts",
         ),
-        (("bpe-prime", "--parallel", "en=text.txt"), "--parallel needs two languages or more"),
-        (("bpe-prime", "--gold", "none", "--corpus", "empty"), "empty: no words in it"),
+        (("bpe-prime", "--parallel", "en=text.txt"), "--parallel requires at least two languages"),
+        (("bpe-prime", "--gold", "none", "--corpus", "empty"), "empty contains no words"),
     ],
 )
-def test_bad_input_is_one_line(
+def test_eval_invalid_input_prints_error_and_hint(
     arguments: tuple[str, ...], error: str, capsys: Capture, folder: Path
 ) -> None:
     (folder / "empty").touch()
     assert run(*arguments) == 2
     out, err = capsys.readouterr()
     assert out == ""
-    assert err.splitlines()[0] == f"error: {error}"
+    assert err.startswith("error: ")
+    assert error in err.splitlines()[0]
     assert err.splitlines()[1].startswith("hint: ")

@@ -1,4 +1,4 @@
-"""`mlscale tokenize compare` as it is typed: one command from text to the report."""
+"""End-to-end tests of `mlscale tokenize compare`, from corpus to report."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def compare(out: Path, *flags: str) -> dict[str, Any]:
 @pytest.mark.skipif(
     find_installed_dictionary() is None, reason="no hunspell dictionary is installed"
 )
-def test_without_marks_words_are_cut_more_as_they_are_made(tmp_path: Path) -> None:
+def test_compare_removing_markers_improves_boundary_f1(tmp_path: Path) -> None:
     tables = compare(tmp_path / "run")["tables"]
     changes = {row["model"]: row["golds"]["hunspell"] for row in tables["changes"]}
-    # Whether Unigram gains in all depends on text and gold set: its prefixes alone are sure to.
+    # Unigram's overall gain depends on the text and gold set; only its prefix gain is robust.
     for model, rate in (("bpe", "f1"), ("wordpiece", "f1"), ("unigram", "prefix_f1")):
         assert changes[model][rate]["ci95"][0] > 0, (model, rate)
     rows = tables["tokenizers"]
@@ -45,7 +45,7 @@ def test_without_marks_words_are_cut_more_as_they_are_made(tmp_path: Path) -> No
         assert 0.9 < lengths[1] / lengths[0] < 1.02
 
 
-def test_a_second_start_trains_nothing_again(tmp_path: Path) -> None:
+def test_compare_rerun_reuses_trained_tokenizers(tmp_path: Path) -> None:
     gold, out = tmp_path / "gold.csv", tmp_path / "run"
     gold.write_text(GOLD, encoding="utf-8")
     flags = (
@@ -68,7 +68,9 @@ def test_a_second_start_trains_nothing_again(tmp_path: Path) -> None:
     ]
     assert {row["golds"]["morphscore"]["f1"]["n"] for row in rows} == {32}
     for word in document["tables"]["words"]:
-        assert {cut.replace("|", "") for cut in word["cuts"].values()} == {word["word"]}
+        assert {segmentation.replace("|", "") for segmentation in word["cuts"].values()} == {
+            word["word"]
+        }
     assert 'id="explorer-data"' in (out / "report.html").read_text(encoding="utf-8")
     before = {path: path.stat().st_mtime_ns for path in (out / "tokenizers").rglob("*.json")}
     again = compare(out, *flags)
@@ -76,9 +78,9 @@ def test_a_second_start_trains_nothing_again(tmp_path: Path) -> None:
     assert before == {path: path.stat().st_mtime_ns for path in before}
 
 
-def test_what_was_trained_can_be_compared_with(tmp_path: Path) -> None:
+def test_compare_includes_existing_tokenizers_and_flota(tmp_path: Path) -> None:
     compare(tmp_path / "first", "--gold", "none", "--models", "bpe", "--vocab-size", "1000")
-    own = tmp_path / "first" / "tokenizers" / "bpe-prime-1000"
+    existing = tmp_path / "first" / "tokenizers" / "bpe-prime-1000"
     document = compare(
         tmp_path / "second",
         "--gold",
@@ -88,12 +90,12 @@ def test_what_was_trained_can_be_compared_with(tmp_path: Path) -> None:
         "--vocab-size",
         "1000",
         "--tokenizers",
-        str(own),
+        str(existing),
         "--flota",
         "2",
     )
     *_, row, first, _, _ = document["tables"]["tokenizers"]
     assert (first["name"], first["kind"]) == ("wordpiece-default+flota2", "flota")
     assert (row["name"], row["size"], row["vocabulary_size"]) == ("bpe-prime-1000", None, 1000)
-    pairs = {(one["first"], one["second"]): one for one in document["tables"]["differences"]}
+    pairs = {(pair["first"], pair["second"]): pair for pair in document["tables"]["differences"]}
     assert pairs["wordpiece-prime", "bpe-prime-1000"]["share"] > 0

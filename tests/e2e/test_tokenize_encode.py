@@ -1,4 +1,4 @@
-"""Ids are the same bytes whoever writes them: one process, several, or a run that was killed."""
+"""End-to-end tests that token IDs do not depend on the worker count or on interruptions."""
 
 import json
 import signal
@@ -23,8 +23,8 @@ pytestmark = pytest.mark.slow
 
 ENCODE = ["tokenize", "encode", "text.txt", "--tokenizer", "bpe", "--config", "small.json"]
 
-# Encoding is so quick that a signal from outside may come too late.
-STOPPED = """
+# The run signals itself, because encoding is too fast to interrupt reliably from outside.
+SELF_INTERRUPTING_MAIN = """
 import os, sys
 from mlscale.cli.main import main
 from mlscale.core.runs import Run
@@ -43,10 +43,10 @@ main()
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with real text, a tokenizer trained on it, and settings for short shards."""
+    """Create a directory with real text, a tokenizer trained on it and a small shard size."""
     folder = tmp_path_factory.mktemp("encode")
     sources = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))
-    text = "\n\n".join(one.read_text(encoding="utf-8") for one in sources)[:1_500_000]
+    text = "\n\n".join(source.read_text(encoding="utf-8") for source in sources)[:1_500_000]
     (folder / "text.txt").write_text(text, encoding="utf-8")
     words = Words()
     words.add(text[:300_000])
@@ -70,20 +70,20 @@ def files_at(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir() if path.is_file()}
 
 
-def test_killed_runs_and_other_numbers_of_processes(folder: Path) -> None:
+def test_encode_output_is_identical_after_kill_and_across_worker_counts(folder: Path) -> None:
     encode(folder, "--out", "one/ids.bin", "--workers", "1")
-    for number, code, name in ((signal.SIGKILL, -9, "killed"), (signal.SIGINT, 130, "interrupted")):
+    for signum, code, name in ((signal.SIGKILL, -9, "killed"), (signal.SIGINT, 130, "interrupted")):
         arguments = ("--out", f"{name}/ids.bin", "--workers", "2")
-        encode(folder, *arguments, head=("-c", STOPPED, str(int(number))), code=code)
+        encode(folder, *arguments, head=("-c", SELF_INTERRUPTING_MAIN, str(int(signum))), code=code)
         assert not (folder / name / "ids.json").exists()
         assert len(read_records(folder / name / "ids.run" / "metrics.jsonl")) == 2
-        _, said = encode(folder, *arguments)
-        assert "2 of 8 shards are encoded already" in said
+        _, stderr = encode(folder, *arguments)
+        assert "2 of 8 shards are already encoded" in stderr
         assert files_at(folder / name) == files_at(folder / "one")
         assert not (folder / name / "ids.run" / "unfinished").exists()
 
 
-def test_ids_are_those_of_each_document(folder: Path) -> None:
+def test_encoded_document_matches_tokenizer_encode(folder: Path) -> None:
     stdout, _ = encode(folder, "--out", "run", "--documents", "files", "--json")
     result = json.loads(stdout)
     assert result["metrics"]["documents"]["value"] == 1
@@ -98,10 +98,10 @@ def test_ids_are_those_of_each_document(folder: Path) -> None:
 
 @pytest.mark.parametrize("byte_level", [False, True])
 @pytest.mark.parametrize("model", ["bpe", "wordpiece", "unigram"])
-def test_real_lines_have_the_ids_of_the_tokenizers(
+def test_bulk_encoder_matches_tokenizer_on_real_text(
     folder: Path, model: str, byte_level: bool
 ) -> None:
-    """All nine variants, on characters and on bytes, with spaces and without."""
+    """Check all nine variants, on characters and bytes, with and without space tokens."""
     text = (folder / "text.txt").read_text(encoding="utf-8")
     lines = [line for line in text.split("\n") if line][::10][:2000]
     assert len(lines) == 2000
@@ -114,6 +114,6 @@ def test_real_lines_have_the_ids_of_the_tokenizers(
         for stream in ("kept", "removed"):
             whole = tokenizer.encode_batch(lines, stream=stream)
             coded = coder_for(tokenizer, stream).code(data)
-            assert np.array_equal(coded.ids(), np.concatenate([one.ids_T for one in whole]))
-            starts_T = np.concatenate([one.start_T for one in whole])
+            assert np.array_equal(coded.ids(), np.concatenate([encoded.ids_T for encoded in whole]))
+            starts_T = np.concatenate([encoded.start_T for encoded in whole])
             assert np.array_equal(coded.word_starts(), starts_T)

@@ -1,7 +1,7 @@
-"""What dropping marks of word boundaries does, from documentation to measures.
+"""End-to-end test of the effect of removing word-boundary markers, from training to evaluation.
 
-Only what should hold on any English text is asserted. Unigram's F1 over all words is not: it rises
-or falls with the text and the gold set.
+Only results that should hold on any English text are asserted. Unigram's overall F1 is not, because
+it can rise or fall depending on the text and the gold set.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ pytestmark = [
 TEXT = "docstrings:python"
 
 
-def test_without_marks_prefixes_are_found_and_no_piece_is_there_twice(
+def test_removing_markers_improves_prefix_f1_and_removes_redundancy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     train = ("train", TEXT, "--model", "all", "--spaces", "default,prime", "--vocab-size", "8k")
@@ -34,9 +34,9 @@ def test_without_marks_prefixes_are_found_and_no_piece_is_there_twice(
         folders = [str(tmp_path / "made" / f"{model}-{spaces}") for spaces in ("default", "prime")]
         arguments = ["tokenize", "eval", *folders, "--corpus", TEXT, "--json"]
         assert main.run_command([*arguments, "--resamples", "1000"]) == 0
-        found: dict[str, Any] = json.loads(capsys.readouterr().out)
-        default, prime = found["tables"]["tokenizers"]
-        (change,) = found["tables"]["differences"]
+        document: dict[str, Any] = json.loads(capsys.readouterr().out)
+        default, prime = document["tables"]["tokenizers"]
+        (change,) = document["tables"]["differences"]
         assert change["rates"]["prefix_f1"]["ci95"][0] > 0, model
         if model != "unigram":
             assert change["rates"]["f1"]["ci95"][0] > 0, model

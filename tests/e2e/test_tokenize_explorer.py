@@ -1,4 +1,4 @@
-"""The page's own segmentation under node, against that of `tokenizers`."""
+"""Tests of the explorer's JavaScript tokenizer, run with Node.js, against `tokenizers`."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ from tokenizers import (
     pre_tokenizers,
 )
 
+from mlscale.core.report.assets import read_asset
 from mlscale.tokenize.corpus.read import open_corpus
-from mlscale.tokenize.explorer.pack import serialize_tokenizers, shipped
+from mlscale.tokenize.explorer.pack import serialize_tokenizers
 from mlscale.tokenize.tokenizer.loading import load_tokenizer, tokenizer_from
 from mlscale.tokenize.tokenizer.splitting import WHITESPACE, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.variants import Variant
@@ -35,14 +36,14 @@ if TYPE_CHECKING:
 NODE = shutil.which("node")
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(NODE is None, reason="node runs the page's script"),
+    pytest.mark.skipif(NODE is None, reason="requires Node.js"),
 ]
 HARNESS = """
 const { packed, texts } = JSON.parse(require("fs").readFileSync(0, "utf8"));
-const cut = unpack(packed).map((one) => texts.map((text) => encode(text, one)));
-process.stdout.write(JSON.stringify(cut));
+const tokens = unpack(packed).map((tokenizer) => texts.map((text) => encode(text, tokenizer)));
+process.stdout.write(JSON.stringify(tokens));
 """
-ODD = (
+EDGE_CASE_TEXTS = (
     "", " ", "  two  spaces ", "tab\there", "line\nbreak\r\nend", "na\u00efve caf\u00e9", "...",
     "\u4e2d\u6587 text", "\U0001f600 grin", "snake_case(x)[0]", "a\u2581b \u2581", "don't",
     "\u00a0nbsp\u2003em", "e\u0301te\u0301", "\x1c\x85", "\ufeffbom", "\u0bcd \u0903",
@@ -56,41 +57,47 @@ LLAMA = (
 
 @cache
 def words() -> Words:
-    found = Words()
+    counts = Words()
     for number, block in enumerate(open_corpus(["docstrings:python"]).blocks(lambda *_: None)):
         if number < 1:
-            found.add(block[:400_000])
-    return found
+            counts.add(block[:400_000])
+    return counts
 
 
 def texts() -> list[str]:
-    return [*ODD, *list(words().after_space)[:4000], *(" ".join(ODD), *WHITESPACE)]
+    return [
+        *EDGE_CASE_TEXTS,
+        *list(words().after_space)[:4000],
+        *(" ".join(EDGE_CASE_TEXTS), *WHITESPACE),
+    ]
 
 
-def run_page(tokenizers: list[Tokenizer], texts: list[str]) -> Any:
-    script = shipped("segment.js") + HARNESS
-    given = json.dumps({"packed": serialize_tokenizers(tokenizers), "texts": texts})
+def run_explorer_script(tokenizers: list[Tokenizer], texts: list[str]) -> Any:
+    script = read_asset("mlscale.tokenize.explorer", "segment.js") + HARNESS
+    payload = json.dumps({"packed": serialize_tokenizers(tokenizers), "texts": texts})
     assert NODE is not None
     done = subprocess.run(
-        [NODE, "-e", script], input=given, capture_output=True, text=True, check=True
+        [NODE, "-e", script], input=payload, capture_output=True, text=True, check=True
     )
     return json.loads(done.stdout)
 
 
 @pytest.mark.parametrize("byte_level", [False, True])
-def test_the_page_cuts_text_as_the_tokenizers_do(byte_level: bool) -> None:
+def test_explorer_script_matches_mlscale_tokenizers(byte_level: bool) -> None:
     variants = [
         Variant(model=model, spaces=spaces, byte_level=byte_level)
         for model in ("bpe", "wordpiece", "unigram")
         for spaces in ("default", "prime")
     ]
     trained: dict[Variant, Any] = {}
-    for _, found, _ in run_training_jobs(plan_training_jobs(variants), words(), 1500):
-        trained |= found
+    for _, vocabularies, _ in run_training_jobs(plan_training_jobs(variants), words(), 1500):
+        trained |= vocabularies
     tokenizers = [tokenizer_from(variant, trained[variant]) for variant in variants]
-    for tokenizer, found in zip(tokenizers, run_page(tokenizers, texts()), strict=True):
+    for tokenizer, outputs in zip(
+        tokenizers, run_explorer_script(tokenizers, texts()), strict=True
+    ):
         encodings = tokenizer.backend.encode_batch(texts(), add_special_tokens=False)
-        for text, tokens, encoding in zip(texts(), found, encodings, strict=True):
+        for text, tokens, encoding in zip(texts(), outputs, encodings, strict=True):
             unknown = [number == tokenizer.unk_id for number in encoding.ids]
             expected = [
                 None if is_unknown else piece
@@ -103,36 +110,36 @@ def test_the_page_cuts_text_as_the_tokenizers_do(byte_level: bool) -> None:
                 assert shown == tokenizer.segment(text), (tokenizer.name, text)
 
 
-def like_llama() -> ByteLevelBPETokenizer:
-    """Return a trainer whose words are those of Llama 3."""
-    made = ByteLevelBPETokenizer()
+def make_llama_like_trainer() -> ByteLevelBPETokenizer:
+    """Build a byte-level BPE trainer with Llama 3's pre-tokenization."""
+    trainer = ByteLevelBPETokenizer()
     by_pattern = pre_tokenizers.Split(Regex(LLAMA), "isolated")
     to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
-    made.pre_tokenizer = pre_tokenizers.Sequence([by_pattern, to_bytes])
-    return made
+    trainer.pre_tokenizer = pre_tokenizers.Sequence([by_pattern, to_bytes])
+    return trainer
 
 
 @pytest.mark.parametrize(
     "make",
     [
         ByteLevelBPETokenizer,
-        like_llama,
+        make_llama_like_trainer,
         BertWordPieceTokenizer,
         partial(BertWordPieceTokenizer, lowercase=False),
         SentencePieceUnigramTokenizer,
     ],
 )
-def test_the_page_cuts_text_as_others_do(make: Any, tmp_path: Path) -> None:
+def test_explorer_script_matches_third_party_tokenizers(make: Any, tmp_path: Path) -> None:
     trainer = make()
     trainer.train_from_iterator(words().after_space, vocab_size=1500, show_progress=False)
     trainer.save(str(tmp_path / "tokenizer.json"))
     tokenizer = load_tokenizer(tmp_path)
     is_sentencepiece = make is SentencePieceUnigramTokenizer
     shown = [text for text in texts() if text and (text.isalpha() or not is_sentencepiece)]
-    (found,) = run_page([tokenizer], shown)
-    lead = " " if make in (ByteLevelBPETokenizer, like_llama) else ""
+    (outputs,) = run_explorer_script([tokenizer], shown)
+    lead = " " if make in (ByteLevelBPETokenizer, make_llama_like_trainer) else ""
     encodings = tokenizer.backend.encode_batch([lead + text for text in shown])
-    for text, tokens, encoding in zip(shown, found, encodings, strict=True):
+    for text, tokens, encoding in zip(shown, outputs, encodings, strict=True):
         pieces = [token["piece"] if token["isKnown"] else "[UNK]" for token in tokens]
         if not is_sentencepiece or "[UNK]" not in pieces:
             assert pieces == encoding.tokens, text
@@ -141,7 +148,9 @@ def test_the_page_cuts_text_as_others_do(make: Any, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "steps", [[], [normalizers.Prepend(WORD_START_MARKER)]], ids=["gemma", "llama2"]
 )
-def test_the_page_cuts_text_that_stays_whole(steps: list[Any], tmp_path: Path) -> None:
+def test_explorer_script_matches_tokenizers_without_pre_tokenizer(
+    steps: list[Any], tmp_path: Path
+) -> None:
     trainer = SentencePieceBPETokenizer()
     trainer.train_from_iterator(words().after_space, vocab_size=1500, show_progress=False)
     trainer.normalizer = normalizers.Sequence([*steps, normalizers.Replace(" ", WORD_START_MARKER)])
@@ -149,9 +158,9 @@ def test_the_page_cuts_text_that_stays_whole(steps: list[Any], tmp_path: Path) -
     (tmp_path / "tokenizer.json").write_text(json.dumps(document), encoding="utf-8")
     tokenizer = load_tokenizer(tmp_path)
     shown = [*texts(), "two words, and   a third "]
-    (found,) = run_page([tokenizer], shown)
+    (outputs,) = run_explorer_script([tokenizer], shown)
     for text, tokens, encoding in zip(
-        shown, found, tokenizer.backend.encode_batch(shown), strict=True
+        shown, outputs, tokenizer.backend.encode_batch(shown), strict=True
     ):
         known = [token["piece"] for token in tokens if token["isKnown"]]
         assert known == [piece for piece in encoding.tokens if piece != "<unk>"], text

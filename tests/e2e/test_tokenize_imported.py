@@ -1,4 +1,4 @@
-"""Pretrained tokenizers give the ids of transformers, from new folders and from old ones."""
+"""Tests that pretrained tokenizers give Transformers' IDs from current and legacy files."""
 
 import shutil
 import subprocess
@@ -30,41 +30,43 @@ NAMES = [
     "FacebookAI/xlm-roberta-base",
     "google-t5/t5-small",
 ]
-OLD = ("vocab.*", "merges.txt", "*.model", "config.json", "tokenizer_config.json")
+LEGACY_FILE_PATTERNS = ("vocab.*", "merges.txt", "*.model", "config.json", "tokenizer_config.json")
 
 
-def ids(theirs: Any) -> list[list[int]]:
-    return [theirs.encode(line, add_special_tokens=False) for line in LINES]
+def ids(reference: Any) -> list[list[int]]:
+    return [reference.encode(line, add_special_tokens=False) for line in LINES]
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_ids_are_those_of_transformers(
+def test_pretrained_tokenizer_ids_match_transformers(
     name: str, pretrained: Callable[[str], Path], tmp_path: Path
 ) -> None:
     from transformers import AutoTokenizer
 
     folder = pretrained(name)
-    found = load_tokenizer(folder)
-    assert found.name == name.partition("/")[2]
-    assert [one.ids_T.tolist() for one in found.encode_batch(LINES)] == ids(
+    tokenizer = load_tokenizer(folder)
+    assert tokenizer.name == name.partition("/")[2]
+    assert [encoded.ids_T.tolist() for encoded in tokenizer.encode_batch(LINES)] == ids(
         AutoTokenizer.from_pretrained(folder)
     )
     if any(folder.glob("*.model")):
         pytest.importorskip("sentencepiece")
-    for file in (one for pattern in OLD for one in folder.glob(pattern)):
+    for file in (path for pattern in LEGACY_FILE_PATTERNS for path in folder.glob(pattern)):
         shutil.copyfile(file, tmp_path / file.name)
     old = load_tokenizer(tmp_path).encode_batch(LINES)
-    assert [one.ids_T.tolist() for one in old] == ids(AutoTokenizer.from_pretrained(tmp_path))
+    assert [encoded.ids_T.tolist() for encoded in old] == ids(
+        AutoTokenizer.from_pretrained(tmp_path)
+    )
 
 
-def test_a_sentencepiece_model_leaves_transformers_able_to_read_others(
+def test_loading_sentencepiece_model_does_not_break_auto_tokenizer(
     pretrained: Callable[[str], Path], tmp_path: Path
 ) -> None:
     pytest.importorskip("sentencepiece")
     file = pretrained("google-t5/t5-small") / "spiece.model"
     shutil.copyfile(file, tmp_path / "spiece.model")
     (tmp_path / "config.json").write_text('{"model_type": "t5"}')
-    code = (  # in a process of its own, which has not taken the types in before
+    code = (  # use a new process, in which the protobuf types are not yet registered
         "from mlscale.tokenize.tokenizer.loading import load_tokenizer\n"
         "from transformers import AutoTokenizer\n"
         f"ours = load_tokenizer({str(file)!r}).encode('a theatre').ids_T.tolist()\n"

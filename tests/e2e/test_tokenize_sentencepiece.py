@@ -1,4 +1,4 @@
-"""SentencePiece's models read here, and ours read by SentencePiece, against itself."""
+"""Tests of SentencePiece import and export against the SentencePiece library."""
 
 import io
 import random
@@ -28,11 +28,11 @@ NOUNS = [
     "understanding", "misunderstood", "retraining", "subword", "vocabulary", "<b>", "a/b",
     "kettle",
 ]  # fmt: skip
-ODD = [
+EDGE_CASE_TEXTS = [
     "  two  spaces ", "tab\there", "caf\u00e9 \u4e2d\u6587 \U0001f642", "\ufb01ne \u2163 \u00bd",
     "a<s>b</s> <unk>", "\u2581x \u2581 y", "", " ", "the[MASK] [PAD]",
 ]  # fmt: skip
-KEPT = {"add_dummy_prefix": False, "normalization_rule_name": "identity"}
+IDENTITY_NORMALIZATION = {"add_dummy_prefix": False, "normalization_rule_name": "identity"}
 
 
 def lines(seed: int, count: int) -> list[str]:
@@ -54,12 +54,12 @@ def lines(seed: int, count: int) -> list[str]:
         {"byte_fallback": True, "vocab_size": 420},
         {"user_defined_symbols": ["the", "<x>", "ing"]},
         {"user_defined_symbols": ["th", "the", "under", "understand"]},
-        {"user_defined_symbols": ["\u2581"], **KEPT},
-        {"remove_extra_whitespaces": False, **KEPT},
+        {"user_defined_symbols": ["\u2581"], **IDENTITY_NORMALIZATION},
+        {"remove_extra_whitespaces": False, **IDENTITY_NORMALIZATION},
     ],
-    ids=["plain", "bytes", "own pieces", "own in own", "prime", "all spaces"],
+    ids=["plain", "bytes", "user symbols", "nested user symbols", "prime", "all spaces"],
 )
-def test_models_cut_as_sentencepiece_cuts(
+def test_imported_model_ids_match_sentencepiece(
     kind: str, settings: dict[str, Any], tmp_path: Path
 ) -> None:
     written = io.BytesIO()
@@ -72,11 +72,11 @@ def test_models_cut_as_sentencepiece_cuts(
         **{"vocab_size": 120, **settings},
     )
     (tmp_path / "a.model").write_bytes(written.getvalue())
-    theirs = spm.SentencePieceProcessor(model_proto=written.getvalue())
-    found = load_tokenizer(tmp_path / "a.model")
-    for line in [*lines(1, 500), *ODD]:
-        ids = found.backend.encode(line, add_special_tokens=False).ids
-        assert ids == theirs.encode(line), line
+    reference = spm.SentencePieceProcessor(model_proto=written.getvalue())
+    tokenizer = load_tokenizer(tmp_path / "a.model")
+    for line in [*lines(1, 500), *EDGE_CASE_TEXTS]:
+        ids = tokenizer.backend.encode(line, add_special_tokens=False).ids
+        assert ids == reference.encode(line), line
 
 
 def write(variant: Variant, folder: Path) -> Path:
@@ -88,35 +88,37 @@ def write(variant: Variant, folder: Path) -> Path:
 
 
 @pytest.mark.parametrize("spaces", ["default", "prime"])
-def test_sentencepiece_cuts_as_exported(spaces: str, tmp_path: Path) -> None:
+def test_exported_model_ids_match_in_sentencepiece(spaces: str, tmp_path: Path) -> None:
     variant = Variant(model="unigram", spaces=spaces)  # type: ignore[arg-type]
     folder, file = write(variant, tmp_path), tmp_path / "ours.model"
     for path in (file, tmp_path / "ours.vocab"):
         config = ExportConfig(tokenizer=folder, file=path)
         export(config, Run("tokenize.export", config))
-    theirs, ours = spm.SentencePieceProcessor(model_file=str(file)), load_tokenizer(folder)
+    reference, tokenizer = spm.SentencePieceProcessor(model_file=str(file)), load_tokenizer(folder)
     for line in [*lines(1, 500), "  the  bandit ", " ", "", "un\ttrained"]:
-        ids = ours.encode(line).ids_T.tolist()
-        assert ids == theirs.encode(line), line
-        assert theirs.decode(ids) == line
-    assert (theirs.pad_id(), theirs.unk_id()) == (0, 1)
+        ids = tokenizer.encode(line).ids_T.tolist()
+        assert ids == reference.encode(line), line
+        assert reference.decode(ids) == line
+    assert (reference.pad_id(), reference.unk_id()) == (0, 1)
     listed = (tmp_path / "ours.vocab").read_text().split("\n")[:-1]
-    pieces = [theirs.id_to_piece(number) for number in range(len(theirs))]
-    shown = {"\t": "<0x09>", "\n": "<0x0A>"}
-    assert [one.split("\t")[0] for one in listed] == [shown.get(one, one) for one in pieces]
+    pieces = [reference.id_to_piece(number) for number in range(len(reference))]
+    escapes = {"\t": "<0x09>", "\n": "<0x0A>"}
+    assert [entry.split("\t")[0] for entry in listed] == [
+        escapes.get(entry, entry) for entry in pieces
+    ]
 
 
 @pytest.mark.parametrize(
     ("variant", "reason"),
     [
-        (Variant(model="bpe", spaces="prime"), "merges whatever makes a piece"),
-        (Variant(model="wordpiece", spaces="default"), "has no WordPiece"),
-        (Variant(model="unigram", spaces="removed"), "cannot leave spaces out"),
-        (Variant(model="unigram", spaces="prime", normalise="nfkc"), "its nfkc is another one"),
+        (Variant(model="bpe", spaces="prime"), "merges any pair"),
+        (Variant(model="wordpiece", spaces="default"), "does not support WordPiece"),
+        (Variant(model="unigram", spaces="removed"), "cannot remove spaces"),
+        (Variant(model="unigram", spaces="prime", normalise="nfkc"), "nfkc normalization"),
     ],
-    ids=lambda one: one if isinstance(one, str) else f"{one.model}-{one.spaces}",
+    ids=lambda value: value if isinstance(value, str) else f"{value.model}-{value.spaces}",
 )
-def test_what_would_be_cut_in_another_way_is_refused(
+def test_export_rejects_variants_sentencepiece_cannot_reproduce(
     variant: Variant, reason: str, tmp_path: Path
 ) -> None:
     config = ExportConfig(tokenizer=write(variant, tmp_path), file=tmp_path / "a.model")
@@ -125,19 +127,19 @@ def test_what_would_be_cut_in_another_way_is_refused(
     assert not config.file.exists()
 
 
-def test_what_is_no_model_is_refused(tmp_path: Path) -> None:
+def test_invalid_sentencepiece_file_and_export_suffix_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.model").write_bytes(b"no model")
-    with pytest.raises(UserError, match="is no SentencePiece model"):
+    with pytest.raises(UserError, match="is not a SentencePiece model"):
         load_tokenizer(tmp_path / "a.model")
-    with pytest.raises(UserError, match=r"ends in neither \.model nor \.vocab"):
+    with pytest.raises(UserError, match=r"must end in \.model or \.vocab"):
         ExportConfig(tokenizer=tmp_path, file=tmp_path / "a.json")
 
 
-def test_another_library_may_have_brought_the_types_of_messages() -> None:
+def test_create_model_proto_reuses_types_registered_by_sentencepiece() -> None:
     script = (
         "import sentencepiece.sentencepiece_model_pb2\n"
         "from mlscale.tokenize.tokenizer.sentencepiece_import import create_model_proto\n"
-        "print(len(new_model().SerializeToString()))"
+        "print(len(create_model_proto().SerializeToString()))"
     )
     command = [sys.executable, "-c", script]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "0\n"

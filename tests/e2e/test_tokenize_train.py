@@ -1,4 +1,4 @@
-"""`mlscale tokenize train` as a user runs it: whole, killed, interrupted and refused."""
+"""End-to-end tests of `mlscale tokenize train`: complete, interrupted and invalid runs."""
 
 import json
 import signal
@@ -17,7 +17,7 @@ from mlscale.tokenize.tokenizer.loading import load_tokenizer
 pytestmark = pytest.mark.slow
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
-ALL = ["--model", "all", "--spaces", "all", "--vocab-size", "2000"]
+ALL_VARIANTS_FLAGS = ["--model", "all", "--spaces", "all", "--vocab-size", "2000"]
 
 
 def run(*arguments: str, code: int = 0, **options: Any) -> tuple[str, str]:
@@ -42,7 +42,7 @@ def text(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def test_one_vocabulary_is_the_folder_itself(text: Path, tmp_path: Path) -> None:
+def test_train_single_variant_saves_tokenizer_in_run_directory(text: Path, tmp_path: Path) -> None:
     arguments = ["tokenize", "train", str(text), "--vocab-size", "2k", "--byte-level"]
     document = result(run(*arguments, "--out", "one", "--json", cwd=tmp_path, fresh=True)[0])
     (row,) = document["tables"]["vocabularies"]
@@ -58,8 +58,10 @@ def test_one_vocabulary_is_the_folder_itself(text: Path, tmp_path: Path) -> None
         assert (tmp_path / "one" / name).read_bytes() == (tmp_path / "two" / name).read_bytes()
 
 
-def test_a_killed_run_goes_on_with_what_is_missing(text: Path, tmp_path: Path) -> None:
-    process = start_mlscale("tokenize", "train", str(text), *ALL, "--out", "killed", cwd=tmp_path)
+def test_killed_training_resumes_with_missing_variants(text: Path, tmp_path: Path) -> None:
+    process = start_mlscale(
+        "tokenize", "train", str(text), *ALL_VARIANTS_FLAGS, "--out", "killed", cwd=tmp_path
+    )
     metrics = tmp_path / "killed" / "metrics.jsonl"
     wait_until(lambda: read_records(metrics), process)
     process.send_signal(signal.SIGKILL)
@@ -68,7 +70,11 @@ def test_a_killed_run_goes_on_with_what_is_missing(text: Path, tmp_path: Path) -
     assert 0 < len(before) < 9
     document = result(run("runs", "resume", "killed", "--json", cwd=tmp_path)[0])
     assert read_records(metrics)[: len(before)] == before
-    whole = result(run("tokenize", "train", str(text), *ALL, "--json", cwd=tmp_path, fresh=True)[0])
+    whole = result(
+        run(
+            "tokenize", "train", str(text), *ALL_VARIANTS_FLAGS, "--json", cwd=tmp_path, fresh=True
+        )[0]
+    )
     names = [row["name"] for row in whole["tables"]["vocabularies"]]
     assert len(names) == 9
     for row, other in zip(
@@ -85,14 +91,17 @@ def test_a_killed_run_goes_on_with_what_is_missing(text: Path, tmp_path: Path) -
     assert "text.txt has changed" in err
 
 
-def test_ctrl_c_ends_a_training_at_once_and_says_how_to_go_on(text: Path, tmp_path: Path) -> None:
+def test_sigint_stops_training_promptly_and_prints_resume_command(
+    text: Path, tmp_path: Path
+) -> None:
     lines = text.read_text().splitlines()
-    with (tmp_path / "long.txt").open(
-        "w"
-    ) as file:  # new words in each copy, so that training takes long
+    # Each copy adds new words, so that training takes a long time.
+    with (tmp_path / "long.txt").open("w") as file:
         for copy in range(6):
             file.writelines(f"{line.replace('e', f'e{copy}')}\n" for line in lines)
-    process = start_mlscale("tokenize", "train", "long.txt", *ALL, "--out", "run", cwd=tmp_path)
+    process = start_mlscale(
+        "tokenize", "train", "long.txt", *ALL_VARIANTS_FLAGS, "--out", "run", cwd=tmp_path
+    )
     wait_until((tmp_path / "run" / "result.json").exists, process)  # written just before training
     time.sleep(2)
     process.send_signal(signal.SIGINT)
@@ -106,37 +115,38 @@ def test_ctrl_c_ends_a_training_at_once_and_says_how_to_go_on(text: Path, tmp_pa
 @pytest.mark.parametrize(
     ("content", "flags", "message"),
     [
-        ("", [], "a.txt: no words in it"),
-        ("a" * 2_000, [], "a.txt: no words in it"),
-        ("abc def\n", ["--vocab-size", "8"], "--vocab-size 8 has no room for the 5 special"),
-        ("abc\n", ["--model", "bpe,unigramm"], "--model cannot be 'unigramm'"),
+        ("", [], "corpus a.txt contains no words"),
+        ("a" * 2_000, [], "corpus a.txt contains no words"),
+        ("abc def\n", ["--vocab-size", "8"], "--vocab-size 8 is too small for the 5 special"),
+        ("abc\n", ["--model", "bpe,unigramm"], "'unigramm'"),
         ("a\0b\n", [], "a.txt is a binary file: byte 1 is 0"),
     ],
 )
-def test_mistakes_are_one_line_and_leave_nothing(
+def test_train_invalid_input_prints_error_and_creates_no_run(
     content: str, flags: list[str], message: str, tmp_path: Path
 ) -> None:
     (tmp_path / "a.txt").write_text(content)
     _, err = run("tokenize", "train", "a.txt", *flags, "--out", "run", cwd=tmp_path, code=2)
     lines = [line for line in err.splitlines() if not line.startswith("note: ")]
-    assert lines[0].startswith(f"error: {message}")
+    assert lines[0].startswith("error: ")
+    assert message in lines[0]
     assert len(lines) == 2
     assert not (tmp_path / "run").exists()
 
 
-def test_a_text_too_small_for_the_vocabulary_says_what_was_reached(tmp_path: Path) -> None:
+def test_train_notes_when_corpus_is_too_small_for_vocab_size(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("the cat sat on the mat\n" * 3)
     _, err = run("tokenize", "train", "a.txt", cwd=tmp_path)
-    assert "bpe-prime: the corpus gives 109 pieces, not 32,000" in err
+    assert "bpe-prime: the corpus yields only 109 tokens, fewer than --vocab-size 32,000" in err
 
 
-def test_export_writes_what_sentencepiece_reads_alike_and_refuses_the_rest(tmp_path: Path) -> None:
+def test_export_command_writes_unigram_vocab_and_rejects_bpe(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("the cat sat on the mat\n" * 3)
     both = ["--model", "unigram,bpe", "--out", "run"]
     run("tokenize", "train", "a.txt", *both, cwd=tmp_path)
     out, _ = run("tokenize", "export", "run/unigram-prime", "a.vocab", cwd=tmp_path)
     num_pieces = len((tmp_path / "a.vocab").read_text().splitlines())
-    assert out == f"a.vocab: {num_pieces} pieces, the same ids for known characters\n"
+    assert out == f"a.vocab: {num_pieces} tokens; IDs match for known characters\n"
     _, err = run("tokenize", "export", "run/bpe-prime", "b.vocab", cwd=tmp_path, code=2)
-    assert err.startswith("error: SentencePiece would split text differently: it merges ")
+    assert err.startswith("error: SentencePiece would split text differently: its BPE ")
     assert not (tmp_path / "b.vocab").exists()

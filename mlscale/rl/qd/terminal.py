@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 
 def summarize_run(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what the archive is worth."""
+    """Summarize the archive's QD-score, coverage and maximum fitness."""
     metrics, protocol = document["metrics"], document["protocol"]
     if not metrics:
         return
-    yield metrics_table(metrics)
+    yield metrics_table(metrics, labels={"qd_score": "QD-score"})
     yield (
         f"{protocol['task']}, {protocol['search']}: {protocol['evaluations']:,} evaluations in "
         f"{protocol['generations']:,} generations, {protocol['cells']:,} cells"
@@ -29,7 +29,7 @@ def summarize_run(document: Document) -> Iterator[SummaryBlock]:
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the batch sizes side by side, and what they show."""
+    """Summarize the final archive at each batch size, and the conclusions."""
     from mlscale.rl.qd.study.report import batches_table
 
     tables = document["tables"]

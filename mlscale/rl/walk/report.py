@@ -47,7 +47,9 @@ METRIC_TITLES = {
     "tracking": "velocity tracking",
     "slope_level": "slope level",
     "speed_at_0.5": "speed at 0.5 m/s command",
-    "fell": "robots that fell",
+    "fell": "falls",
+    "steepest_up": "steepest uphill slope",
+    "steepest_down": "steepest downhill slope",
 }
 DEMO_SLOPES = {"10 degrees uphill": 10, "10 degrees downhill": -10}
 SLOPE_DEMO_COMMANDS = (Command(text="forward at 0.5 m/s", velocity_3=(0.5, 0, 0), length_s=8),)

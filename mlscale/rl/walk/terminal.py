@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the numbers of a training run."""
+    """Summarize a training run's final metrics, sample count and CPU time."""
     yield from _summarize_metrics(document)
     protocol = document["protocol"]
     yield (
-        f"{protocol['samples']:,} steps, {protocol['robots_x_steps']} an update: "
+        f"{protocol['samples']:,} steps ({protocol['robots_x_steps']} per update), "
         f"{protocol['cpu_s']:,.0f} CPU seconds in {document['elapsed_s']:,.0f} s"
     )
 
 
 def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize an evaluation, with a line for each slope."""
+    """Summarize an evaluation, with one row per slope."""
     from mlscale.rl.walk.evaluate import slopes_table
 
     yield from _summarize_metrics(document)
@@ -35,23 +35,23 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
     if rows:
         yield ""
         yield short_table(slopes_table(rows))
-        yield f"a slope is managed where {protocol['managed_slopes']}"
+        yield f"a slope passes if {protocol['managed_slopes']}"
 
 
 def summarize_watch(document: Document) -> Iterator[SummaryBlock]:
-    """Say what the film is like."""
-    film = document["tables"]["film"]
-    yield f"{document['artifacts'][0]}: {film['length_s']:.1f} s"
+    """Summarize the recorded video's file name and duration."""
+    video = document["tables"]["film"]
+    yield f"{document['artifacts'][0]}: {video['length_s']:.1f} s"
 
 
 def summarize_export(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what a controller has to know."""
+    """List the controller metadata of the exported ONNX policy."""
     for name, text in document["tables"]["metadata"].items():
         yield StyledText(f"{name}: {text}", wrap=False)
 
 
 def summarize_study(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize a line for each number of robots."""
+    """Summarize the results for each number of parallel environments."""
     from mlscale.rl.walk.study.report import splits_table
 
     rows = document["tables"].get("splits")
@@ -60,6 +60,6 @@ def summarize_study(document: Document) -> Iterator[SummaryBlock]:
 
 
 def _summarize_metrics(document: Document) -> Iterator[SummaryBlock]:
-    from mlscale.rl.walk.report import in_short
+    from mlscale.rl.walk.report import METRIC_TITLES, in_short
 
-    yield metrics_table(document["metrics"], in_short)
+    yield metrics_table(document["metrics"], in_short, labels=METRIC_TITLES)

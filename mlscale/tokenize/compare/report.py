@@ -15,8 +15,12 @@ from mlscale.tokenize.compare.figures import (
     plot_f1_by_vocab_size,
     plot_token_lengths,
 )
-from mlscale.tokenize.compare.results import FINDING_LABELS, MODEL_TITLES
-from mlscale.tokenize.evaluation.report import build_boundary_table, build_text_metrics_table
+from mlscale.tokenize.compare.results import MODEL_TITLES
+from mlscale.tokenize.evaluation.report import (
+    FINDING_LABELS,
+    build_boundary_table,
+    build_text_metrics_table,
+)
 from mlscale.tokenize.explorer.pack import build_explorer_widget, is_explorer_supported
 
 if TYPE_CHECKING:

@@ -32,14 +32,6 @@ if TYPE_CHECKING:
 
 MODEL_TITLES = {"bpe": "BPE", "wordpiece": "WordPiece", "unigram": "Unigram"}
 FINDING_KEYS = {"f1": "boundaries, F1", "prefix_f1": "prefixes, F1", "suffix_f1": "suffixes, F1"}
-FINDING_LABELS = {
-    "boundaries, F1": "boundary F1",
-    "prefixes, F1": "prefix F1",
-    "suffixes, F1": "suffix F1",
-    "tokens": "token count",
-    "there twice": "redundancy",
-}
-"""Display label of each stored key of a finding's `sentences`."""
 
 
 class PairChangeRow(TypedDict):

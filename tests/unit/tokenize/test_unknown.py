@@ -1,4 +1,4 @@
-"""Every kind of tokenizer tells what stands for letters it does not know."""
+"""Tests that every kind of tokenizer reports its unknown token ID."""
 
 from __future__ import annotations
 
@@ -21,14 +21,16 @@ MODELS: list[tuple[dict[str, Any], int | None]] = [
 ]
 
 
-@pytest.mark.parametrize(("model", "number"), MODELS)
-def test_others(model: dict[str, Any], number: int | None, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("model", "unk_id"), MODELS)
+def test_unk_id_of_third_party_tokenizers(
+    model: dict[str, Any], unk_id: int | None, tmp_path: Path
+) -> None:
     path = tmp_path / "tokenizer.json"
     path.write_text(json.dumps({"version": "1.0", "added_tokens": [], "model": model}))
-    assert load_tokenizer(path).unk_id == number
+    assert load_tokenizer(path).unk_id == unk_id
 
 
-def test_ours() -> None:
+def test_unk_id_of_mlscale_tokenizers() -> None:
     scored = Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, "a"), scores=(0.0,) * 5 + (-1.0,))
     for vocabulary in (scored, Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, "a"))):
         variant = Variant(model=vocabulary.model, spaces="prime")

@@ -1,4 +1,4 @@
-"""What is said of a change is what its numbers are."""
+"""Tests of the sentences that summarize a tokenizer comparison."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ def change(value: float, ci95: tuple[float, float] | None) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("found", "sentence"),
+    ("difference", "sentence"),
     [
-        (change(0.1, (0.08, 0.12)), "30 % to 40 %, +10.0 points (95 % interval +8.0 to +12.0)"),
-        (change(0.1, (-0.01, 0.12)), f"no clear change (95 % interval {MINUS}1.0 to +12.0)"),
-        (change(-0.1, (-0.2, -0.05)), f", {MINUS}10.0 points (95 % interval {MINUS}20.0 to"),
+        (change(0.1, (0.08, 0.12)), "30 % to 40 %, +10.0 points (95% CI +8.0 to +12.0)"),
+        (change(0.1, (-0.01, 0.12)), f"no significant change (95% CI {MINUS}1.0 to +12.0)"),
+        (change(-0.1, (-0.2, -0.05)), f", {MINUS}10.0 points (95% CI {MINUS}20.0 to"),
         (change(0.1, None), "30 % to 40 %, +10.0 points"),
     ],
 )
-def test_a_change_is_clear_where_its_interval_is_on_one_side(
-    found: dict[str, Any], sentence: str
+def test_format_metric_change_is_significant_only_if_ci_excludes_zero(
+    difference: dict[str, Any], sentence: str
 ) -> None:
-    said = (
-        format_metric_change(0.3, 0.4, found)
+    text = (
+        format_metric_change(0.3, 0.4, difference)
         .replace("\N{NO-BREAK SPACE}", " ")
         .replace("30.0", "30")
     )
-    assert sentence in said.replace("40.0", "40")
+    assert sentence in text.replace("40.0", "40")
 
 
 def row(f1: float, kept: int, removed: int, redundancy: float) -> dict[str, Any]:
@@ -43,13 +43,13 @@ def row(f1: float, kept: int, removed: int, redundancy: float) -> dict[str, Any]
     }
 
 
-def test_only_one_size_is_told_of() -> None:
+def test_summarize_findings_covers_only_requested_vocab_size() -> None:
     rows = [row(0.3, 100, 100, 0.1), row(0.4, 150, 95, 0.0)] * 2
     changes = [
         {"model": "bpe", "size": size, "golds": {"g": {"f1": change(0.1, None)}}} for size in (9, 5)
     ]
-    (found,) = summarize_findings(rows, changes, 9)
-    assert found["size"] == 9
-    said = {k: v.replace("\N{NO-BREAK SPACE}", " ") for k, v in found["sentences"].items()}
-    assert said["tokens"] == "5.0 % fewer without those of spaces, 50 % more with them"
-    assert said["there twice"] == "10.0 % of pieces, with and without a mark; then none"
+    (finding,) = summarize_findings(rows, changes, 9)
+    assert finding["size"] == 9
+    sentences = {k: v.replace("\N{NO-BREAK SPACE}", " ") for k, v in finding["sentences"].items()}
+    assert sentences["tokens"] == "5.0 % fewer without space tokens, 50 % more with them"
+    assert sentences["there twice"] == "10.0 % of tokens are duplicates with markers, none without"

@@ -1,4 +1,4 @@
-"""The default corpus: collected once, in one order, from sources of any quality."""
+"""Tests of the default corpus of package docstrings: ordering, caching and invalid sources."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ SOURCES = {
 
 @pytest.fixture
 def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PackageSelection:
-    """Return a package of its own in a cache of its own."""
+    """Create a temporary package and an empty cache directory."""
     for name, source in {"__init__.py": "", **SOURCES}.items():
         path = tmp_path / "packages" / "mlscale_made_up" / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -35,31 +35,34 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PackageSelection
     return PackageSelection(versions={"mlscale_made_up": "1.0"}, missing=())
 
 
-def test_strings_come_once_in_the_order_of_files_and_are_kept(package: PackageSelection) -> None:
-    told: list[tuple[int, int]] = []
-    path = get_docstring_corpus_file(package, lambda done, total: told.append((done, total)))
+def test_docstring_corpus_is_deduplicated_ordered_and_cached(package: PackageSelection) -> None:
+    progress: list[tuple[int, int]] = []
+    path = get_docstring_corpus_file(package, lambda done, total: progress.append((done, total)))
     text = path.read_text()
     assert text == "Of a.\n\nIndented.\n\nTwice.\n\nOf b.\n\nOf c.\n\n"
-    assert told[-1] == (6, 6)
-    told.clear()
+    assert progress[-1] == (6, 6)
+    progress.clear()
     assert (
-        get_docstring_corpus_file(package, lambda done, total: told.append((done, total))) == path
+        get_docstring_corpus_file(package, lambda done, total: progress.append((done, total)))
+        == path
     )
-    assert told == []
+    assert progress == []
     other = PackageSelection(versions={"mlscale_made_up": "1.1"}, missing=())
     assert get_docstring_corpus_file(other, lambda done, total: None) != path
 
 
-def test_packages_that_are_not_there_are_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_find_packages_reports_missing_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(docstrings, "version_of", lambda name: None if name == "torch" else "1.0")
-    found = find_packages("docstrings")
-    assert found.missing == ("torch",)
-    assert list(found.versions) == [one for one in docstrings.DOCSTRING_PACKAGES if one != "torch"]
+    packages = find_packages("docstrings")
+    assert packages.missing == ("torch",)
+    assert list(packages.versions) == [
+        package for package in docstrings.DOCSTRING_PACKAGES if package != "torch"
+    ]
     with pytest.raises(UserError, match="torch is not installed"):
         find_packages("docstrings:numpy,torch")
 
 
-def test_a_cache_that_cannot_be_written_is_one_line(
+def test_docstring_corpus_reports_unwritable_cache_directory(
     package: PackageSelection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_text("")
@@ -69,7 +72,7 @@ def test_a_cache_that_cannot_be_written_is_one_line(
     assert "XDG_CACHE_HOME" in str(caught.value.hint)
 
 
-def test_a_corpus_of_packages_says_their_versions(
+def test_docstring_corpus_source_records_package_versions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "kept.txt").write_text("Some text.\n")

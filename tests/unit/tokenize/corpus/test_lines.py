@@ -1,4 +1,4 @@
-"""Bytes of any cut into whole lines of text, and what is no text."""
+"""Tests of decoding arbitrary byte chunks into blocks of whole lines."""
 
 from pathlib import Path
 
@@ -11,11 +11,11 @@ from mlscale.core.errors import UserError
 from mlscale.tokenize.corpus.config import TextReadOptions
 from mlscale.tokenize.corpus.records import iter_line_blocks, iter_utf8_chunks
 
-CUT = TextReadOptions(long_lines="cut", max_line_bytes=10)
+SPLIT_LONG_LINES = TextReadOptions(long_lines="cut", max_line_bytes=10)
 
 
-def read(data: bytes, at_once: int = 4, rules: TextReadOptions | None = None) -> list[str]:
-    chunks = [data[first : first + at_once] for first in range(0, len(data), at_once)]
+def read(data: bytes, chunk_size: int = 4, rules: TextReadOptions | None = None) -> list[str]:
+    chunks = [data[first : first + chunk_size] for first in range(0, len(data), chunk_size)]
     return list(iter_line_blocks(chunks, rules or TextReadOptions(), "a.txt"))
 
 
@@ -23,14 +23,14 @@ def read(data: bytes, at_once: int = 4, rules: TextReadOptions | None = None) ->
     st.text(st.characters(exclude_characters="\0\ufeff", exclude_categories=["Cs"])),
     st.integers(1, 9),
 )
-def test_all_text_comes_out_in_blocks_of_whole_lines(text: str, at_once: int) -> None:
-    blocks = read(text.encode(), at_once)
+def test_iter_line_blocks_yields_all_text_in_whole_lines(text: str, chunk_size: int) -> None:
+    blocks = read(text.encode(), chunk_size)
     assert "".join(blocks) == text
     assert all(block.endswith("\n") for block in blocks[:-1])
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_lines_of_old_macs_end_in_a_carriage_return(encoding: str, tmp_path: Path) -> None:
+def test_iter_utf8_chunks_converts_bare_carriage_returns(encoding: str, tmp_path: Path) -> None:
     path = tmp_path / "t.txt"
     path.write_bytes("one\rtwo\r".encode(encoding))
     assert (
@@ -41,13 +41,13 @@ def test_lines_of_old_macs_end_in_a_carriage_return(encoding: str, tmp_path: Pat
     assert b"".join(chunks) == b"50 %\r100 %\ndone\n"
 
 
-def test_a_byte_order_mark_is_no_text_and_counts_as_bytes() -> None:
+def test_iter_line_blocks_strips_bom_but_counts_its_bytes() -> None:
     assert read(b"\xef\xbb\xbfa\n") == ["a\n"]
     with pytest.raises(UserError, match="byte 5 is 0xff"):
         read(b"\xef\xbb\xbfa\n\xff\n")
 
 
-def test_the_first_byte_that_is_no_text_is_named_from_the_start_of_the_file() -> None:
+def test_iter_line_blocks_reports_file_offset_of_invalid_byte() -> None:
     with pytest.raises(UserError, match=r"a\.txt is not UTF-8: byte 9 is 0xe9") as caught:
         read("ab\ncd\nef\xe9\n".encode("latin-1").replace(b"ef", b"efg"))
     assert "--errors replace" in str(caught.value.hint)
@@ -56,20 +56,20 @@ def test_the_first_byte_that_is_no_text_is_named_from_the_start_of_the_file() ->
         read(b"ab\ncdef\0")
 
 
-def test_a_line_too_long_is_refused_by_its_number() -> None:
+def test_iter_line_blocks_rejects_overlong_line_with_its_number() -> None:
     rules = TextReadOptions(max_line_bytes=10)
     assert "".join(read(b"a\n" + b"b" * 10 + b"\nc\n", rules=rules)) == "a\nbbbbbbbbbb\nc\n"
-    for at_once in (3, 100):
+    for chunk_size in (3, 100):
         with pytest.raises(UserError, match="line 2 is longer than 10 bytes"):
-            read(b"a\n" + b"b" * 11 + b"\nc\n", at_once, rules)
+            read(b"a\n" + b"b" * 11 + b"\nc\n", chunk_size, rules)
 
 
-def test_a_line_too_long_is_cut_after_spaces_and_never_inside_characters() -> None:
-    blocks = read(b"one two three four five six", 5, CUT)
+def test_iter_line_blocks_splits_long_lines_at_spaces_or_char_boundaries() -> None:
+    blocks = read(b"one two three four five six", 5, SPLIT_LONG_LINES)
     assert "".join(blocks) == "one two three four five six"
     assert all(block.endswith(" ") for block in blocks[:-1])
     assert all(len(block) <= 15 for block in blocks)
     wide = "\u4e2d" * 20
-    blocks = read(wide.encode(), 5, CUT)
+    blocks = read(wide.encode(), 5, SPLIT_LONG_LINES)
     assert "".join(blocks) == wide
     assert len(blocks) > 3

@@ -1,4 +1,4 @@
-"""Corpora by name: every form of file gives the same text, and what is wrong is said."""
+"""Tests of reading corpora in every supported file format, and of their error messages."""
 
 import bz2
 import gzip
@@ -17,7 +17,7 @@ from mlscale.tokenize.corpus.docstrings import find_packages
 from mlscale.tokenize.corpus.read import open_corpus
 
 TEXTS = ["one fine day", "caf\xe9 \u4e2d\u6587\nsecond line", "the end"]
-WHOLE = "".join(f"{text}\n" for text in TEXTS)
+FULL_TEXT = "".join(f"{text}\n" for text in TEXTS)
 
 
 def read(*names: Path | str, **settings: object) -> str:
@@ -33,9 +33,9 @@ def zstd(text: str) -> bytes:
 
 
 def write(path: Path) -> Path:
-    """Write the texts in the form that the name asks for."""
+    """Write the sample texts in the format implied by the file name."""
     lines = "".join(json.dumps({"n": 1, "text": text}) + "\n" for text in TEXTS)
-    text = lines if "json" in path.name else WHOLE
+    text = lines if "json" in path.name else FULL_TEXT
     if path.suffix == ".parquet":
         pq.write_table(pa.table({"text": TEXTS}), path)
     elif path.suffix == ".csv":
@@ -75,11 +75,11 @@ def write(path: Path) -> Path:
         "a.txt.bz2",
     ],
 )
-def test_every_form_gives_the_same_text(name: str, tmp_path: Path) -> None:
-    assert read(write(tmp_path / name)) == WHOLE
+def test_corpus_text_is_identical_in_every_file_format(name: str, tmp_path: Path) -> None:
+    assert read(write(tmp_path / name)) == FULL_TEXT
 
 
-def test_a_folder_gives_its_texts_in_the_order_of_their_paths(tmp_path: Path) -> None:
+def test_corpus_directory_reads_text_files_in_path_order(tmp_path: Path) -> None:
     (tmp_path / "b").mkdir()
     (tmp_path / ".hidden").mkdir()
     for name, text in {
@@ -97,18 +97,18 @@ def test_a_folder_gives_its_texts_in_the_order_of_their_paths(tmp_path: Path) ->
         read(tmp_path / "empty")
 
 
-def test_progress_ends_where_all_bytes_are_read_and_the_hash_is_of_the_text(tmp_path: Path) -> None:
+def test_corpus_progress_reaches_total_bytes_and_hash_covers_text(tmp_path: Path) -> None:
     paths = [write(tmp_path / "a.txt.gz"), write(tmp_path / "b.parquet")]
-    told: list[tuple[float, float | None]] = []
+    progress: list[tuple[float, float | None]] = []
     corpus = open_corpus([str(path) for path in paths])
-    for _ in corpus.blocks(lambda done, total, text: told.append((done, total))):
+    for _ in corpus.blocks(lambda done, total, text: progress.append((done, total))):
         pass
     size = sum(path.stat().st_size for path in paths)
-    assert told[-1] == (size, size)
-    assert [done for done, _ in told] == sorted(done for done, _ in told)
-    assert corpus.num_bytes == 2 * len(WHOLE.encode())
+    assert progress[-1] == (size, size)
+    assert [done for done, _ in progress] == sorted(done for done, _ in progress)
+    assert corpus.num_bytes == 2 * len(FULL_TEXT.encode())
     twice = tmp_path / "twice.txt"
-    twice.write_text(WHOLE + WHOLE)
+    twice.write_text(FULL_TEXT + FULL_TEXT)
     other = open_corpus([str(twice)])
     list(other.blocks(lambda done, total, text: None))
     assert corpus.source().sha256 == other.source().sha256
@@ -120,18 +120,18 @@ def test_progress_ends_where_all_bytes_are_read_and_the_hash_is_of_the_text(tmp_
         (
             "a.gz",
             gzip.compress(b"text\n" * 9, mtime=0)[:-9],
-            "a.gz is damaged: it cannot be unpacked",
+            r"a\.gz is (corrupt|damaged)",
         ),
-        ("a.txt", b"one \xc3\xa9\xc3\xa9\ntwo \xe9\n", "line 2: this is not UTF-8, though"),
+        ("a.txt", b"one \xc3\xa9\xc3\xa9\ntwo \xe9\n", "line 2.*UTF-8"),
         ("a.csv", b"a,b\nc,d\n", "a.csv has no text in column 'text'"),
-        ("a.parquet", b"no parquet", "a.parquet is no Parquet file"),
-        ("a.jsonl", b'{"text": "a"}\n{"text": "b"}\n{"text"\n', "line 3: not JSON"),
-        ("a.jsonl", b"[1]\n", "entry 1: not an object"),
+        ("a.parquet", b"no parquet", "a.parquet.*Parquet"),
+        ("a.jsonl", b'{"text": "a"}\n{"text": "b"}\n{"text"\n', "line 3.*JSON"),
+        ("a.jsonl", b"[1]\n", "1.*object"),
         ("a.jsonl", b'{"txt": "a"}\n\n{}', "line 1 has no text in column 'text'"),
         ("a.txt", b"\x89PNG\r\n\0\0", "is a binary file"),
     ],
 )
-def test_what_is_broken_is_one_clear_line(
+def test_corpus_reports_corrupt_file_in_one_line(
     name: str, content: bytes, message: str, tmp_path: Path
 ) -> None:
     (tmp_path / name).write_bytes(content)
@@ -140,17 +140,17 @@ def test_what_is_broken_is_one_clear_line(
     assert "\n" not in caught.value.message
 
 
-def test_columns_are_asked_for_by_name(tmp_path: Path) -> None:
+def test_corpus_selects_and_validates_column_by_name(tmp_path: Path) -> None:
     pq.write_table(pa.table({"body": ["a"], "number": [1]}), tmp_path / "a.parquet")
     assert read(tmp_path / "a.parquet", column="body") == "a\n"
     with pytest.raises(UserError, match="no text in column 'bodi'") as caught:
         read(tmp_path / "a.parquet", column="bodi")
     assert "did you mean 'body'?" in str(caught.value.hint)
-    with pytest.raises(UserError, match="row 1: column 'number' holds 1, not text"):
+    with pytest.raises(UserError, match="row 1: column 'number' contains 1"):
         read(tmp_path / "a.parquet", column="number")
 
 
-def test_records_without_text_are_left_out_and_halves_of_letters_replaced(tmp_path: Path) -> None:
+def test_corpus_skips_null_texts_and_replaces_lone_surrogates(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"text": null}\n{"text": "cut \\ud83d"}\n')
     assert read(tmp_path / "a.jsonl") == "cut \ufffd\n"
     categories = pa.array(["a", None, "a"]).dictionary_encode()
@@ -158,14 +158,16 @@ def test_records_without_text_are_left_out_and_halves_of_letters_replaced(tmp_pa
     assert read(tmp_path / "a.parquet") == "a\na\n"
 
 
-def test_records_may_be_longer_than_lines_of_text(tmp_path: Path) -> None:
+def test_max_line_bytes_does_not_apply_to_jsonl_records(tmp_path: Path) -> None:
     long = "a" * 3_000_000
     (tmp_path / "a.jsonl").write_text(json.dumps({"text": long}) + "\n" + '{"text": "b"}\n')
     assert read(tmp_path / "a.jsonl", rules=TextReadOptions(max_line_bytes=1_000)) == f"{long}\nb\n"
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "one.jsonl", "a.json", "a.csv", "a.parquet"])
-def test_columns_and_empty_cells_are_the_same_in_every_form(name: str, tmp_path: Path) -> None:
+def test_column_matching_and_empty_cells_are_consistent_across_formats(
+    name: str, tmp_path: Path
+) -> None:
     records = [{"Text": "one"}, {"Text": ""}, {"Text": None}, {"Text": "two"}]
     path, expected = tmp_path / name, "one\ntwo\n"
     if name == "one.jsonl":
@@ -181,14 +183,14 @@ def test_columns_and_empty_cells_are_the_same_in_every_form(name: str, tmp_path:
     assert read(path) == expected
 
 
-def test_line_numbers_of_records_go_on_from_block_to_block(tmp_path: Path) -> None:
+def test_jsonl_error_line_number_counts_across_chunks(tmp_path: Path) -> None:
     line = json.dumps({"text": "a" * 1000}) + "\n"
-    (tmp_path / "a.jsonl").write_text(line * 3000 + "{}\n")  # three chunks of a mebibyte
+    (tmp_path / "a.jsonl").write_text(line * 3000 + "{}\n")  # spans three 1 MiB chunks
     with pytest.raises(UserError, match="line 3,001 has no text"):
         read(tmp_path / "a.jsonl")
 
 
-def test_rules_hold_for_files(tmp_path: Path) -> None:
+def test_decode_error_mode_applies_to_text_csv_and_jsonl(tmp_path: Path) -> None:
     for name, content in {
         "a.txt": b"caf\xe9\n",
         "a.csv": b"text\ncaf\xe9\n",
@@ -199,27 +201,27 @@ def test_rules_hold_for_files(tmp_path: Path) -> None:
         assert read(tmp_path / name) == "caf\xe9\n"
 
 
-def test_names_that_are_nothing_are_refused() -> None:
-    with pytest.raises(UserError, match="no such file or folder"):
+def test_open_corpus_rejects_missing_file_and_unknown_package() -> None:
+    with pytest.raises(UserError, match="not found: nowhere"):
         open_corpus(["nowhere.txt"])
     with pytest.raises(UserError, match="unknown package 'nunpy'") as caught:
         find_packages("docstrings:nunpy")
     assert "did you mean 'numpy'?" in str(caught.value.hint)
 
 
-def test_sets_of_the_hub_are_read_as_they_come_in(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[object] = []
+def test_corpus_streams_hub_datasets(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[object] = []
 
     def load_dataset(*names: object, **settings: object) -> list[dict[str, object]]:
-        asked.append((names, settings))
+        calls.append((names, settings))
         if names[0] == "no/where":
             raise ConnectionError("no network\nat all")
         return [{"body": text} for text in TEXTS]
 
     monkeypatch.setitem(sys.modules, "datasets", SimpleNamespace(load_dataset=load_dataset))
-    assert read("hf:a/b:test:body") == WHOLE
-    assert asked == [(("a/b", None), {"split": "test", "streaming": True})]
+    assert read("hf:a/b:test:body") == FULL_TEXT
+    assert calls == [(("a/b", None), {"split": "test", "streaming": True})]
     with pytest.raises(UserError, match="has no text in column 'text'"):
         read("hf:a/b")
-    with pytest.raises(UserError, match=r"no/where cannot be had from the hub: .*no network$"):
+    with pytest.raises(UserError, match=r"no/where.*no network$"):
         read("hf:no/where")

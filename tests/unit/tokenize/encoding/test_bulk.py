@@ -1,4 +1,4 @@
-"""Ids and words are those of encoding every text whole with the tokenizer itself."""
+"""Tests that bulk encoding gives the same IDs and word flags as encoding each text whole."""
 
 from functools import cache
 from itertools import product
@@ -25,17 +25,19 @@ TEXT = (
     "the bandit in the rein, the tenth dune - the other hound\n"
     "unhinted bread, the trend and the neat date; either read there or in reunion\n"
 ) * 3
-WHITE = " \t\n\x0b\x1c\x85\xa0\u2003\u3000"
-ODD = "\0\u2581\u0301\u203f\u0e33\u00b2\U0001f600\U00020000#_[UNK]"
+WHITESPACE_CHARS = " \t\n\x0b\x1c\x85\xa0\u2003\u3000"
+EDGE_CASE_CHARS = "\0\u2581\u0301\u203f\u0e33\u00b2\U0001f600\U00020000#_[UNK]"
 TEXTS = st.lists(
     st.text(st.characters(exclude_categories=["Cs"]), min_size=1)
-    | st.text(st.sampled_from(f"{LETTERS}{LETTERS}{WHITE}{ODD}   .,-"), min_size=1),
+    | st.text(
+        st.sampled_from(f"{LETTERS}{LETTERS}{WHITESPACE_CHARS}{EDGE_CASE_CHARS}   .,-"), min_size=1
+    ),
     min_size=1,
 )
 
 
 @cache
-def trained(
+def train_tokenizer(
     model: str, spaces: str, *, byte_level: bool = False, normalise: UnicodeNormalization = "none"
 ) -> Tokenizer:
     words = Words()
@@ -49,14 +51,16 @@ def trained(
     return tokenizer_from(variant, train_vocabulary(variant, words, 560 if byte_level else 70))
 
 
-def check_equal(tokenizer: Tokenizer, texts: list[str]) -> None:
+def assert_matches_whole_text_encoding(tokenizer: Tokenizer, texts: list[str]) -> None:
     data = b"".join(START + text.encode() for text in texts)
     for stream in STREAMS:
         coded = coder_for(tokenizer, stream).code(data)
         whole = tokenizer.encode_batch(texts, stream=stream)
-        assert coded.ids().tolist() == [one for text in whole for one in text.ids_T]
-        assert coded.word_starts().tolist() == [one for text in whole for one in text.start_T]
-        assert coded.in_word_mask().tolist() == [one >= 0 for text in whole for one in text.word_T]
+        assert coded.ids().tolist() == [value for text in whole for value in text.ids_T]
+        assert coded.word_starts().tolist() == [value for text in whole for value in text.start_T]
+        assert coded.in_word_mask().tolist() == [
+            value >= 0 for text in whole for value in text.word_T
+        ]
         assert (
             coded.starts_S.tolist() == np.cumsum([0, *(len(t.ids_T) for t in whole)])[:-1].tolist()
         )
@@ -68,50 +72,54 @@ def check_equal(tokenizer: Tokenizer, texts: list[str]) -> None:
 @pytest.mark.parametrize("byte_level", [False, True])
 @pytest.mark.parametrize(("model", "spaces"), list(product(MODELS, SPACES)))
 @given(texts=TEXTS)
-def test_any_text(model: str, spaces: str, byte_level: bool, texts: list[str]) -> None:
-    check_equal(trained(model, spaces, byte_level=byte_level), texts)
+def test_bulk_encoder_matches_whole_text_encoding(
+    model: str, spaces: str, byte_level: bool, texts: list[str]
+) -> None:
+    assert_matches_whole_text_encoding(train_tokenizer(model, spaces, byte_level=byte_level), texts)
 
 
 @pytest.mark.parametrize("normalise", ["nfc", "nfkc"])
 @pytest.mark.parametrize("spaces", SPACES)
 @given(texts=TEXTS)
-def test_unicode_forms(spaces: str, normalise: UnicodeNormalization, texts: list[str]) -> None:
-    check_equal(trained("bpe", spaces, normalise=normalise), texts)
+def test_bulk_encoder_matches_with_unicode_normalization(
+    spaces: str, normalise: UnicodeNormalization, texts: list[str]
+) -> None:
+    assert_matches_whole_text_encoding(train_tokenizer("bpe", spaces, normalise=normalise), texts)
 
 
-def test_many_and_long_units() -> None:
-    """More units than the table has room for at first, of all lengths about that of a key."""
+def test_bulk_encoder_handles_table_growth_and_long_units() -> None:
+    """Use more units than the initial table capacity, with lengths around the key size."""
     text = " ".join(f"{number:x}" * (1 + number % 7) for number in range(17_000))
-    tokenizer = trained("wordpiece", "prime")
+    tokenizer = train_tokenizer("wordpiece", "prime")
     coded = coder_for(tokenizer, "kept").code(START + text.encode())
     assert coded.ids().tolist() == tokenizer.backend.encode(text).ids
 
 
 @pytest.mark.parametrize("spaces", SPACES)
-def test_so_many_words_that_unigram_cuts_them_together(spaces: str) -> None:
+def test_bulk_encoder_matches_on_vectorized_viterbi_path(spaces: str) -> None:
     rng, letters = np.random.default_rng(0), [*LETTERS * 6, *"z_.,", "the"]
     words = ["".join(rng.choice(letters, rng.integers(1, 30))) for _ in range(4_000)]
-    check_equal(trained("unigram", spaces), [" ".join(words)])
+    assert_matches_whole_text_encoding(train_tokenizer("unigram", spaces), [" ".join(words)])
 
 
-def test_texts_go_on() -> None:
-    coder = coder_for(trained("bpe", "default"), "kept")
+def test_bulk_encoder_continues_text_across_calls() -> None:
+    coder = coder_for(train_tokenizer("bpe", "default"), "kept")
     whole = coder.code(START + b"the rein\nthere" + START + b"dune")
     parts = [coder.code(START + b"the rein"), coder.code(b"\nthere" + START + b"dune")]
-    assert whole.ids().tolist() == [one for part in parts for one in part.ids().tolist()]
+    assert whole.ids().tolist() == [token_id for part in parts for token_id in part.ids().tolist()]
     assert whole.starts_S.tolist() == [0, len(parts[0].codes_T) + parts[1].starts_S[0]]
 
 
-def test_all_is_forgotten_when_there_is_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
-    coder = coder_for(trained("unigram", "prime"), "kept")
+def test_bulk_encoder_is_unchanged_after_cache_reset(monkeypatch: pytest.MonkeyPatch) -> None:
+    coder = coder_for(train_tokenizer("unigram", "prime"), "kept")
     first = coder.code(START + b"the bandit in the rein").ids().tolist()
     monkeypatch.setattr("mlscale.tokenize.encoding.bulk.MAX_CACHED_UNITS", 10)
     coder.code(START + b"another")
     assert coder.code(START + b"the bandit in the rein").ids().tolist() == first
 
 
-def test_whole_texts_give_the_same() -> None:
-    tokenizer = trained("unigram", "default")
+def test_whole_text_encoder_matches_cached_encoder() -> None:
+    tokenizer = train_tokenizer("unigram", "default")
     data = START + b"the rein, there" + START + b"dune"
     by_units, by_texts = (
         kind(tokenizer, "kept").code(data) for kind in (coder_for, WholeTextEncoder)

@@ -1,4 +1,4 @@
-"""Others' tokenizers give chunks the tokens of whole texts, or are given whole texts."""
+"""Tests of chunk caching for third-party tokenizers, and of the whole-text fallback."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TEXTS = st.lists(
     ),
     min_size=1,
 )
-# The pattern of Llama 3, after its tokenizer.json
+# The pre-tokenization regex from Llama 3's tokenizer.json.
 PATTERN = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}"
     r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -46,8 +46,8 @@ PATTERN = (
 
 
 @cache
-def trained(name: str) -> Tokenizer:
-    """Return a small tokenizer that cuts text as those of well-known models do."""
+def train_tokenizer(name: str) -> Tokenizer:
+    """Train a small tokenizer with the pipeline of a well-known model."""
     special = ["<unk>", "<s>"]
     if name == "bert":
         backend = Backend(models.WordPiece(unk_token="<unk>"))
@@ -79,32 +79,34 @@ def trained(name: str) -> Tokenizer:
 
 
 @cache
-def unused_coder(name: str, stream: str) -> CachedBulkEncoder | WholeTextEncoder:
-    """Return a coder to copy: `coder_for` runs a self-check that is too slow for every example."""
-    return coder_for(trained(name), stream)
+def get_fresh_encoder(name: str, stream: str) -> CachedBulkEncoder | WholeTextEncoder:
+    """Return an encoder to copy, because its self-check is too slow to repeat for every example."""
+    return coder_for(train_tokenizer(name), stream)
 
 
 @pytest.mark.parametrize("stream", ["kept", "removed"])
 @pytest.mark.parametrize("name", ["gpt2", "llama3", "bert", "t5"])
 @given(texts=TEXTS)
-def test_any_text(name: str, stream: str, texts: list[str]) -> None:
-    tokenizer = trained(name)
-    coder = copy.deepcopy(unused_coder(name, stream), {id(tokenizer): tokenizer})
+def test_chunk_encoder_matches_whole_text_encoding(
+    name: str, stream: str, texts: list[str]
+) -> None:
+    tokenizer = train_tokenizer(name)
+    coder = copy.deepcopy(get_fresh_encoder(name, stream), {id(tokenizer): tokenizer})
     assert isinstance(coder, CachedBulkEncoder)
     data = b"".join(START + text.encode() for text in texts)
-    found, whole = coder.code(data), WholeTextEncoder(tokenizer, stream).code(data)
-    assert found.codes_T.tolist() == whole.codes_T.tolist()
-    assert found.starts_S.tolist() == whole.starts_S.tolist()
+    cached, whole = coder.code(data), WholeTextEncoder(tokenizer, stream).code(data)
+    assert cached.codes_T.tolist() == whole.codes_T.tolist()
+    assert cached.starts_S.tolist() == whole.starts_S.tolist()
 
 
-def test_pieces_across_spaces_are_found_out() -> None:
-    tokenizer = trained("across spaces")
+def test_tokens_spanning_spaces_select_whole_text_encoder() -> None:
+    tokenizer = train_tokenizer("across spaces")
     assert any("e\u0120t" in piece for piece in tokenizer.vocabulary)
     assert isinstance(coder_for(tokenizer, "kept"), WholeTextEncoder)
 
 
-def test_tokens_that_take_the_space_behind_them_are_found_out() -> None:
-    tokenizer = dataclasses.replace(trained("gpt2"))
+def test_rstrip_special_token_selects_whole_text_encoder() -> None:
+    tokenizer = dataclasses.replace(train_tokenizer("gpt2"))
     backend = Backend.from_str(tokenizer.backend.to_str())
     backend.add_special_tokens([AddedToken("<mask>", rstrip=True)])
     assert isinstance(
@@ -112,18 +114,18 @@ def test_tokens_that_take_the_space_behind_them_are_found_out() -> None:
     )
 
 
-def test_each_chunk_is_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    tokenizer = trained("gpt2")
+def test_chunk_encoder_encodes_each_distinct_chunk_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    tokenizer = train_tokenizer("gpt2")
     coder = coder_for(tokenizer, "kept")
     text = "the end, the end of the trend, " * 50 + "the end"
-    given: list[str] = []
-    encode_all = Tokenizer.encode_all
+    inputs: list[str] = []
+    encode_batch = Tokenizer.encode_batch
 
-    def listen(self: Tokenizer, texts: list[str], **options: object) -> object:
-        given.extend(texts)
-        return encode_all(self, texts, **options)  # type: ignore[arg-type]
+    def spy(self: Tokenizer, texts: list[str], **options: object) -> object:
+        inputs.extend(texts)
+        return encode_batch(self, texts, **options)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(Tokenizer, "encode_all", listen)
-    found = coder.code(START + text.encode())
-    assert sum(map(len, given)) < 60
-    assert np.array_equal(found.ids(), tokenizer.backend.encode(text).ids)
+    monkeypatch.setattr(Tokenizer, "encode_batch", spy)
+    codes = coder.code(START + text.encode())
+    assert 0 < sum(map(len, inputs)) < 60
+    assert np.array_equal(codes.ids(), tokenizer.backend.encode(text).ids)

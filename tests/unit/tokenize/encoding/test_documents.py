@@ -1,4 +1,4 @@
-"""Texts become documents the same way, however files are divided and read."""
+"""Tests that document splitting is independent of sharding and block boundaries."""
 
 import re
 from pathlib import Path
@@ -18,8 +18,8 @@ from mlscale.tokenize.encoding.worker import iter_record_documents, iter_text_do
 LINES = st.lists(st.sampled_from(["a b", "  cd", "e  ", "", " \t", "f"]))
 
 
-def slow(text: str, documents: str, line_ends: str) -> list[str]:
-    """Return documents line by line."""
+def reference_documents(text: str, documents: str, line_ends: str) -> list[str]:
+    """Split a text into documents with a simple line-by-line loop."""
     if documents == "lines":
         return [line for line in text.split("\n") if line.strip(" \t")]
     groups: list[list[str]] = [[]]
@@ -28,34 +28,34 @@ def slow(text: str, documents: str, line_ends: str) -> list[str]:
             groups[-1].append(line)
         else:
             groups.append([])
-    return [(" " if line_ends == "space" else "\n").join(one) for one in groups if one]
+    return [(" " if line_ends == "space" else "\n").join(group) for group in groups if group]
 
 
-def documents_of(data: bytes) -> list[str]:
+def split_documents(data: bytes) -> list[str]:
     assert data.startswith(START) or not data
-    return [one.decode() for one in data.split(START)[1:]]
+    return [raw.decode() for raw in data.split(START)[1:]]
 
 
 @pytest.mark.parametrize("line_ends", ["space", "keep"])
 @pytest.mark.parametrize("documents", ["lines", "blank-lines"])
 @given(blocks=st.lists(LINES))
-def test_blocks(
+def test_iter_text_documents_matches_reference_for_any_blocks(
     documents: DocumentBoundary, line_ends: NewlineMode, blocks: list[list[str]]
 ) -> None:
     texts = ["".join(f"{line}\n" for line in lines) for lines in blocks]
-    found = b"".join(iter_text_documents(texts, documents, line_ends))
-    assert documents_of(found) == slow("".join(texts), documents, line_ends)
+    data = b"".join(iter_text_documents(texts, documents, line_ends))
+    assert split_documents(data) == reference_documents("".join(texts), documents, line_ends)
 
 
-def test_a_file_is_one_document() -> None:
-    found = b"".join(iter_text_documents(["\n", "a\n\n", " b \r\n", "\n"], "files", "keep"))
-    assert documents_of(found) == ["\na\n\n b "]
+def test_iter_text_documents_treats_file_as_one_document() -> None:
+    data = b"".join(iter_text_documents(["\n", "a\n\n", " b \r\n", "\n"], "files", "keep"))
+    assert split_documents(data) == ["\na\n\n b "]
     assert not list(iter_text_documents(["\n", "  \n"], "files", "space"))
 
 
-def test_records() -> None:
-    found = b"".join(iter_record_documents(["a\nb\n", "", "\n", "c"], "space"))
-    assert documents_of(found) == ["a b", "c"]
+def test_iter_record_documents_skips_empty_records() -> None:
+    data = b"".join(iter_record_documents(["a\nb\n", "", "\n", "c"], "space"))
+    assert split_documents(data) == ["a b", "c"]
 
 
 def read(shard: Shard, documents: DocumentBoundary) -> list[str]:
@@ -67,12 +67,12 @@ def read(shard: Shard, documents: DocumentBoundary) -> list[str]:
         line_ends="space",
         on_progress=lambda _: None,
     )
-    return documents_of(b"".join(parts))
+    return split_documents(b"".join(parts))
 
 
 @pytest.mark.parametrize("documents", ["lines", "blank-lines", "files"])
 @pytest.mark.parametrize("window_bytes", [3, 1 << 16])
-def test_shards_hold_whole_documents(
+def test_shards_contain_whole_documents(
     tmp_path: Path, documents: DocumentBoundary, window_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("mlscale.tokenize.encoding.shards.SCAN_WINDOW_BYTES", window_bytes)
@@ -81,32 +81,32 @@ def test_shards_hold_whole_documents(
     corpus = open_corpus([str(tmp_path)])
     for size in (1, 7, 50, 10_000):
         shards = split_into_shards(corpus, documents, size)
-        assert sum(one["size"] for one in shards) == len(text)
-        found = [one for shard in shards for one in read(shard, documents)]
+        assert sum(shard["size"] for shard in shards) == len(text)
+        actual = [document for shard in shards for document in read(shard, documents)]
         whole = read(split_into_shards(corpus, documents, 10_000)[0], documents)
-        assert found == whole
-        assert re.findall(r"\d+", " ".join(found)) == [str(n) for n in range(60)]
+        assert actual == whole
+        assert re.findall(r"\d+", " ".join(actual)) == [str(n) for n in range(60)]
     assert (len(split_into_shards(corpus, documents, 50)) == 1) == (documents == "files")
 
 
-def test_files_of_windows_are_divided_too(tmp_path: Path) -> None:
+def test_windows_1252_files_are_split_into_shards(tmp_path: Path) -> None:
     file = tmp_path / "a.txt"
     file.write_bytes(b"good\n" * 20 + b"b\xe9d\n")
     shards = split_into_shards(open_corpus([str(file)]), "lines", 50)
     assert read(shards[-1], "lines")[-1] == "b\xe9d"
 
 
-def test_small_files_are_encoded_together(tmp_path: Path) -> None:
+def test_small_files_share_a_shard(tmp_path: Path) -> None:
     for number in range(5):
         (tmp_path / f"{number}.txt").write_text(f"a{number}\n\nb{number}")
     corpus = open_corpus([str(tmp_path)])
     shards = split_into_shards(corpus, "blank-lines", 14)  # each file has six bytes
-    assert [len(one["spans"]) for one in shards] == [2, 2, 1]
-    found = [one for shard in shards for one in read(shard, "blank-lines")]
-    assert found == [f"{letter}{number}" for number in range(5) for letter in "ab"]
+    assert [len(shard["spans"]) for shard in shards] == [2, 2, 1]
+    documents = [document for shard in shards for document in read(shard, "blank-lines")]
+    assert documents == [f"{letter}{number}" for number in range(5) for letter in "ab"]
 
 
-def test_json_lines_are_counted_from_the_beginning_of_the_file(tmp_path: Path) -> None:
+def test_jsonl_shard_error_reports_absolute_line_number(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
     file.write_text('{"text": "a"}\n' * 10 + '{"text": 1}\n', encoding="utf-8")
     shards = split_into_shards(open_corpus([str(file)]), "files", 50)
@@ -115,7 +115,7 @@ def test_json_lines_are_counted_from_the_beginning_of_the_file(tmp_path: Path) -
         read(shards[-1], "files")
 
 
-def test_shares_are_of_one_size_and_of_neighbors() -> None:
+def test_assign_shards_to_workers_balances_contiguous_groups() -> None:
     sizes = [50, 10, 10, 10, 10, 10, 0]
     shards: list[Shard] = [{"pieces": [], "size": size} for size in sizes]
     assert assign_shards_to_workers(range(7), shards, 2) == [[0], [1, 2, 3, 4, 5, 6]]

@@ -1,4 +1,4 @@
-"""Words as their few longest pieces, against the definition carried out step by step."""
+"""Tests of FLOTA segmentation against a direct implementation of its definition."""
 
 import dataclasses
 
@@ -16,40 +16,42 @@ from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 
-def made(*pieces: str, spaces: str = "prime") -> Tokenizer:
+def make_tokenizer(*pieces: str, spaces: str = "prime") -> Tokenizer:
     vocabulary = Vocabulary(model="wordpiece", pieces=(*SPECIAL_TOKENS, " ", *pieces))
     return tokenizer_from(Variant(model="wordpiece", spaces=spaces), vocabulary)  # type: ignore[arg-type]
 
 
-def cut(tokenizer: Tokenizer, word: str, max_pieces: int, *, marked: bool = True) -> list[str]:
-    by_id = {number: piece for piece, number in tokenizer.vocabulary.items()}
-    found = Flota(tokenizer, max_pieces).pieces(word, marked=marked)
-    return [by_id[piece.number] for piece in found]
+def flota_tokens(
+    tokenizer: Tokenizer, word: str, max_pieces: int, *, marked: bool = True
+) -> list[str]:
+    by_id = {token_id: piece for piece, token_id in tokenizer.vocabulary.items()}
+    pieces = Flota(tokenizer, max_pieces).pieces(word, marked=marked)
+    return [by_id[piece.number] for piece in pieces]
 
 
-def test_the_longest_first_and_the_rest_dropped() -> None:
-    tokenizer = made("un", "desir", "able", "und", "es", "ira", "d", "e")
-    assert cut(tokenizer, "undesirable", 1) == ["desir"]
-    assert cut(tokenizer, "undesirable", 2) == ["desir", "able"]
-    assert cut(tokenizer, "undesirable", 3) == ["un", "desir", "able"]
-    assert cut(tokenizer, "xdey", 4) == ["d", "e"]
+def test_flota_keeps_longest_subwords_and_drops_rest() -> None:
+    tokenizer = make_tokenizer("un", "desir", "able", "und", "es", "ira", "d", "e")
+    assert flota_tokens(tokenizer, "undesirable", 1) == ["desir"]
+    assert flota_tokens(tokenizer, "undesirable", 2) == ["desir", "able"]
+    assert flota_tokens(tokenizer, "undesirable", 3) == ["un", "desir", "able"]
+    assert flota_tokens(tokenizer, "xdey", 4) == ["d", "e"]
     assert Flota(tokenizer, 2).segment_all(["undesirable", "xy"]) == [
         ["un", "desir", "able"],
         ["xy"],
     ]
 
 
-def test_marked_forms_where_they_fit_and_else_the_other() -> None:
-    tokenizer = made("in", "##in", "##to", "##x", "ab", spaces="default")
-    assert cut(tokenizer, "into", 4) == ["in", "##to"]
-    assert cut(tokenizer, "into", 4, marked=False) == ["in", "##to"]  # as behind a comma
-    assert cut(tokenizer, "xab", 4) == ["##x", "ab"]
+def test_flota_prefers_position_appropriate_marker_form() -> None:
+    tokenizer = make_tokenizer("in", "##in", "##to", "##x", "ab", spaces="default")
+    assert flota_tokens(tokenizer, "into", 4) == ["in", "##to"]
+    assert flota_tokens(tokenizer, "into", 4, marked=False) == ["in", "##to"]  # e.g. after a comma
+    assert flota_tokens(tokenizer, "xab", 4) == ["##x", "ab"]
 
 
-def by_definition(vocabulary: set[str], word: str, max_pieces: int) -> list[str]:
-    """Take the longest piece, put a hole where it was, and begin again."""
+def reference_flota(vocabulary: set[str], word: str, max_pieces: int) -> list[str]:
+    """Repeatedly take the longest remaining subword and mask it out."""
     left: list[str | None] = list(word)
-    found = {}
+    selected = {}
     for _ in range(max_pieces):
         parts = [
             (-length, begin)
@@ -61,21 +63,23 @@ def by_definition(vocabulary: set[str], word: str, max_pieces: int) -> list[str]
         if not parts:
             break
         length, begin = min(parts)
-        found[begin] = word[begin : begin - length]
+        selected[begin] = word[begin : begin - length]
         left[begin : begin - length] = [None] * -length
-    return [found[begin] for begin in sorted(found)]
+    return [selected[begin] for begin in sorted(selected)]
 
 
 PARTS = st.text("abc", min_size=1, max_size=4)
 
 
 @given(pieces=st.sets(PARTS, min_size=1), word=st.text("abc", max_size=12), most=st.integers(1, 5))
-def test_any_vocabulary(pieces: set[str], word: str, most: int) -> None:
-    assert cut(made(*sorted(pieces)), word, most) == by_definition(pieces, word, most)
+def test_flota_matches_reference_for_any_vocabulary(pieces: set[str], word: str, most: int) -> None:
+    assert flota_tokens(make_tokenizer(*sorted(pieces)), word, most) == reference_flota(
+        pieces, word, most
+    )
 
 
-def test_texts_are_encoded_with_their_spaces() -> None:
-    tokenizer = made("un", "desir", "able", ",")
+def test_flota_bulk_encoder_keeps_space_tokens() -> None:
+    tokenizer = make_tokenizer("un", "desir", "able", ",")
     coded = coder_for(tokenizer, "kept", max_pieces=2).code(START + "undesirable,  é un".encode())
     by_id = {number: piece for piece, number in tokenizer.vocabulary.items()}
     tokens = [by_id[number] for number in coded.ids().tolist()]
@@ -84,7 +88,7 @@ def test_texts_are_encoded_with_their_spaces() -> None:
     assert coded.in_word_mask().tolist() == [True, True, True, False, False, True, False, True]
 
 
-def test_others_are_refused() -> None:
-    other = dataclasses.replace(made("a"), name="other", spaces="unknown")
-    with pytest.raises(UserError, match="other may split text in other places"):
+def test_flota_bulk_encoder_rejects_third_party_tokenizer() -> None:
+    other = dataclasses.replace(make_tokenizer("a"), name="other", spaces="unknown")
+    with pytest.raises(UserError, match="FLOTA does not support other"):
         coder_for(other, "kept", max_pieces=2)

@@ -1,4 +1,4 @@
-"""Files of a shard hold whole documents, and together all that was added."""
+"""Tests that a shard's part files contain whole documents and all tokens."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from mlscale.tokenize.encoding.writing import ShardWriter, has_all_shard_parts, 
 
 @settings(max_examples=30)
 @given(sizes=st.lists(st.integers(0, 9)), step=st.integers(1, 7))
-def test_whole_documents(
+def test_shard_writer_splits_part_files_at_document_boundaries(
     tmp_path_factory: pytest.TempPathFactory, sizes: list[int], step: int
 ) -> None:
     folder = tmp_path_factory.mktemp("parts")
@@ -23,21 +23,23 @@ def test_whole_documents(
         writer = ShardWriter(folder, 3)
         for begin in range(0, max(len(codes), 1), step):
             is_last = begin + step >= len(codes)
-            mine = (starts >= begin) & ((starts < begin + step) | is_last)
-            writer.add(Coded(codes[begin : begin + step], starts[mine] - begin))
+            in_block = (starts >= begin) & ((starts < begin + step) | is_last)
+            writer.add(Coded(codes[begin : begin + step], starts[in_block] - begin))
         writer.close()
     assert has_all_shard_parts(folder, 3, writer.num_files)
     assert not has_all_shard_parts(folder, 3, writer.num_files + 1)
     parts = list(read_shard_parts(folder, 3, writer.num_files))
-    assert np.array_equal(np.concatenate([one.codes_T for one in parts]), codes)
-    before = np.cumsum([0, *(len(one.codes_T) for one in parts)])
-    found = [one.starts_S + at for one, at in zip(parts, before, strict=False)]
-    assert np.concatenate(found).tolist() == starts.tolist()
-    assert all(one.starts_S[0] == 0 for one in parts if len(one.codes_T))
+    assert np.array_equal(np.concatenate([part.codes_T for part in parts]), codes)
+    before = np.cumsum([0, *(len(part.codes_T) for part in parts)])
+    offsets = [part.starts_S + at for part, at in zip(parts, before, strict=False)]
+    assert np.concatenate(offsets).tolist() == starts.tolist()
+    assert all(part.starts_S[0] == 0 for part in parts if len(part.codes_T))
     assert writer.num_files >= sum(sizes) // (10 + 2 * 9 + 7 + 9)
 
 
-def test_one_long_document_is_one_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shard_writer_keeps_long_document_in_one_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("mlscale.tokenize.encoding.writing.TOKENS_PER_PART_FILE", 4)
     writer = ShardWriter(tmp_path, 0)
     for number in range(20):

@@ -1,4 +1,4 @@
-"""Words with spaces kept, where the whole-word collator of transformers sees a single one."""
+"""Tests that word IDs are correct where Transformers' whole-word collator sees one word."""
 
 from pathlib import Path
 
@@ -18,10 +18,10 @@ from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
 TEXT = "the unkind cat, there"
 WORDS = [[0], [2, 3], [5], [6], [8, 9]]
-"""Numbers of the tokens the | _ un kind _ cat , _ the re."""
+"""Token indices of each word in: the _ un kind _ cat , _ the re."""
 
 
-def test_whole_words_with_spaces_kept(tmp_path: Path) -> None:
+def test_word_ids_separate_words_when_spaces_are_tokens(tmp_path: Path) -> None:
     pieces = (*SPECIAL_TOKENS, " ", "the", "un", "kind", "cat", ",", "re")
     vocabulary = Vocabulary(model="wordpiece", pieces=pieces)
     tokenizer = tokenizer_from(Variant(model="wordpiece", spaces="prime"), vocabulary)
@@ -48,5 +48,7 @@ def test_whole_words_with_spaces_kept(tmp_path: Path) -> None:
         )
         labels = collator([dict(features)])["labels"][0]
         masked.add(int((labels != -100).sum()))
-    assert masked <= {0, 10}, "it has learnt to tell words apart: this module's remark is outdated"
+    assert masked <= {0, 10}, (
+        "the Transformers collator now separates these words; update this test"
+    )
     assert 10 in masked

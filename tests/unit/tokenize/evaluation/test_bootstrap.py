@@ -1,4 +1,4 @@
-"""Resampled sums against drawing the words themselves."""
+"""Tests of the vectorized bootstrap against direct resampling."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from mlscale.tokenize.evaluation.bootstrap import (
 )
 
 
-def test_sums_are_distributed_as_those_of_drawn_words() -> None:
+def test_bootstrap_sums_match_distribution_of_direct_resampling() -> None:
     rng = np.random.default_rng(5)
     counts_WK = rng.integers(0, 3, (60, 2))
     sums_BK = bootstrap_sums(counts_WK, num_resamples=20_000, seed=1)
-    drawn_BK = counts_WK[rng.integers(0, 60, (20_000, 60))].sum(1)
+    reference_BK = counts_WK[rng.integers(0, 60, (20_000, 60))].sum(1)
     assert sums_BK.shape == (20_000, 2)
-    assert sums_BK.mean(0) == pytest.approx(drawn_BK.mean(0), rel=0.01)
-    assert np.cov(sums_BK.T) == pytest.approx(np.cov(drawn_BK.T), rel=0.05, abs=1)
+    assert sums_BK.mean(0) == pytest.approx(reference_BK.mean(0), rel=0.01)
+    assert np.cov(sums_BK.T) == pytest.approx(np.cov(reference_BK.T), rel=0.05, abs=1)
 
 
-def test_a_seed_gives_the_same_sums() -> None:
+def test_bootstrap_sums_are_determined_by_seed() -> None:
     counts_WK = np.arange(20).reshape(10, 2)
     first, again, other = (bootstrap_sums(counts_WK, num_resamples=9, seed=s) for s in (1, 1, 2))
     assert (first == again).all()
     assert (first != other).any()
 
 
-def test_an_interval_is_the_middle_95_percent() -> None:
+def test_percentile_interval_covers_central_95_percent() -> None:
     assert percentile_interval(np.arange(1001.0)) == pytest.approx((25, 975))
     assert percentile_interval(np.array([1.0, np.nan])) is None
 

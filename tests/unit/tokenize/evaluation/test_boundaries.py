@@ -1,4 +1,4 @@
-"""Boundaries of words against hand-computed numbers."""
+"""Tests of morpheme boundary metrics against reference values."""
 
 from __future__ import annotations
 
@@ -18,56 +18,56 @@ from mlscale.tokenize.evaluation.boundaries import (
 )
 
 
-def test_boundaries_are_where_parts_meet() -> None:
+def test_get_boundaries_returns_offsets_between_parts() -> None:
     assert get_boundaries(["un", "break", "able"]) == {2, 7}
     assert get_boundaries(["whole"]) == frozenset()
 
 
-def test_hits_of_one_word() -> None:
-    # unbreakable: gold 2, 7; cut at 2, 4, 8
+def test_compare_boundaries_counts_tp_fp_and_fn() -> None:
+    # unbreakable: gold 2, 7; predicted 2, 4, 8
     assert compare_boundaries(["un", "br", "eaka", "ble"], ["un", "break", "able"]) == (1, 2, 1)
 
 
-def test_rates_sum_over_words_first() -> None:
-    found, made_up, missed = np.array([3.0]), np.array([1.0]), np.array([2.0])
-    assert precision(found, made_up) == pytest.approx([3 / 4])
-    assert recall(found, missed) == pytest.approx([3 / 5])
-    assert f1(found, made_up, missed) == pytest.approx([2 * 0.75 * 0.6 / (0.75 + 0.6)])
+def test_precision_recall_and_f1_from_summed_counts() -> None:
+    tp, fp, fn = np.array([3.0]), np.array([1.0]), np.array([2.0])
+    assert precision(tp, fp) == pytest.approx([3 / 4])
+    assert recall(tp, fn) == pytest.approx([3 / 5])
+    assert f1(tp, fp, fn) == pytest.approx([2 * 0.75 * 0.6 / (0.75 + 0.6)])
 
 
-def test_what_is_of_nothing_is_no_number() -> None:
+def test_precision_is_nan_without_predicted_boundaries() -> None:
     assert np.isnan(precision(np.zeros(1), np.zeros(1))).all()
 
 
-def test_rates_of_four_words() -> None:
+def test_boundary_metrics_match_reference_on_four_words() -> None:
     words = [
         (["kind", "ness"], ["kind", "ness"]),  # exact
-        (["un", "ki", "nd"], ["un", "kind"]),  # found and one made up
-        (["redo"], ["re", "do"]),  # left whole: missed, no matter to MorphScore
-        (["ac", "tive"], ["act", "ive"]),  # made up and missed
+        (["un", "ki", "nd"], ["un", "kind"]),  # one true and one false positive
+        (["redo"], ["re", "do"]),  # false negative; excluded from MorphScore
+        (["ac", "tive"], ["act", "ive"]),  # false positive and false negative
     ]
     counts = np.array([count_word_matches(pieces, parts) for pieces, parts in words])
     sums = dict(zip(WORD_COUNT_FIELDS, counts.sum(0).tolist(), strict=True))
     assert sums == {
         "words": 4,
-        "found": 2,
-        "made_up": 2,
-        "missed": 2,
+        "true_positives": 2,
+        "false_positives": 2,
+        "false_negatives": 2,
         "exact": 1,
         "scored": 3,
         "score": 2,
     }
-    found = {
+    metrics = {
         name: float(value)
         for name, (value,) in compute_boundary_metrics(counts.sum(0, keepdims=True)).items()
     }
-    assert found == pytest.approx(
+    assert metrics == pytest.approx(
         {"f1": 0.5, "precision": 0.5, "recall": 0.5, "exact": 0.25, "morph_score": 2 / 3}
     )
-    assert tuple(found) == BOUNDARY_METRICS
+    assert tuple(metrics) == BOUNDARY_METRICS
 
 
-def test_morph_score_leaves_out_words_of_three_parts() -> None:
+def test_morph_score_excludes_words_with_three_morphemes() -> None:
     counts = dict(
         zip(
             WORD_COUNT_FIELDS,

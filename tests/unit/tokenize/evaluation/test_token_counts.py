@@ -1,4 +1,4 @@
-"""Tokens counted by distinct words against encoding every line."""
+"""Tests of token counts from distinct words against encoding every line."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CORPUS = (
 )
 
 
-def trained(**kind: Any) -> Tokenizer:
+def train_tokenizer(**kind: Any) -> Tokenizer:
     words = Words()
     words.add(CORPUS)
     variant = Variant(**kind)
@@ -38,7 +38,7 @@ def trained(**kind: Any) -> Tokenizer:
 
 
 TOKENIZERS = {
-    name: trained(**kind)
+    name: train_tokenizer(**kind)
     for name, kind in {
         "bpe": {"model": "bpe", "spaces": "default"},
         "bpe'": {"model": "bpe", "spaces": "prime"},
@@ -50,7 +50,7 @@ TOKENIZERS = {
 }
 
 
-def by_line(tokenizer: Tokenizer, text: str, stream: Stream) -> Counter[int]:
+def count_line_by_line(tokenizer: Tokenizer, text: str, stream: Stream) -> Counter[int]:
     return Counter(
         int(number)
         for encoded in tokenizer.encode_batch(split_nonempty_lines(text), stream=stream)
@@ -60,38 +60,40 @@ def by_line(tokenizer: Tokenizer, text: str, stream: Stream) -> Counter[int]:
 
 @pytest.mark.parametrize("name", TOKENIZERS)
 @given(text=st.text(st.sampled_from("that  .,\t\nécsX\u3000"), max_size=60))
-def test_distinct_words_give_the_tokens_of_all_lines(name: str, text: str) -> None:
+def test_count_tokens_matches_encoding_every_line(name: str, text: str) -> None:
     tokenizer = TOKENIZERS[name]
     tokens = count_tokens(tokenizer, TextCounts.from_text(text))
     for stream in ("kept", "removed"):
         ids_V = tokens.stream(stream)
-        assert Counter({n: int(ids_V[n]) for n in ids_V.nonzero()[0]}) == by_line(
+        assert Counter({n: int(ids_V[n]) for n in ids_V.nonzero()[0]}) == count_line_by_line(
             tokenizer, text, stream
         )
     assert not tokens.by_line
 
 
 @pytest.mark.parametrize("name", TOKENIZERS)
-def test_words_that_are_one_token(name: str) -> None:
+def test_count_tokens_counts_single_token_words(name: str) -> None:
     tokenizer = TOKENIZERS[name]
     tokens = count_tokens(tokenizer, TextCounts.from_text("the cat, the cats Xyz\n  thecat là"))
     words = ["the", "cat", "the", "cats", "Xyz", "thecat", "là"]
-    cut = tokenizer.segment_all(words)
+    segmentations = tokenizer.segment_all(words)
     unknown = set() if tokenizer.byte_level else {"Xyz"}
     whole = [
-        w for w, pieces in zip(words, cut, strict=True) if len(pieces) == 1 and w not in unknown
+        w
+        for w, pieces in zip(words, segmentations, strict=True)
+        if len(pieces) == 1 and w not in unknown
     ]
     assert tokens.num_letter_words == len(words)
     assert tokens.num_whole == len(whole) > 0
 
 
-def test_a_letter_cut_into_its_bytes_is_not_whole() -> None:
+def test_char_split_into_byte_tokens_is_not_a_single_token_word() -> None:
     tokens = count_tokens(TOKENIZERS["bytes"], TextCounts.from_text("\u00df the"))
     assert tokens.removed_V.sum() == 3
     assert (tokens.num_letter_words, tokens.num_whole) == (2, 1)
 
 
-def test_pieces_that_reach_across_words_are_found_out(tmp_path: Path) -> None:
+def test_count_tokens_encodes_lines_when_tokens_span_words(tmp_path: Path) -> None:
     pieces = {piece: number for number, piece in enumerate(("t", "o", " ", "b", "e", "to", "to "))}
     backend = Backend(models.BPE(vocab=pieces, merges=[("t", "o"), ("to", " ")]))
     tokenizer = wrap_third_party_backend(backend, name="joined", path=tmp_path)

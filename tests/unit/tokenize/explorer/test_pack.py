@@ -1,4 +1,4 @@
-"""Packed tokenizers: all that the page needs is in them, and what is shared is there once."""
+"""Tests of tokenizer serialization for the explorer widget."""
 
 from __future__ import annotations
 
@@ -14,70 +14,76 @@ from mlscale.tokenize.tokenizer.splitting import CONTINUATION, WORD_START_MARKER
 from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary
 
-EMOJI = "\U0001f600"  # two units of UTF-16
+EMOJI = "\U0001f600"  # two UTF-16 code units
 LETTERS = ("a", "b", "c", EMOJI, " ")
 MERGES = (("a", "b"), (EMOJI, "c"), ("ab", "c"), ("a", "bc"), (f"{EMOJI}c", "a"))
-MADE = ("ab", f"{EMOJI}c", "abc", f"{EMOJI}ca")  # two merges make "abc"
-PAIRS = Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, *LETTERS, "bc", *MADE), merges=MERGES)
-LONGEST = Vocabulary(model="wordpiece", pieces=PAIRS.pieces)
+MERGED_TOKENS = ("ab", f"{EMOJI}c", "abc", f"{EMOJI}ca")  # two merges make "abc"
+BPE_VOCAB = Vocabulary(
+    model="bpe", pieces=(*SPECIAL_TOKENS, *LETTERS, "bc", *MERGED_TOKENS), merges=MERGES
+)
+WORDPIECE_VOCAB = Vocabulary(model="wordpiece", pieces=BPE_VOCAB.pieces)
 SCORES = (-1.5, -2.000001, -2.000001, -13.25)
-SCORED = Vocabulary(
+UNIGRAM_VOCAB = Vocabulary(
     model="unigram", pieces=(*SPECIAL_TOKENS, "a", "ab", "b", "c"), scores=(*(0.0,) * 5, *SCORES)
 )
 
 
-def packed(*variants: tuple[Variant, Vocabulary]) -> dict[str, Any]:
+def serialize(*variants: tuple[Variant, Vocabulary]) -> dict[str, Any]:
     return serialize_tokenizers(
         [tokenizer_from(variant, vocabulary) for variant, vocabulary in variants]
     )
 
 
-def test_merges_are_pieces_and_where_to_cut_them() -> None:
-    (found,) = packed((Variant(model="bpe", spaces="prime"), PAIRS))["vocabularies"]
-    utf16 = [piece.encode("utf-16-le") for piece in found["pieces"]]
+def test_bpe_merges_are_serialized_as_tokens_and_split_offsets() -> None:
+    (vocabulary,) = serialize((Variant(model="bpe", spaces="prime"), BPE_VOCAB))["vocabularies"]
+    utf16 = [piece.encode("utf-16-le") for piece in vocabulary["pieces"]]
     pairs = [
-        (piece[: 2 * cut].decode("utf-16-le"), piece[2 * cut :].decode("utf-16-le"))
-        for piece, cut in zip(utf16, found["cuts"], strict=True)
+        (piece[: 2 * split].decode("utf-16-le"), piece[2 * split :].decode("utf-16-le"))
+        for piece, split in zip(utf16, vocabulary["cuts"], strict=True)
     ]
     assert tuple(pairs) == MERGES
-    assert {*found["letters"], *found["pieces"]} == {*PAIRS.pieces} - {*SPECIAL_TOKENS}
+    assert {*vocabulary["letters"], *vocabulary["pieces"]} == {*BPE_VOCAB.pieces} - {
+        *SPECIAL_TOKENS
+    }
 
 
-def test_wordpiece_without_marks_has_the_vocabulary_of_bpe() -> None:
-    document = packed(
-        (Variant(model="bpe", spaces="prime"), PAIRS),
-        (Variant(model="wordpiece", spaces="prime"), LONGEST),
-        (Variant(model="unigram", spaces="prime"), SCORED),
-        (Variant(model="bpe", spaces="removed"), PAIRS),
+def test_marker_free_wordpiece_reuses_serialized_bpe_vocabulary() -> None:
+    document = serialize(
+        (Variant(model="bpe", spaces="prime"), BPE_VOCAB),
+        (Variant(model="wordpiece", spaces="prime"), WORDPIECE_VOCAB),
+        (Variant(model="unigram", spaces="prime"), UNIGRAM_VOCAB),
+        (Variant(model="bpe", spaces="removed"), BPE_VOCAB),
     )
-    assert [one["vocabulary"] for one in document["tokenizers"]] == [0, 0, 1, 0]
+    assert [entry["vocabulary"] for entry in document["tokenizers"]] == [0, 0, 1, 0]
     assert len(document["vocabularies"]) == 2
 
 
-def test_scores_add_up_to_millionths() -> None:
-    (found,) = packed((Variant(model="unigram", spaces="prime"), SCORED))["vocabularies"]
-    assert found["pieces"] == ["a", "ab", "b", "c"]
-    assert [-total / 1e6 for total in accumulate(found["drops"])] == list(SCORES)
-    assert found["unknownScore"] == -23.25
+def test_unigram_scores_are_delta_encoded_in_millionths() -> None:
+    (vocabulary,) = serialize((Variant(model="unigram", spaces="prime"), UNIGRAM_VOCAB))[
+        "vocabularies"
+    ]
+    assert vocabulary["pieces"] == ["a", "ab", "b", "c"]
+    assert [-total / 1e6 for total in accumulate(vocabulary["drops"])] == list(SCORES)
+    assert vocabulary["unknownScore"] == -23.25
 
 
-def test_each_treatment_of_spaces_names_its_splitter() -> None:
+def test_each_space_treatment_selects_its_browser_pre_tokenizer() -> None:
     marked = Vocabulary(model="wordpiece", pieces=(*SPECIAL_TOKENS, "a", f"{CONTINUATION}b"))
     starts = Vocabulary(model="bpe", pieces=(*SPECIAL_TOKENS, WORD_START_MARKER, "a"))
-    document = packed(
+    document = serialize(
         (Variant(model="wordpiece", spaces="default"), marked),
         (Variant(model="bpe", spaces="default"), starts),
         (Variant(model="bpe", spaces="default", byte_level=True), starts),
-        (Variant(model="bpe", spaces="prime", byte_level=True, normalise="nfkc"), PAIRS),
+        (Variant(model="bpe", spaces="prime", byte_level=True, normalise="nfkc"), BPE_VOCAB),
     )["tokenizers"]
-    assert [one["splitter"] for one in document] == ["removed", "marked", "spaced", "kept"]
-    assert [one["prefix"] for one in document] == [CONTINUATION, "", "", ""]
-    assert [one["form"] for one in document] == ["", "", "", "NFKC"]
-    assert [one["isOnBytes"] for one in document] == [False, False, True, True]
+    assert [entry["splitter"] for entry in document] == ["removed", "marked", "spaced", "kept"]
+    assert [entry["prefix"] for entry in document] == [CONTINUATION, "", "", ""]
+    assert [entry["form"] for entry in document] == ["", "", "", "NFKC"]
+    assert [entry["isOnBytes"] for entry in document] == [False, False, True, True]
 
 
-def test_the_widget_holds_the_same_packed() -> None:
-    tokenizer = tokenizer_from(Variant(model="bpe", spaces="prime"), PAIRS)
+def test_explorer_widget_embeds_compressed_tokenizers() -> None:
+    tokenizer = tokenizer_from(Variant(model="bpe", spaces="prime"), BPE_VOCAB)
     widget = build_explorer_widget([tokenizer], ["abc"])
     unpacked = zlib.decompress(base64.b64decode(widget.data["packed"]))
     assert json.loads(unpacked) == serialize_tokenizers([tokenizer])

@@ -1,4 +1,4 @@
-"""Which tokenizers the page can do as, by what they do to text."""
+"""Tests of which tokenizer pipelines the browser explorer supports."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ AT_SPACES = SPLIT | {"pattern": {"String": " "}, "behavior": "MergedWithPrevious
 PLAIN_BYTES = BYTES | {"use_regex": False}
 
 
-def tokenizer(folder: Path, normalizer: Any, pre_tokenizer: Any) -> Tokenizer:
+def make_tokenizer(folder: Path, normalizer: Any, pre_tokenizer: Any) -> Tokenizer:
     document = {
         "version": "1.0",
         "added_tokens": [],
@@ -85,18 +85,18 @@ def tokenizer(folder: Path, normalizer: Any, pre_tokenizer: Any) -> Tokenizer:
         (None, {"type": "WhitespaceSplit"}, None),
     ],
 )
-def test_steps_are_known_or_refused(
+def test_find_browser_pipeline_maps_supported_and_rejects_other_pipelines(
     normalizer: Any, pre_tokenizer: Any, steps: BrowserPipeline | None, tmp_path: Path
 ) -> None:
-    found = tokenizer(tmp_path, normalizer, pre_tokenizer)
-    assert find_browser_pipeline(found, json.loads(found.backend.to_str())) == steps
-    assert is_explorer_supported(found) == (steps is not None)
+    loaded = make_tokenizer(tmp_path, normalizer, pre_tokenizer)
+    assert find_browser_pipeline(loaded, json.loads(loaded.backend.to_str())) == steps
+    assert is_explorer_supported(loaded) == (steps is not None)
     if steps is None:
-        with pytest.raises(ValueError, match="cannot be packed"):
-            serialize_tokenizers([found])
+        with pytest.raises(ValueError, match="does not support"):
+            serialize_tokenizers([loaded])
 
 
-def test_pieces_that_reach_across_words_are_refused(tmp_path: Path) -> None:
-    found = tokenizer(tmp_path, REPLACE, None)
-    found.backend.add_tokens(["a\u2581b"])
-    assert not is_explorer_supported(found)
+def test_explorer_rejects_tokens_that_span_words(tmp_path: Path) -> None:
+    loaded = make_tokenizer(tmp_path, REPLACE, None)
+    loaded.backend.add_tokens(["a\u2581b"])
+    assert not is_explorer_supported(loaded)

@@ -1,4 +1,4 @@
-"""Words derived by the affix rules of a small dictionary, and of the system's where it is there."""
+"""Tests of deriving gold segmentations from Hunspell dictionaries."""
 
 from __future__ import annotations
 
@@ -41,12 +41,11 @@ ness/U
 """
 
 
-def test_rules_that_keep_the_stem_derive_words(tmp_path: Path) -> None:
+def test_hunspell_derives_words_only_with_stem_preserving_rules(tmp_path: Path) -> None:
     (tmp_path / "small.aff").write_text(AFFIXES, encoding="utf-8")
     (tmp_path / "small.dic").write_text(STEMS, encoding="utf-8")
     gold = read_hunspell(tmp_path / "small.dic")
-    # Not happiness and creative, whose stems change; not acts, which is inflected; not rego, whose
-    # stem has two letters.
+    # Excluded: happiness and creative (stem changes), acts (inflection), rego (two-letter stem).
     assert {word.word: (word.parts, word.affix) for word in gold.words} == {
         "react": (("re", "act"), "prefix"),
         "active": (("act", "ive"), "suffix"),
@@ -58,19 +57,19 @@ def test_rules_that_keep_the_stem_derive_words(tmp_path: Path) -> None:
     }
 
 
-def test_words_derived_in_two_ways_are_left_out(tmp_path: Path) -> None:
+def test_hunspell_skips_words_with_ambiguous_derivations(tmp_path: Path) -> None:
     (tmp_path / "small.aff").write_text(AFFIXES, encoding="utf-8")
     (tmp_path / "small.dic").write_text("3\nunfit/P\nfitness/U\nfit/U\n", encoding="utf-8")
     assert [word.word for word in read_hunspell(tmp_path / "small.dic").words] == ["unfit"]
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_hunspell_reports_missing_affix_file(tmp_path: Path) -> None:
     (tmp_path / "small.dic").write_text(STEMS, encoding="utf-8")
     with pytest.raises(UserError, match=r"cannot read .*small\.aff: No such file"):
         read_hunspell(tmp_path / "small.dic")
 
 
-def test_the_dictionary_of_the_system_comes_before_that_of_a_package(
+def test_system_hunspell_dictionary_takes_precedence_over_package(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hunspell, "SYSTEM_DICTIONARY_PATH", tmp_path / "en_US.dic")
@@ -79,18 +78,18 @@ def test_the_dictionary_of_the_system_comes_before_that_of_a_package(
     with pytest.raises(UserError) as caught:
         read_hunspell(None)
     assert str(caught.value.hint).startswith("pip install 'mlscale[hunspell]'")
-    shipped = tmp_path / "checker" / hunspell.PACKAGE_DICTIONARY_PATH
-    shipped.parent.mkdir(parents=True)
-    for path in (shipped, shipped.with_suffix(".aff"), tmp_path / "checker" / "__init__.py"):
+    bundled = tmp_path / "checker" / hunspell.PACKAGE_DICTIONARY_PATH
+    bundled.parent.mkdir(parents=True)
+    for path in (bundled, bundled.with_suffix(".aff"), tmp_path / "checker" / "__init__.py"):
         path.touch()
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(hunspell, "DICTIONARY_PACKAGE", "checker")
-    assert find_installed_dictionary() == shipped
+    assert find_installed_dictionary() == bundled
     (tmp_path / "en_US.dic").touch()
     assert find_installed_dictionary() == tmp_path / "en_US.dic"
 
 
 @pytest.mark.skipif(find_installed_dictionary() is None, reason="no dictionary is installed")
-def test_the_english_dictionary_derives_thousands() -> None:
+def test_english_hunspell_dictionary_derives_thousands_of_words() -> None:
     counts = Counter(word.affix for word in read_hunspell(None).words)
     assert counts["suffix"] > counts["prefix"] > 1_000

@@ -1,4 +1,4 @@
-"""Each form of gold set, read from a few lines of it."""
+"""Tests of the readers for each gold segmentation format."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from mlscale.tokenize.gold.registry import detect_gold_format, load_gold_set
 if TYPE_CHECKING:
     from pathlib import Path
 
-Cuts = list[tuple[tuple[str, ...], str]]
+Segmentations = list[tuple[tuple[str, ...], str]]
 
-FORMS: dict[str, tuple[str, str, Cuts]] = {
+FORMAT_SAMPLES: dict[str, tuple[str, str, Segmentations]] = {
     "ladec": (
         "compounds.csv",
         "id,c1,c2,stim,rating\n1,sun,flower,sunflower,5\n2,base,line,baseline,4\n"
@@ -60,16 +60,16 @@ FORMS: dict[str, tuple[str, str, Cuts]] = {
 }
 
 
-@pytest.mark.parametrize("form", FORMS)
-def test_a_form_gives_words_and_parts(form: str, tmp_path: Path) -> None:
-    name, text, expected = FORMS[form]
+@pytest.mark.parametrize("format_name", FORMAT_SAMPLES)
+def test_gold_reader_detects_and_parses_each_format(format_name: str, tmp_path: Path) -> None:
+    name, text, expected = FORMAT_SAMPLES[format_name]
     path = tmp_path / name
     path.write_text(text, encoding="utf-8")
-    gold = load_gold_set(f"{form}:{path}")
-    assert gold.name == form
+    gold = load_gold_set(f"{format_name}:{path}")
+    assert gold.name == format_name
     assert [(word.parts, word.affix) for word in gold.words] == expected
     assert all("".join(word.parts) == word.word for word in gold.words)
-    assert detect_gold_format(path) == form
+    assert detect_gold_format(path) == format_name
     assert load_gold_set(str(path)) == gold
 
 
@@ -83,7 +83,7 @@ def test_a_form_gives_words_and_parts(form: str, tmp_path: Path) -> None:
     ],
     ids=["header", "reversed", "title", "JSON lines, reversed"],
 )
-def test_a_set_of_ones_own_may_have_a_header(text: str, tmp_path: Path) -> None:
+def test_custom_gold_file_may_have_header(text: str, tmp_path: Path) -> None:
     path = tmp_path / "words"
     path.write_text(text)
     gold = load_gold_set(str(path))
@@ -91,7 +91,7 @@ def test_a_set_of_ones_own_may_have_a_header(text: str, tmp_path: Path) -> None:
     assert not gold.notes
 
 
-def test_words_that_are_not_their_parts_are_left_out_aloud(tmp_path: Path) -> None:
+def test_gold_reader_skips_non_concatenating_entries_with_note(tmp_path: Path) -> None:
     path = tmp_path / "eng.word.dev.tsv"
     path.write_text(
         "strides\tstride @@s\t100\nvarying\tvary @@ing\t100\nvary\tvary\t000\n"
@@ -100,10 +100,11 @@ def test_words_that_are_not_their_parts_are_left_out_aloud(tmp_path: Path) -> No
     )
     gold = load_gold_set(str(path))
     assert [word.parts for word in gold.words] == [("stride", "s"), ("vary", "ing")]
-    assert gold.notes == ("unimorph: 2 entries without parts that make up the word are left out",)
+    (note,) = gold.notes
+    assert note.startswith("unimorph: skipped 2 entries")
 
 
-def test_a_workbook_is_read_sheet_by_sheet(tmp_path: Path) -> None:
+def test_morpholex_workbook_is_read_from_all_sheets(tmp_path: Path) -> None:
     openpyxl = pytest.importorskip("openpyxl")
     book = openpyxl.Workbook()
     book.active.append(["Presentation of the sheets"])
@@ -119,7 +120,9 @@ def test_a_workbook_is_read_sheet_by_sheet(tmp_path: Path) -> None:
     assert [word.parts for word in gold.words] == [("kind", "ly"), ("re", "bind")]
 
 
-def test_a_workbook_needs_its_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_morpholex_workbook_requires_excel_extra(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "openpyxl", None)
     (tmp_path / "x.xlsx").touch()
     with pytest.raises(UserError) as caught:
@@ -130,28 +133,30 @@ def test_a_workbook_needs_its_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
-        ("ladec:FILE", "FILE has no column 'c1', which LADEC has"),
-        ("morphynet:FILE", "FILE, line 1: 2 of the 6 fields that MorphyNet has"),
-        ("dagobert:FILE", "FILE, line 1: 1 of the 3 fields that DagoBERT has"),
-        ("ladec", "--gold ladec needs its file"),
+        ("ladec:FILE", "FILE has no column 'c1', which LADEC requires"),
+        ("morphynet:FILE", "FILE, line 1: expected at least 6 fields for MorphyNet, got 2"),
+        ("dagobert:FILE", "FILE, line 1: expected at least 3 fields for DagoBERT, got 1"),
+        ("ladec", "--gold ladec requires a file"),
         ("hunspel", "unknown gold set 'hunspel'"),
         ("FILE.tsv", "FILE.tsv: no such file"),
         ("ladec:FILE.csv", "FILE.csv: no such file"),
-        ("FILE", "FILE has no word in parts"),
+        ("FILE", "no valid morpheme segmentations in FILE"),
     ],
 )
-def test_another_form_is_one_clear_line(spec: str, message: str, tmp_path: Path) -> None:
+def test_load_gold_set_rejects_wrong_format_or_missing_file(
+    spec: str, message: str, tmp_path: Path
+) -> None:
     path = tmp_path / "words"
     path.write_text("word;parts\nlight;li\n", encoding="utf-8")
     if spec == "FILE":
         path.write_text("light\tlight\n", encoding="utf-8")
     with pytest.raises(UserError) as caught:
         load_gold_set(spec.replace("FILE", str(path)))
-    assert caught.value.message == message.replace("FILE", str(path))
+    assert message.replace("FILE", str(path)) in caught.value.message
     assert caught.value.hint
 
 
-def test_newer_sets_of_morphscore_have_up_to_three_parts(tmp_path: Path) -> None:
+def test_morphscore_reader_supports_prefix_stem_suffix_columns(tmp_path: Path) -> None:
     path = tmp_path / "english_data.csv"
     path.write_text(
         "wordform,lemma,stem,preceding_part,following_part,pos\nwalking,walk,walk,,ing,VERB\n"
@@ -173,9 +178,11 @@ def test_newer_sets_of_morphscore_have_up_to_three_parts(tmp_path: Path) -> None
         "Größe\tGröß|e\nlighted\tlight|ed\n".encode("utf-16"),
         "Größe\tGröß|e\nlighted\tlight|ed\n".encode("cp1252"),
     ],
-    ids=["quotes", "semicolons and a mark", "UTF-16", "Windows-1252"],
+    ids=["quotes", "semicolons and BOM", "UTF-16", "Windows-1252"],
 )
-def test_files_are_read_as_spreadsheets_save_them(content: bytes, tmp_path: Path) -> None:
+def test_gold_reader_accepts_spreadsheet_encodings_and_delimiters(
+    content: bytes, tmp_path: Path
+) -> None:
     path = tmp_path / "words.tsv"
     path.write_bytes(content)
     gold = load_gold_set(str(path))

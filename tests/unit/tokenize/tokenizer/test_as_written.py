@@ -68,7 +68,9 @@ def test_encode_does_not_reuse_auto_tokenizer_ids(is_finished, tmp_path, monkeyp
     write_tokenizer(tmp_path / "auto", split_digits=False)
     with monkeypatch.context() as patch:
         patch.setattr(encoding.CorpusEncodingRun, "_reads_tokenizer_json", lambda _: False)
-        patch.setattr(encoding.CorpusEncodingRun, "_handed_over", lambda _: tmp_path / "auto")
+        patch.setattr(
+            encoding.CorpusEncodingRun, "_get_worker_tokenizer_path", lambda _: tmp_path / "auto"
+        )
         if not is_finished:
             patch.setattr(encoding.CorpusEncodingRun, "write", lambda *_: None)
         run_encode()

@@ -1,4 +1,4 @@
-"""Tokenizers from disk are those that were written, for us and for transformers."""
+"""Tests of saving tokenizers and loading them with mlscale and Transformers."""
 
 import json
 from pathlib import Path
@@ -25,7 +25,7 @@ from mlscale.tokenize.train.words import Words
 
 TEXT = "the bandit in the rein,\tthe tenth dune - the other hound; a theatre, a reunion. " * 3
 LINE = " the theatre,  then\tthe hound "
-NINE = [
+ALL_VARIANTS = [
     Variant(model=model, spaces=spaces)  # type: ignore[arg-type]
     for model in ("bpe", "wordpiece", "unigram")
     for spaces in ("default", "prime", "removed")
@@ -47,24 +47,47 @@ def write(variant: Variant, folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.parametrize("variant", NINE, ids=lambda one: f"{one.model}-{one.spaces}")
-def test_transformers_loads_what_is_written(variant: Variant, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "variant", ALL_VARIANTS, ids=lambda variant: f"{variant.model}-{variant.spaces}"
+)
+def test_saved_tokenizer_loads_in_transformers_with_same_ids(
+    variant: Variant, tmp_path: Path
+) -> None:
     from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
     folder = write(variant, tmp_path / "one")
     expected = load_tokenizer(folder).encode(LINE).ids_T.tolist()
     for kind in (PreTrainedTokenizerFast, AutoTokenizer):
-        theirs = kind.from_pretrained(folder)
-        ids = theirs.encode(LINE, add_special_tokens=False)
+        reference = kind.from_pretrained(folder)
+        ids = reference.encode(LINE, add_special_tokens=False)
         assert ids == expected
-        assert theirs.mask_token_id == SPECIAL_TOKENS.index("[MASK]")
-        assert theirs.pad_token == "[PAD]"
+        assert reference.mask_token_id == SPECIAL_TOKENS.index("[MASK]")
+        assert reference.pad_token == "[PAD]"
         if variant.is_lossless:
-            assert theirs.decode(ids) == LINE
-            assert theirs.decode([2, *ids, 3], skip_special_tokens=True) == LINE
+            assert reference.decode(ids) == LINE
+            assert reference.decode([2, *ids, 3], skip_special_tokens=True) == LINE
 
 
-def test_bytes_come_back_through_transformers(tmp_path: Path) -> None:
+@pytest.mark.parametrize("to_argument", [str, Path])
+def test_loaded_tokenizer_has_standard_tokenizers_methods(
+    to_argument: type, tmp_path: Path
+) -> None:
+    folder = write(Variant(model="bpe", spaces="prime"), tmp_path / "bpe")
+    tokenizer = load_tokenizer(to_argument(folder))
+    reference = Backend.from_file(str(folder / "tokenizer.json"))
+    encoded, expected = tokenizer.encode("the theatre"), reference.encode("the theatre")
+    assert (encoded.ids, encoded.offsets) == (expected.ids, expected.offsets)
+    assert encoded.word_ids[:3] == [0, None, 1]
+    assert tokenizer.encode_batch(["the theatre"])[0].ids == expected.ids
+    assert tokenizer.decode(encoded.ids_T) == tokenizer.decode([2, *encoded.ids]) == "the theatre"
+    assert tokenizer.get_vocab() == reference.get_vocab()
+    assert tokenizer.get_vocab_size() == reference.get_vocab_size()
+    assert tokenizer.token_to_id("the") == expected.ids[0]
+    assert tokenizer.id_to_token(expected.ids[0]) == "the"
+    assert tokenizer.token_to_id("zebra") is tokenizer.id_to_token(10**6) is None
+
+
+def test_byte_level_tokenizer_round_trips_in_transformers(tmp_path: Path) -> None:
     from transformers import PreTrainedTokenizerFast
 
     words = Words()
@@ -72,21 +95,21 @@ def test_bytes_come_back_through_transformers(tmp_path: Path) -> None:
     variant = Variant(model="unigram", spaces="prime", byte_level=True)
     for name, content in files_of(variant, train_vocabulary(variant, words, 300)).items():
         (tmp_path / name).write_text(content)
-    theirs = PreTrainedTokenizerFast.from_pretrained(tmp_path)
+    reference = PreTrainedTokenizerFast.from_pretrained(tmp_path)
     text = "caf\u00e9 \U0001f642\n\n \u4e2d\u6587\u0301 [MASK] ' s"
-    assert theirs.decode(theirs.encode(text, add_special_tokens=False)) == text
+    assert reference.decode(reference.encode(text, add_special_tokens=False)) == text
 
 
-def others(kind: str) -> Backend:
-    """Return a tokenizer as others make them."""
+def make_third_party_backend(kind: str) -> Backend:
+    """Build a backend with the pipeline of BERT, GPT-2 or T5."""
     if kind == "bert":
-        vocab = {one: n for n, one in enumerate(["[UNK]", "the", "##atre", "a"])}
+        vocab = {token: n for n, token in enumerate(["[UNK]", "the", "##atre", "a"])}
         backend = Backend(models.WordPiece(vocab, unk_token="[UNK]"))
         backend.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
         return backend
     if kind == "gpt2":
         vocab = {
-            one: n for n, one in enumerate(["t", "h", "e", "\u0120", "th", "the", "\u0120the"])
+            token: n for n, token in enumerate(["t", "h", "e", "\u0120", "th", "the", "\u0120the"])
         }
         merges = [("t", "h"), ("th", "e"), ("\u0120", "the")]
         backend = Backend(models.BPE(vocab, merges))
@@ -100,65 +123,71 @@ def others(kind: str) -> Backend:
 
 
 @pytest.mark.parametrize(
-    ("kind", "named", "marker", "byte_level"),
+    ("kind", "model_type", "marker", "byte_level"),
     [
         ("bert", "wordpiece", "##", False),
         ("gpt2", "bpe", "\u0120", True),
         ("t5", "unigram", "\u2581", False),
     ],
 )
-def test_others_tell_how_they_mark_words(
-    kind: str, named: str, marker: str, byte_level: bool, tmp_path: Path
+def test_load_tokenizer_detects_third_party_model_and_marker(
+    kind: str, model_type: str, marker: str, byte_level: bool, tmp_path: Path
 ) -> None:
-    backend = others(kind)
+    backend = make_third_party_backend(kind)
     document = json.loads(backend.to_str())
-    del document["model"]["type"]  # as older files are: what the model holds tells
+    del document["model"]["type"]  # older files omit it, so it is inferred
     for name in ("tokenizer.json", "alone.json"):
         (tmp_path / name).write_text(json.dumps(document))
     for path in (tmp_path, tmp_path / "tokenizer.json", tmp_path / "alone.json"):
-        found = load_tokenizer(path)
-        assert (found.kind, found.marker, found.byte_level) == (named, marker, byte_level)
-        assert found.encode("the the").ids_T.tolist() == backend.encode("the the").ids
-        assert found.segment("the") == ["the"]
+        tokenizer = load_tokenizer(path)
+        assert (tokenizer.kind, tokenizer.marker, tokenizer.byte_level) == (
+            model_type,
+            marker,
+            byte_level,
+        )
+        assert tokenizer.encode("the the").ids_T.tolist() == backend.encode("the the").ids
+        assert tokenizer.segment("the") == ["the"]
 
 
-def test_others_that_trim_whitespace_tell_where_it_lies(tmp_path: Path) -> None:
-    backend = others("gpt2")
+def test_load_tokenizer_keeps_whitespace_in_offsets_despite_trim_offsets(tmp_path: Path) -> None:
+    backend = make_third_party_backend("gpt2")
     backend.post_processor = processors.ByteLevel(trim_offsets=True)
     backend.save(str(tmp_path / "tokenizer.json"))
-    found = load_tokenizer(tmp_path).encode("the the")
-    assert found.offsets_T2.tolist() == [[0, 3], [3, 7]]
+    encoded = load_tokenizer(tmp_path).encode("the the")
+    assert encoded.offsets_T2.tolist() == [[0, 3], [3, 7]]
 
 
-def test_marks_at_the_end_of_words_are_known(tmp_path: Path) -> None:
-    vocab = {one: n for n, one in enumerate(["t", "e", "e</w>", "te</w>", "te"])}
+def test_load_tokenizer_detects_end_of_word_suffix(tmp_path: Path) -> None:
+    vocab = {token: n for n, token in enumerate(["t", "e", "e</w>", "te</w>", "te"])}
     backend = Backend(models.BPE(vocab, [("t", "e</w>")], end_of_word_suffix="</w>"))
     backend.save(str(tmp_path / "tokenizer.json"))
-    found = load_tokenizer(tmp_path)
-    assert found.end_marker == "</w>"
+    tokenizer = load_tokenizer(tmp_path)
+    assert tokenizer.end_marker == "</w>"
     assert compute_marker_redundancy(
-        found.vocabulary, found.marker, found.end_marker
+        tokenizer.vocabulary, tokenizer.marker, tokenizer.end_marker
     ) == pytest.approx(2 / 5)
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("{", "is not JSON"),
-        ("[]", "is no tokenizer.json"),
-        ('{"model": {"type": "BPE"}}', "is no tokenizer.json"),
-        ('{"model": {"type": "Unigramm", "vocab": []}}', "is of an unknown kind, 'Unigramm'"),
-        ('{"model": {"type": "BPE", "vocab": {}}}', "cannot be read"),
+        ("{", "is not valid JSON"),
+        ("[]", "is not a valid tokenizer.json"),
+        ('{"model": {"type": "BPE"}}', "is not a valid tokenizer.json"),
+        ('{"model": {"type": "Unigramm", "vocab": []}}', "model type 'Unigramm'"),
+        ('{"model": {"type": "BPE", "vocab": {}}}', "cannot load"),
     ],
 )
-def test_what_is_no_tokenizer_is_refused(content: str, message: str, tmp_path: Path) -> None:
+def test_load_tokenizer_rejects_invalid_tokenizer_json(
+    content: str, message: str, tmp_path: Path
+) -> None:
     (tmp_path / "tokenizer.json").write_text(content)
     with pytest.raises(UserError, match=message) as caught:
         load_tokenizer(tmp_path)
     assert "\n" not in caught.value.message
 
 
-def test_names_are_those_of_files_unless_all_have_one(tmp_path: Path) -> None:
+def test_tokenizer_is_named_after_file_or_directory(tmp_path: Path) -> None:
     pytest.importorskip("sentencepiece")
     pytest.importorskip("google.protobuf")
     words = Words()
@@ -181,12 +210,12 @@ def test_names_are_those_of_files_unless_all_have_one(tmp_path: Path) -> None:
     assert load_tokenizer(other).name == "other"
 
 
-def test_paths_without_a_tokenizer_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="no such file or folder"):
+def test_load_tokenizer_rejects_missing_path_and_unknown_schema(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="not found"):
         load_tokenizer(tmp_path / "nowhere")
     with pytest.raises(UserError, match=r"has no tokenizer\.json"):
         load_tokenizer(tmp_path)
-    folder = write(NINE[0], tmp_path / "one")
+    folder = write(ALL_VARIANTS[0], tmp_path / "one")
     (folder / "mlscale_tokenizer.json").write_text(json.dumps({"schema": "mlscale.tokenizer/9"}))
-    with pytest.raises(UserError, match="its schema is not"):
+    with pytest.raises(UserError, match="expected schema"):
         load_tokenizer(folder)

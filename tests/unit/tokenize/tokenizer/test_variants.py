@@ -1,4 +1,4 @@
-"""Text comes back exactly in every form that promises it, and both streams are one."""
+"""Tests of round-tripping and space handling in the nine tokenizer variants."""
 
 from functools import cache
 from itertools import product
@@ -31,75 +31,76 @@ LOSSLESS = [
 
 
 @cache
-def trained(model: str, spaces: str, *, byte_level: bool = False) -> Tokenizer:
+def train_tokenizer(model: str, spaces: str, *, byte_level: bool = False) -> Tokenizer:
     words = Words()
     words.add(TEXT)
     variant = Variant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
     return tokenizer_from(variant, train_vocabulary(variant, words, 560 if byte_level else 70))
 
 
-def there_and_back(tokenizer: Tokenizer, text: str) -> str:
+def round_trip(tokenizer: Tokenizer, text: str) -> str:
     ids = tokenizer.backend.encode(text, add_special_tokens=False).ids
     return str(tokenizer.backend.decode(ids))
 
 
 @pytest.mark.parametrize(("model", "spaces"), LOSSLESS)
 @given(text=st.text(st.characters(exclude_categories=["Cs"])) | st.text(st.sampled_from(KNOWN)))
-def test_bytes_give_back_any_text(model: str, spaces: str, text: str) -> None:
-    tokenizer = trained(model, spaces, byte_level=True)
-    assert there_and_back(tokenizer, text) == text
+def test_byte_level_variants_round_trip_any_text(model: str, spaces: str, text: str) -> None:
+    tokenizer = train_tokenizer(model, spaces, byte_level=True)
+    assert round_trip(tokenizer, text) == text
     assert tokenizer.unk_id not in tokenizer.encode(text).ids_T
 
 
 @pytest.mark.parametrize(("model", "spaces"), LOSSLESS)
 @given(text=st.text(st.sampled_from(KNOWN)))
-def test_known_characters_come_back(model: str, spaces: str, text: str) -> None:
-    assert there_and_back(trained(model, spaces), text) == text
+def test_lossless_variants_round_trip_known_characters(model: str, spaces: str, text: str) -> None:
+    assert round_trip(train_tokenizer(model, spaces), text) == text
 
 
 @pytest.mark.parametrize(("model", "spaces"), [*LOSSLESS, ("wordpiece", "default")])
 @pytest.mark.parametrize("special", SPECIAL_TOKENS)
-def test_special_tokens_in_text_are_text(model: str, spaces: str, special: str) -> None:
-    tokenizer = trained(model, spaces, byte_level=True)
+def test_special_tokens_in_text_are_encoded_as_plain_text(
+    model: str, spaces: str, special: str
+) -> None:
+    tokenizer = train_tokenizer(model, spaces, byte_level=True)
     ids = set(tokenizer.encode(f"the {special} and").ids_T.tolist())
     assert not ids & tokenizer.special_ids
 
 
 @pytest.mark.parametrize("model", MODELS)
 @given(text=st.text(st.sampled_from(KNOWN + "x")))
-def test_both_streams_are_one_and_spaces_are_tokens_of_their_own(model: str, text: str) -> None:
-    prime, removed = trained(model, "prime"), trained(model, "removed")
+def test_removed_variant_equals_prime_without_space_tokens(model: str, text: str) -> None:
+    prime, removed = train_tokenizer(model, "prime"), train_tokenizer(model, "removed")
     assert prime.vocabulary == removed.vocabulary
     pieces = [piece for piece in prime.vocabulary if piece not in SPECIAL_TOKENS]
-    assert all(piece.isspace() == any(one.isspace() for one in piece) for piece in pieces)
+    assert all(piece.isspace() == any(char.isspace() for char in piece) for piece in pieces)
     assert WORD_START_MARKER not in "".join(pieces)
     without = prime.encode(text, stream="removed").ids_T.tolist()
     assert without == removed.encode(text).ids_T.tolist()
-    bare = [number for number in prime.encode(text).ids_T if number not in prime.space_ids]
+    bare = [token_id for token_id in prime.encode(text).ids_T if token_id not in prime.space_ids]
     assert without == bare
     alone = [prime.encode(chunk).ids_T.tolist() for chunk in text.split()]
-    assert without == [number for chunk in alone for number in chunk]
+    assert without == [token_id for chunk in alone for token_id in chunk]
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_marks_are_where_the_default_forms_have_them(model: str) -> None:
-    tokenizer = trained(model, "default")
+def test_default_variants_use_expected_boundary_markers(model: str) -> None:
+    tokenizer = train_tokenizer(model, "default")
     tokens = tokenizer.backend.encode("the xthe").tokens
     assert tokenizer.marker == ("##" if model == "wordpiece" else WORD_START_MARKER)
     assert tokens[0] == ("the" if model == "wordpiece" else f"{WORD_START_MARKER}the")
 
 
-def test_marked_bytes_decode_to_whole_characters_after_a_space() -> None:
-    marked = trained("wordpiece", "default", byte_level=True)
+def test_byte_level_wordpiece_decodes_whole_characters_after_space() -> None:
+    marked = train_tokenizer("wordpiece", "default", byte_level=True)
     assert (
-        there_and_back(marked, "\u4f60\u597d \u4e16\u754c \u00e9")
-        == "\u4f60\u597d \u4e16\u754c \u00e9"
+        round_trip(marked, "\u4f60\u597d \u4e16\u754c \u00e9") == "\u4f60\u597d \u4e16\u754c \u00e9"
     )
 
 
 @pytest.mark.parametrize("spaces", ["default", "prime"])
 @pytest.mark.parametrize("model", MODELS)
-def test_letters_of_ascii_that_the_corpus_lacks_are_known(model: str, spaces: str) -> None:
+def test_vocabulary_includes_ascii_missing_from_corpus(model: str, spaces: str) -> None:
     words = Words()
     words.add("words and words")
     variant = Variant(model=model, spaces=spaces)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Training gives what the trainers give for the text itself, and the same every time."""
+"""Tests that training from word counts is deterministic and matches training on raw text."""
 
 import pytest
 from tokenizers import Tokenizer as Backend
@@ -8,7 +8,7 @@ from mlscale.core.errors import UserError, WorkFailed
 from mlscale.tokenize.tokenizer.splitting import make_keep_spaces_pre_tokenizer
 from mlscale.tokenize.tokenizer.variants import Variant
 from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS
-from mlscale.tokenize.train import vocabularies as ours
+from mlscale.tokenize.train import vocabularies
 from mlscale.tokenize.train.training import (
     get_source_variant,
     plan_training_jobs,
@@ -22,13 +22,13 @@ NOUNS = [
     "dune", "tune", "trend",
 ]  # fmt: skip
 LINES = [
-    f"the {one} and a {two}, un{one}ed; {two}ing in {one[::-1]}"
-    for one in NOUNS
+    f"the {noun} and a {two}, un{noun}ed; {two}ing in {noun[::-1]}"
+    for noun in NOUNS
     for two in NOUNS
-    if one != two
+    if noun != two
 ]
 SIZE = 120
-NINE = [
+ALL_VARIANTS = [
     Variant(model=model, spaces=spaces)  # type: ignore[arg-type]
     for model in ("bpe", "wordpiece", "unigram")
     for spaces in ("default", "prime", "removed")
@@ -37,95 +37,97 @@ NINE = [
 
 @pytest.fixture(scope="module")
 def words() -> Words:
-    found = Words()
-    found.add("\n".join(LINES))
-    return found
+    counts = Words()
+    counts.add("\n".join(LINES))
+    return counts
 
 
-def plainly(model: object, trainer: object) -> dict[str, int]:
-    """Return the vocabulary that the library trains on the lines by itself."""
+def train_reference_vocab(model: object, trainer: object) -> dict[str, int]:
+    """Train a vocabulary directly on the text with `tokenizers`."""
     backend = Backend(model)
     backend.pre_tokenizer = make_keep_spaces_pre_tokenizer()
     backend.train_from_iterator([*LINES, *REQUIRED_WHITESPACE], trainer)
-    found: dict[str, int] = backend.get_vocab()
-    return found
+    vocab: dict[str, int] = backend.get_vocab()
+    return vocab
 
 
-def test_bpe_of_words_is_bpe_of_the_text(words: Words) -> None:
+def test_bpe_from_word_counts_matches_training_on_text(words: Words) -> None:
     trainer = trainers.BpeTrainer(
         vocab_size=SIZE, special_tokens=list(SPECIAL_TOKENS), show_progress=False
     )
-    found = train_vocabulary(Variant(model="bpe", spaces="prime"), words, SIZE)
-    assert found.ids() == plainly(models.BPE(), trainer)
-    assert len(found.pieces) == SIZE
+    vocabulary = train_vocabulary(Variant(model="bpe", spaces="prime"), words, SIZE)
+    assert vocabulary.ids() == train_reference_vocab(models.BPE(), trainer)
+    assert len(vocabulary.pieces) == SIZE
 
 
-def test_unigram_of_words_is_unigram_of_the_text(words: Words) -> None:
+def test_unigram_from_word_counts_matches_training_on_text(words: Words) -> None:
     trainer = trainers.UnigramTrainer(
         vocab_size=SIZE, special_tokens=list(SPECIAL_TOKENS), unk_token="[UNK]", show_progress=False
     )
-    found = train_vocabulary(Variant(model="unigram", spaces="prime"), words, SIZE)
-    assert set(found.pieces) == set(plainly(models.Unigram(), trainer))
-    scores = found.scores[len(SPECIAL_TOKENS) :]
+    vocabulary = train_vocabulary(Variant(model="unigram", spaces="prime"), words, SIZE)
+    assert set(vocabulary.pieces) == set(train_reference_vocab(models.Unigram(), trainer))
+    scores = vocabulary.scores[len(SPECIAL_TOKENS) :]
     assert list(scores) == sorted(scores, reverse=True)
 
 
-@pytest.mark.parametrize("variant", NINE, ids=lambda one: f"{one.model}-{one.spaces}")
-def test_three_trainings_give_one_vocabulary(variant: Variant, words: Words) -> None:
-    found = {train_vocabulary(variant, words, SIZE).sha256() for _ in range(3)}
-    assert len(found) == 1
+@pytest.mark.parametrize(
+    "variant", ALL_VARIANTS, ids=lambda variant: f"{variant.model}-{variant.spaces}"
+)
+def test_train_vocabulary_is_deterministic(variant: Variant, words: Words) -> None:
+    hashes = {train_vocabulary(variant, words, SIZE).sha256() for _ in range(3)}
+    assert len(hashes) == 1
 
 
-def test_nine_vocabularies_take_five_trainings_and_are_what_each_gives_alone(
+def test_nine_variants_need_five_jobs_and_match_separate_training(
     words: Words,
 ) -> None:
-    trainings = plan_training_jobs(NINE)
-    assert len(trainings) == 5
-    found = {
+    jobs = plan_training_jobs(ALL_VARIANTS)
+    assert len(jobs) == 5
+    trained = {
         variant: vocabulary
-        for one in run_training_jobs(trainings, words, SIZE)
-        for variant, vocabulary in one.vocabularies.items()
+        for output in run_training_jobs(jobs, words, SIZE)
+        for variant, vocabulary in output.vocabularies.items()
     }
-    assert found.keys() == set(NINE)
-    for variant, vocabulary in found.items():
+    assert trained.keys() == set(ALL_VARIANTS)
+    for variant, vocabulary in trained.items():
         assert vocabulary == train_vocabulary(variant, words, SIZE)
         assert get_source_variant(variant).spaces != "removed"
 
 
-def test_every_word_is_given_as_often_as_it_occurs() -> None:
+def test_iter_repeated_words_repeats_each_word_by_its_count() -> None:
     counts = {"a": 2, "bc": 2_501}
-    texts = list(ours.iter_repeated_words(counts))
+    texts = list(vocabularies.iter_repeated_words(counts))
     assert "".join(texts) == "a\0" * 2 + "bc\0" * 2_501
-    assert max(map(len, texts)) == 3 * ours.MAX_REPEATS_PER_TEXT
+    assert max(map(len, texts)) == 3 * vocabularies.MAX_REPEATS_PER_TEXT
 
 
-def test_a_vocabulary_without_room_for_the_alphabet_is_refused(words: Words) -> None:
+def test_train_vocabulary_rejects_size_below_alphabet(words: Words) -> None:
     variant = Variant(model="bpe", spaces="prime")
-    with pytest.raises(UserError, match="--vocab-size 20 has no room for the 5 special") as caught:
+    with pytest.raises(UserError, match="--vocab-size 20 is too small for the 5 special") as caught:
         train_vocabulary(variant, words, 20)
-    fewest = int(str(caught.value.hint).split()[1])
-    assert len(train_vocabulary(variant, words, fewest).pieces) == fewest
+    min_size = int(str(caught.value.hint).split()[3])
+    assert len(train_vocabulary(variant, words, min_size).pieces) == min_size
     with pytest.raises(UserError, match="256 bytes"):
         train_vocabulary(Variant(model="bpe", spaces="prime", byte_level=True), words, 260)
 
 
-def test_an_error_in_a_training_is_raised_where_it_is_waited_for(words: Words) -> None:
-    with pytest.raises(UserError, match="no room"):
-        list(run_training_jobs(plan_training_jobs(NINE), words, 20))
+def test_run_training_jobs_propagates_worker_errors(words: Words) -> None:
+    with pytest.raises(UserError, match="too small"):
+        list(run_training_jobs(plan_training_jobs(ALL_VARIANTS), words, 20))
 
 
 class PanicException(BaseException):
-    """Named as the trainers' own, which can be imported from nowhere."""
+    """Stand-in for the Rust panic exception, which cannot be imported."""
 
 
-def test_a_trainer_that_gives_up_is_a_failure_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trainer_panic_becomes_single_line_work_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     class Panics:
         def __init__(self, model: object) -> None: ...
 
         def train_from_iterator(self, *arguments: object) -> None:
             raise PanicException("likelihood is NAN.\nInput sentence may be too long.")
 
-    monkeypatch.setattr(ours, "Backend", Panics)
-    with pytest.raises(WorkFailed, match="the trainer gave up: likelihood is NAN") as caught:
-        ours.train_unigram({"ab": 2}, 50, [])
+    monkeypatch.setattr(vocabularies, "Backend", Panics)
+    with pytest.raises(WorkFailed, match="trainer failed: likelihood is NAN") as caught:
+        vocabularies.train_unigram({"ab": 2}, 50, [])
     assert "\n" not in caught.value.message

@@ -1,4 +1,4 @@
-"""Words counted in Python are what the tokenizers' own pre-tokenizers cut."""
+"""Tests that word counts in Python match the variants' own pre-tokenizers."""
 
 from collections import Counter
 from itertools import chain, product
@@ -13,9 +13,11 @@ from mlscale.tokenize.tokenizer.vocabulary import SPECIAL_TOKENS, Vocabulary, to
 from mlscale.tokenize.train.vocabularies import REQUIRED_WHITESPACE, count_pre_tokens
 from mlscale.tokenize.train.words import Words, alphabet_of_corpus
 
-ODD = "ab_9\u00e9e\u0301\u4e2d\u0e33\U0001f642\u200d\u00aa\u2160\u00b2\u00bd'-.,!#\u0120"
-WHITE = " \t\r\x0b\x1c\x85\u00a0\u2003\u2028\u3000"
-TEXTS = st.text(st.sampled_from(ODD + WHITE + "   \n\n"), max_size=60)
+EDGE_CASE_CHARS = (
+    "ab_9\u00e9e\u0301\u4e2d\u0e33\U0001f642\u200d\u00aa\u2160\u00b2\u00bd'-.,!#\u0120"
+)
+WHITESPACE_CHARS = " \t\r\x0b\x1c\x85\u00a0\u2003\u2028\u3000"
+TEXTS = st.text(st.sampled_from(EDGE_CASE_CHARS + WHITESPACE_CHARS + "   \n\n"), max_size=60)
 ANY = st.text(st.characters(exclude_characters="\0\u2581", exclude_categories=["Cs"]), max_size=60)
 
 
@@ -25,16 +27,16 @@ def count(text: str) -> Words:
     return words
 
 
-def cut(variant: Variant, text: str) -> Counter[str]:
-    """Cut every line as the variant's tokenizer does."""
+def reference_pre_token_counts(variant: Variant, text: str) -> Counter[str]:
+    """Count the pre-tokens of every line with the variant's own pipeline."""
     model = variant.model
     scores = (0.0,) * len(SPECIAL_TOKENS) if model == "unigram" else ()
     backend = build_backend(variant, Vocabulary(model=model, pieces=SPECIAL_TOKENS, scores=scores))
-    found: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for line in text.replace("\r\n", "\n").split("\n"):
-        shown = backend.normalizer.normalize_str(line) if backend.normalizer else line
-        found.update(word for word, _ in backend.pre_tokenizer.pre_tokenize_str(shown))
-    return found
+        normalized = backend.normalizer.normalize_str(line) if backend.normalizer else line
+        counts.update(word for word, _ in backend.pre_tokenizer.pre_tokenize_str(normalized))
+    return counts
 
 
 @pytest.mark.parametrize(
@@ -45,22 +47,25 @@ def cut(variant: Variant, text: str) -> Counter[str]:
     ],
 )
 @given(text=TEXTS | ANY)
-def test_counts_are_those_of_the_variants_own_cutting(
+def test_count_pre_tokens_matches_variant_pre_tokenizer(
     model: str, spaces: str, byte_level: bool, text: str
 ) -> None:
     variant = Variant(model=model, spaces=spaces, byte_level=byte_level)  # type: ignore[arg-type]
-    counted, expected = Counter(count_pre_tokens(variant, count(text))), cut(variant, text)
+    counted, expected = (
+        Counter(count_pre_tokens(variant, count(text))),
+        reference_pre_token_counts(variant, text),
+    )
     assert not expected - counted
-    always = {
-        to_byte_level(one) if byte_level else one
-        for one in (*REQUIRED_WHITESPACE, WORD_START_MARKER)
+    required = {
+        to_byte_level(char) if byte_level else char
+        for char in (*REQUIRED_WHITESPACE, WORD_START_MARKER)
     }
-    extra = counted - expected  # what every vocabulary with spaces has, seen or not
-    assert extra.keys() <= (always if model != "wordpiece" else set())
+    extra = counted - expected  # whitespace that is always included
+    assert extra.keys() <= (required if model != "wordpiece" else set())
     assert set(extra.values()) <= {1}
 
 
-def test_numbers_of_a_text_by_hand() -> None:
+def test_word_counts_match_reference_values() -> None:
     words = count("one two  two\r\n\nthree\tone, two\n")
     assert words.after_space == {"one": 1, "two": 3, "three": 1}
     assert words.after_other == {"one,": 1}
@@ -79,7 +84,7 @@ def test_numbers_of_a_text_by_hand() -> None:
 
 
 @given(st.lists(TEXTS, max_size=5))
-def test_blocks_are_one_text(blocks: list[str]) -> None:
+def test_word_counts_are_independent_of_block_boundaries(blocks: list[str]) -> None:
     parts = Words()
     for block in blocks:
         parts.add(block + "\n")
@@ -88,8 +93,8 @@ def test_blocks_are_one_text(blocks: list[str]) -> None:
     assert (parts.num_lines, parts.num_chars) == (whole.num_lines, whole.num_chars)
 
 
-@given(st.lists(st.text(st.sampled_from(ODD), min_size=1), min_size=1))
-def test_chunks_cut_together_are_cut_as_alone(chunks: list[str]) -> None:
+@given(st.lists(st.text(st.sampled_from(EDGE_CASE_CHARS), min_size=1), min_size=1))
+def test_split_chunks_in_bulk_matches_split_chunk(chunks: list[str]) -> None:
     alone = [split_chunk(chunk) for chunk in chunks]
     assert ["".join(words) for words in alone] == chunks
     assert Counter(split_chunks(chunks, keep_space=False)) == Counter(chain(*alone))
@@ -97,14 +102,14 @@ def test_chunks_cut_together_are_cut_as_alone(chunks: list[str]) -> None:
     assert Counter(split_chunks(chunks, keep_space=True)) == Counter(spaced)
 
 
-def test_chunks_with_a_word_too_long_are_left_out_and_long_chunks_of_short_words_are_not() -> None:
+def test_drop_long_words_keeps_long_chunks_of_short_words() -> None:
     words = count("abcdef abc,def,ghi ab abcdef\tabcdef")
     assert words.count_plain()["abcdef"] == 3
     assert words.drop_long_words(5) == 3
     assert words.count_plain() == {"abc": 1, "def": 1, "ghi": 1, ",": 2, "ab": 1, " ": 3, "\t": 1}
 
 
-def test_the_rarest_characters_are_left_out_of_the_alphabet_but_never_ascii() -> None:
+def test_character_coverage_excludes_rarest_non_ascii_characters() -> None:
     words = count("\u00e4\u00e4\u00e4\u00e4 \u00f6\u00f6\u00f6\t\u00fc d")
     alphabet = alphabet_of_corpus(words, coverage=0.7)
     assert alphabet.left_out == {"\u00fc"}
@@ -116,5 +121,5 @@ def test_the_rarest_characters_are_left_out_of_the_alphabet_but_never_ascii() ->
     assert WORD_START_MARKER not in counts
 
 
-def test_superscripts_and_fractions_are_punctuation_wherever_they_stand() -> None:
+def test_split_chunk_treats_superscripts_and_fractions_as_punctuation() -> None:
     assert split_chunk("x\u00b2+\u00bd\u2074y") == ["x", "\u00b2+\u00bd\u2074", "y"]

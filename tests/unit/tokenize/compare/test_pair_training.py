@@ -1,4 +1,4 @@
-"""What a comparison trains: the fewest trainings, each once over all processes of a run."""
+"""Tests of job planning and resuming when a comparison trains its tokenizers."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ CONFIG = CompareConfig(models=("bpe", "wordpiece"), vocab_size=(45, 60, 45))
 
 @pytest.fixture
 def words() -> Words:
-    found = Words()
-    found.add("the theatre there thence banana bandana cabana believable unbelieving\n" * 3)
-    return found
+    counts = Words()
+    counts.add("the theatre there thence banana bandana cabana believable unbelieving\n" * 3)
+    return counts
 
 
-def test_only_unigram_is_trained_anew_for_each_size() -> None:
+def test_plan_multi_size_jobs_retrains_only_unigram_per_size() -> None:
     variants = make_variants(CompareConfig(), CompareConfig().models, COMPARED_SPACE_TREATMENTS)
     jobs = plan_multi_size_jobs(variants, (60, 45))
     assert [(name_of(job.training.source), job.sizes) for job in jobs] == [
@@ -52,7 +52,7 @@ def test_only_unigram_is_trained_anew_for_each_size() -> None:
     ]
 
 
-def test_pairs_are_what_training_each_by_itself_gives(words: Words) -> None:
+def test_pair_trainer_matches_training_each_size_separately(words: Words) -> None:
     pairs = PairTrainer(CONFIG, Run("tokenize.compare", CONFIG), SOURCE).train_pairs(words, None)
     assert [(pair.model, pair.size) for pair in pairs] == [
         ("bpe", 60),
@@ -61,13 +61,13 @@ def test_pairs_are_what_training_each_by_itself_gives(words: Words) -> None:
         ("wordpiece", 45),
     ]
     for pair in pairs:
-        for one, spaces in ((pair.default, "default"), (pair.prime, "prime")):
+        for member, spaces in ((pair.default, "default"), (pair.prime, "prime")):
             variant = Variant(model=pair.model, spaces=spaces)  # type: ignore[arg-type]
             alone = train_vocabulary(variant, words, pair.size)
-            assert one.tokenizer.vocabulary == alone.ids()
+            assert member.tokenizer.vocabulary == alone.ids()
 
 
-def test_what_was_written_whole_is_not_trained_again(
+def test_pair_trainer_retrains_only_incomplete_tokenizers_on_resume(
     words: Words, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def train(sha256: str) -> list[dict[str, int]]:
@@ -76,7 +76,9 @@ def test_what_was_written_whole_is_not_trained_again(
             pairs = PairTrainer(CONFIG, run, {"sha256": sha256}).train_pairs(words, None)
         finally:
             run.finish(Result(study="tokenize.compare", status="interrupted"))
-        return [one.tokenizer.vocabulary for pair in pairs for one in (pair.default, pair.prime)]
+        return [
+            member.tokenizer.vocabulary for pair in pairs for member in (pair.default, pair.prime)
+        ]
 
     first = train("abc")
     lost = (
@@ -99,9 +101,9 @@ def test_what_was_written_whole_is_not_trained_again(
 @pytest.mark.parametrize(
     ("size", "coverage", "byte_level"),
     [(10, None, False), (60, 1, False), (260, None, True)],
-    ids=["the corpus's own", "ASCII", "bytes"],
+    ids=["corpus alphabet", "ASCII", "bytes"],
 )
-def test_a_size_without_room_is_refused_before_any_training(
+def test_pair_trainer_rejects_too_small_vocab_size_before_training(
     size: int,
     coverage: float | None,
     byte_level: bool,
@@ -111,5 +113,5 @@ def test_a_size_without_room_is_refused_before_any_training(
     monkeypatch.setattr(trained, "run_training_job", None)
     config = CompareConfig(models=("bpe",), vocab_size=(size, 400), byte_level=byte_level)
     alphabet = None if coverage is None else alphabet_of_corpus(words, coverage)
-    with pytest.raises(UserError, match=f"--vocab-size {size} has no room"):
+    with pytest.raises(UserError, match=f"--vocab-size {size} is too small"):
         PairTrainer(config, Run("tokenize.compare", config), SOURCE).train_pairs(words, alphabet)

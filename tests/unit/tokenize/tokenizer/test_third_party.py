@@ -1,4 +1,4 @@
-"""Folders of transformers, new and old, give the ids that transformers gives."""
+"""Tests that current and legacy Transformers directories give Transformers' token IDs."""
 
 import json
 from pathlib import Path
@@ -10,7 +10,7 @@ from mlscale.tokenize.tokenizer.loading import load_tokenizer
 
 LINES = ["The THE thed [MASK] caf\u00e9", "the  thed", ""]
 WORDPIECE = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the", "##d", "cafe"]
-BYTE_PAIRS = {one: n for n, one in enumerate(["<s>", "t", "h", "e", "\u0120", "d", "th", "the"])}
+BYTE_PAIRS = {char: n for n, char in enumerate(["<s>", "t", "h", "e", "\u0120", "d", "th", "the"])}
 BERT = {"vocab.txt": "\n".join(WORDPIECE)}
 GPT2 = {"vocab.json": json.dumps(BYTE_PAIRS), "merges.txt": "#version: 0.2\nt h\nth e\n"}
 CASED = {"tokenizer_config.json": '{"do_lower_case": false}'}
@@ -32,21 +32,23 @@ def write(folder: Path, files: dict[str, str]) -> Path:
     ],
     ids=["lower case", "cased", "byte pairs"],
 )
-def test_ids_are_those_of_transformers(
+def test_legacy_tokenizer_directory_ids_match_transformers(
     files: dict[str, str], kind: str, marker: str, tmp_path: Path
 ) -> None:
     from transformers import AutoTokenizer
 
-    found = load_tokenizer(write(tmp_path, files))
-    theirs = AutoTokenizer.from_pretrained(tmp_path)
-    expected = [theirs.encode(line, add_special_tokens=False) for line in LINES]
-    assert [one.ids_T.tolist() for one in found.encode_batch(LINES)] == expected
-    assert (found.name, found.kind, found.marker) == (tmp_path.name, kind, marker)
-    theirs.save_pretrained(tmp_path)  # the same as a tokenizer.json, which then comes first
-    assert [one.ids_T.tolist() for one in load_tokenizer(tmp_path).encode_batch(LINES)] == expected
+    tokenizer = load_tokenizer(write(tmp_path, files))
+    reference = AutoTokenizer.from_pretrained(tmp_path)
+    expected = [reference.encode(line, add_special_tokens=False) for line in LINES]
+    assert [encoded.ids_T.tolist() for encoded in tokenizer.encode_batch(LINES)] == expected
+    assert (tokenizer.name, tokenizer.kind, tokenizer.marker) == (tmp_path.name, kind, marker)
+    reference.save_pretrained(tmp_path)  # writes a tokenizer.json, which takes precedence
+    assert [
+        encoded.ids_T.tolist() for encoded in load_tokenizer(tmp_path).encode_batch(LINES)
+    ] == expected
 
 
-def test_old_folders_without_settings_are_told_by_their_files(tmp_path: Path) -> None:
+def test_legacy_directory_without_config_is_detected_by_file_names(tmp_path: Path) -> None:
     lower = load_tokenizer(write(tmp_path / "lower", BERT))
     assert lower.encode("The thed [MASK]").ids_T.tolist() == [5, 5, 6, 4]
     upper = load_tokenizer(write(tmp_path / "upper", {"vocab.txt": "[UNK]\nthe\nThe"}))
@@ -55,7 +57,7 @@ def test_old_folders_without_settings_are_told_by_their_files(tmp_path: Path) ->
     assert load_tokenizer(tmp_path / "bpe" / "vocab.json").name == "bpe"
 
 
-def test_code_in_a_folder_is_never_run(tmp_path: Path) -> None:
+def test_load_tokenizer_never_runs_custom_code(tmp_path: Path) -> None:
     config = {"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}
     settings = {"auto_map": {"AutoTokenizer": ["own.Own", None]}, "tokenizer_class": "Own"}
     ran = tmp_path / "ran"

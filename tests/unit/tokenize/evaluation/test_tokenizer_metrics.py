@@ -1,4 +1,4 @@
-"""All measures of one tokenizer, against numbers computed by hand."""
+"""Tests of a tokenizer's intrinsic metrics against reference values."""
 
 from __future__ import annotations
 
@@ -35,18 +35,19 @@ GOLD = make_gold_set(
 )
 
 
-def tokenizer(*pieces: str) -> Tokenizer:
-    """Return WordPiece without marks: the longest piece first, from the left."""
+def make_tokenizer(*pieces: str) -> Tokenizer:
+    """Build a marker-free WordPiece tokenizer (greedy longest match from the left)."""
     known = dict.fromkeys((*SPECIAL_TOKENS, " ", *pieces, *"abcdefghijklmnopqrstuvwxyz"))
     variant = Variant(model="wordpiece", spaces="prime")
     return tokenizer_from(variant, Vocabulary(model="wordpiece", pieces=tuple(known)))
 
 
-def test_measures_of_a_text_in_both_streams() -> None:
-    judged = tokenizer("kind", "un", "do")
+def test_corpus_metrics_with_and_without_space_tokens() -> None:
+    wordpiece = make_tokenizer("kind", "un", "do")
     text = "unkind  do\ndo it"  # un kind _ _ do / do _ i t
     kept, removed = (
-        compute_tokenizer_metrics(judged, text, [GOLD], stream=one) for one in ("kept", "removed")
+        compute_tokenizer_metrics(wordpiece, text, [GOLD], stream=stream)
+        for stream in ("kept", "removed")
     )
     assert (kept.num_tokens, removed.num_tokens) == (9, 6)
     assert (kept.num_words, kept.num_bytes, kept.num_used) == (4, 15, 6)
@@ -55,37 +56,41 @@ def test_measures_of_a_text_in_both_streams() -> None:
     assert removed.relative_length(kept) == 6 / 9
     assert kept.kept_whole == 2 / 4
     assert kept.redundancy == kept.unknown == 0
-    shares = [2 / 6, 1 / 6, 1 / 6, 1 / 6, 1 / 6]
-    entropy = -sum(share * math.log2(share) for share in shares)
+    probabilities = [2 / 6, 1 / 6, 1 / 6, 1 / 6, 1 / 6]
+    entropy = -sum(p * math.log2(p) for p in probabilities)
     assert removed.shannon == pytest.approx(entropy / math.log2(removed.vocabulary_size))
     assert removed.golds["small"].values() == kept.golds["small"].values()
-    assert compute_tokenizer_metrics(judged, text, []).stream == "kept"
+    assert compute_tokenizer_metrics(wordpiece, text, []).stream == "kept"
 
 
-def test_rates_of_words_with_prefixes_and_with_suffixes() -> None:
-    # un|kind, r|e|do, kind|l|y, do|e|r: found all four, made up three
-    found = compute_tokenizer_metrics(tokenizer("kind", "un", "do"), "a", [GOLD]).golds["small"]
-    values = found.values()
+def test_boundary_metrics_by_prefix_and_suffix_subset() -> None:
+    # un|kind, r|e|do, kind|l|y, do|e|r: four true positives, three false positives
+    counts = compute_tokenizer_metrics(make_tokenizer("kind", "un", "do"), "a", [GOLD]).golds[
+        "small"
+    ]
+    values = counts.values()
     assert values["precision"] == pytest.approx(4 / 7)
     assert values["recall"] == values["morph_score"] == 1
     assert values["exact"] == 1 / 4
     assert values["prefix_precision"] == pytest.approx(2 / 3)
     assert values["suffix_precision"] == pytest.approx(2 / 4)
-    assert found.num_words()["f1"] == 4
-    assert found.num_words()["prefix_morph_score"] == 2
+    assert counts.num_words()["f1"] == 4
+    assert counts.num_words()["prefix_morph_score"] == 2
 
 
-def test_intervals_hold_the_value_and_narrow_with_words() -> None:
-    found = compute_tokenizer_metrics(tokenizer("kind", "un", "do"), "a", [GOLD]).golds["small"]
+def test_bootstrap_interval_contains_value_and_narrows_with_more_words() -> None:
+    counts = compute_tokenizer_metrics(make_tokenizer("kind", "un", "do"), "a", [GOLD]).golds[
+        "small"
+    ]
     many = dataclasses.replace(
-        found, counts_WK=np.tile(found.counts_WK, (50, 1)), affix_W=np.tile(found.affix_W, 50)
+        counts, counts_WK=np.tile(counts.counts_WK, (50, 1)), affix_W=np.tile(counts.affix_W, 50)
     )
     narrow, wide = (
         {
             name: percentile_interval(value_B)
-            for name, value_B in bootstrap_boundary_metrics([one], num_resamples=500)[0].items()
+            for name, value_B in bootstrap_boundary_metrics([sample], num_resamples=500)[0].items()
         }
-        for one in (many, found)
+        for sample in (many, counts)
     )
     for name, value in many.values().items():
         assert narrow[name] is not None
@@ -95,9 +100,9 @@ def test_intervals_hold_the_value_and_narrow_with_words() -> None:
     assert np.ptp(narrow["precision"] or ()) < np.ptp(wide["precision"]) / 3
 
 
-def test_a_tokenizer_does_not_differ_from_itself() -> None:
+def test_paired_difference_is_zero_for_identical_tokenizers() -> None:
     first, second = (
-        compute_tokenizer_metrics(tokenizer("kind", *more), "a", [GOLD]).golds["small"]
+        compute_tokenizer_metrics(make_tokenizer("kind", *more), "a", [GOLD]).golds["small"]
         for more in ((), ("un", "ly"))
     )
     first_B, again_B, second_B = bootstrap_boundary_metrics(
@@ -109,7 +114,7 @@ def test_a_tokenizer_does_not_differ_from_itself() -> None:
     assert change.value > 0
 
 
-def test_other_words_are_not_compared() -> None:
-    found = compute_tokenizer_metrics(tokenizer(), "a", [GOLD]).golds["small"]
+def test_bootstrap_boundary_metrics_rejects_different_gold_sets() -> None:
+    counts = compute_tokenizer_metrics(make_tokenizer(), "a", [GOLD]).golds["small"]
     with pytest.raises(ValueError, match="expected one gold set"):
-        bootstrap_boundary_metrics([found, dataclasses.replace(found, gold="other")])
+        bootstrap_boundary_metrics([counts, dataclasses.replace(counts, gold="other")])

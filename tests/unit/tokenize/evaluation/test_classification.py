@@ -1,4 +1,4 @@
-"""Labels told from pieces: macro-F1 against scikit-learn's, and pieces that give labels away."""
+"""Tests of the naive Bayes classification probe and its macro-F1."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 
-def test_macro_f1_is_that_of_scikit_learn() -> None:
+def test_macro_f1_matches_scikit_learn() -> None:
     from sklearn.metrics import f1_score
 
     rng = np.random.default_rng(2)
@@ -33,21 +33,21 @@ def test_macro_f1_is_that_of_scikit_learn() -> None:
     assert macro_f1(sums) == pytest.approx([f1_score(label, predicted, average="macro")])
 
 
-def tokenizer(*pieces: str) -> Tokenizer:
+def make_tokenizer(*pieces: str) -> Tokenizer:
     known = (*SPECIAL_TOKENS, " ", *pieces, *"abcdefghijklmnopqrstuvwxyz")
     variant = Variant(model="wordpiece", spaces="prime")
     return tokenizer_from(variant, Vocabulary(model="wordpiece", pieces=known))
 
 
-def test_pieces_that_mean_something_tell_labels(tmp_path: Path) -> None:
-    # Letters are the same in both classes, and only one vocabulary has the prefixes whole.
+def test_classification_f1_is_higher_with_informative_tokens(tmp_path: Path) -> None:
+    # Both classes use the same letters, and only one vocabulary has the prefixes as tokens.
     path = tmp_path / "words.csv"
     words = [f"{prefix}{rest},{prefix}" for rest in "abcdefghij" for prefix in ("sub", "bus")]
     path.write_text("\n".join(["derivative,label", *words]), encoding="utf-8")
-    labelled = read_labeled_texts(str(path))
-    assert (labelled.name, labelled.labels, len(labelled.texts)) == ("words", ("bus", "sub"), 20)
+    dataset = read_labeled_texts(str(path))
+    assert (dataset.name, dataset.labels, len(dataset.texts)) == ("words", ("bus", "sub"), 20)
     letters, prefixes = compare_classification_f1(
-        [tokenizer(), tokenizer("sub", "bus")], labelled, num_resamples=100
+        [make_tokenizer(), make_tokenizer("sub", "bus")], dataset, num_resamples=100
     )
     assert prefixes["macro_f1"] == {"value": 1, "ci95": (1, 1), "n": 20}
     assert letters["macro_f1"]["value"] < 0.8
@@ -55,12 +55,12 @@ def test_pieces_that_mean_something_tell_labels(tmp_path: Path) -> None:
     assert prefixes["to_first"]["value"] == 1 - letters["macro_f1"]["value"]
 
 
-def test_quotes_between_tabs_are_letters(tmp_path: Path) -> None:
+def test_read_labeled_texts_keeps_literal_quotes_in_tsv(tmp_path: Path) -> None:
     rows = [f'"Good{n}, says he\t1\n"Bad" film{n}\t0' for n in range(9)]
     (tmp_path / "x.tsv").write_text("\n".join(["text\tlabel", *rows]), encoding="utf-8")
-    labelled = read_labeled_texts(str(tmp_path / "x.tsv"))
-    assert len(labelled.texts) == 18
-    assert labelled.texts[:2] == ('"Good0, says he', '"Bad" film0')
+    dataset = read_labeled_texts(str(tmp_path / "x.tsv"))
+    assert len(dataset.texts) == 18
+    assert dataset.texts[:2] == ('"Good0, says he', '"Bad" film0')
 
 
 @pytest.mark.parametrize(
@@ -68,11 +68,11 @@ def test_quotes_between_tabs_are_letters(tmp_path: Path) -> None:
     [
         ("text,score\na,1\n", "has no column 'label'"),
         ("word,label\na,1\n", "has no column 'text'"),
-        ("text,label\na,1\nb,2\n", "has 2 classes, the rarest with 1 texts"),
-        ("text,label\n", "has 0 classes, the rarest with 0 texts"),
+        ("text,label\na,1\nb,2\n", "has 2 classes, and the smallest has 1 texts"),
+        ("text,label\n", "has 0 classes, and the smallest has 0 texts"),
     ],
 )
-def test_other_tables_are_refused(text: str, message: str, tmp_path: Path) -> None:
+def test_read_labeled_texts_rejects_invalid_tables(text: str, message: str, tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text(text, encoding="utf-8")
     with pytest.raises(UserError, match=message):
         read_labeled_texts(str(tmp_path / "x.csv"))

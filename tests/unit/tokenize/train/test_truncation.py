@@ -1,4 +1,4 @@
-"""A smaller vocabulary cut from a larger one, against training it."""
+"""Tests of truncating a vocabulary against training at the smaller size."""
 
 from __future__ import annotations
 
@@ -17,18 +17,21 @@ unbelievably believable unbelieving relieve relieving the the theme anathema
 
 @pytest.mark.parametrize("model", ["bpe", "wordpiece"])
 @pytest.mark.parametrize("spaces", ["default", "prime"])
-def test_it_is_what_training_for_that_size_gives(model: str, spaces: str) -> None:
+def test_truncate_vocabulary_matches_training_at_smaller_size(model: str, spaces: str) -> None:
     words = Words()
     words.add(TEXT * 3)
     variant = Variant(model=model, spaces=spaces)  # type: ignore[arg-type]
     large = train_vocabulary(variant, words, 90)
     for size in range(55, 92):
-        trained, cut = train_vocabulary(variant, words, size), truncate_vocabulary(large, size)
-        assert cut.pieces == trained.pieces, size
-        assert cut.merges == trained.merges, size
+        trained, truncated = (
+            train_vocabulary(variant, words, size),
+            truncate_vocabulary(large, size),
+        )
+        assert truncated.pieces == trained.pieces, size
+        assert truncated.merges == trained.merges, size
 
 
-def test_unigram_is_refused() -> None:
+def test_truncate_vocabulary_rejects_unigram() -> None:
     vocabulary = Vocabulary(model="unigram", pieces=(*SPECIAL_TOKENS, "a"), scores=(0.0,) * 6)
-    with pytest.raises(ValueError, match="by itself"):
+    with pytest.raises(ValueError, match="cannot be truncated"):
         truncate_vocabulary(vocabulary, 5)
