@@ -6,15 +6,12 @@ Run: python benchmarks/quant_int8.py [--shapes 512x2048x2048,1x2048x2048] [--rou
 The benchmark uses one thread. After a warmup call, each round times every implementation in random
 order. Reported are the fastest round, which is least affected by other load, its speedup over
 float32, and the median and quartiles of the per-round speedup. The default clock is process CPU
-time,
-which other load affects only through the caches; `--clock wall` measures latency.
+time, which other load affects only through the caches; `--clock wall` measures latency.
 
 All implementations take and return float32 (bfloat16 uses its own dtype), so activation
-quantization
-is included in the time. `_int_mm only` is the bare integer matmul, a bound for the others. SQNR is
-measured against the float32 result. Eager-mode torchao is included if it is installed. Use a
-separate
-directory for it, since importing it prints warnings:
+quantization is included in the time. `_int_mm only` is the bare integer matmul, a bound for the
+others. SQNR is measured against the float32 result. Eager-mode torchao is included if it is
+installed. Use a separate directory for it, since importing it prints warnings:
 
     pip install --no-deps --target ao torchao==0.18.0
     PYTHONPATH=ao python benchmarks/quant_int8.py

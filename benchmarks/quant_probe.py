@@ -7,8 +7,7 @@ probe and, with --full, the full probe. Checkpoint loading and tokenization are 
 single-thread CPU seconds, which other load barely affects, and ratios are computed within a round.
 
 Memory is the peak resident size, sampled from /proc, minus the size after loading the checkpoint
-and
-running a few tokens.
+and running a few tokens.
 """
 
 from __future__ import annotations

@@ -4,17 +4,14 @@ Run: python benchmarks/quant_ranking.py CHECKPOINT[=TEXT] ... [--seen 8] [--unse
      [--length 256] [--keep DIR] [--most-s SECONDS]
 
 Scores are computed on the first --seen sequences of a text. On the next --unseen sequences, each
-layer
-is quantized by itself (w8a8) and the output error is measured: KL divergence in nats per position,
-or
-the relative squared error of the hidden states. The table shows each score's Spearman correlation
-with
-that error, over all layers with nonzero error, and its improvement over output SQNR. The 95%
-confidence intervals come from a paired bootstrap over both layers and held-out sequences.
+layer is quantized by itself (w8a8) and the output error is measured: KL divergence in nats per
+position, or the relative squared error of the hidden states. The table shows each score's Spearman
+correlation with that error, over all layers with nonzero error, and its improvement over output
+SQNR. The 95% confidence intervals come from a paired bootstrap over both layers and held-out
+sequences.
 
 Below, g is the gradient of the logits times noise with the Fisher covariance (or of the hidden
-states
-times independent noise), e is the w8a8 error, t is a token and o an output feature:
+states times independent noise), e is the w8a8 error, t is a token and o an output feature:
 
   fisher diagonal     sum over o of mean_t g_to^2 times mean_t e_to^2
   per token           sum over t of (g_t . e_t)^2, summed over calls before squaring
@@ -23,9 +20,9 @@ times independent noise), e is the w8a8 error, t is a token and o an output feat
   probe score         per token, on fewer and shorter sequences
 
 A TEXT that ends in .npy contains token IDs. The benchmark uses one thread. --keep caches all
-results in
-a directory, from which another run resumes. Layers are measured in random order, one sequence at a
-time, so --most-s yields either the completed sequences or a random sample of the layers.
+results in a directory, from which another run resumes. Layers are measured in random order, one
+sequence at a time, so --most-s yields either the completed sequences or a random sample of the
+layers.
 """
 
 from __future__ import annotations
@@ -256,7 +253,7 @@ class BootstrapCorrelation(NamedTuple):
     value: float
     draws: FloatArray
 
-    def shown(self, other: BootstrapCorrelation | None = None) -> str:
+    def format_with_ci(self, other: BootstrapCorrelation | None = None) -> str:
         """Format the value, or its paired difference from `other`, with a 95% CI."""
         value, draws = self
         if other is not None:
@@ -320,7 +317,8 @@ def evaluate_checkpoint(checkpoint: str, text: str, args: argparse.Namespace) ->
     }
     for title, estimate in correlations.items():
         print(
-            f"| {title} | {estimate.shown()} | {estimate.shown(correlations[SQNR_SCORE])} |",
+            f"| {title} | {estimate.format_with_ci()} | "
+            f"{estimate.format_with_ci(correlations[SQNR_SCORE])} |",
             flush=True,
         )
     predicted = sum(scores["probe score"][name] for name in names)

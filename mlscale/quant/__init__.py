@@ -2,15 +2,12 @@
 
 Based on Ahmadian et al. 2023, "Intriguing properties of quantization at scale" (arXiv 2305.19268),
 which finds that the training recipe determines whether int8 degrades a model. Also used: Dettmers
-et
-al. 2022 (LLM.int8()), Xiao et al. 2022 (SmoothQuant), Sun et al. 2024 (massive activations) and
+et al. 2022 (LLM.int8()), Xiao et al. 2022 (SmoothQuant), Sun et al. 2024 (massive activations) and
 Ashkboos et al. 2024 (Hadamard rotations).
 
 Implemented from these papers: W8A8 with per-token and per-channel scales, per-channel 4-bit
-weights,
-LLM.int8(), SmoothQuant, the outlier feature criterion, and the four metrics of Ahmadian et al.
-(int8
-RMSE, activation standard deviation, norm gain standard deviation and spectral norm).
+weights, LLM.int8(), SmoothQuant, the outlier feature criterion, and the four metrics of Ahmadian et
+al. (int8 RMSE, activation standard deviation, norm gain standard deviation and spectral norm).
 
 Differences from the papers:
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import textwrap
 from typing import TYPE_CHECKING, Any
 
-from mlscale.core.report.numbers import counted, percent
+from mlscale.core.report.numbers import counted
 from mlscale.core.summary import (
     Document,
     StyledText,
     SummaryBlock,
     named_table,
-    to_plain_text,
 )
 from mlscale.quant.loading.words import amount, listed
 from mlscale.quant.probe.report.identification import describe_identification
@@ -19,7 +18,9 @@ from mlscale.quant.probe.report.identification import describe_identification
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-Row = dict[str, Any]
+    from mlscale.quant.diff.rows import TensorDiffRow
+    from mlscale.quant.quantize.rows import TaskRow, VerificationTable
+
 NUM_WORST_LAYERS = 10
 NAMED = 3
 MODEL_METRIC_TITLES = {
@@ -51,7 +52,7 @@ def describe_examples(kind: str, num_tokens: int, num_examples: int) -> str:
     )
 
 
-def summarize_identification(protocol: Row) -> Iterator[SummaryBlock]:
+def summarize_identification(protocol: Mapping[str, Any]) -> Iterator[SummaryBlock]:
     """Yield what was inferred about the checkpoint, and how."""
     for line in describe_identification(protocol.get("identification") or {}):
         yield _wrap(line)
@@ -105,7 +106,9 @@ LOAD_INSTRUCTIONS = {
 WIDTH = 80
 
 
-def _summarize_export(export_format: str, verification: Row | None) -> Iterator[SummaryBlock]:
+def _summarize_export(
+    export_format: str, verification: VerificationTable | None
+) -> Iterator[SummaryBlock]:
     """Yield the export's location and the loaders that reproduced the in-memory model."""
     lines = [LOAD_INSTRUCTIONS[export_format]]
     if verification is not None:  # older results have none
@@ -119,7 +122,7 @@ def _summarize_export(export_format: str, verification: Row | None) -> Iterator[
             lines.append(f"verified: {', '.join(checks)}")
         if verification["status"] == "skipped":
             lines.append("NOT verified with any loader: none is installed")
-        if verification.get("vllm", {}).get("meets_requirements"):
+        if "vllm" in verification and verification["vllm"]["meets_requirements"]:
             lines.append("layer schemes meet the requirements for vLLM (vLLM was not run)")
     yield from map(_wrap, lines)
 
@@ -132,7 +135,7 @@ def _summarize_degradation(findings: list[str]) -> Iterator[SummaryBlock]:
     yield "Try more bits, --target-kl, or --keep with the advice of `mlscale quant probe`."
 
 
-def _describe_task(task: Row) -> str:
+def _describe_task(task: TaskRow) -> str:
     """Describe the task metric before and after quantization, with the CI of the change."""
     is_accuracy = task["measured"] == "accuracy"
     format_value = "{:.1%}".format if is_accuracy else "{:.4g}".format
@@ -161,7 +164,7 @@ def _summarize_output_error(document: Document) -> Iterator[SummaryBlock]:
         yield _wrap(f"  {_describe_output_error(baseline)}")
 
 
-def _describe_output_error(row: Row) -> str:
+def _describe_output_error(row: Mapping[str, Any]) -> str:
     """Describe the error metrics that apply to the model's output type."""
     parts = []
     if row["kl"] is not None:
@@ -170,7 +173,7 @@ def _describe_output_error(row: Row) -> str:
         parts.append(f"box error {100 * row['box_error']:.2g}% of the image size")
     change = row["perplexity_change"]
     if change is not None and change["value"] is not None:
-        parts.append(f"perplexity change {to_plain_text(percent(change['value']))}")
+        parts.append(f"perplexity change {100 * change['value']:+.3g}%")
     if row.get("score_error") is not None:
         std = row["score_spread"]
         context = "" if std is None else f" (score standard deviation {std:.2g})"
@@ -202,13 +205,13 @@ def _summarize_tensor_diff(document: Document) -> Iterator[SummaryBlock]:
     if not changed:
         return
     yield ""
-    titles = ["tensor", "change", "SQNR, dB", "max abs", ""]
+    titles = ["tensor", "change", "SQNR", "max abs", ""]
     cells = [[row["name"], *_format_tensor_cells(row)] for row in changed]
     yield named_table(titles, cells)
-    yield "change: ||second - first|| / ||first||; max abs: largest element-wise change"
+    yield "change: relative L2 norm; SQNR: in dB; max abs: largest element-wise change"
 
 
-def _format_tensor_cells(row: Row) -> list[str]:
+def _format_tensor_cells(row: TensorDiffRow) -> list[str]:
     if row["relative_change"] is None:
         return ["", "", "", _describe_unmatched_tensor(row)]
     return [
@@ -219,19 +222,19 @@ def _format_tensor_cells(row: Row) -> list[str]:
     ]
 
 
-def _describe_unmatched_tensor(row: Row) -> str:
+def _describe_unmatched_tensor(row: TensorDiffRow) -> str:
     if row["status"] == "reshaped":
         return f"{_format_shape(row['shape'])} to {_format_shape(row['second_shape'])}"
     return f"{row['status']} {_format_shape(row['shape'] or row['second_shape'])}"
 
 
-def _describe_dtype_change(row: Row) -> str:
+def _describe_dtype_change(row: TensorDiffRow) -> str:
     before, after = row["dtype"], row["second_dtype"]
     return "" if before == after else f"{before} to {after}"
 
 
-def _format_shape(shape: list[int]) -> str:
-    return " x ".join(f"{size:,}" for size in shape) or "scalar"
+def _format_shape(shape: list[int] | None) -> str:
+    return " x ".join(f"{size:,}" for size in shape or ()) or "scalar"
 
 
 def _summarize_probe_diff(document: Document) -> Iterator[SummaryBlock]:

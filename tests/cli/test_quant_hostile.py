@@ -115,7 +115,7 @@ def test_probe_skips_empty_tensors_and_rejects_empty_checkpoint(
     torch.save({**state, "spare.weight": torch.empty(0, 8)}, "model.pt")
     code, out, _ = run_probe(capsys, "--ckpt", "model.pt", "--num-heads", "4")
     assert code == 0
-    assert "14 matrices, 100 %" in out
+    assert "14 linear layers, 100" in out
 
 
 def test_probe_rejects_shard_outside_checkpoint_directory(capsys: Capture) -> None:
@@ -132,7 +132,7 @@ def test_probe_handles_ten_thousand_keys(capsys: Capture) -> None:
     torch.save({**gains, "one.weight": torch.eye(4), "two.weight": torch.eye(4)}, "model.pt")
     code, out, _ = run_probe(capsys, "--ckpt", "model.pt")
     assert code == 0
-    assert out.startswith("weights only: 2 matrices")
+    assert out.startswith("weights only: 2 linear layers")
 
 
 def test_probe_rejects_config_that_contradicts_tensor_shapes(capsys: Capture) -> None:

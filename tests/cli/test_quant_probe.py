@@ -77,9 +77,9 @@ def test_probe_of_state_dict_prints_short_summary_and_writes_report(
 ) -> None:
     assert run_probe("--ckpt", "model.pt", "--num-heads", "4", *SMALL_ARGS, "--out", "run") == 0
     out, err = capsys.readouterr()
-    assert out.startswith("LlamaForCausalLM: 14 matrices, 100 % of ")
+    assert out.startswith("LlamaForCausalLM: 14 linear layers, 100")
     assert len(out.splitlines()) < 40
-    for text in ("whole model", "worst matrices", "remedies for 25 dB", "sampled tokens"):
+    for text in ("top-1", "most sensitive layers", "reach 25 dB", "sampled tokens"):
         assert text in out
     assert "sampled from its own predictions" in err
     assert json.loads((work_dir / "run" / "result.json").read_text())["status"] == "complete"
@@ -110,8 +110,8 @@ def test_probe_summary_fits_80_columns(capsys: Capture) -> None:
         summarize_probe(result), Console(file=stream, width=80, highlight=False, markup=False)
     )
     assert max(map(len, stream.getvalue().splitlines())) <= 80
-    assert "feature 507 after 2 layers, up to 24,179, 13,529 medians" in stream.getvalue()
-    assert "alone: measured" in stream.getvalue()
+    assert "feature 507 in 2 blocks, up to 24,179 (13,529x median)" in stream.getvalue()
+    assert "measured error: " in stream.getvalue()
 
 
 def test_terminal_summaries_do_not_import_torch() -> None:
@@ -133,7 +133,7 @@ def test_probe_summary_lists_ten_layers(capsys: Capture) -> None:
 
 def test_probe_weights_only_is_part_of_the_full_result(capsys: Capture) -> None:
     assert run_probe("--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS) == 0
-    assert capsys.readouterr().out.startswith("weights only: 14 matrices")
+    assert capsys.readouterr().out.startswith("weights only: 14 linear layers")
     quick = probe_json(capsys, "--ckpt", "model.pt", "--weights-only", *NO_REPORT_ARGS)
     full = probe_json(capsys, "--ckpt", "model.pt", *SMALL_ARGS, *NO_REPORT_ARGS)
     assert len(quick["tables"]["weights"]) == 14
@@ -178,7 +178,7 @@ def test_probe_reports_bad_input_in_one_line(capsys: Capture, work_dir: Path) ->
         (): "--ckpt is required",
         ("--ckpt", "none.pt"): "none.pt",
         ("--ckpt", "nan.pt", "--num-heads", "4"): "model.layers.1.mlp.up_proj.weight",
-        (*known, "--text", "empty.txt"): "no tokenizer to read empty.txt",
+        (*known, "--text", "empty.txt"): "cannot tokenize empty.txt",
         (*known, "--text", "ids.npy"): "token id 99, but the model knows 40 only",
         (*known, "--out", "file"): "file is a file",
         (*known, "--seq-len", "1"): "--seq-len must be at least 2",

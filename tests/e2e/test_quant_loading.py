@@ -1,4 +1,4 @@
-"""Tests that load real checkpoints shipped in packages. Each is skipped if its package is absent."""
+"""Tests that load real checkpoints shipped in packages, skipped if the package is absent."""
 
 import math
 import os
@@ -117,7 +117,7 @@ def test_load_rxnfp_bert_matches_transformers(folder: str, name: str) -> None:
 
 def test_load_checkpoint_rejects_scheduler_state() -> None:
     path = find_package_path("rxnfp", "models/transformers/bert_ft_10k_25s") / "scheduler.pt"
-    with pytest.raises(UserError, match="no tensors.*last_epoch"):
+    with pytest.raises(UserError, match=r"no tensors.*last_epoch"):
         load_checkpoint(path)
 
 

@@ -98,9 +98,9 @@ def outlier_feature_ids(document: dict[str, Any], pooling: str = "pooled") -> li
     return [outlier["feature"] for outlier in row[pooling]]
 
 
-def test_the_first_lines_of_the_readme(tmp_path: Path) -> None:
-    readme = (Path(__file__).parents[2] / "README.md").read_text()
-    lines = readme.split("## Outliers and int8 damage")[1].split("```")[1].strip().splitlines()[:2]
+def test_documented_probe_example_identifies_distilgpt2(tmp_path: Path) -> None:
+    page = (Path(__file__).parents[2] / "docs" / "quant.md").read_text()
+    lines = page.split("## Example")[1].split("```")[1].strip().splitlines()[:2]
     assert lines[0].startswith("python -c ")
     assert lines[1].startswith("mlscale quant probe --ckpt model.pt")
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -114,7 +114,8 @@ def test_the_first_lines_of_the_readme(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("GPT2LMHeadModel: 24 matrices, 100 % of 42.5M")
+    assert done.stdout.startswith("GPT2LMHeadModel: 24 linear layers, 100")
+    assert "of 42.5M" in done.stdout.splitlines()[0]
     assert "base model: distilbert/distilgpt2" in done.stdout
 
 

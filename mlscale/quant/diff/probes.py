@@ -7,16 +7,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.errors import UserError, one_line
+from mlscale.quant.diff.rows import LayerDiffRow, MetricChange, ModelDiffRow
 from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
     from pathlib import Path
 
+
 PROBE_STUDY = "quant.probe"
-Row = dict[str, Any]
-LAYER_METRICS = ("crest", "kurtosis", "max_abs", "rank", "num_outlier_features")
-MODEL_METRICS = ("kl", "top1", "hidden_sqnr_db", "hidden_cosine", "score_error")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,8 +31,8 @@ class ProbeDiff:
     """
 
     sort_scheme: str
-    layers: list[Row]
-    model: list[Row]
+    layers: list[LayerDiffRow]
+    model: list[ModelDiffRow]
     unmatched: dict[str, list[str]]
     notes: tuple[str, ...]
 
@@ -50,13 +49,13 @@ def is_probe_run(path: Path) -> bool:
     return isinstance(document, dict) and document.get("study") == PROBE_STUDY
 
 
-def read_probe_result(path: Path) -> Row:
+def read_probe_result(path: Path) -> dict[str, Any]:
     """Read the `result.json` of a probe run.
 
     Raises:
         UserError: The run is incomplete or analyzed only weights, so it has no per-layer results.
     """
-    document: Row = json.loads(_get_result_path(path).read_text(encoding="utf-8"))
+    document: dict[str, Any] = json.loads(_get_result_path(path).read_text(encoding="utf-8"))
     tables = document.get("tables")
     if document.get("status") != "complete" or not isinstance(tables, dict):
         raise UserError(
@@ -92,7 +91,7 @@ def compare_probes(first: Mapping[str, Any], second: Mapping[str, Any]) -> Probe
         return ProbeDiff(
             scheme,
             layers,
-            _compare_model_rows(first["tables"]["model"], second["tables"]["model"]),
+            _compare_model_tables(first["tables"]["model"], second["tables"]["model"]),
             unmatched,
             tuple(_get_comparability_notes(first, second, unmatched)),
         )
@@ -100,7 +99,10 @@ def compare_probes(first: Mapping[str, Any], second: Mapping[str, Any]) -> Probe
         raise UserError(f"invalid probe result: {one_line(error)}") from None
 
 
-def _compare_layer_rows(before: Row, after: Row) -> Row:
+def _compare_layer_rows(before: Mapping[str, Any], after: Mapping[str, Any]) -> LayerDiffRow:
+    def compare(key: str) -> MetricChange:
+        return _make_change_record(before.get(key), after.get(key))
+
     first_sqnr, second_sqnr = before["sqnr_db"], after["sqnr_db"]
     return {
         "name": before["name"],
@@ -109,45 +111,58 @@ def _compare_layer_rows(before: Row, after: Row) -> Row:
             for name in first_sqnr
             if name in second_sqnr
         },
-        **{name: _make_change_record(before.get(name), after.get(name)) for name in LAYER_METRICS},
+        "crest": compare("crest"),
+        "kurtosis": compare("kurtosis"),
+        "max_abs": compare("max_abs"),
+        "rank": compare("rank"),
+        "num_outlier_features": compare("num_outlier_features"),
         "remedy": [before.get("remedy"), after.get("remedy")],
     }
 
 
-def _compare_model_rows(before: list[Row], after: list[Row]) -> list[Row]:
+def _compare_model_tables(
+    before: Sequence[Mapping[str, Any]], after: Sequence[Mapping[str, Any]]
+) -> list[ModelDiffRow]:
     after_by_scheme = {row["scheme"]: row for row in after}
     return [
-        {
-            "scheme": row["scheme"],
-            **{
-                name: _make_change_record(row.get(name), after_by_scheme[row["scheme"]].get(name))
-                for name in MODEL_METRICS
-            },
-            "perplexity_change": _make_change_record(
-                _get_estimate_value(row["perplexity_change"]),
-                _get_estimate_value(after_by_scheme[row["scheme"]]["perplexity_change"]),
-            ),
-        }
+        _compare_model_rows(row, after_by_scheme[row["scheme"]])
         for row in before
         if row["scheme"] in after_by_scheme
     ]
 
 
-def _get_estimate_value(change: Row | None) -> float | None:
-    return None if change is None else change["value"]
+def _compare_model_rows(before: Mapping[str, Any], after: Mapping[str, Any]) -> ModelDiffRow:
+    def compare(key: str) -> MetricChange:
+        return _make_change_record(before.get(key), after.get(key))
 
-
-def _make_change_record(before: float | None, after: float | None) -> dict[str, float | None]:
-    has_both = before is not None and after is not None
     return {
-        "first": before,
-        "second": after,
-        "change": after - before if has_both else None,  # type: ignore[operator]
+        "scheme": before["scheme"],
+        "kl": compare("kl"),
+        "top1": compare("top1"),
+        "hidden_sqnr_db": compare("hidden_sqnr_db"),
+        "hidden_cosine": compare("hidden_cosine"),
+        "score_error": compare("score_error"),
+        "perplexity_change": _make_change_record(
+            _get_estimate_value(before["perplexity_change"]),
+            _get_estimate_value(after["perplexity_change"]),
+        ),
     }
 
 
-def _sqnr_change_sort_key(row: Row, scheme: str) -> tuple[float, str]:
-    change = row["sqnr_db"].get(scheme, {}).get("change")
+def _get_estimate_value(change: Mapping[str, Any] | None) -> float | None:
+    return None if change is None else change["value"]
+
+
+def _make_change_record(before: float | None, after: float | None) -> MetricChange:
+    return {
+        "first": before,
+        "second": after,
+        "change": None if before is None or after is None else after - before,
+    }
+
+
+def _sqnr_change_sort_key(row: LayerDiffRow, scheme: str) -> tuple[float, str]:
+    change = row["sqnr_db"][scheme]["change"] if scheme in row["sqnr_db"] else None
     return (0.0 if change is None else change), row["name"]
 
 

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-Row = dict[str, Any]
+    from mlscale.quant.diff.rows import TensorDiffRow
+
 INTEGER_BUFFER_NAMES = ("codes", "pairs")
 """Buffers that store a layer's integer weight. A tied weight is compared only once."""
 
@@ -184,7 +185,7 @@ def compare_tensors(
     second: LazyTensors,
     *,
     on_progress: Callable[[str], None] = lambda name: None,
-) -> list[Row]:
+) -> list[TensorDiffRow]:
     """Return one comparison row per tensor in either checkpoint, largest change first.
 
     `on_progress` is called with the name of each tensor of `first` after it is compared.
@@ -197,16 +198,16 @@ def compare_tensors(
     return sorted(rows, key=_tensor_row_sort_key)
 
 
-def compute_total_relative_change(rows: list[Row]) -> float | None:
+def compute_total_relative_change(rows: list[TensorDiffRow]) -> float | None:
     """Return the relative L2 change of all shared tensors, concatenated into one vector."""
     shared = [row for row in rows if row["relative_change"] is not None]
-    signal = sum(row["squares"] for row in shared)
-    noise = sum(row["change_squares"] for row in shared)
+    signal = sum(row["squares"] or 0.0 for row in shared)
+    noise = sum(row["change_squares"] or 0.0 for row in shared)
     return math.sqrt(noise / signal) if signal > 0 else None
 
 
-def _compare_tensor(name: str, first: LazyTensors, second: LazyTensors) -> Row:
-    row: Row = {
+def _compare_tensor(name: str, first: LazyTensors, second: LazyTensors) -> TensorDiffRow:
+    row: TensorDiffRow = {
         "name": name,
         "status": "changed",
         "shape": None,
@@ -227,14 +228,11 @@ def _compare_tensor(name: str, first: LazyTensors, second: LazyTensors) -> Row:
         return row | {"status": "added" if before is None else "removed"}
     if before.shape != after.shape:
         return row | {"status": "reshaped"}
-    return row | _compute_change_metrics(before.float(), after.float())
-
-
-def _compute_change_metrics(before: Tensor, after: Tensor) -> Row:
+    before, after = before.float(), after.float()
     change = after - before
     signal, noise = sum_of_squares(before.flatten()), sum_of_squares(change.flatten())
     relative = 0.0 if noise == 0 else math.sqrt(noise / signal) if signal > 0 else math.inf
-    return {
+    return row | {
         "status": "same" if noise == 0 else "changed",
         "relative_change": relative,
         "sqnr_db": decibels(signal, noise),
@@ -247,6 +245,6 @@ def _compute_change_metrics(before: Tensor, after: Tensor) -> Row:
 STATUS_SORT_ORDER = ("reshaped", "removed", "added", "changed", "same")
 
 
-def _tensor_row_sort_key(row: Row) -> tuple[int, float, str]:
+def _tensor_row_sort_key(row: TensorDiffRow) -> tuple[int, float, str]:
     relative = row["relative_change"]
     return STATUS_SORT_ORDER.index(row["status"]), -(relative or 0.0), row["name"]

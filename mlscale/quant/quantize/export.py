@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mlscale import __version__
 from mlscale.core.errors import WorkFailed
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
     from mlscale.quant.quantize.results import QuantizationSummary
+    from mlscale.quant.quantize.rows import LoaderRow, VerificationTable
 
 STAGING_DIR = ".unverified"
 """A process that is killed during export leaves this directory behind instead of `model`."""
@@ -49,7 +50,7 @@ def export_model(
     summary: QuantizationSummary,
     inputs: Inputs,
     on_progress: Callable[[str], None],
-) -> dict[str, Any] | None:
+) -> VerificationTable | None:
     """Save and verify the quantized model, and return the verification record.
 
     Args:
@@ -121,14 +122,14 @@ def _verify_staged_export(
     summary: QuantizationSummary,
     inputs: Inputs,
     on_progress: Callable[[str], None],
-) -> dict[str, Any]:
+) -> VerificationTable:
     model = checkpoint.model
     assert model is not None  # noqa: S101 - it was quantized
     if summary.export_format == "gguf":
         gguf = verify_gguf(folder, model, checkpoint.tokenizer)
         for note in gguf.notes:
             run.note(note)
-        rows: list[dict[str, Any]] = [
+        rows: list[LoaderRow] = [
             {"loader": name, "status": "passed", "output_error": None, "reason": None}
             for name in gguf.loaders
         ]

@@ -1,13 +1,10 @@
 """Mixed-precision bit allocation for `--target-mb` and `--target-kl`.
 
 All layers start at 4 bits and are greedily upgraded to 8 and 16 bits, in order of error reduction
-per
-byte. Each layer's quantization error is predicted independently, from one backward pass, so the
+per byte. Each layer's quantization error is predicted independently, from one backward pass, so the
 order does not depend on the target. For a size target, the number of upgrades follows from the
-layer
-sizes. For a KL target, it is found by bisection, evaluating the whole model at each step. The
-layers
-of a fused group (q/k/v, gate/up) are always upgraded together.
+layer sizes. For a KL target, it is found by bisection, evaluating the whole model at each step. The
+layers of a fused group (q/k/v, gate/up) are always upgraded together.
 """
 
 from __future__ import annotations

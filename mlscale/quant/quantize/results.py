@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.quantize.config import QuantizeConfig
+    from mlscale.quant.quantize.rows import TaskRow, VerificationTable
 
 METRIC_DEFINITIONS = {
     "weight_sqnr": "10 log10(sum w^2 / sum (w - w')^2), where w' is the dequantized weight",
@@ -69,9 +70,9 @@ def build_result(
     num_bytes_before: int,
     eval_examples: Examples,
     model_row: dict[str, Any] | None,
-    task_row: dict[str, Any] | None,
+    task_row: TaskRow | None,
     degradation: Sequence[str],
-    verification: dict[str, Any] | None,
+    verification: VerificationTable | None,
 ) -> Result:
     """Build the `Result` of `quant quantize`.
 

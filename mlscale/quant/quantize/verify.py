@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.analysis.forward import Output
     from mlscale.quant.calibration.examples import Inputs
+    from mlscale.quant.quantize.rows import LoaderRow
 
 OUTPUT_TOLERANCE = 1e-3
 """Maximum relative error of the model's output with activation rounding bypassed."""
@@ -88,7 +89,7 @@ def verify_export(
     export_format: str,
     inputs: Inputs,
     on_progress: Callable[[str], None],
-) -> list[dict[str, Any]]:
+) -> list[LoaderRow]:
     """Load an export with each available loader and compare it with the in-memory model.
 
     Args:
@@ -113,9 +114,14 @@ def verify_export(
         for module in model.modules()
         if isinstance(module, Int8Linear | Int4Linear)
     )
-    rows: list[dict[str, Any]] = []
+    rows: list[LoaderRow] = []
     for loader in get_loaders(model, export_format):
-        row = {"loader": loader.name, "status": "skipped", "output_error": None, "reason": None}
+        row: LoaderRow = {
+            "loader": loader.name,
+            "status": "skipped",
+            "output_error": None,
+            "reason": None,
+        }
         if loader.unavailable:
             rows.append(row | {"reason": loader.unavailable})
             continue

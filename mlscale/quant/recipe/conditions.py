@@ -22,7 +22,9 @@ FACTOR_NAMES = {
     "dropout": "dropout",
     "number_format": "number format",
 }
-"""Name of each factor as stored in results, e.g. as a key of the `verdict` table."""
+"""Name of each factor as stored in results, e.g. as a key of the "verdict" table."""
+DISPLAY_LABELS = {"W4 by column": "W4", "clipping": "gradient clipping", "number format": "dtype"}
+"""Display labels for the stored names of ablation axes and of topics in the "verdict" table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,10 +97,8 @@ def make_ablation_axes(config: RecipeConfig) -> dict[str, tuple[Condition, ...]]
     """Return the conditions of each one-factor ablation in the paper, by name.
 
     Weight decay is varied at the last clipping value (by default, no clipping). Clipping is varied
-    at the
-    last weight decay (by default, the smallest). Dropout is varied from the control, and the dtype
-    at the
-    first two weight decays.
+    at the last weight decay (by default, the smallest). Dropout is varied from the control, and the
+    dtype at the first two weight decays.
     """
     decay, clip, dropout, number_format = (
         getattr(get_control_condition(config), name) for name in RECIPE_FACTORS

@@ -143,7 +143,10 @@ class RecipeConfig(Seeded, JobSettings):
             values = getattr(self, name)
             if not values or len(set(values)) != len(values):
                 raise BadValue(
-                    (name,), "must have at least one value and no duplicates", has_flag=True
+                    (name,),
+                    "must have at least one value and no duplicates",
+                    has_flag=True,
+                    cli_name=self.__dataclass_fields__[name].metadata.get("cli_name"),
                 )
         if self.width % self.heads:
             raise UserError(
@@ -205,8 +208,7 @@ def make_410m_config() -> RecipeConfig:
     """Return the "410m" preset, a sweep over a 410M-parameter model that needs GPUs.
 
     It trains on 20 tokens per parameter. The paper's model shape was not available, so the shape
-    follows
-    other models of this size.
+    follows other models of this size.
     """
     return RecipeConfig(
         layers=24,

@@ -142,8 +142,7 @@ class Float32MatmulMode(TorchFunctionMode):
     """Computes float16 matmuls in float32 and rounds the result to float16.
 
     This matches GPU accumulation. On a CPU without float16 instructions, native float16 matmuls
-    give the
-    same results up to rounding, but are ten times slower.
+    give the same results up to rounding, but are ten times slower.
     """
 
     def __torch_function__(

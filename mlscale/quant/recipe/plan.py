@@ -82,8 +82,7 @@ def count_parameters(config: RecipeConfig) -> int:
     """Return the number of model parameters.
 
     A block has 12 D^2 weights, 9 D biases and two norms of 2 D each. Outside the blocks are the
-    token and
-    position embeddings, the final norm, and an LM head without bias.
+    token and position embeddings, the final norm, and an LM head without bias.
     """
     width = config.width
     block = 12 * width**2 + 13 * width
@@ -95,8 +94,7 @@ def estimate_flops_per_token(config: RecipeConfig) -> float:
     """Estimate the training FLOPs per token, forward and backward.
 
     Only matmuls are counted, at two FLOPs per multiply-add: 12 D^2 per block, 2 D T for attention
-    over all
-    positions, and D V for the LM head.
+    over all positions, and D V for the LM head.
     """
     block = 12 * config.width**2 + 2 * config.width * config.length
     weights = config.layers * block + config.width * config.num_words

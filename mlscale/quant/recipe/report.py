@@ -16,7 +16,7 @@ from mlscale.core.report.blocks import (
     SortableTable,
 )
 from mlscale.core.report.numbers import counted, interval, interval_of, mean_of
-from mlscale.quant.recipe.conditions import format_factor_level
+from mlscale.quant.recipe.conditions import DISPLAY_LABELS, format_factor_level
 from mlscale.quant.recipe.quantities import (
     ACTIVATION_SITES,
     DISTRIBUTION_METRICS,
@@ -27,7 +27,6 @@ from mlscale.quant.recipe.quantities import (
     PER_SITE_METRICS,
     TRAINING_METRICS,
 )
-from mlscale.quant.recipe.verdict import label_findings
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -35,11 +34,12 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+    from mlscale.core.comparison import SeedSummary
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
 
 
-Row = dict[str, Any]
 HEADLINE_METRICS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
 SHORT_TITLES = {
     "loss": "loss",
@@ -71,11 +71,12 @@ def write_report(run: Run, result: Result) -> None:
     from mlscale.core.report.build import report_on, write_page  # imports the templates
 
     tables = result.tables
-    rows: Sequence[Row] = tables["conditions"]
+    rows: Sequence[ConditionRow] = tables["conditions"]
     trained = [row for row in rows if row["seeds"]]
     sections = [_build_figures_section(run, trained)] if trained else []
     if tables["verdict"]:
-        sections.append(Section("Findings", (Facts(label_findings(tables["verdict"])),)))
+        findings = {DISPLAY_LABELS.get(key, key): text for key, text in tables["verdict"].items()}
+        sections.append(Section("Findings", (Facts(findings),)))
     if trained:
         sections.append(
             Section(
@@ -102,7 +103,7 @@ def write_report(run: Run, result: Result) -> None:
     write_page(run, report)
 
 
-def _build_control_cards(rows: Sequence[Row]) -> tuple[Card, ...]:
+def _build_control_cards(rows: Sequence[ConditionRow]) -> tuple[Card, ...]:
     base = next((row for row in rows if row["is_control"]), None)
     if base is None:
         return ()
@@ -119,7 +120,7 @@ def _build_control_cards(rows: Sequence[Row]) -> tuple[Card, ...]:
     )
 
 
-def _build_figures_section(run: Run, rows: Sequence[Row]) -> Section:
+def _build_figures_section(run: Run, rows: Sequence[ConditionRow]) -> Section:
     blocks = [
         FigureBlock(
             svg=draw(
@@ -167,14 +168,14 @@ def _build_figures_section(run: Run, rows: Sequence[Row]) -> Section:
     return Section("Quantization error by recipe", tuple(blocks))
 
 
-def build_conditions_table(rows: Sequence[Row]) -> SortableTable:
+def build_conditions_table(rows: Sequence[ConditionRow]) -> SortableTable:
     """Build the main table: validation loss and quantization error for each recipe."""
     columns = [
         Column("recipe"),
         Column("weight decay", short="decay"),
         Column("clipping", short="clip"),
         Column("dropout", short="drop"),
-        Column("dtype"),
+        Column("dtype", short="dtype"),
         Column("seeds", "number", 0),
         Column("diverged", "number", 0, short="div."),
     ]
@@ -192,7 +193,7 @@ def build_conditions_table(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def _build_condition_cells(row: Row) -> tuple[Cell, ...]:
+def _build_condition_cells(row: ConditionRow) -> tuple[Cell, ...]:
     decay, clip, dropout = (f"{row[name]:g}" for name in ("weight_decay", "clip", "dropout"))
     cells: list[Cell] = [
         _get_recipe_label(row),
@@ -210,7 +211,7 @@ def _build_condition_cells(row: Row) -> tuple[Cell, ...]:
     return tuple(cells)
 
 
-def _build_detail_tables(rows: Sequence[Row]) -> list[SortableTable]:
+def _build_detail_tables(rows: Sequence[ConditionRow]) -> list[SortableTable]:
     return [
         SortableTable(
             caption=f"{title}: means over seeds.",
@@ -227,7 +228,7 @@ def _build_detail_tables(rows: Sequence[Row]) -> list[SortableTable]:
     ]
 
 
-def _build_effects_table(rows: Sequence[Row]) -> SortableTable:
+def _build_effects_table(rows: Sequence[EffectRow]) -> SortableTable:
     columns = [Column("level"), Column("reference"), Column("pairs", "number", 0)]
     for name in EFFECT_METRICS:
         columns += [_make_metric_column(name), Column("95% CI")]
@@ -241,7 +242,7 @@ def _build_effects_table(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def _build_effect_cells(row: Row) -> tuple[Cell, ...]:
+def _build_effect_cells(row: EffectRow) -> tuple[Cell, ...]:
     cells: list[Cell] = [
         format_factor_level(row["factor"], row["level"]),
         format_factor_level(row["factor"], row["reference"]),
@@ -252,7 +253,7 @@ def _build_effect_cells(row: Row) -> tuple[Cell, ...]:
     return tuple(cells)
 
 
-def _build_correlations_table(rows: Sequence[Row]) -> SortableTable:
+def _build_correlations_table(rows: Sequence[CorrelationRow]) -> SortableTable:
     return SortableTable(
         caption="Spearman correlation with KL divergence across recipes, averaged over seeds.",
         columns=(
@@ -277,7 +278,7 @@ def _build_correlations_table(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def _build_sites_table(rows: Sequence[Row]) -> SortableTable:
+def _build_sites_table(rows: Sequence[ConditionRow]) -> SortableTable:
     return SortableTable(
         caption="Input statistics of each linear layer in a block, averaged over blocks and seeds.",
         columns=(
@@ -305,11 +306,11 @@ def _make_metric_column(name: str, short: str = "") -> Column:
     return Column(quantity.title, "number", quantity.digits, quantity.unit, short)
 
 
-def _get_recipe_label(row: Row) -> str:
+def _get_recipe_label(row: ConditionRow) -> str:
     return f"{row['label']} (control)" if row["is_control"] else str(row["label"])
 
 
-def _format_mean_and_ci(summary: Row | None, name: str) -> tuple[float | None, str]:
+def _format_mean_and_ci(summary: SeedSummary | None, name: str) -> tuple[float | None, str]:
     spec = METRIC_SPECS[name]
     return mean_of(summary, spec.factor), interval_of(summary, spec.digits, spec.factor)
 
@@ -325,7 +326,7 @@ ROW_HEIGHT_INCHES, FIGURE_MARGIN_INCHES = 0.27, 0.9
 MAX_X_TICKS = 4
 
 
-def plot_kl_by_recipe(figure: Figure, rows: Sequence[Row]) -> None:
+def plot_kl_by_recipe(figure: Figure, rows: Sequence[ConditionRow]) -> None:
     """Plot the KL divergence under each scheme, with one row per recipe and a point per seed."""
     panels = figure.subplots(1, len(KL_METRICS), sharey=True)
     positions = range(len(rows), 0, -1)
@@ -348,7 +349,7 @@ def plot_kl_by_recipe(figure: Figure, rows: Sequence[Row]) -> None:
     panels[0].set_yticks(list(positions), [short(row["beside"], MAX_LABEL_CHARS) for row in rows])
 
 
-def plot_kl_predictors(figure: Figure, rows: Sequence[Row]) -> None:
+def plot_kl_predictors(figure: Figure, rows: Sequence[ConditionRow]) -> None:
     """Plot the W8A8 KL divergence against four activation and weight statistics."""
     handles: dict[str, Any] = {}
     for axes, metric in zip(figure.subplots(2, 2).flat, PLOTTED_PREDICTORS, strict=True):
@@ -360,7 +361,9 @@ def plot_kl_predictors(figure: Figure, rows: Sequence[Row]) -> None:
         add_legend(figure, list(handles.values()))
 
 
-def _scatter_recipe(axes: Axes, row: Row, metric: str, index: int, handles: dict[str, Any]) -> None:
+def _scatter_recipe(
+    axes: Axes, row: ConditionRow, metric: str, index: int, handles: dict[str, Any]
+) -> None:
     x, y = row[metric], row["w8a8_kl"]
     if x is None or y is None:
         return
@@ -383,7 +386,7 @@ def _scatter_recipe(axes: Axes, row: Row, metric: str, index: int, handles: dict
     )
 
 
-def plot_training_losses(figure: Figure, rows: Sequence[Row]) -> None:
+def plot_training_losses(figure: Figure, rows: Sequence[ConditionRow]) -> None:
     """Plot each recipe's training loss, averaged over seeds."""
     axes = figure.subplots()
     handles = []

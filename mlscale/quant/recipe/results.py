@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
     from mlscale.quant.recipe.config import RecipeConfig
+    from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
 
 
 HEADLINE_METRICS = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
@@ -203,7 +204,6 @@ def collect_training_runs(
     return sorted(runs, key=lambda training_run: (order[training_run.condition], training_run.seed))
 
 
-Row = dict[str, Any]
 ALL_METRICS = tuple(dict.fromkeys((*METRIC_SPECS, *FINAL_RECORD_METRICS)))
 COMPARED_METRICS = (
     "loss",
@@ -220,7 +220,7 @@ MIN_CONDITIONS_FOR_CORRELATION = 4
 """With fewer conditions, rank correlations are mostly chance."""
 
 
-def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> list[Row]:
+def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> list[ConditionRow]:
     """Return one row per condition, with means, confidence intervals and the training loss curve.
 
     Diverged and unfinished runs are listed, but excluded from the means.
@@ -259,21 +259,22 @@ def build_condition_rows(runs: Sequence[TrainingRun], config: RecipeConfig) -> l
     return rows
 
 
-def _compute_paired_difference(row: Row, base: Row, metric: str) -> Difference | None:
+def _compute_paired_difference(
+    row: ConditionRow, base: ConditionRow, metric: str
+) -> Difference | None:
     """Return a metric's difference between two conditions, paired by seed."""
     return difference(_get_values_by_seed(row, metric), _get_values_by_seed(base, metric))
 
 
-def _get_values_by_seed(row: Row, metric: str) -> dict[int, float]:
+def _get_values_by_seed(row: ConditionRow, metric: str) -> dict[int, float]:
     return by_seed(row["seeds"], row[metric])
 
 
-def compute_factor_effects(rows: Sequence[Row]) -> list[Row]:
+def compute_factor_effects(rows: Sequence[ConditionRow]) -> list[EffectRow]:
     """Compute the effect of each factor level relative to the control's level.
 
     For each seed, the difference is averaged over all pairs of conditions that differ only in that
-    factor.
-    The result is the mean over seeds.
+    factor. The result is the mean over seeds.
 
     Returns:
         Rows with `factor`, `level`, `reference` (the control's level), `pairs`, and a paired
@@ -304,10 +305,12 @@ def compute_factor_effects(rows: Sequence[Row]) -> list[Row]:
 
 
 def _find_matched_pairs(
-    rows: Sequence[Row], factor: str, value: Any, reference: Any
-) -> list[tuple[Row, Row]]:
+    rows: Sequence[ConditionRow], factor: str, value: Any, reference: Any
+) -> list[tuple[ConditionRow, ConditionRow]]:
     """Pair each trained condition at a factor level with its counterpart at the reference level."""
-    trained: Mapping[Condition, Row] = {parse_condition(row): row for row in rows if row["seeds"]}
+    trained: Mapping[Condition, ConditionRow] = {
+        parse_condition(row): row for row in rows if row["seeds"]
+    }
     pairs = []
     for condition, row in trained.items():
         reference_row = trained.get(dataclasses.replace(condition, **{factor: reference}))
@@ -316,7 +319,9 @@ def _find_matched_pairs(
     return pairs
 
 
-def _average_paired_differences(pairs: Sequence[tuple[Row, Row]], metric: str) -> Difference | None:
+def _average_paired_differences(
+    pairs: Sequence[tuple[ConditionRow, ConditionRow]], metric: str
+) -> Difference | None:
     differences = [
         _compute_paired_difference(row, reference_row, metric) for row, reference_row in pairs
     ]
@@ -328,7 +333,7 @@ def _average_paired_differences(pairs: Sequence[tuple[Row, Row]], metric: str) -
     return None if summary is None else {"seeds": seeds, **summary}
 
 
-def compute_error_correlations(rows: Sequence[Row]) -> list[Row]:
+def compute_error_correlations(rows: Sequence[ConditionRow]) -> list[CorrelationRow]:
     """Correlate each metric with KL divergence across conditions (Spearman), averaged over seeds.
 
     Only seeds that completed in every trained condition are used.
@@ -339,7 +344,7 @@ def compute_error_correlations(rows: Sequence[Row]) -> list[Row]:
     common_seeds = [
         seed for seed in trained[0]["seeds"] if all(seed in row["seeds"] for row in trained)
     ]
-    correlation_rows = []
+    correlation_rows: list[CorrelationRow] = []
     for kl_metric in KL_METRICS:
         for name in PREDICTOR_METRICS:
             if any(row[name] is None or row[kl_metric] is None for row in trained):
@@ -354,12 +359,14 @@ def compute_error_correlations(rows: Sequence[Row]) -> list[Row]:
             defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
             rho = over_seeds(list(defined.values()))
             if rho is not None:
-                names = {"measure": name, "damage": kl_metric, "conditions": len(trained)}
                 correlation_rows.append(
                     {
-                        **names,
+                        "measure": name,
+                        "damage": kl_metric,
+                        "conditions": len(trained),
                         "seeds": list(defined),
-                        **rho,
+                        "values": rho["values"],
+                        "mean": rho["mean"],
                         "ci95": _clip_correlation_interval(rho["ci95"]),
                     }
                 )
@@ -371,7 +378,7 @@ def _clip_correlation_interval(ci95: tuple[float, float] | None) -> tuple[float,
     return None if ci95 is None else (max(ci95[0], -1.0), min(ci95[1], 1.0))
 
 
-def _average_loss_curves(runs: Sequence[TrainingRun]) -> Row | None:
+def _average_loss_curves(runs: Sequence[TrainingRun]) -> dict[str, list[float]] | None:
     """Return the training loss curve averaged over runs, or None if any loss is missing."""
     if not runs:
         return None

@@ -11,8 +11,8 @@ from mlscale.core.summary import (
     plain_table,
     short_table,
 )
+from mlscale.quant.recipe.conditions import DISPLAY_LABELS
 from mlscale.quant.recipe.report import build_conditions_table
-from mlscale.quant.recipe.verdict import TOPIC_LABELS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -51,7 +51,7 @@ def summarize_recipe(document: Document) -> Iterator[SummaryBlock]:
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the recipes of a sweep and its estimated compute and memory cost."""
     metrics, protocol = document["metrics"], document["protocol"]
-    table = plain_table("", "", right=("",))
+    table = plain_table("estimate", "value", right=("value",))
     for name, title in PLAN_METRIC_LABELS.items():
         text = f"{title} {protocol[name]}" if name == "device_days" else title
         table.add_row(text, _format_large_number(metrics[name]["value"]))
@@ -65,7 +65,7 @@ def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
     yield ""
     conditions = plain_table("recipe", "ablations")
     for row in document["tables"]["conditions"]:
-        ablations = (TOPIC_LABELS.get(axis, axis) for axis in row["axes"])
+        ablations = (DISPLAY_LABELS.get(axis, axis) for axis in row["axes"])
         conditions.add_row(row["label"], ", ".join(ablations) or "-")
     yield conditions
 

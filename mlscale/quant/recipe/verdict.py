@@ -5,7 +5,7 @@ A difference is reported as "higher" or "lower" only if its 95% confidence inter
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mlscale.core.comparison import side
 from mlscale.core.report.numbers import counted, estimate, fixed
@@ -13,19 +13,21 @@ from mlscale.quant.recipe.conditions import FACTOR_NAMES, format_factor_level
 from mlscale.quant.recipe.quantities import METRIC_SPECS, OUTLIER_METRICS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-Row = dict[str, Any]
+    from mlscale.core.comparison import SeedSummary
+    from mlscale.quant.recipe.rows import ConditionRow, CorrelationRow, EffectRow
+
 DEGRADATION_THRESHOLD = 0.01
 """Relative increase in validation loss that counts as degradation."""
 SCHEME_LABELS = {"w8a8": "W8A8", "w4": "W4 by column"}
 """Name of each scheme in the summary, and its key in the stored "verdict" table."""
-TOPIC_LABELS = {"W4 by column": "W4", "clipping": "gradient clipping", "number format": "dtype"}
-"""Display labels for the stored keys of the "verdict" table."""
 
 
 def summarize_findings(
-    rows: Sequence[Row], effect_rows: Sequence[Row], correlation_rows: Sequence[Row]
+    rows: Sequence[ConditionRow],
+    effect_rows: Sequence[EffectRow],
+    correlation_rows: Sequence[CorrelationRow],
 ) -> dict[str, str]:
     """Return one or two sentences per topic, based on the result tables."""
     trained = [row for row in rows if row["seeds"]]
@@ -44,17 +46,12 @@ def summarize_findings(
     return {topic: sentence for topic, sentence in findings.items() if sentence}
 
 
-def label_findings(findings: Mapping[str, str]) -> dict[str, str]:
-    """Replace the stored topic keys of the "verdict" table with display labels."""
-    return {TOPIC_LABELS.get(topic, topic): text for topic, text in findings.items()}
-
-
-def format_estimate(summary: Row, metric: str) -> str:
+def format_estimate(summary: SeedSummary, metric: str) -> str:
     """Format a metric's mean and confidence interval with the metric's precision."""
     return estimate(summary, METRIC_SPECS[metric].format)
 
 
-def _describe_degradation(rows: Sequence[Row], scheme: str, name: str) -> str:
+def _describe_degradation(rows: Sequence[ConditionRow], scheme: str, name: str) -> str:
     metric = f"{scheme}_change"
     measured = [row for row in rows if row[metric] is not None]
     if not measured:
@@ -83,12 +80,12 @@ def _describe_degradation(rows: Sequence[Row], scheme: str, name: str) -> str:
     )
 
 
-def _is_below_threshold(change: Row | None) -> bool:
+def _is_below_threshold(change: SeedSummary | None) -> bool:
     """Return whether the whole interval of a loss increase is below `DEGRADATION_THRESHOLD`."""
     return bool(change and change["ci95"] and change["ci95"][1] < DEGRADATION_THRESHOLD)
 
 
-def _describe_effect(row: Row) -> str:
+def _describe_effect(row: EffectRow) -> str:
     """Describe how one factor level changes the validation loss and the KL divergences."""
     parts = []
     for scheme, name in SCHEME_LABELS.items():
@@ -116,7 +113,7 @@ def _describe_effect(row: Row) -> str:
     return text[:1].upper() + text[1:] if text.split(" ", 1)[0].isalpha() else text
 
 
-def _describe_outliers(rows: Sequence[Row]) -> str:
+def _describe_outliers(rows: Sequence[ConditionRow]) -> str:
     parts = []
     for name in ("features_6", "features_4_2", "features_4_sigma", "massive"):
         measured = [row for row in rows if row[name] is not None]
@@ -138,7 +135,7 @@ OUTLIER_LABELS = {
 }
 
 
-def _describe_best_predictors(correlation_rows: Sequence[Row]) -> str:
+def _describe_best_predictors(correlation_rows: Sequence[CorrelationRow]) -> str:
     parts = []
     for scheme, name in SCHEME_LABELS.items():
         kl_metric = f"{scheme}_kl"
@@ -159,7 +156,7 @@ def _describe_best_predictors(correlation_rows: Sequence[Row]) -> str:
     )
 
 
-def _describe_loss_confound(correlation_rows: Sequence[Row]) -> str:
+def _describe_loss_confound(correlation_rows: Sequence[CorrelationRow]) -> str:
     """Warn if quantization error correlates with validation loss, which confounds the effects."""
     parts = [
         f"for {SCHEME_LABELS[row['damage'].removesuffix('_kl')]} {estimate(row)}"
@@ -175,7 +172,7 @@ def _describe_loss_confound(correlation_rows: Sequence[Row]) -> str:
     )
 
 
-def _describe_diverged_runs(rows: Sequence[Row]) -> str:
+def _describe_diverged_runs(rows: Sequence[ConditionRow]) -> str:
     parts = []
     for row in rows:
         if row["diverged"]:

@@ -1,10 +1,8 @@
 """Convert quantized layers to and from the compressed-tensors format of Transformers and vLLM.
 
 It differs from the mlscale format only in tensor names and shapes, so the conversion is lossless.
-It
-supports `nn.Linear`, but not GPT-2's `Conv1D`, convolutions, LLM.int8() outlier features or
-unfolded
-SmoothQuant scales. Such models use the mlscale format.
+It supports `nn.Linear`, but not GPT-2's `Conv1D`, convolutions, LLM.int8() outlier features or
+unfolded SmoothQuant scales. Such models use the mlscale format.
 
 Shape letters: O output and I input features; P bytes per row (two 4-bit values each); W int32 words
 per row (eight values each).

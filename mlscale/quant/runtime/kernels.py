@@ -1,8 +1,7 @@
 """Int8 matmul kernels: per-token quantization, integer matmul and rescaling.
 
 `torch._int_mm` multiplies int8 matrices with int32 accumulation. It is private, so it is tested
-before
-use. A float matmul that gives the same sums is the fallback when the kernel is:
+before use. A float matmul that gives the same sums is the fallback when the kernel is:
 
 - missing
 - wrong (before torch 2.6, it saturates on CPUs without int8 instructions)
@@ -73,8 +72,7 @@ def pad_row_stride(codes_OI: Tensor) -> Tensor:
     """Pad the row stride of an int8 weight (O, I) to avoid cache aliasing.
 
     `torch._int_mm` first reorders the weight column by column. With 2,048 or 4,096 features,
-    padding
-    makes it four times faster for a few tokens, and slightly faster for many.
+    padding makes it four times faster for a few tokens, and slightly faster for many.
     """
     num_out, num_in = codes_OI.shape
     if num_in % CACHE_ALIASING_BYTES or not num_in or codes_OI.is_cuda:
@@ -187,11 +185,9 @@ def is_kernel_fast(matmul: Callable[[Tensor, Tensor], Tensor]) -> bool:
     """Return whether an int8 matmul kernel takes at most twice as long as float32 on the CPU.
 
     Kernels with hardware support are faster than float32; the others are at least ten times slower.
-    Both
-    are timed on one thread, in thread CPU time, because threads that wait for a busy core make
-    float32
-    look slow. Cache pressure from other processes can still slow a fast kernel, so it gets several
-    trials.
+    Both are timed on one thread, in thread CPU time, because threads that wait for a busy core make
+    float32 look slow. Cache pressure from other processes can still slow a fast kernel, so it gets
+    several trials.
 
     Args:
         matmul: Kernel that takes int8 activations (T, I) and weights (O, I).

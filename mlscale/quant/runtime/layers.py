@@ -38,10 +38,8 @@ class Int8Linear(Int8WeightModule):
     """A W8A8 linear layer: per-channel int8 weights and dynamic per-token int8 activations.
 
     The output matches fake quantization up to float32 rounding, with one exception: a small layer
-    does
-    not quantize a single-token input, and uses a cached float32 weight of at most 3 MB. The layer
-    is not
-    differentiable.
+    does not quantize a single-token input, and uses a cached float32 weight of at most 3 MB. The
+    layer is not differentiable.
 
     Args:
         codes: (O, I) int8 weight.

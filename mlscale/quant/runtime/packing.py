@@ -1,11 +1,9 @@
 """CPU backends for int8 matmul with prepacked weights, and backend selection.
 
 CPUs with VNNI use oneDNN, which takes half the time of `torch._int_mm` because that repacks the
-weight
-on every call. Other CPUs use FBGEMM's int8 or float16 kernels. All backends produce the same
-integer
-sums. These operators are private (`torch.compile` and eager-mode quantization use them), so each is
-tested first, and skipped if it is missing, wrong (oneDNN saturates without VNNI) or slow.
+weight on every call. Other CPUs use FBGEMM's int8 or float16 kernels. All backends produce the same
+integer sums. These operators are private (`torch.compile` and eager-mode quantization use them), so
+each is tested first, and skipped if it is missing, wrong (oneDNN saturates without VNNI) or slow.
 
 Shape letters: T tokens; I input and O output features; K selected input features; P feature pairs.
 """
@@ -125,10 +123,8 @@ class FbgemmInt8Block:
     """A block of weights for FBGEMM's int8 matmul that stays exact on CPUs without VNNI.
 
     AVX2 sums the products of two adjacent features in int16, which saturates if both weights are
-    large and
-    have the same sign. Trained weights have few such pairs, so their excess is subtracted and
-    multiplied
-    separately as a sparse matrix.
+    large and have the same sign. Trained weights have few such pairs, so their excess is subtracted
+    and multiplied separately as a sparse matrix.
 
     Args:
         codes_OI: (O, I) int8 weights.
@@ -209,8 +205,7 @@ class FbgemmFloatWeight:
     """An int8 weight prepacked as float16 for FBGEMM.
 
     It is as fast as float32 for many tokens, and faster for few. The weight is split into blocks if
-    float32
-    cannot accumulate a whole row exactly.
+    float32 cannot accumulate a whole row exactly.
     """
 
     name: ClassVar[str] = "FBGEMM float16"

@@ -50,10 +50,9 @@ def load_quantized(folder: Path | str) -> PreTrainedModel:
     """Load a model saved by `mlscale quant quantize`, with integer kernels for the CPU.
 
     The result is a regular Transformers model and supports `generate`. No code from the directory
-    is
-    executed. As a side effect, the allocator retains up to 1 GiB of freed memory from then on: each
-    layer
-    allocates to quantize its activations, and the page faults would cost about 10% of the run time.
+    is executed. As a side effect, the allocator retains up to 1 GiB of freed memory from then on:
+    each layer allocates to quantize its activations, and the page faults would cost about 10% of
+    the run time.
 
     Args:
         folder: The model directory, or the run directory that contains it as `model/`.
@@ -108,8 +107,7 @@ def _make_save_pretrained(metadata: Mapping[str, Any]) -> Callable[..., None]:
     """Return a `save_pretrained` method that writes the quantized format.
 
     The default method would write `model.safetensors`, from which `AutoModel` would load the model
-    with
-    randomly initialized weights in place of the quantized ones.
+    with randomly initialized weights in place of the quantized ones.
     """
 
     def save_pretrained(self: Any, save_directory: Path | str, **options: Any) -> None:

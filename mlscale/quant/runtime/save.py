@@ -1,14 +1,12 @@
 """Save a quantized model: safetensors weights, `config.json` and quantization metadata.
 
 The compressed-tensors format is loaded natively by Transformers. The mlscale format covers the
-models
-that it does not support, and is loaded through remote code saved with the weights. Its weight files
-deliberately have nonstandard names: otherwise, without that code, Transformers would only warn and
-initialize the quantized layers randomly.
+models that it does not support, and is loaded through remote code saved with the weights. Its
+weight files deliberately have nonstandard names: otherwise, without that code, Transformers would
+only warn and initialize the quantized layers randomly.
 
 Float tensors are saved in 16 bits when that is lossless. Unquantized matrices were already rounded
-to
-16 bits, and norm gains often come from a 16-bit checkpoint.
+to 16 bits, and norm gains often come from a 16-bit checkpoint.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 It runs through `AutoModelFor...from_pretrained(DIRECTORY, trust_remote_code=True)`. Weights stay
 quantized in memory and are dequantized on every call. The results match those of mlscale's own
-layers,
-which are faster.
+layers, which are faster.
 
 This file is copied verbatim into model directories, so it must not import mlscale.
 

@@ -1,8 +1,7 @@
 """FP8 (E4M3) weights and activations, with per-channel and per-token scales as in W8A8.
 
 E4M3 has three mantissa bits over the range 2^-6 to 448, so small values keep their relative
-precision.
-In a row with an outlier, the other values lose less precision than in int8.
+precision. In a row with an outlier, the other values lose less precision than in int8.
 
 Shape letters: R rows; C columns; T tokens; I input and O output features.
 

@@ -3,8 +3,7 @@
 Input features are quantized one at a time, in order of decreasing Hessian diagonal. Each feature's
 error is propagated to the remaining features to minimize the output error on the calibration data.
 The group scales are those of round-to-nearest and do not depend on the order, so the result is
-stored
-like any other group-wise weight.
+stored like any other group-wise weight.
 
 Shape letters: T tokens; I input and O output features; J features per block; G groups per row.
 
@@ -23,10 +22,9 @@ GPTQ_BLOCK_SIZE = 64
 HESSIAN_DAMPING = 0.05
 """Fraction of the mean Hessian diagonal that is added to the diagonal.
 
-Without it, updates to rarely
-active features blow up, and a few thousand tokens estimate correlations poorly. With 2,048 tokens,
-DistilGPT-2 has a KL of 0.025 nats at this value, 0.028 at the usual 0.01, and 0.113 with
-round-to-nearest.
+Without it, updates to rarely active features blow up, and a few thousand tokens estimate
+correlations poorly. With 2,048 tokens, DistilGPT-2 has a KL of 0.025 nats at this value, 0.028 at
+the usual 0.01, and 0.113 with round-to-nearest.
 """
 MAX_DAMPING_TRIES = 4
 """Cholesky attempts, each with ten times the damping. The last adds 50 times the mean diagonal."""
@@ -79,8 +77,7 @@ def _compute_inverse_cholesky(hessian_II: Tensor) -> Tensor:
     """Return the upper Cholesky factor (I, I) of the inverse Hessian, damping the Hessian in place.
 
     Row i gives the propagation of feature i's error to later features. Features that were always
-    zero are
-    decoupled from the others.
+    zero are decoupled from the others.
     """
     diagonal_I = hessian_II.diagonal()
     diagonal_I[diagonal_I == 0] = 1

@@ -3,10 +3,9 @@
 Each layer's input is rotated online, which would cost time in a real runtime. Rotations folded into
 the preceding layer's weights are not modeled.
 
-An orthogonal matrix Q spreads outliers over all features and leaves the output unchanged:
-X W^T = (X Q)(W Q)^T. Q is a randomized Hadamard matrix, built as the Kronecker product of a
-Sylvester
-and a Paley matrix. If the size has no such factorization, Q is a random orthogonal matrix (QR).
+An orthogonal matrix Q spreads outliers over all features and leaves the output unchanged: X W^T =
+(X Q)(W Q)^T. Q is a randomized Hadamard matrix, built as the Kronecker product of a Sylvester and a
+Paley matrix. If the size has no such factorization, Q is a random orthogonal matrix (QR).
 
 Shape letters: R rows; I features; A, B sizes of the two factors, with A * B = I.
 

@@ -1,15 +1,13 @@
 """LLM.int8(): outlier features are multiplied in float16, and the rest in W8A8.
 
 Outliers are detected on each call: a feature is an outlier if any token reaches the threshold. They
-are
-excluded from the per-token scales and from the int8 matmul. Values that overflow float16 are left
-unrounded, since bfloat16 would represent them.
+are excluded from the per-token scales and from the int8 matmul. Values that overflow float16 are
+left unrounded, since bfloat16 would represent them.
 
 Shape letters: T tokens; I input and O output features; K outlier features.
 
 Source: Dettmers et al. 2022, LLM.int8(). Unlike in the paper, the weight scales cover all features,
-so
-the weights are quantized only once.
+so the weights are quantized only once.
 """
 
 from __future__ import annotations

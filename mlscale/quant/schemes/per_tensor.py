@@ -1,8 +1,7 @@
 """The per-tensor scheme: int8 activations with a single scale, and per-channel int8 weights.
 
 With calibration maxima, the activation scale is static and larger values are clipped. Without them,
-it
-is computed on each call.
+it is computed on each call.
 """
 
 from __future__ import annotations

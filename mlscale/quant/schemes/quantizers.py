@@ -1,8 +1,7 @@
 """Symmetric absmax quantization with per-row, per-tensor or group-wise scales.
 
 For b bits, qmax = 2^(b-1) - 1 and scale = max|x| / qmax. Ties round to even. If a scale covers a
-NaN
-or an infinity, all of its values dequantize to NaN, so quantization never hides invalid values.
+NaN or an infinity, all of its values dequantize to NaN, so quantization never hides invalid values.
 "Codes" are the quantized integers.
 
 Shape letters: R rows (tokens of an activation, or output features of a weight); C columns; O output

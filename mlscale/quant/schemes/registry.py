@@ -1,8 +1,7 @@
 """The interface of fake-quantization schemes, and the registry of schemes by name.
 
 In fake quantization, values are rounded to the integer grid but multiplied in float32. Each weight
-is
-prepared once.
+is prepared once.
 
 Shape letters, here and in all schemes: T tokens; I input and O output features.
 """

@@ -2,14 +2,12 @@
 
 Input feature j is divided by s_j = max|X_j|^alpha / max_o|W_oj|^(1 - alpha), which leaves the
 unquantized output unchanged: X W^T = (X / s)(W s)^T. Layers that read the same norm must share s so
-that
-it can be folded into the norm's gain, and their weight maxima are pooled.
+that it can be folded into the norm's gain, and their weight maxima are pooled.
 
 Shape letters: T tokens; I input and O output features.
 
 Source: Xiao et al. 2022, SmoothQuant; the lower bound on s follows the authors' code. Here, a
-feature
-that is always zero has s = 1.
+feature that is always zero has s = 1.
 """
 
 from __future__ import annotations

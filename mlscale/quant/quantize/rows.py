@@ -1,0 +1,47 @@
+"""Row types of the result tables of `mlscale quant quantize`."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, NotRequired, TypedDict
+
+
+class TaskRow(TypedDict):
+    """The "task" table: a metric before and after quantization, on `texts` examples.
+
+    `change` is a difference for accuracy and a relative change for perplexity. `ci95` is its 95%
+    confidence interval.
+    """
+
+    measured: str
+    before: float
+    after: float
+    change: float
+    ci95: tuple[float, float] | None
+    texts: int
+    source: dict[str, Any]
+
+
+class LoaderRow(TypedDict):
+    """The result of reloading an export with one loader. `reason` explains a skipped check."""
+
+    loader: str
+    status: Literal["passed", "skipped"]
+    output_error: float | None
+    reason: str | None
+
+
+class VllmCompatibility(TypedDict):
+    """Whether an export meets the requirements of vLLM, and if not, why."""
+
+    meets_requirements: bool
+    reason: str | None
+
+
+class VerificationTable(TypedDict):
+    """The "verification" table of a successful export. The optional keys depend on its format."""
+
+    status: Literal["passed", "skipped"]
+    loaders: list[LoaderRow]
+    tolerance: NotRequired[float]
+    vllm: NotRequired[VllmCompatibility]
+    gguf: NotRequired[dict[str, Any]]
