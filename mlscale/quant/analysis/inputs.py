@@ -123,7 +123,7 @@ INPUT_METRIC_NAMES = (
 )  # fmt: skip
 
 
-class InputPass:
+class InputStatisticsPass:
     """Matmul handler for the first pass, which collects the input statistics of each layer.
 
     Args:

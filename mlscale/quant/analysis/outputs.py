@@ -59,7 +59,7 @@ class OutputStatistics:
         return {name: decibels(self.signal, noise) for name, noise in self.noise.items()}
 
 
-class OutputPass:
+class OutputSqnrPass:
     """Matmul handler for the second pass, which measures each layer's output SQNR.
 
     Args:
@@ -123,9 +123,9 @@ def _weighted_sum_of_squares(values_SO: Tensor, weight_S: Tensor) -> float:
     return float(weight_S.double() @ squares_S)
 
 
-BITSANDBYTES = "bitsandbytes"
+BITSANDBYTES_SCHEME = "bitsandbytes"
 """Scheme name for LLM.int8() as in bitsandbytes, where outlier features also use int8 weights."""
-MIXED_PRECISION_SCHEMES = ("llm-int8", BITSANDBYTES)
+MIXED_PRECISION_SCHEMES = ("llm-int8", BITSANDBYTES_SCHEME)
 
 
 def iter_quantized_outputs(
@@ -144,7 +144,7 @@ def iter_quantized_outputs(
         call_maxima_I: (I,) feature maxima of the whole call, which determine the features that
             LLM.int8() keeps in 16-bit precision.
         w_OI: (O, I) weight.
-        schemes: Scheme names, which may include `BITSANDBYTES`.
+        schemes: Scheme names, which may include `BITSANDBYTES_SCHEME`.
         maxima_I: (I,) calibrated feature maxima.
         scale_I: (I,) SmoothQuant scales.
     """

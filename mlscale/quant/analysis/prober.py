@@ -20,9 +20,13 @@ from mlscale.core.errors import WorkFailed
 from mlscale.core.transformers_models import NO_LIMIT
 from mlscale.quant.analysis.damage import SensitivityEstimator, compare, judge, parts_of
 from mlscale.quant.analysis.forward import make_forward, make_lazy_logits_forward
-from mlscale.quant.analysis.inputs import InputPass, Residual
+from mlscale.quant.analysis.inputs import InputStatisticsPass, Residual
 from mlscale.quant.analysis.intercept import intercepted
-from mlscale.quant.analysis.outputs import OutputPass, QuantizingHandler, compute_smoothing_scales
+from mlscale.quant.analysis.outputs import (
+    OutputSqnrPass,
+    QuantizingHandler,
+    compute_smoothing_scales,
+)
 from mlscale.quant.analysis.wiring import find_wiring
 from mlscale.quant.calibration.examples import shortened
 from mlscale.quant.linears import find_linears
@@ -72,7 +76,7 @@ class Calibration:
         scales: SmoothQuant scales (I,) by layer name.
     """
 
-    inputs: InputPass
+    inputs: InputStatisticsPass
     residual: Residual
     scales: dict[str, Tensor]
 
@@ -136,7 +140,7 @@ class Prober:
             WorkFailed: The unquantized model produces non-finite activations.
         """
         features_in = {name: linear.weight.shape[1] for name, linear in self.linears.items()}
-        inputs = InputPass(self.wiring, features_in)
+        inputs = InputStatisticsPass(self.wiring, features_in)
         residual = Residual(self.model, self.wiring.blocks)
         for batch in self._batches():
             inputs.begin()
@@ -149,7 +153,7 @@ class Prober:
 
     def measure(
         self, calibration: Calibration, *, schemes: Sequence[str], whole: Sequence[str]
-    ) -> tuple[OutputPass, dict[str, OutputComparison]]:
+    ) -> tuple[OutputSqnrPass, dict[str, OutputComparison]]:
         """Run the second pass and return the per-layer SQNR and the end-to-end error.
 
         Args:
@@ -157,7 +161,7 @@ class Prober:
             schemes: Schemes to evaluate on each layer separately.
             whole: Schemes to evaluate with all layers quantized.
         """
-        outputs = OutputPass(calibration.inputs.by_name, calibration.scales, schemes)
+        outputs = OutputSqnrPass(calibration.inputs.by_name, calibration.scales, schemes)
         comparisons = {name: compare(self.kind) for name in whole}
         for batch in self._batches():
             self._measure_batch(batch, calibration, outputs, comparisons)
@@ -167,7 +171,7 @@ class Prober:
         self,
         batch: Batch,
         calibration: Calibration,
-        outputs: OutputPass,
+        outputs: OutputSqnrPass,
         comparisons: Mapping[str, OutputComparison],
     ) -> None:
         """Measure one batch. Its outputs are freed on return, before the next batch runs."""
@@ -231,7 +235,7 @@ class Prober:
         return QuantizingHandler(scheme, calibration.inputs.by_name, calibration.scales, kept)
 
 
-def _check_finite(inputs: InputPass) -> None:
+def _check_finite(inputs: InputStatisticsPass) -> None:
     for name, stats in inputs.by_name.items():
         if not bool(stats.maxima_I.isfinite().all()):
             raise WorkFailed(

@@ -14,7 +14,11 @@ import numpy as np
 from mlscale.core.data.source import Source, hash_arrays
 from mlscale.core.errors import UserError, one_line
 from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.calibration.images import describe_shortfall, find_media_files, load_processor
+from mlscale.quant.calibration.images import (
+    describe_too_few_examples,
+    find_media_files,
+    load_processor,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -67,7 +71,7 @@ def load_calibration_audio(
         clips = [read_wav(path, rate) for path in paths[:num_examples]]
         waveforms = [waveform_S for waveform_S, _ in clips]
         rates = sorted({file_rate for _, file_rate in clips if file_rate != rate})
-        notes = describe_shortfall(len(paths), num_examples, "audio file")
+        notes = describe_too_few_examples(len(paths), num_examples, "audio file")
         if rates:
             rate_list = ", ".join(f"{file_rate:,}" for file_rate in rates)
             notes.append(f"resampled from {rate_list} to {rate:,} Hz")

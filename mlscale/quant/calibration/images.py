@@ -51,7 +51,7 @@ def load_calibration_images(
         paths = find_media_files(directory, SUFFIXES, "images")
         images = [read_image(path) for path in paths[:num_examples]]
         origin, name = str(directory), f"images in {directory.name or directory}"
-        notes = describe_shortfall(len(paths), num_examples, "image")
+        notes = describe_too_few_examples(len(paths), num_examples, "image")
     inputs = []
     for image in images:
         with quiet_transformers():
@@ -118,7 +118,7 @@ def find_media_files(directory: Path, suffixes: frozenset[str], description: str
     return paths
 
 
-def describe_shortfall(num_available: int, num_requested: int, noun: str) -> list[str]:
+def describe_too_few_examples(num_available: int, num_requested: int, noun: str) -> list[str]:
     """Return a note if fewer examples are available than requested, or an empty list."""
     if num_available >= num_requested:
         return []

@@ -14,7 +14,7 @@ from mlscale.core.data.source import Source, hash_texts
 from mlscale.core.data.tables import open_table
 from mlscale.quant.calibration.answers import attach_decoder_targets
 from mlscale.quant.calibration.examples import Examples
-from mlscale.quant.calibration.images import describe_shortfall
+from mlscale.quant.calibration.images import describe_too_few_examples
 from mlscale.quant.calibration.sequences import of_ids
 from mlscale.quant.calibration.text import TEXTS, is_table_file
 
@@ -67,6 +67,6 @@ def pairs_of(text: str, checkpoint: Checkpoint, length: int, num_examples: int) 
         sha256=hash_texts(part for pair in selected for part in pair),
         hashed="the texts, line by line",
     )
-    notes += describe_shortfall(len(pairs), num_examples, "pair")
+    notes += describe_too_few_examples(len(pairs), num_examples, "pair")
     examples = Examples(inputs=of_ids(texts), source=source, kind="text", notes=tuple(notes))
     return attach_decoder_targets(examples, targets, checkpoint.model)

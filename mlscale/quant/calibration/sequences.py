@@ -25,7 +25,7 @@ from mlscale.quant.calibration.text import (
     describe_text_option,
     first_ids,
     get_special_token_ids,
-    read_text,
+    read_calibration_text,
 )
 from mlscale.quant.loading.checkpoint import vocabulary_size
 from mlscale.quant.loading.tokenizers import read_special_ids
@@ -160,7 +160,7 @@ def clear_targets(sequences: Examples, note: str) -> Examples:
 
 
 def _from_text(text: str, tokenizer: Any, length: int, num_sequences: int) -> Examples:
-    characters, source, source_notes = read_text(text)
+    characters, source, source_notes = read_calibration_text(text)
     prefix, suffix = get_special_token_ids(tokenizer)
     content_length = length - len(prefix) - len(suffix)
     if content_length < 1:

@@ -14,7 +14,7 @@ from mlscale.core.data.hub import load_split, parse_set
 from mlscale.core.data.source import Source
 from mlscale.core.data.tables import SUFFIXES, open_table
 from mlscale.core.data.text_files import PACKED
-from mlscale.core.data.text_files import read_text as read_text_file
+from mlscale.core.data.text_files import read_calibration_text as read_text_file
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -30,11 +30,11 @@ MAX_HUB_ROWS = 20_000
 """Number of leading rows read from a Hugging Face Hub dataset."""
 INITIAL_CHARS_PER_TOKEN = 8
 """Initial guess of characters per token, used to tokenize only the start of a long text."""
-EXTRA_TOKENS = 16
+TOKENIZE_MARGIN_TOKENS = 16
 """Extra tokens to encode so that the last requested token is not from a truncated word."""
 
 
-def read_text(text: str) -> tuple[str, Source, tuple[str, ...]]:
+def read_calibration_text(text: str) -> tuple[str, Source, tuple[str, ...]]:
     """Read the text that a `--text` value refers to, and return it with its source and notes.
 
     For a table, this is the content of its text column.
@@ -155,7 +155,7 @@ def first_ids(characters: str, tokenizer: Any, num_tokens: int) -> list[int]:
     while True:
         encoded = tokenizer(characters[:end], add_special_tokens=False, verbose=False)
         ids: list[int] = encoded["input_ids"]
-        if end >= len(characters) or len(ids) >= num_tokens + EXTRA_TOKENS:
+        if end >= len(characters) or len(ids) >= num_tokens + TOKENIZE_MARGIN_TOKENS:
             return ids[:num_tokens]
         end *= 2
 

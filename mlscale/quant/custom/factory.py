@@ -12,9 +12,9 @@ from mlscale.core.errors import UserError
 from mlscale.core.user_code import load_function, user_errors
 from mlscale.quant.custom.batches import read_batches
 from mlscale.quant.loading.build import describe_shape_mismatch
-from mlscale.quant.loading.checkpoint import Checkpoint, Identification
+from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification
 from mlscale.quant.loading.checks import BUFFER_NAME_PATTERN, check_finite
-from mlscale.quant.loading.contents import drop_tied, locate_checkpoint, read_weights
+from mlscale.quant.loading.contents import drop_tied_weights, locate_checkpoint, read_weights
 from mlscale.quant.loading.unwrap import strip_wrapper_names
 from mlscale.quant.loading.words import listed
 
@@ -69,13 +69,13 @@ def load_custom_model(config: ProbeConfig, run: Run) -> tuple[Checkpoint, UserBa
         kind=weights.kind,
         family=None,
         model=model,
-        state=drop_tied(tensors)[0],
+        state=drop_tied_weights(tensors)[0],
         config=None,
         tokenizer=None,
         why_no_model="",
         weights_note="",
         notes=tuple(notes),
-        identification=Identification(config_source=label),
+        identification=ModelIdentification(config_source=label),
     )
     return checkpoint, examples
 

@@ -20,7 +20,7 @@ from mlscale.core.errors import UserError, one_line
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.loading.checks import check_finite
 from mlscale.quant.loading.configs import read_config
-from mlscale.quant.loading.contents import drop_tied
+from mlscale.quant.loading.contents import drop_tied_weights
 from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
@@ -154,7 +154,7 @@ def merge_adapter(checkpoint: Checkpoint, adapter: LoraAdapter) -> Checkpoint:
             f"the adapter {adapter.path} does not fit {type(model).__name__}: {reason}", hint
         ) from None
     model.eval().requires_grad_()
-    state, _ = drop_tied(model.state_dict())
+    state, _ = drop_tied_weights(model.state_dict())
     note = f"merged the LoRA adapter into {len(adapter.targets)} layers of {type(model).__name__}"
     merged = replace(checkpoint, path=adapter.path, kind="lora adapter", state=state)
     return replace(merged, preprocessing_folder=checkpoint.folder).with_notes(note)

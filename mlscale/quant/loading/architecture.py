@@ -13,17 +13,17 @@ from transformers.activations import ACT2FN
 
 from mlscale.core.report.numbers import counted
 from mlscale.quant.loading.configs import ArchitectureHints, parse_architecture_hints
-from mlscale.quant.loading.families.albert import ALBERT
+from mlscale.quant.loading.families.albert import ALBERT_FAMILY
 from mlscale.quant.loading.families.base import ConfigInferenceError, ModelFamily, ModelTensors
-from mlscale.quant.loading.families.bert import BERT, ROBERTA
-from mlscale.quant.loading.families.bloom import BLOOM
-from mlscale.quant.loading.families.distilbert import DISTILBERT
-from mlscale.quant.loading.families.falcon import FALCON
-from mlscale.quant.loading.families.gpt2 import GPT2
-from mlscale.quant.loading.families.gpt_neox import GPT_NEOX
-from mlscale.quant.loading.families.llama import LLAMA
-from mlscale.quant.loading.families.llama_meta import LLAMA_META
-from mlscale.quant.loading.families.opt import OPT
+from mlscale.quant.loading.families.bert import BERT_FAMILY, ROBERTA_FAMILY
+from mlscale.quant.loading.families.bloom import BLOOM_FAMILY
+from mlscale.quant.loading.families.distilbert import DISTILBERT_FAMILY
+from mlscale.quant.loading.families.falcon import FALCON_FAMILY
+from mlscale.quant.loading.families.gpt2 import GPT2_FAMILY
+from mlscale.quant.loading.families.gpt_neox import GPT_NEOX_FAMILY
+from mlscale.quant.loading.families.llama import LLAMA_FAMILY
+from mlscale.quant.loading.families.llama_meta import META_LLAMA_FAMILY
+from mlscale.quant.loading.families.opt import OPT_FAMILY
 from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
@@ -338,16 +338,16 @@ def _is_tied(family: ModelFamily, tensors: Mapping[str, Tensor]) -> bool:
 
 
 MODEL_FAMILIES = (
-    LLAMA,
-    LLAMA_META,
-    OPT,
-    GPT2,
-    GPT_NEOX,
-    BLOOM,
-    FALCON,
-    ROBERTA,
-    BERT,
-    DISTILBERT,
-    ALBERT,
+    LLAMA_FAMILY,
+    META_LLAMA_FAMILY,
+    OPT_FAMILY,
+    GPT2_FAMILY,
+    GPT_NEOX_FAMILY,
+    BLOOM_FAMILY,
+    FALCON_FAMILY,
+    ROBERTA_FAMILY,
+    BERT_FAMILY,
+    DISTILBERT_FAMILY,
+    ALBERT_FAMILY,
 )
 """In match order: BLOOM also has Falcon's anchors, and RoBERTa has BERT's."""

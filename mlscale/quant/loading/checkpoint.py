@@ -21,7 +21,7 @@ EMBEDDING_WEIGHT_SUFFIXES = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Identification:
+class ModelIdentification:
     """Where a checkpoint's config and tokenizer came from; stored in `result.json`.
 
     Args:
@@ -80,7 +80,7 @@ class Checkpoint:
     why_no_model: str
     weights_note: str
     notes: tuple[str, ...]
-    identification: Identification = Identification()
+    identification: ModelIdentification = ModelIdentification()
     preprocessing_folder: Path | None = None
     has_foreign_config: bool = False
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.data.hub_models import local_model
 from mlscale.quant.loading.architecture import find_architecture
 from mlscale.quant.loading.build import BuildResult, build_model
-from mlscale.quant.loading.checkpoint import Checkpoint, Identification, RawWeights
+from mlscale.quant.loading.checkpoint import Checkpoint, ModelIdentification, RawWeights
 from mlscale.quant.loading.checks import (
     PartitionedTensors,
     check_finite,
@@ -168,7 +168,7 @@ def build_checkpoint(
     else:
         built = build_model(architecture, contents.path)
         model_notes = [*architecture.notes, *built.notes]
-    state, tied_notes = drop_tied(contents.tensors.weights)
+    state, tied_notes = drop_tied_weights(contents.tensors.weights)
     settings = built.model.config.to_dict() if built.model else architecture.config
     return Checkpoint(
         path=contents.path,
@@ -181,12 +181,14 @@ def build_checkpoint(
         why_no_model=built.failure_reason,
         weights_note=contents.weights_note,
         notes=tuple(dict.fromkeys([*contents.notes, *model_notes, *tied_notes])),
-        identification=Identification(config_source=architecture.source if built.model else None),
+        identification=ModelIdentification(
+            config_source=architecture.source if built.model else None
+        ),
         has_foreign_config=built.has_foreign_config,
     )
 
 
-def drop_tied(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:
+def drop_tied_weights(weights: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], list[str]]:
     """Return the weights with each tied tensor listed once, and a note if any were tied."""
     unique, tied = without_tied(weights)
     pairs = [f"{name} = {kept}" for name, kept in tied.items()]

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 FileFormat = Literal["safetensors", "index", "torch zip", "torch legacy", "pickle", "gguf"]
 
-SNIFF_BYTES = 4096
+FORMAT_DETECTION_BYTES = 4096
 MAX_INDEX_BYTES = 256 * 2**20
 LEGACY_TORCH_MAGIC = b"\x80\x02\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19."
 """Signature of the `torch.save` format used before PyTorch 1.6, still available as an option."""
@@ -58,7 +58,7 @@ def detect_file_format(path: Path) -> FileFormat:
         raise unsupported_formats.EMPTY_CHECKPOINT.error(path)
     try:
         with path.open("rb") as file:
-            head = file.read(SNIFF_BYTES)
+            head = file.read(FORMAT_DETECTION_BYTES)
             if _is_safetensors(head) and _header_end(head) <= size_bytes:
                 # Checked first, because the leading length field can look like another signature.
                 return "safetensors"

@@ -20,7 +20,7 @@ from mlscale.quant.loading.build import (
     check_layer_count,
     check_parameter_count,
 )
-from mlscale.quant.loading.gguf_config import complete_config
+from mlscale.quant.loading.gguf_config import restore_gguf_config_values
 from mlscale.quant.loading.gguf_header import GgufHeader, read_header
 from mlscale.quant.loading.gguf_vocabulary import build_tokenizer, read_vocabulary
 from mlscale.quant.loading.words import listed, printable
@@ -121,7 +121,7 @@ def _read_model(
     loader: Any = transformers.AutoModelForCausalLM
     try:
         config = transformers.AutoConfig.from_pretrained(isolated_path.parent, **local_options)
-        restored_settings = complete_config(config, header)
+        restored_settings = restore_gguf_config_values(config, header)
         _check_sizes(config, header)
         model, report = loader.from_pretrained(
             isolated_path.parent,

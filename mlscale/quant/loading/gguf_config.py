@@ -22,7 +22,7 @@ LLAMA3_ROPE = {
 """The RoPE parameters that Llama 3.1, 3.2 and 3.3 share. They differ in `factor`."""
 
 
-def complete_config(config: Any, header: GgufHeader) -> list[str]:
+def restore_gguf_config_values(config: Any, header: GgufHeader) -> list[str]:
     """Update a config that transformers built from a GGUF file, in place.
 
     Returns:

@@ -11,7 +11,7 @@ from mlscale.quant.loading.adapted_model import load_with_adapter
 from mlscale.quant.loading.adapters import find_adapter
 from mlscale.quant.loading.checkpoint import (
     Checkpoint,
-    Identification,
+    ModelIdentification,
     takes_text,
     vocabulary_size,
 )
@@ -19,7 +19,7 @@ from mlscale.quant.loading.checks import check_finite
 from mlscale.quant.loading.configs import find_config
 from mlscale.quant.loading.contents import (
     build_checkpoint,
-    drop_tied,
+    drop_tied_weights,
     locate_checkpoint,
     locate_weights,
     read_weights,
@@ -129,7 +129,7 @@ def _load_gguf(source: WeightsFile, overrides: ModelOverrides) -> Checkpoint:
     gguf = read_gguf(source.file)
     state = {name: tensor.detach() for name, tensor in gguf.model.state_dict().items()}
     check_finite(state, source.file)
-    state, tied_notes = drop_tied(state)
+    state, tied_notes = drop_tied_weights(state)
     return Checkpoint(
         path=source.path,
         kind="gguf",
@@ -141,7 +141,7 @@ def _load_gguf(source: WeightsFile, overrides: ModelOverrides) -> Checkpoint:
         why_no_model="",
         weights_note=gguf.weights_note,
         notes=tuple(dict.fromkeys([*source.notes, *gguf.notes, *tied_notes])),
-        identification=Identification(
+        identification=ModelIdentification(
             config_source="the GGUF file",
             tokenizer_source=None if gguf.tokenizer is None else "the GGUF file",
         ),

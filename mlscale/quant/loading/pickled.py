@@ -21,7 +21,7 @@ from torch.serialization import get_unsafe_globals_in_checkpoint
 
 from mlscale.core.errors import UserError, one_line
 from mlscale.quant.loading.file_formats import has_compressed_records, read_zip_directory
-from mlscale.quant.loading.placeholders import Placeholder, make_placeholders
+from mlscale.quant.loading.placeholders import PicklePlaceholder, make_pickle_placeholders
 from mlscale.quant.loading.words import listed, printable
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 UNPICKLER_ERROR_PATTERN = re.compile(r"WeightsUnpickler error: (.*)")
-MAX_PLACEHOLDERS = 200
+MAX_PLACEHOLDER_CLASSES = 200
 TRUST_HINT = "save a state dict with torch.save, or pass --trust to execute the file's code"
 
 
@@ -67,14 +67,14 @@ def _load_with_placeholders(
     path: Path, file_format: FileFormat, names: list[str]
 ) -> tuple[Any, tuple[str, ...]]:
     """Load a file whose other objects are plain data, without importing their classes."""
-    if len(names) > MAX_PLACEHOLDERS:
+    if len(names) > MAX_PLACEHOLDER_CLASSES:
         raise _make_unsafe_pickle_error(path, names)
     try:
-        with torch.serialization.safe_globals(make_placeholders(names)):
+        with torch.serialization.safe_globals(make_pickle_placeholders(names)):
             content = _load(path, file_format, trust=False)
     except UserError:
         raise _make_unsafe_pickle_error(path, names) from None
-    if isinstance(content, Placeholder):
+    if isinstance(content, PicklePlaceholder):
         raise _make_unsafe_pickle_error(path, names)
     return content, (f"read as plain data, without running their code: {listed(names)}",)
 

@@ -33,7 +33,7 @@ DICT_TYPE_PATTERN = re.compile(
 LIST_TYPE_PATTERN = re.compile(r"collections\.deque|(?:builtins|__builtin__)\.list")
 
 
-class Placeholder(argparse.Namespace):
+class PicklePlaceholder(argparse.Namespace):
     """An object of which only the attributes are restored, e.g. for reading hyperparameters."""
 
     original_name: ClassVar[str] = ""
@@ -60,6 +60,8 @@ class Placeholder(argparse.Namespace):
         vars(self).update(state)
 
 
-def make_placeholders(names: list[str]) -> list[Any]:
+def make_pickle_placeholders(names: list[str]) -> list[Any]:
     """Return (placeholder class, name) pairs for `torch.serialization.safe_globals`."""
-    return [(type("Placeholder", (Placeholder,), {"original_name": name}), name) for name in names]
+    return [
+        (type("Placeholder", (PicklePlaceholder,), {"original_name": name}), name) for name in names
+    ]

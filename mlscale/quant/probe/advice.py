@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.files import to_json
-from mlscale.quant.analysis.outputs import BITSANDBYTES
+from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import JUDGED
 from mlscale.quant.fused import expand_to_groups, split_into_units
 from mlscale.quant.loading.words import listed
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import Coverage
 
 
-KL_SUBSTITUTES = {
+NON_LOGIT_ERROR_METRICS = {
     "hidden states": "the relative squared error of the hidden states",
     "scores": "the mean squared error of the scores",
 }
@@ -125,10 +125,10 @@ def _search_for_target(
     target: float, prober: Prober, calibration: Calibration, ranked: list[str], run: Run
 ) -> tuple[list[str], KeptLayerSelection]:
     """Search for the layers to keep, treating each fused group as one unit."""
-    if prober.kind in KL_SUBSTITUTES:
+    if prober.kind in NON_LOGIT_ERROR_METRICS:
         run.note(
             "the model does not predict tokens, so --target-kl applies to "
-            f"{KL_SUBSTITUTES[prober.kind]}"
+            f"{NON_LOGIT_ERROR_METRICS[prober.kind]}"
         )
     num_evaluations = 0
     # The search sees one name per fused group, at the rank of the group's worst layer
@@ -181,7 +181,7 @@ class QuantizationTool:
 
 
 TOOLS = {
-    "bitsandbytes": QuantizationTool(BITSANDBYTES, ("linear", "conv1d")),
+    "bitsandbytes": QuantizationTool(BITSANDBYTES_SCHEME, ("linear", "conv1d")),
     "torchao": QuantizationTool("w8a8", ("linear",)),
     "llm_compressor": QuantizationTool("w8a8", ("linear",)),
 }
@@ -198,7 +198,10 @@ def find_layers_below_sqnr(rows: Sequence[LayerRow], scheme: str, floor_db: floa
 
 def get_layer_sqnr(row: LayerRow, scheme: str) -> float | None:
     """Return a layer's output SQNR in dB under a quantization scheme or bitsandbytes."""
-    ratios: Mapping[str, float | None] = {**row["sqnr_db"], BITSANDBYTES: row["bitsandbytes_db"]}
+    ratios: Mapping[str, float | None] = {
+        **row["sqnr_db"],
+        BITSANDBYTES_SCHEME: row["bitsandbytes_db"],
+    }
     return ratios[scheme]
 
 

@@ -11,9 +11,9 @@ from mlscale.core.errors import UserError
 
 ModelOutput = Literal["auto", "logits", "scores", "features"]
 TRANSFORMERS_OPTIONS = ("text", "images", "audio", "like", "tokenizer", "model_config", "heads")
-MODEL_SECTION = "Model"
-DATA_SECTION = "Calibration data"
-ANALYSIS_SECTION = "Analysis"
+MODEL_HELP_SECTION = "Model"
+DATA_HELP_SECTION = "Calibration data"
+ANALYSIS_HELP_SECTION = "Analysis"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,7 +23,7 @@ class ProbeConfig(Seeded):
     ckpt: Path = opt(
         help="Checkpoint file, model directory, LoRA adapter or Hugging Face Hub model ID.",
         metavar="PATH",
-        section=MODEL_SECTION,
+        section=MODEL_HELP_SECTION,
     )
     text: str = opt(
         "",
@@ -32,49 +32,52 @@ class ProbeConfig(Seeded):
             "built-in English prose."
         ),
         metavar="TEXT",
-        section=DATA_SECTION,
+        section=DATA_HELP_SECTION,
     )
     images: Path | None = opt(
         None,
         help="Directory of calibration images for vision models. Default: sample photographs.",
         metavar="DIR",
-        section=DATA_SECTION,
+        section=DATA_HELP_SECTION,
     )
     audio: Path | None = opt(
         None,
         help="Directory of calibration WAV files for audio models. Default: synthetic tones.",
         metavar="DIR",
-        section=DATA_SECTION,
+        section=DATA_HELP_SECTION,
     )
     sequences: int = opt(
         8,
         help="Number of calibration sequences, images or --model-factory batches.",
         ge=1,
         cli_name="num-sequences",
-        section=DATA_SECTION,
+        section=DATA_HELP_SECTION,
     )
     length: int = opt(
         256,
         help="Length of each calibration sequence, in tokens.",
         ge=2,
         cli_name="seq-len",
-        section=DATA_SECTION,
+        section=DATA_HELP_SECTION,
     )
     batch_tokens: int = opt(
-        1024, help="Maximum number of tokens per forward pass.", ge=1, section=DATA_SECTION
+        1024, help="Maximum number of tokens per forward pass.", ge=1, section=DATA_HELP_SECTION
     )
     full: bool = opt(
         False,
         help="Also evaluate the per-tensor, Hadamard, FP8 and 4-bit schemes.",
-        section=ANALYSIS_SECTION,
+        section=ANALYSIS_HELP_SECTION,
     )
     sweep: bool = opt(
         False,
         help="Measure layer sensitivity by quantizing one layer at a time (slow).",
-        section=ANALYSIS_SECTION,
+        section=ANALYSIS_HELP_SECTION,
     )
     sweep_sequences: int = opt(
-        2, help="Number of calibration sequences that --sweep uses.", ge=1, section=ANALYSIS_SECTION
+        2,
+        help="Number of calibration sequences that --sweep uses.",
+        ge=1,
+        section=ANALYSIS_HELP_SECTION,
     )
     target_kl: float | None = opt(
         None,
@@ -84,7 +87,7 @@ class ProbeConfig(Seeded):
         ),
         gt=0,
         metavar="NATS",
-        section=ANALYSIS_SECTION,
+        section=ANALYSIS_HELP_SECTION,
     )
     floor_db: float = opt(
         25.0,
@@ -94,52 +97,54 @@ class ProbeConfig(Seeded):
         ),
         metavar="DB",
         cli_name="min-sqnr-db",
-        section=ANALYSIS_SECTION,
+        section=ANALYSIS_HELP_SECTION,
     )
     like: str = opt(
         "",
         help="Base model whose config and tokenizer to use. Default: inferred from the weights.",
         metavar="HUB_ID_OR_DIR",
         cli_name="base-model",
-        section=MODEL_SECTION,
+        section=MODEL_HELP_SECTION,
     )
     tokenizer: str = opt(
         "",
         help="Tokenizer to use: a Hub ID, a directory or a tokenizer.json.",
         metavar="NAME",
-        section=MODEL_SECTION,
+        section=MODEL_HELP_SECTION,
     )
     model_config: Path | None = opt(
         None,
         help="Transformers config.json that describes the model architecture.",
         metavar="FILE",
-        section=MODEL_SECTION,
+        section=MODEL_HELP_SECTION,
     )
     heads: int | None = opt(
         None,
         help="Number of attention heads. Default: inferred.",
         ge=1,
         cli_name="num-heads",
-        section=MODEL_SECTION,
+        section=MODEL_HELP_SECTION,
     )
     model_factory: str = opt(
         "",
         help="Function that returns (module, batches), to probe any nn.Module.",
         metavar="FILE.py:FUNCTION",
-        section=MODEL_SECTION,
+        section=MODEL_HELP_SECTION,
     )
     model_output: ModelOutput = opt(
         "auto",
         help="Output type of the --model-factory model, which selects the error metric.",
-        section=MODEL_SECTION,
+        section=MODEL_HELP_SECTION,
     )
     weights_only: bool = opt(
-        False, help="Analyze only the weights, without running the model.", section=ANALYSIS_SECTION
+        False,
+        help="Analyze only the weights, without running the model.",
+        section=ANALYSIS_HELP_SECTION,
     )
     trust: bool = opt(
         False,
         help="Allow a pickled checkpoint to execute arbitrary code. Use only with trusted files.",
-        section=MODEL_SECTION,
+        section=MODEL_HELP_SECTION,
     )
     report: bool = opt(True, help="Write report.html and its figures.", flag=False)
 

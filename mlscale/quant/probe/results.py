@@ -15,7 +15,7 @@ from mlscale.quant.analysis.damage import (
     parts_of,
 )
 from mlscale.quant.analysis.inputs import LARGEST_ROWS_FRACTION, MAX_INPUT_SAMPLE_ROWS
-from mlscale.quant.analysis.outputs import BITSANDBYTES, MAX_OUTPUT_SAMPLE_ROWS
+from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME, MAX_OUTPUT_SAMPLE_ROWS
 from mlscale.quant.analysis.prober import JUDGED
 from mlscale.quant.calibration.examples import DECODER_INPUT_IDS_KEY, estimate_num_tokens
 from mlscale.quant.metrics.outputs import none_if_lossless
@@ -30,7 +30,7 @@ from mlscale.quant.metrics.values import (
     spectral_norm,
 )
 from mlscale.quant.probe.advice import choose_remedy
-from mlscale.quant.probe.weights import SPECTRAL_TOLERANCE
+from mlscale.quant.probe.weights import SPECTRAL_NORM_TOLERANCE
 from mlscale.quant.schemes.llm_int8 import THRESHOLD
 from mlscale.quant.schemes.plain import GROUP
 from mlscale.quant.schemes.smoothquant import ALPHA
@@ -38,8 +38,8 @@ from mlscale.quant.schemes.smoothquant import ALPHA
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from mlscale.quant.analysis.inputs import InputPass
-    from mlscale.quant.analysis.outputs import OutputPass
+    from mlscale.quant.analysis.inputs import InputStatisticsPass
+    from mlscale.quant.analysis.outputs import OutputSqnrPass
     from mlscale.quant.analysis.prober import Calibration, Prober
     from mlscale.quant.analysis.rows import (
         CoverageTable,
@@ -58,7 +58,7 @@ NUM_HEATMAP_SITES = 3
 def build_layer_rows(
     prober: Prober,
     calibration: Calibration,
-    outputs: OutputPass,
+    outputs: OutputSqnrPass,
     scores: Mapping[str, float],
     *,
     floor_db: float,
@@ -76,7 +76,7 @@ def build_layer_rows(
     rows = []
     for name, linear in prober.linears.items():
         input_stats, sqnr_db = calibration.inputs.by_name[name], outputs.by_name[name].db()
-        bitsandbytes_db = sqnr_db.pop(BITSANDBYTES, None)
+        bitsandbytes_db = sqnr_db.pop(BITSANDBYTES_SCHEME, None)
         norm = prober.wiring.fed_by[name]
         gains_I = prober.wiring.gains.get(norm)
         row: LayerRow = {
@@ -92,7 +92,7 @@ def build_layer_rows(
             "bitsandbytes_db": bitsandbytes_db,
             **input_stats.row(),
             "gain_std": None if gains_I is None else gain_std(gains_I),
-            "spectral_norm": spectral_norm(linear.weight, tolerance=SPECTRAL_TOLERANCE),
+            "spectral_norm": spectral_norm(linear.weight, tolerance=SPECTRAL_NORM_TOLERANCE),
             "rank_score": scores[name],
             "rank": ranks[name],
             "kl": None,
@@ -108,7 +108,7 @@ def ranked(scores: Mapping[str, float]) -> list[str]:
     return sorted(scores, key=lambda name: -math.inf if math.isnan(scores[name]) else -scores[name])
 
 
-def build_outlier_rows(inputs: InputPass) -> list[OutlierRuleRow]:
+def build_outlier_rows(inputs: InputStatisticsPass) -> list[OutlierRuleRow]:
     """Build the `outliers` table: each rule's outlier features, pooled and per site."""
     return [
         {

@@ -9,7 +9,7 @@ from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_digest, track_inputs
 from mlscale.core.results import Result
 from mlscale.quant.analysis.damage import GRADIENT_RANKING, parts_of
-from mlscale.quant.analysis.outputs import BITSANDBYTES
+from mlscale.quant.analysis.outputs import BITSANDBYTES_SCHEME
 from mlscale.quant.analysis.prober import JUDGED, Prober, Steps
 from mlscale.quant.analysis.sweep import run_sensitivity_sweep
 from mlscale.quant.calibration.load import examples_of
@@ -31,7 +31,7 @@ from mlscale.quant.schemes.registry import DEFAULT_SCHEMES, FULL_SCHEMES
 
 if TYPE_CHECKING:
     from mlscale.core.runs import Run
-    from mlscale.quant.analysis.outputs import OutputPass
+    from mlscale.quant.analysis.outputs import OutputSqnrPass
     from mlscale.quant.calibration.examples import Examples
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.probe.config import ProbeConfig
@@ -112,7 +112,7 @@ def probe_model(
     # Pass 1 collects input statistics. Pass 2 measures per-layer and end-to-end error.
     calibration = prober.calibrate()
     outputs, comparisons = prober.measure(
-        calibration, schemes=(*schemes, BITSANDBYTES), whole=end_to_end_schemes
+        calibration, schemes=(*schemes, BITSANDBYTES_SCHEME), whole=end_to_end_schemes
     )
 
     # Rank layers by predicted sensitivity, and measure it directly with --sweep.
@@ -161,7 +161,7 @@ def probe_model(
 
 
 def _compute_sensitivity_scores(
-    prober: Prober, outputs: OutputPass, run: Run, seed: int
+    prober: Prober, outputs: OutputSqnrPass, run: Run, seed: int
 ) -> tuple[dict[str, float], str]:
     """Return each layer's sensitivity score and a description of the ranking method."""
     try:

@@ -34,7 +34,7 @@ PROJECTION_PATTERN = re.compile(r"project|mapping")
 NON_LINEAR_LAYER_PATTERN = re.compile(r"bias|norm|token$|A_log$|lm_head(\.decoder)?\.weight$")
 """Matches the names of biases, elementwise parameters and output heads."""
 GPT2_CONV1D_SUFFIXES = ("c_attn.weight", "c_proj.weight", "c_fc.weight")
-SPECTRAL_TOLERANCE = 1e-3
+SPECTRAL_NORM_TOLERANCE = 1e-3
 """Relative increase below which the spectral norm iteration stops."""
 
 
@@ -98,7 +98,7 @@ def build_weight_rows(
                 "features_out": w_OI.shape[0],
                 "features_in": w_OI.shape[1],
                 "weight_sqnr_db": _compute_weight_sqnr(w_OI),
-                "spectral_norm": spectral_norm(w_OI, tolerance=SPECTRAL_TOLERANCE),
+                "spectral_norm": spectral_norm(w_OI, tolerance=SPECTRAL_NORM_TOLERANCE),
                 "max_abs": float(w_OI.abs().max()),
             }
         )

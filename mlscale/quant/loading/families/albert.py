@@ -15,7 +15,7 @@ FIRST_LAYER_PREFIX = "encoder.albert_layer_groups.0.albert_layers.0."
 DEFAULT_NUM_LAYERS = 12
 
 
-def deduce_albert(parts: ModelTensors) -> InferredConfig:
+def infer_albert_config(parts: ModelTensors) -> InferredConfig:
     """Infer an ALBERT config from tensor names and shapes."""
     assumed: list[str] = []
     width = parts.size(f"{FIRST_LAYER_PREFIX}attention.query.weight", 0)
@@ -47,12 +47,12 @@ def deduce_albert(parts: ModelTensors) -> InferredConfig:
     return InferredConfig(config=config, assumed=tuple(assumed))
 
 
-ALBERT = ModelFamily(
+ALBERT_FAMILY = ModelFamily(
     name="albert",
     title="ALBERT",
     base="albert.",
     anchors=(f"{FIRST_LAYER_PREFIX}attention.query.weight", "embeddings.word_embeddings.weight"),
-    deduce=deduce_albert,
+    deduce=infer_albert_config,
     heads=(r"predictions\..+", r"sop_classifier\..+", r"classifier\..+", r"qa_outputs\..+"),
     outputs=("predictions.decoder.weight",),
     embedding="embeddings.word_embeddings.weight",

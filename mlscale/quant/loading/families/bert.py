@@ -23,7 +23,7 @@ POSITION_EMBEDDING_WEIGHT = "embeddings.position_embeddings.weight"
 SEGMENT_EMBEDDING_WEIGHT = "embeddings.token_type_embeddings.weight"
 
 
-def deduce_bert(parts: ModelTensors) -> InferredConfig:
+def infer_bert_config(parts: ModelTensors) -> InferredConfig:
     """Infer the config of a BERT-style encoder from tensor names and shapes."""
     assumed: list[str] = []
     if _is_roberta(parts):
@@ -35,7 +35,7 @@ def deduce_bert(parts: ModelTensors) -> InferredConfig:
     return _infer_encoder_config(parts, "bert", "Bert", 1e-12, assumed)
 
 
-def deduce_roberta(parts: ModelTensors) -> InferredConfig:
+def infer_roberta_config(parts: ModelTensors) -> InferredConfig:
     """Infer the config of an encoder whose tensor prefix identifies it as RoBERTa."""
     return _infer_encoder_config(parts, "roberta", "Roberta", 1e-5, [])
 
@@ -79,23 +79,23 @@ BERT_ANCHOR_TENSORS = (
 )
 BERT_HEAD_PATTERNS = (r"cls\..+", r"classifier\..+", r"qa_outputs\..+", r"lm_head\..+")
 
-ROBERTA = ModelFamily(
+ROBERTA_FAMILY = ModelFamily(
     name="roberta",
     title="RoBERTa",
     base="roberta.",
     anchors=BERT_ANCHOR_TENSORS,
-    deduce=deduce_roberta,
+    deduce=infer_roberta_config,
     heads=BERT_HEAD_PATTERNS,
     outputs=("lm_head.decoder.weight",),
     embedding="embeddings.word_embeddings.weight",
     spare=r"roberta\.pooler\..+",
 )
-BERT = ModelFamily(
+BERT_FAMILY = ModelFamily(
     name="bert",
     title="BERT",
     base="bert.",
     anchors=BERT_ANCHOR_TENSORS,
-    deduce=deduce_bert,
+    deduce=infer_bert_config,
     heads=BERT_HEAD_PATTERNS,
     outputs=("cls.predictions.decoder.weight",),
     embedding="embeddings.word_embeddings.weight",

@@ -10,7 +10,7 @@ from mlscale.quant.loading.families.base import (
 )
 
 
-def deduce_bloom(parts: ModelTensors) -> InferredConfig:
+def infer_bloom_config(parts: ModelTensors) -> InferredConfig:
     """Infer a BLOOM config from tensor names and shapes."""
     assumed: list[str] = []
     width = parts.size("word_embeddings.weight", 1)
@@ -33,11 +33,11 @@ def deduce_bloom(parts: ModelTensors) -> InferredConfig:
     return InferredConfig(config=config, assumed=tuple(assumed))
 
 
-BLOOM = ModelFamily(
+BLOOM_FAMILY = ModelFamily(
     name="bloom",
     title="BLOOM",
     base="transformer.",
     anchors=("h.0.self_attention.query_key_value.weight", "word_embeddings_layernorm.weight"),
-    deduce=deduce_bloom,
+    deduce=infer_bloom_config,
     embedding="word_embeddings.weight",
 )

@@ -12,7 +12,7 @@ from mlscale.quant.loading.families.base import (
 FIRST_LAYER_PREFIX = "transformer.layer.0."
 
 
-def deduce_distilbert(parts: ModelTensors) -> InferredConfig:
+def infer_distilbert_config(parts: ModelTensors) -> InferredConfig:
     """Infer a DistilBERT config from tensor names and shapes."""
     assumed: list[str] = []
     width = parts.size("embeddings.word_embeddings.weight", 1)
@@ -32,12 +32,12 @@ def deduce_distilbert(parts: ModelTensors) -> InferredConfig:
     return InferredConfig(config=config, assumed=tuple(assumed))
 
 
-DISTILBERT = ModelFamily(
+DISTILBERT_FAMILY = ModelFamily(
     name="distilbert",
     title="DistilBERT",
     base="distilbert.",
     anchors=(f"{FIRST_LAYER_PREFIX}attention.q_lin.weight", "embeddings.word_embeddings.weight"),
-    deduce=deduce_distilbert,
+    deduce=infer_distilbert_config,
     heads=(r"vocab_.+", r"pre_classifier\..+", r"classifier\..+", r"qa_outputs\..+"),
     outputs=("vocab_projector.weight",),
     embedding="embeddings.word_embeddings.weight",

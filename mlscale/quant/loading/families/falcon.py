@@ -19,7 +19,7 @@ FIRST_LAYER_PREFIX = "h.0."
 FUSED_QKV_MODULE = f"{FIRST_LAYER_PREFIX}self_attention.query_key_value"
 
 
-def deduce_falcon(parts: ModelTensors) -> InferredConfig:
+def infer_falcon_config(parts: ModelTensors) -> InferredConfig:
     """Infer a Falcon config from tensor names and shapes."""
     assumed: list[str] = []
     width = parts.size("word_embeddings.weight", 1)
@@ -75,11 +75,11 @@ def _infer_attention_config(parts: ModelTensors, width: int) -> dict[str, Any]:
     return {"multi_query": True, "num_attention_heads": width // head_dim}
 
 
-FALCON = ModelFamily(
+FALCON_FAMILY = ModelFamily(
     name="falcon",
     title="Falcon",
     base="transformer.",
     anchors=(f"{FUSED_QKV_MODULE}.weight", "word_embeddings.weight"),
-    deduce=deduce_falcon,
+    deduce=infer_falcon_config,
     embedding="word_embeddings.weight",
 )

@@ -26,7 +26,7 @@ GPT2_LINEAR_MODULES = ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj")
 GPT2_NORM_MODULES = ("ln_1", "ln_2", "ln_f")
 
 
-def deduce_gpt2(parts: ModelTensors) -> InferredConfig:
+def infer_gpt2_config(parts: ModelTensors) -> InferredConfig:
     """Infer a GPT-2 or nanoGPT config. The shape of the QKV weight distinguishes the two."""
     width = parts.size("wte.weight", 1)
     is_nano = parts.shape("h.0.attn.c_attn.weight") == (3 * width, width)
@@ -75,12 +75,12 @@ def convert_nanogpt_to_gpt2(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return converted
 
 
-GPT2 = ModelFamily(
+GPT2_FAMILY = ModelFamily(
     name="gpt2",
     title="GPT-2",
     base="transformer.",
     anchors=("h.0.attn.c_attn.weight", "wte.weight", "wpe.weight"),
-    deduce=deduce_gpt2,
+    deduce=infer_gpt2_config,
     embedding="wte.weight",
     always_output=True,
 )

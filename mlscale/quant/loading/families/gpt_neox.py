@@ -13,7 +13,7 @@ FIRST_LAYER_PREFIX = "layers.0."
 DEFAULT_ROTARY_FRACTION = 0.25
 
 
-def deduce_gpt_neox(parts: ModelTensors) -> InferredConfig:
+def infer_gpt_neox_config(parts: ModelTensors) -> InferredConfig:
     """Infer a GPT-NeoX config from tensor names and shapes."""
     assumed: list[str] = []
     known = parts.known
@@ -50,12 +50,12 @@ def _infer_rotary_fraction(parts: ModelTensors, head_dim: int) -> float | None:
     return None if frequencies is None else 2 * frequencies.numel() / head_dim
 
 
-GPT_NEOX = ModelFamily(
+GPT_NEOX_FAMILY = ModelFamily(
     name="gpt_neox",
     title="GPT-NeoX",
     base="gpt_neox.",
     anchors=(f"{FIRST_LAYER_PREFIX}attention.query_key_value.weight", "embed_in.weight"),
-    deduce=deduce_gpt_neox,
+    deduce=infer_gpt_neox_config,
     heads=(r"(?:embed_out|lm_head)\.weight",),
     outputs=("embed_out.weight", "lm_head.weight"),
     embedding="embed_in.weight",

@@ -22,7 +22,7 @@ DEFAULT_ROPE_BASES = {"Qwen2": 1_000_000.0, "Qwen3": 1_000_000.0}
 ROPE_FREQUENCIES_BUFFER = f"{FIRST_ATTENTION_PREFIX}rotary_emb.inv_freq"
 
 
-def deduce_llama(parts: ModelTensors) -> InferredConfig:
+def infer_llama_config(parts: ModelTensors) -> InferredConfig:
     """Infer the config of a Llama-style decoder from tensor names and shapes."""
     assumed: list[str] = []
     name, extra = _detect_variant(parts)
@@ -95,7 +95,7 @@ def _infer_rope_base(parts: ModelTensors, head_dim: int) -> float | None:
     return round(second ** (-head_dim / 2), 1) if 0 < second < 1 else None
 
 
-LLAMA = ModelFamily(
+LLAMA_FAMILY = ModelFamily(
     name="llama",
     title="Llama",
     base="model.",
@@ -104,6 +104,6 @@ LLAMA = ModelFamily(
         f"{FIRST_LAYER_PREFIX}mlp.gate_proj.weight",
         "embed_tokens.weight",
     ),
-    deduce=deduce_llama,
+    deduce=infer_llama_config,
     embedding="embed_tokens.weight",
 )

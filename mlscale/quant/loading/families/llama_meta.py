@@ -44,7 +44,7 @@ META_TOP_LEVEL_NAME_MAP = {
 LAYER_WEIGHT_PATTERN = re.compile(r"layers\.(\d+)\.(.+)\.weight")
 
 
-def deduce_llama_meta(parts: ModelTensors) -> InferredConfig:
+def infer_meta_llama_config(parts: ModelTensors) -> InferredConfig:
     """Infer the config of a Llama checkpoint in Meta's layout."""
     assumed: list[str] = []
     known = parts.known
@@ -101,12 +101,12 @@ def _convert_tensor(name: str, tensor: Tensor, head_dim: int) -> Tensor:
     return tensor
 
 
-LLAMA_META = ModelFamily(
+META_LLAMA_FAMILY = ModelFamily(
     name="llama",
     title="Llama in Meta's layout",
     base="",
     anchors=("layers.0.attention.wq.weight", "tok_embeddings.weight"),
-    deduce=deduce_llama_meta,
+    deduce=infer_meta_llama_config,
     heads=(),
     outputs=("output.weight",),
     embedding="tok_embeddings.weight",

@@ -10,11 +10,11 @@ from mlscale.quant.loading.families.base import (
 )
 
 FIRST_LAYER_PREFIX = "decoder.layers.0."
-POSITION_OFFSET = 2
+OPT_POSITION_OFFSET = 2
 """Rows at the start of the position table that no position uses."""
 
 
-def deduce_opt(parts: ModelTensors) -> InferredConfig:
+def infer_opt_config(parts: ModelTensors) -> InferredConfig:
     """Infer an OPT config from tensor names and shapes."""
     assumed: list[str] = []
     width = parts.size(f"{FIRST_LAYER_PREFIX}self_attn.q_proj.weight", 0)
@@ -29,7 +29,7 @@ def deduce_opt(parts: ModelTensors) -> InferredConfig:
         "num_hidden_layers": parts.num_layers("decoder.layers."),
         "num_attention_heads": parts.num_heads(width),
         "max_position_embeddings": parts.size("decoder.embed_positions.weight", 0)
-        - POSITION_OFFSET,
+        - OPT_POSITION_OFFSET,
         "do_layer_norm_before": has_last_norm,
         "enable_bias": parts.has(f"{FIRST_LAYER_PREFIX}fc1.bias"),
         "layer_norm_elementwise_affine": parts.has(f"{FIRST_LAYER_PREFIX}final_layer_norm.weight"),
@@ -45,11 +45,11 @@ def deduce_opt(parts: ModelTensors) -> InferredConfig:
     return InferredConfig(config=config, assumed=tuple(assumed))
 
 
-OPT = ModelFamily(
+OPT_FAMILY = ModelFamily(
     name="opt",
     title="OPT",
     base="model.",
     anchors=(f"{FIRST_LAYER_PREFIX}self_attn.k_proj.weight", f"{FIRST_LAYER_PREFIX}fc1.weight"),
-    deduce=deduce_opt,
+    deduce=infer_opt_config,
     embedding="decoder.embed_tokens.weight",
 )

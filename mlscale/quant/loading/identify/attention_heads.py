@@ -33,13 +33,13 @@ if TYPE_CHECKING:
 
 
 MIN_HEAD_DIM, MAX_HEAD_DIM = 4, 256
-MAX_LAYERS, MAX_FEATURES = 12, 768
+MAX_EXAMINED_LAYERS, MAX_EXAMINED_FEATURES = 12, 768
 """Limits on the layers and features that are examined, which bound the cost for large models."""
 CORRELATION_RIDGE = 0.05
 """Added to the diagonal of the correlation matrix, which may be singular."""
 MIN_Z_SCORE = 8.0
 """Standard errors by which the best correlation must exceed zero; untrained weights stay below."""
-CONTRADICTION_RATIO = 0.85
+HEAD_COUNT_REJECTION_RATIO = 0.85
 """A head count is contradicted if its correlation is below this fraction of the best one."""
 
 VALUE_OUTPUT_PROJECTION_NAMES = (
@@ -58,7 +58,7 @@ VALUE_OUTPUT_PROJECTION_NAMES = (
 
 
 @dataclass(frozen=True, slots=True)
-class HeadScores:
+class HeadCountScores:
     """Evidence for each possible head count.
 
     Args:
@@ -82,7 +82,9 @@ class HeadScores:
         """Return whether the weights clearly favor a different head count."""
         if self.best is None or num_heads not in self.correlations:
             return False
-        return self.correlations[num_heads] < CONTRADICTION_RATIO * self.correlations[self.best]
+        return (
+            self.correlations[num_heads] < HEAD_COUNT_REJECTION_RATIO * self.correlations[self.best]
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,16 +110,16 @@ def find_attention_width(weights: Mapping[str, Tensor]) -> int | None:
 
 
 @torch.no_grad()
-def score_head_counts(weights: Mapping[str, Tensor]) -> HeadScores:
+def score_head_counts(weights: Mapping[str, Tensor]) -> HeadCountScores:
     """Score each possible head count by the block structure of a state dict's attention weights."""
     layers = list(_find_attention(weights))
     shapes = [(layer.value_KD.shape, layer.output_QD.shape) for layer in layers]
     layers = [layer for layer, shape in zip(layers, shapes, strict=True) if shape == shapes[0]]
     if not layers:
-        return HeadScores({}, 0)
-    layers = layers[:: math.ceil(len(layers) / MAX_LAYERS)]
+        return HeadCountScores({}, 0)
+    layers = layers[:: math.ceil(len(layers) / MAX_EXAMINED_LAYERS)]
     num_values, width = len(layers[0].value_KD), len(layers[0].output_QD)
-    size = min(width, MAX_FEATURES)
+    size = min(width, MAX_EXAMINED_FEATURES)
     row_P, column_P = torch.triu_indices(size, size, offset=1)
     dependence_P = torch.zeros(len(row_P))
     for layer in layers if num_values == width else ():
@@ -147,7 +149,7 @@ def score_head_counts(weights: Mapping[str, Tensor]) -> HeadScores:
             dependence = _standardize(dependence_P) @ same_head_P
             balance_L = compute_balance(1 if num_values == width else head_dim) @ same_head_P
             correlations[num_heads] = float(dependence + balance_L.norm())
-    return HeadScores(correlations, len(row_P))
+    return HeadCountScores(correlations, len(row_P))
 
 
 def _standardize(values: Tensor) -> Tensor:

@@ -29,7 +29,7 @@ MAX_SAMPLE_TOKENS = 96
 MASK_STRIDE = 4
 MAX_LOSS_FRACTION = 0.65
 """Fraction of ln(vocabulary size), the loss of guessing, below which a loss confirms a match."""
-MIN_PAIRS, MAX_PAIRS = 50, 1000
+MIN_PLURAL_PAIRS, MAX_PLURAL_PAIRS = 50, 1000
 MIN_PAIR_ACCURACY = 0.9
 MAX_CHANCE_ACCURACY = 0.65
 
@@ -130,8 +130,8 @@ def compute_pair_accuracy(table_VD: Tensor, tokenizer: Any) -> float | None:
         for token, index in vocab.items()
         if len(token) > 4 and f"{token}s" in vocab
     )
-    pairs = [pair for pair in pairs if max(pair) < len(table_VD)][:MAX_PAIRS]
-    if len(pairs) < MIN_PAIRS:
+    pairs = [pair for pair in pairs if max(pair) < len(table_VD)][:MAX_PLURAL_PAIRS]
+    if len(pairs) < MIN_PLURAL_PAIRS:
         return None
     plural_PD, word_PD = (table_VD[list(ids)] for ids in zip(*pairs, strict=True))
     plural_PD, word_PD = plural_PD - plural_PD.mean(dim=0), word_PD - word_PD.mean(dim=0)

@@ -41,13 +41,13 @@ if TYPE_CHECKING:
 
     from mlscale.quant.loading.checkpoint import Checkpoint
     from mlscale.quant.loading.contents import CheckpointContents
-    from mlscale.quant.loading.identify.attention_heads import HeadScores
+    from mlscale.quant.loading.identify.attention_heads import HeadCountScores
     from mlscale.quant.loading.identify.catalog import BaseModel
 
 TYPICAL_HEAD_DIM = 64
 MAX_HEAD_TRIALS = 3
 """Head counts compared by loss when the weights already rank them."""
-LOSS_MARGIN = 0.1
+BASE_MODEL_LOSS_MARGIN = 0.1
 """Nats per token by which a later base model must beat an earlier, more widely used one.
 
 A wrong RoPE base can lower the loss on a short text slightly, so small differences mean nothing.
@@ -108,10 +108,10 @@ class _Resolver:
     ) -> None:
         self._contents, self._heads = contents, heads
         self._files, self._preprocessing = files, preprocessing
-        self._scores: HeadScores | None = None
+        self._scores: HeadCountScores | None = None
 
     @property
-    def scores(self) -> HeadScores:
+    def scores(self) -> HeadCountScores:
         if self._scores is None:
             self._scores = score_head_counts(self._contents.tensors.weights)
         return self._scores
@@ -191,9 +191,9 @@ class _Resolver:
             if checkpoint is None:
                 continue
             gain = _compute_loss_gain(checkpoint, best)
-            if gain > LOSS_MARGIN:
+            if gain > BASE_MODEL_LOSS_MARGIN:
                 best, best_base, alternatives = self._complete(checkpoint, base), base, []
-            elif gain > -LOSS_MARGIN:
+            elif gain > -BASE_MODEL_LOSS_MARGIN:
                 alternatives.append(base.repo)
         if not alternatives:
             return best

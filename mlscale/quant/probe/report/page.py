@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core import environment
@@ -228,7 +229,7 @@ def build_reproduction_section(run: Run, protocol: Mapping[str, Any]) -> Section
     facts = {
         "command": env["command"],
         "working directory": env["folder"],
-        "rerun from this directory": "mlscale quant probe --config config.json",
+        "rerun from the working directory": _format_rerun_command(run, config),
         "checkpoint": str(config.get("ckpt", "")),
         "text": f"{text['name']}, sha256 {text['sha256']}" if text else "",
         "seed": str(config.get("seed", "")),
@@ -240,3 +241,16 @@ def build_reproduction_section(run: Run, protocol: Mapping[str, Any]) -> Section
         "machine": f"{env['platform']}, {env['threads']} threads",
     }
     return Section("How to reproduce", (Facts({k: v for k, v in facts.items() if v}),))
+
+
+def _format_rerun_command(run: Run, config: Mapping[str, Any]) -> str:
+    """Format a command that repeats the run from its stored config."""
+    if run.path is None:
+        return ""
+    arguments = ["mlscale", "quant", "probe", "--config", str(run.path / "config.json")]
+    # Options that execute code are not accepted from a stored config.
+    if config.get("model_factory"):
+        arguments += ["--model-factory", config["model_factory"]]
+    if config.get("trust"):
+        arguments.append("--trust")
+    return shlex.join(arguments)

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from mlscale.quant.analysis.inputs import (
     INPUT_METRIC_NAMES,
     MAX_INPUT_SAMPLE_ROWS,
-    InputPass,
     InputStatistics,
+    InputStatisticsPass,
     Residual,
     sample_row_indices,
     sample_rows_stratified,
@@ -79,11 +79,13 @@ def test_input_statistics_exclude_constant_tokens_from_kurtosis() -> None:
 
 def run_input_pass(
     model: nn.Module, ids_BN: Tensor = IDS
-) -> tuple[InputPass, dict[str, list[Tensor]]]:
+) -> tuple[InputStatisticsPass, dict[str, list[Tensor]]]:
     """Run the input pass; return it and every input that each layer received."""
     linears = find_linears(model).linears
     wiring = find_wiring(model, linears, lambda: model(ids_BN))
-    inputs = InputPass(wiring, {linear.name: linear.weight.shape[1] for linear in linears})
+    inputs = InputStatisticsPass(
+        wiring, {linear.name: linear.weight.shape[1] for linear in linears}
+    )
     received: dict[str, list[Tensor]] = {}
 
     def handler(product: Product) -> Tensor:
@@ -111,7 +113,7 @@ def test_input_pass_records_statistics_of_each_layers_input(
         assert stats.num_rows == len(x_RI)
 
 
-def get_outlier_features(inputs: InputPass, rule: str) -> list[int]:
+def get_outlier_features(inputs: InputStatisticsPass, rule: str) -> list[int]:
     return [entry.feature for entry in inputs.outliers[rule].pooled()]
 
 

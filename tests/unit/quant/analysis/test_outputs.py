@@ -18,7 +18,7 @@ from mlscale.quant.analysis.intercept import intercepted
 from mlscale.quant.analysis.outputs import (
     INTEGER_KERNEL_SCHEMES,
     MAX_OUTPUT_SAMPLE_ROWS,
-    OutputPass,
+    OutputSqnrPass,
     compute_smoothing_scales,
     integer_matmul,
     iter_quantized_outputs,
@@ -36,14 +36,14 @@ MakeModel = Callable[[str], nn.Module]
 MakeSequences = Callable[..., Examples]
 
 
-def run_output_pass(x_RI: Tensor) -> tuple[OutputPass, nn.Linear]:
+def run_output_pass(x_RI: Tensor) -> tuple[OutputSqnrPass, nn.Linear]:
     torch.manual_seed(1)
     model = nn.Linear(x_RI.shape[1], 24)
     linears = find_linears(model).linears
     maxima_I = x_RI.abs().amax(dim=0)
     inputs = {"": InputStatistics(maxima_I, torch.zeros_like(maxima_I))}
     scales = {"": smoothing_scale(maxima_I, [model.weight.detach()])}
-    output_pass = OutputPass(inputs, scales, FULL_SCHEMES)
+    output_pass = OutputSqnrPass(inputs, scales, FULL_SCHEMES)
     with torch.no_grad(), intercepted(model, linears, output_pass):
         y_RO = model(x_RI)
     torch.testing.assert_close(y_RO, nn.functional.linear(x_RI, model.weight, model.bias))

@@ -209,4 +209,4 @@ def test_factory_in_stored_run_requires_trust(capsys):
     Path("run/nets.py").write_text(SOURCE)
     Path("run/other.json").write_text('{"ckpt": "model.pt", "model_factory": "run/nets.py:conv"}')
     assert run_command(["quant", "probe", "--config", "run/other.json"]) == 2
-    assert "name it on the command line" in capsys.readouterr().err
+    assert "on the command line" in capsys.readouterr().err

@@ -103,7 +103,7 @@ def test_mean_interval_covers_skewed_mean_on_log_scale() -> None:
 
 
 def test_perplexity_change_rejects_unpaired_input_and_propagates_nan() -> None:
-    with pytest.raises(ValueError, match="the same positions of both models"):
+    with pytest.raises(ValueError, match="the same positions"):
         perplexity_change([torch.zeros(2)], [torch.zeros(3)])
     with pytest.raises(ValueError, match="at least one position"):
         perplexity_change([], [])

@@ -278,7 +278,7 @@ def test_config_inference_loads_decoder_classifier_as_backbone(
     outputs_equal: Callable[..., bool],
 ) -> None:
     model = build_reference_model(
-        "LlamaForSequenceClassification", {**LLAMA, "pad_token_id": 0}, build
+        "LlamaForSequenceClassification", {**LLAMA, "pad_token_id": 0}, build_model
     )
     checkpoint = load_checkpoint(save_checkpoint(model.state_dict()), heads=4)
     assert type(checkpoint.model).__name__ == "LlamaModel"
@@ -313,7 +313,7 @@ def test_config_inference_detects_gap_in_layer_indices(
     build_model: Callable[..., Any], save_checkpoint: Callable[..., Path]
 ) -> None:
     state = build_reference_model(
-        "LlamaForCausalLM", {**LLAMA, "num_hidden_layers": 3}, build
+        "LlamaForCausalLM", {**LLAMA, "num_hidden_layers": 3}, build_model
     ).state_dict()
     kept = {name: tensor for name, tensor in state.items() if "layers.1." not in name}
     checkpoint = load_checkpoint(save_checkpoint(kept), heads=4)

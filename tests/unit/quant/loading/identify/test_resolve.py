@@ -10,7 +10,7 @@ import transformers
 
 from mlscale.core.errors import UserError
 from mlscale.quant.loading.identify import resolve
-from mlscale.quant.loading.identify.attention_heads import HeadScores
+from mlscale.quant.loading.identify.attention_heads import HeadCountScores
 
 BERT = {
     "model_type": "bert",
@@ -26,7 +26,9 @@ BERT = {
 
 def suggest_heads(monkeypatch, num_heads):
     correlations = dict.fromkeys((2, 4, 8), 0.1) | {num_heads: 0.5}
-    monkeypatch.setattr(resolve, "score_head_counts", lambda _: HeadScores(correlations, 10_000))
+    monkeypatch.setattr(
+        resolve, "score_head_counts", lambda _: HeadCountScores(correlations, 10_000)
+    )
 
 
 def test_identify_downloads_small_files_once_after_a_note(hub, pretrained, outputs_equal):
