@@ -37,12 +37,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from mlscale.decentral.exchange.costs import all_reduce_bytes
-from mlscale.decentral.exchange.doubling import sends_per_rank
+from mlscale.decentral.exchange.costs import count_all_reduce_bytes
+from mlscale.decentral.exchange.doubling import count_sends_per_rank
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.graphs.registry import make_graph
-from mlscale.decentral.plan.config import read_count
+from mlscale.decentral.plan.config import parse_parameter_count
 
 GRAPHS = ("onepeer", "ring", "exp")
 PEER = "DDP all-reduce"
@@ -230,9 +230,9 @@ def byte_shares(size: int) -> dict[str, float]:
     shares = {}
     for name in GRAPHS if size > 1 else ():
         graph = make_graph(name, size)
-        sends = sum(sends_per_rank(graph.at(step)) for step in range(graph.period or 1))
+        sends = sum(count_sends_per_rank(graph.at(step)) for step in range(graph.period or 1))
         mean = sends / (graph.period or 1)
-        shares[name] = mean / all_reduce_bytes(1, size)
+        shares[name] = mean / count_all_reduce_bytes(1, size)
     return shares
 
 
@@ -250,7 +250,11 @@ def main() -> None:
         for size in [1] if table == "overhead" else map(int, args.ranks.split(",")):
             for params in args.params.split(","):
                 times = measure(
-                    table, size, params=read_count(params), rounds=args.rounds, steps=args.steps
+                    table,
+                    size,
+                    params=parse_parameter_count(params),
+                    rounds=args.rounds,
+                    steps=args.steps,
                 )
                 print(f"\n{table}, {size} ranks, {params} parameters, {args.rounds} rounds\n")
                 print("| contender | ms, median | ratio, median (min to max) | bytes |")

@@ -46,12 +46,16 @@ import torch.distributed as dist
 from torch import nn
 
 from mlscale.core.allocator import keep_freed_memory
-from mlscale.decentral.exchange.costs import all_reduce_bytes, break_even_latency_s, count_sends
+from mlscale.decentral.exchange.costs import (
+    compute_break_even_latency_s,
+    count_all_reduce_bytes,
+    count_sends,
+)
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.gossip import Gossip
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.overlap import OverlappedGossip
-from mlscale.decentral.plan.config import read_count
+from mlscale.decentral.plan.config import parse_parameter_count
 
 GRAPHS = ("onepeer", "ring", "exp")
 CROSSING = ("ring", "exp")
@@ -175,7 +179,7 @@ def crossover(args: argparse.Namespace) -> dict[str, object]:
     """Return the times of averages at several latencies."""
     found = {}
     for latency_ms in args.latencies:
-        acts = averaging(read_count(args.params), latency_ms / 1e3)
+        acts = averaging(parse_parameter_count(args.params), latency_ms / 1e3)
         found[str(latency_ms)] = timed(acts, args.rounds, 2)
     return found
 
@@ -216,7 +220,7 @@ def training(kind: str, num_params: int, batch: int) -> tuple[Act, Act]:
 
 def overlap(args: argparse.Namespace) -> dict[str, object]:
     """Return the times of steps, computing as long as the exchange takes."""
-    num_params = read_count(args.params)
+    num_params = parse_parameter_count(args.params)
     exchange = averaging(num_params, 0.0)["onepeer"]
     exchange_s = statistics.median(timed({"": exchange}, 3, 2)[""])
     batch = 64
@@ -273,10 +277,10 @@ def measure(what: str, args: argparse.Namespace, num_ranks: int, latencies: list
 
 def report_crossover(args: argparse.Namespace) -> None:
     """Measure and print where a graph becomes faster than all-reduce."""
-    size, bandwidth = 4 * read_count(args.params), args.rate * 1e6 / 8
+    size, bandwidth = 4 * parse_parameter_count(args.params), args.rate * 1e6 / 8
     sends = {name: count_sends(make_graph(name, args.ranks)).busiest for name in GRAPHS}
     predicted = {
-        name: 1e3 * break_even_latency_s(size, args.ranks, sends[name], bandwidth=bandwidth)
+        name: 1e3 * compute_break_even_latency_s(size, args.ranks, sends[name], bandwidth=bandwidth)
         for name in CROSSING
     }
     most = max(predicted.values())
@@ -289,7 +293,7 @@ def report_crossover(args: argparse.Namespace) -> None:
     for name, own in found["0.0"].items():
         pairs = zip(own, found["0.0"]["gloo all-reduce"], strict=True)
         ratios = [mine / its for mine, its in pairs]
-        share = sends[name] / all_reduce_bytes(1, args.ranks) if name in sends else 1
+        share = sends[name] / count_all_reduce_bytes(1, args.ranks) if name in sends else 1
         spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
         ratio = statistics.median(own) / base
         milliseconds = 1e3 * statistics.median(own)

@@ -32,11 +32,11 @@ from torch import nn
 
 from mlscale.core.tasks.registry import make_task
 from mlscale.core.tasks.text_models import ByteGPT
-from mlscale.interlock.config import PIPELINES, TrainConfig, name_of, reach_of
+from mlscale.interlock.config import BASELINE_STRATEGIES, TrainConfig, get_strategy_name, reach_of
 from mlscale.interlock.plan.simulation import pipeline_period, simulate
 from mlscale.interlock.stage import Stage, take_gradients
 from mlscale.interlock.training.learner import Learner, Pipeline
-from mlscale.interlock.training.worker import stage_epochs
+from mlscale.interlock.training.worker import train_stage_epochs
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -93,7 +93,7 @@ class PaddedStage(Stage):
 
     def back(self, part: int, loss: int, gradient: Tensor | None = None) -> Tensor | None:
         """Take a loss's gradient through the stage."""
-        time.sleep(self.unit_s * (2 if loss == self.route.follows else 1))
+        time.sleep(self.unit_s * (2 if loss == self.route.training_loss else 1))
         return super().back(part, loss, gradient)
 
 
@@ -130,12 +130,12 @@ def run_stage(number: int, config: TrainConfig, unit_s: float, meeting: str, sen
         world_size=config.stages,
         timeout=timedelta(minutes=5),
     )
-    if unit_s and config.strategy in PIPELINES:
+    if unit_s and config.strategy in BASELINE_STRATEGIES:
         learner.stage.body = Padded(learner.stage.body, unit_s)
     elif unit_s:
         learner.stage.__class__ = PaddedStage
         learner.stage.unit_s = unit_s  # type: ignore[attr-defined]
-    reports = stage_epochs(pipeline, learner, 0)
+    reports = train_stage_epochs(pipeline, learner, 0)
     sent.put([(time.time(), time.process_time()) for *_, report in reports if report is None])
     dist.destroy_process_group()
 
@@ -222,7 +222,7 @@ def main() -> None:
     for stages, parts in itertools.product(
         map(int, arguments.stages.split(",")), map(int, arguments.micro_batches.split(","))
     ):
-        names = [name_of(reach, stages) for reach in (1, 2, 3, stages)] + ["gpipe"]
+        names = [get_strategy_name(reach, stages) for reach in (1, 2, 3, stages)] + ["gpipe"]
         names += ["1f1b"] if parts >= stages else []
         for name in names:
             config = TrainConfig(
@@ -230,7 +230,7 @@ def main() -> None:
             )
             measured = period_s(config, arguments.unit / parts)[0] / arguments.unit
             predicted = pipeline_period(stages, parts)
-            if name not in PIPELINES:
+            if name not in BASELINE_STRATEGIES:
                 reach = reach_of(name, stages)
                 predicted = simulate(stages, reach, num_parts=parts, head=HEAD).period
             row = f"{measured:.2f} | {predicted:.2f} | {measured / predicted:.2f}"

@@ -11,7 +11,7 @@ from mlscale.core.torchrun import torchrun_world
 from mlscale.decentral.bench.config import BENCH_PRESETS, BenchConfig, ReportConfig
 from mlscale.decentral.graphs.config import GraphsConfig
 from mlscale.decentral.plan.config import PlanConfig
-from mlscale.decentral.training.config import REPLICA_MODULES, TRAIN_PRESETS, TrainConfig
+from mlscale.decentral.training.config import REPLICA_PRELOAD_MODULES, TRAIN_PRESETS, TrainConfig
 
 
 def _start_fork_server(config: TrainConfig) -> None:
@@ -19,12 +19,12 @@ def _start_fork_server(config: TrainConfig) -> None:
     from mlscale.core.engine.process import prepare_fork_server
 
     if config.engine == "processes" and torchrun_world() is None:
-        prepare_fork_server(REPLICA_MODULES, num_threads=1)
+        prepare_fork_server(REPLICA_PRELOAD_MODULES, num_threads=1)
 
 
 def _select_variant(invocation: Invocation[GraphsConfig]) -> Invocation[GraphsConfig]:
-    """With `--draw`, select the variant that writes a run directory."""
-    return replace(invocation, command=DRAWINGS) if invocation.config.draw else invocation
+    """With `--plot`, select the variant that writes a run directory."""
+    return replace(invocation, command=GRAPH_PLOTS) if invocation.config.draw else invocation
 
 
 TRAIN = Command(
@@ -40,11 +40,38 @@ TRAIN = Command(
     distributed=True,
     report=TrainingReport(
         panels=(
-            Panel("Test accuracy", {"accuracy": "accuracy"}),
-            Panel("Loss", {"train_loss": "train", "test_loss": "test"}),
+            Panel(
+                "Test accuracy",
+                {
+                    "accuracy": "mean model",
+                    "local_accuracy": "replica mean",
+                    "local_accuracy_min": "worst replica",
+                    "local_accuracy_max": "best replica",
+                },
+            ),
+            Panel("Loss", {"train_loss": "train (replicas)", "test_loss": "test (mean model)"}),
+            Panel("Test bits per byte", {"bits_per_byte": "mean model"}),
+            Panel("Test perplexity", {"perplexity": "mean model"}),
             Panel("Consensus distance", {"disagreement": "consensus distance"}),
+            Panel(
+                "Dispersion of tensor norms",
+                {
+                    "gini": "Gini coefficient",
+                    "cv": "coefficient of variation",
+                    "qcd": "quartile coefficient",
+                },
+            ),
+            Panel("Index of dispersion of norms", {"iod": "variance / mean"}),
+            Panel("Learning rate", {"lr": "learning rate"}),
+            Panel(
+                "Replicas and graph degree",
+                {"replicas": "active replicas", "neighbours": "maximum in-degree"},
+            ),
+            Panel("Bytes sent per replica and step", {"sent_bytes_per_step": "bytes"}),
+            Panel("Time per epoch (s)", {"seconds": "training", "waited_s": "waiting for peers"}),
         ),
         next_commands=("mlscale decentral report RUN",),
+        extra_sections="mlscale.decentral.training.report:build_graph_sections",
     ),
 )
 BENCH = Command(
@@ -71,7 +98,7 @@ REPORT = Command(
 GRAPHS = Command(
     name="decentral.graphs",
     summary="List communication graphs with their degree and spectral gap.",
-    examples=("mlscale decentral graphs --n 16 --draw",),
+    examples=("mlscale decentral graphs --n 16 --plot",),
     config_type=GraphsConfig,
     run="mlscale.decentral.graphs.run:run",
     summarize="mlscale.decentral.terminal:summarize_graphs",
@@ -80,7 +107,7 @@ GRAPHS = Command(
     creates_run_dir=False,
     policy=ALWAYS_RECOMPUTE,
 )
-DRAWINGS = replace(GRAPHS, name="decentral.drawings", creates_run_dir=True, hidden=True)
+GRAPH_PLOTS = replace(GRAPHS, name="decentral.drawings", creates_run_dir=True, hidden=True)
 PLAN = Command(
     name="decentral.plan",
     summary="Estimate the communication volume and time per step for each graph.",
@@ -92,4 +119,4 @@ PLAN = Command(
     policy=ALWAYS_RECOMPUTE,
 )
 
-COMMANDS = (TRAIN, BENCH, REPORT, GRAPHS, DRAWINGS, PLAN)
+COMMANDS = (TRAIN, BENCH, REPORT, GRAPHS, GRAPH_PLOTS, PLAN)

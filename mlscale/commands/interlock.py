@@ -14,7 +14,7 @@ from mlscale.interlock.config import (
 TRAIN = Command(
     name="interlock.train",
     summary="Train a network that is partitioned into pipeline stages.",
-    examples=("mlscale interlock train --strategy 2-wise --stages 4",),
+    examples=("mlscale interlock train --strategy pairwise --stages 4",),
     config_type=TrainConfig,
     run="mlscale.interlock.training.run:run",
     summarize="mlscale.interlock.terminal:summarize_train",

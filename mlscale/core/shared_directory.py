@@ -1,4 +1,4 @@
-"""Prove that another machine sees the same directory, and not its own at the same path."""
+"""Check that another machine sees the same directory, not a local one at the same path."""
 
 from __future__ import annotations
 

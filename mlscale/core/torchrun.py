@@ -1,4 +1,4 @@
-"""Processes that torchrun has started, of which this is one. Standard library only."""
+"""Read the torchrun launch environment of this process. Standard library only."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from mlscale.core.errors import MlscaleError
 
 LEADS_FIRST_S = 10.0
-"""Delay of a user error on all but a machine's first rank, so that it is usually printed once."""
+"""Delay before a nonzero local rank prints a user error, so that it is usually printed once."""
 
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """This process among those of its launch, on all machines.
+    """This process's position in a torchrun launch.
 
     Args:
-        rank: Its number; 0 leads.
-        size: How many there are.
-        local_rank: Its number on this machine.
-        local_size: How many there are on this machine.
+        rank: Global rank. Rank 0 owns the run directory.
+        size: World size: the number of processes on all machines.
+        local_rank: Rank on this machine.
+        local_size: Number of processes on this machine.
     """
 
     rank: int
@@ -29,11 +29,11 @@ class World:
 
 
 class ToldElsewhereError(MlscaleError):
-    """What ends this process is said by the one that it happened to, and by rank 0."""
+    """Exit without a message, because the failed rank and rank 0 already print the error."""
 
 
 def torchrun_world() -> World | None:
-    """Return what torchrun says of this process; None where it did not start it."""
+    """Return this process's rank and world size, or None if torchrun did not launch it."""
     if "TORCHELASTIC_RUN_ID" not in os.environ:
         return None
     names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
@@ -55,13 +55,13 @@ def is_restart(earlier_launch_id: str) -> bool:
     return has_restarted or (earlier_launch_id != "" and earlier_launch_id == launch_id())
 
 
-def torchrun_size() -> int | None:
-    """Return how many processes torchrun has started; None without it."""
+def get_torchrun_world_size() -> int | None:
+    """Return the torchrun world size, or None without torchrun."""
     world = torchrun_world()
     return world.size if world else None
 
 
 def follows() -> int:
-    """Return this process's rank where another leads, else 0."""
+    """Return this process's torchrun rank, or 0 without torchrun."""
     world = torchrun_world()
     return world.rank if world else 0

@@ -1,10 +1,10 @@
-"""Gossip in a training loop of one's own: three lines around any model and torch optimizer.
+"""`Gossip`: decentralized training in a custom loop, for any model and torch optimizer.
 
     torch.distributed.init_process_group("gloo")
     gossip = Gossip(model, optimizer, graph="exp")
     ...
     loss.backward()
-    gossip.step()  # in place of optimizer.step()
+    gossip.step()  # replaces optimizer.step()
 
 Shape letters: P parameters.
 """
@@ -22,74 +22,70 @@ from torch import nn
 from mlscale.core.errors import UserError
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.algorithms.base import Algorithm
-from mlscale.decentral.algorithms.diloco import OUTER_LR, OUTER_MOMENTUM
-from mlscale.decentral.algorithms.fits import check_fit
+from mlscale.decentral.algorithms.compatibility import check_graph_compatible
+from mlscale.decentral.algorithms.diloco import DEFAULT_OUTER_LR, DEFAULT_OUTER_MOMENTUM
 from mlscale.decentral.algorithms.registry import find_algorithm, make_algorithm
-from mlscale.decentral.exchange.flat import FlatModel, MasterCopy, wide
+from mlscale.decentral.exchange.flat import FlatModel, MasterWeights, upcast_half
 from mlscale.decentral.exchange.group import (
-    broadcast_from_one,
+    all_reduce_mean,
+    broadcast_from_source_rank,
     broadcast_model,
-    check_same_size,
+    check_same_parameter_count,
     make_mixer,
-    mean_over_ranks,
 )
 from mlscale.decentral.exchange.user_loop import (
-    Changes,
-    Uneven,
-    check_model,
-    check_optimizer,
+    GradientModificationTracker,
+    UnevenInputsJoinable,
+    check_model_supported,
+    check_optimizer_supported,
     check_process_group,
     is_plain_sgd,
 )
 from mlscale.decentral.graphs.mixing import check_connected
 from mlscale.decentral.graphs.registry import make_graph
-from mlscale.decentral.graphs.topology import Topology
+from mlscale.decentral.graphs.topology import TopologySchedule
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from torch.utils.hooks import RemovableHandle
 
-    from mlscale.decentral.exchange.mixer import Traffic
+    from mlscale.decentral.exchange.mixer import TrafficStats
     from mlscale.decentral.graphs.mixing import Graph
-    from mlscale.decentral.graphs.names import FormName, WeightsName
+    from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
-_WRAPPED: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-LATE_HINT = (
-    "where some ranks have less data, train in `with gossip.join():`; slow ones need a longer "
-    "timeout in init_process_group"
+_WRAPPED_MODULES: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+RANK_TIMEOUT_HINT = (
+    "if ranks have uneven inputs, train inside `with gossip.join():`; for slow ranks, increase "
+    "the timeout in init_process_group"
 )
 
 
-class Gossip(Uneven):
-    """Takes an optimizer's steps and averages the model with those of neighboring ranks.
+class Gossip(UnevenInputsJoinable):
+    """Steps an optimizer and averages the model with those of neighboring ranks.
 
-    All ranks make it together, with the same arguments, and step together. It starts from rank
-    0's parameters and buffers, which the other ranks are sent. Parameters become views of one
-    flat tensor; what is trained is settled here.
+    All ranks must construct it with the same arguments and call `step` together. Rank 0's
+    parameters and buffers are broadcast first. The parameters become views of one flat tensor, and
+    the set of trainable parameters is fixed from then on.
 
     Args:
-        model: On its device, with parameters of one floating-point dtype.
-        optimizer: Any of torch's that needs no closure; learning-rate schedulers work on it.
-        graph: As `make_graph` takes it, or a graph of one's own, whose rounds follow the steps.
-        algorithm: As in `ALGORITHMS`.
-        weights: As for `make_graph`.
-        form: As for `make_graph`.
-        codec: What choco sends.
-        inner_steps: Steps from one mean of all to the next, of local, pga and diloco; None for
-            their own 16, 16 and 32.
-        outer_lr: Learning rate of diloco's outer steps.
-        outer_momentum: Their momentum.
-        seed: Of graphs that are drawn and of what codecs round; the same on all ranks.
-        broadcast: Whether all start from rank 0's model; else each from its own.
-
-    Attributes:
-        model: As given.
-        optimizer: As given.
+        model: The model on its device. All parameters must have the same floating-point dtype.
+        optimizer: Any torch optimizer that needs no closure. Learning rate schedulers are
+            supported.
+        graph: A topology name for `make_graph`, or a custom `Graph` with one round per step.
+        algorithm: The decentralized algorithm, a key of `ALGORITHMS`.
+        weights: The weighting rule of the mixing matrix. See `make_graph`.
+        form: The form of the mixing matrix. See `make_graph`.
+        codec: The compression operator of CHOCO-SGD.
+        inner_steps: Steps between global averages in local, pga and diloco. Default: 16, 16 and 32.
+        outer_lr: Learning rate of DiLoCo's outer optimizer.
+        outer_momentum: Momentum of DiLoCo's outer optimizer.
+        seed: The seed of random topologies and stochastic rounding. It must be equal on all ranks.
+        broadcast: Whether to initialize all ranks with rank 0's model.
 
     Raises:
-        UserError: There is no process group, the model was wrapped before, or what is given does
-            not go together.
+        UserError: There is no process group, the model is already wrapped, or the arguments are
+            incompatible.
     """
 
     def __init__(
@@ -99,65 +95,68 @@ class Gossip(Uneven):
         *,
         graph: str | Graph = "exp",
         algorithm: str = "atc",
-        weights: WeightsName = "default",
-        form: FormName = "plain",
+        weights: WeightingRuleName = "default",
+        form: MixingFormName = "plain",
         codec: str = "top-k",
         inner_steps: int | None = None,
-        outer_lr: float = OUTER_LR,
-        outer_momentum: float = OUTER_MOMENTUM,
+        outer_lr: float = DEFAULT_OUTER_LR,
+        outer_momentum: float = DEFAULT_OUTER_MOMENTUM,
         seed: int = 0,
         broadcast: bool = True,
     ) -> None:
-        # Refuse what does not go together.
+        # Validate the arguments.
         check_process_group()
         super().__init__()
         self._rank, self._num_ranks = dist.get_rank(), dist.get_world_size()
-        self._name, self._kind = algorithm, find_algorithm(algorithm)
+        self._name, self._algorithm_class = algorithm, find_algorithm(algorithm)
         self._settings: dict[str, Any] = {
             "codec": codec,
             "inner_steps": inner_steps,
             "outer_lr": outer_lr,
             "outer_momentum": outer_momentum,
         }
-        check_model(model)
-        if any(module in _WRAPPED for module in model.modules()):
+        check_model_supported(model)
+        if any(module in _WRAPPED_MODULES for module in model.modules()):
             raise UserError(
-                "the model is in a Gossip already", "keep that one, or release it first"
+                "the model is already wrapped by a Gossip instance",
+                "reuse that instance, or call its release() first",
             )
-        check_optimizer(optimizer, model, algorithm, self._kind)
-        chosen = _graph_of(graph, self._num_ranks, weights, form, seed)
-        for warning in check_fit(algorithm, chosen) if self._rank == 0 else ():
+        check_optimizer_supported(optimizer, model, algorithm, self._algorithm_class)
+        resolved_graph = _resolve_graph(graph, self._num_ranks, weights, form, seed)
+        for warning in check_graph_compatible(algorithm, resolved_graph) if self._rank == 0 else ():
             warnings.warn(warning, stacklevel=2)
 
-        # Put the parameters into one tensor, and give all ranks those of rank 0.
+        # Flatten the parameters, and broadcast those of rank 0.
         self.model, self.optimizer = model, optimizer
         self._flat = FlatModel(model)
-        round_at = Topology([(0, chosen)], 1).prepared(self._kind.prepared)
+        round_at = TopologySchedule([(0, resolved_graph)], 1).prepare_mixing(
+            self._algorithm_class.prepare_mixing
+        )
         self._mixer = make_mixer(
             self._flat.x.device, self._rank, self._num_ranks, round_at, seed=seed
         )
         self.monitor = self._mixer.monitor
-        self.monitor.late_hint = LATE_HINT
-        check_same_size(self._flat.x)
+        self.monitor.timeout_hint = RANK_TIMEOUT_HINT
+        check_same_parameter_count(self._flat.x)
         if broadcast:
             broadcast_model(model, self._flat.x)
 
-        # Watch the forward and backward passes where the algorithm needs it.
+        # Register forward and backward hooks if the algorithm needs them.
         self._algorithm: Algorithm | None = None
         self._is_released = False
-        self._has_begun = self._is_shadow = False
+        self._step_in_progress = self._is_shadow = False
         self._hooks: list[RemovableHandle] = []
-        self._changes: Changes | None = None
-        if self._kind.averages_gradients and self._num_ranks > 1:
-            self._changes = Changes(self._flat.parameters)
-            self._hooks += self._changes.hooks
-        if self._kind.before is not Algorithm.before:
-            self._hooks.append(_begin_with_forward(self))
-        _WRAPPED.update(model.modules())
+        self._modification_tracker: GradientModificationTracker | None = None
+        if self._algorithm_class.averages_gradients and self._num_ranks > 1:
+            self._modification_tracker = GradientModificationTracker(self._flat.parameters)
+            self._hooks += self._modification_tracker.hooks
+        if self._algorithm_class.before_forward is not Algorithm.before_forward:
+            self._hooks.append(_register_begin_step_hook(self))
+        _WRAPPED_MODULES.update(model.modules())
 
     @property
-    def traffic(self) -> Traffic:
-        """Bytes sent and seconds waited in all steps so far."""
+    def traffic(self) -> TrafficStats:
+        """Cumulative bytes sent and seconds spent waiting for communication."""
         return self._mixer.traffic
 
     def step(
@@ -167,36 +166,38 @@ class Gossip(Uneven):
         scaler: torch.amp.GradScaler | None = None,
         max_grad_norm: float | None = None,
     ) -> None:
-        """Step the optimizer with the gradients there are, and average with the neighbors.
+        """Step the optimizer with the current gradients, and average with the neighbors.
 
         Args:
-            closure: Refused; it is here for those who are used to it.
-            scaler: Steps the optimizer where losses were scaled. Where it skips the step, for
-                gradients that are infinite, the model is averaged all the same.
-            max_grad_norm: Norm that gradients are scaled down to: a rank's own or, with allreduce,
-                their mean, as after DistributedDataParallel.
+            closure: Not supported. It exists for compatibility with `Optimizer.step`.
+            scaler: The gradient scaler, if the loss was scaled. If it skips the step because of
+                infinite gradients, the model is still averaged.
+            max_grad_norm: Clipping threshold for this rank's gradient. With allreduce it applies to
+                the averaged gradient, as with DistributedDataParallel.
 
         Raises:
-            UserError: A closure is given, the model was moved, or the algorithm cannot use scaled
-                or sparse gradients.
-            MissingRankError: A rank is gone or late.
+            UserError: A closure was passed, the model was moved, or the algorithm does not support
+                scaled or sparse gradients.
+            MissingRankError: A rank exited or timed out.
         """
-        self._refuse(closure)
-        changes_gradients = self._kind.gradient is not Algorithm.gradient
+        self._check_can_step(closure)
+        changes_gradients = (
+            self._algorithm_class.transform_gradient is not Algorithm.transform_gradient
+        )
         if scaler is not None and changes_gradients:
             raise UserError(
-                f"{self._name} changes gradients and does not know scaled ones",
-                "train in bfloat16, which needs no scaler, or with atc, awc, sgp or choco",
+                f"{self._name} modifies gradients and does not support GradScaler",
+                "train in bfloat16, which needs no scaler, or use atc, awc, sgp or choco",
             )
-        if self._changes and self._changes.found():
+        if self._modification_tracker and self._modification_tracker.check_and_reset():
             warnings.warn(
-                "gradients were changed after backward(), on each rank by itself; to clip their "
-                "mean, as after DistributedDataParallel, call gossip.step(max_grad_norm=...)",
+                "gradients were modified locally after backward(); to clip the averaged "
+                "gradient, as with DistributedDataParallel, call gossip.step(max_grad_norm=...)",
                 stacklevel=2,
             )
         if scaler is not None and max_grad_norm is not None:
             scaler.unscale_(self.optimizer)
-        self._advance(
+        self._step_and_mix(
             self.optimizer.step if scaler is None else lambda: scaler.step(self.optimizer),
             max_grad_norm,
         )
@@ -215,64 +216,69 @@ class Gossip(Uneven):
 
     def step_accumulated(self, max_grad_norm: float | None) -> None:
         """Like `step`, for gradients that `Batching` accumulated and wrote to `.grad`."""
-        if self._changes:
-            self._changes.found()  # these gradients are expected to differ from backward()'s
+        if self._modification_tracker:
+            # these gradients are expected to differ from backward()'s
+            self._modification_tracker.check_and_reset()
         self.step(max_grad_norm=max_grad_norm)
 
     def mean_scalars(self, values: Sequence[float]) -> list[float]:
         """Return the mean of each value across ranks. All ranks must call this together."""
         local = torch.tensor(values, dtype=torch.float64, device=self._flat.x.device)
-        means: list[float] = mean_over_ranks(local, self.monitor).tolist()
+        means: list[float] = all_reduce_mean(local, self.monitor).tolist()
         return means
 
-    def _advance(self, step: Callable[[], object], max_grad_norm: float | None = None) -> None:
-        """Take a step, with the gradients there are, and average."""
-        kind, flat = self._kind, self._flat
+    def _step_and_mix(self, step: Callable[[], object], max_grad_norm: float | None = None) -> None:
+        """Run the algorithm's hooks around an optimizer step, and mix the parameters."""
+        algorithm_class, flat = self._algorithm_class, self._flat
         with torch.no_grad():
-            algorithm = self._begin()
-            if max_grad_norm is not None and not kind.averages_gradients:
+            algorithm = self._begin_step()
+            if max_grad_norm is not None and not algorithm_class.averages_gradients:
                 nn.utils.clip_grad_norm_(flat.parameters, max_grad_norm)
-            if kind.gradient is not Algorithm.gradient:
-                given = flat.gather()
-                algorithm.gradient(given if kind.averages_gradients else given[: len(flat.x)])
-                flat.hand_out()
-            if max_grad_norm is not None and kind.averages_gradients:
+            if algorithm_class.transform_gradient is not Algorithm.transform_gradient:
+                gradients = flat.gather_gradients()
+                algorithm.transform_gradient(
+                    gradients if algorithm_class.averages_gradients else gradients[: len(flat.x)]
+                )
+                flat.scatter_gradients()
+            if max_grad_norm is not None and algorithm_class.averages_gradients:
                 nn.utils.clip_grad_norm_(flat.parameters, max_grad_norm)
-            algorithm.settle()
+            algorithm.before_step()
             step()
-            self._values.follow()
-            algorithm.after(self._lr())
-            self._values.apply()
-        self._has_begun = False
+            self._master.sync_from_model()
+            algorithm.after_step(self._get_lr())
+            self._master.sync_to_model()
+        self._step_in_progress = False
 
     @property
     def join_device(self) -> torch.device:
-        """Where torch's `Join` counts the ranks that have data."""
+        """The device on which PyTorch's `Join` counts the active ranks."""
         return self._flat.x.device
 
     def shadow(self) -> None:
-        """Take part in a step of the others without data: the model is averaged, and not trained.
+        """Take part in a step after running out of data: the model is averaged but not trained.
 
-        With allreduce it takes the others' step, and so stays like theirs.
+        With allreduce, this rank applies the averaged gradient, so that it stays in sync.
         """
         self._is_shadow = True
         try:
             for parameter in self._flat.parameters:
                 parameter.grad = None
-            self._advance(self.optimizer.step if self._kind.averages_gradients else lambda: None)
+            self._step_and_mix(
+                self.optimizer.step if self._algorithm_class.averages_gradients else lambda: None
+            )
         finally:
             self._is_shadow = False
 
     def settle(self, *, is_last: bool) -> None:
-        """End a block of `join`: with allreduce all take the parameters of who had most data."""
-        if self._kind.averages_gradients:  # the learning rate may have changed meanwhile
-            broadcast_from_one(self._flat.x, is_source=is_last)
+        """Finalize a `join` block. With allreduce, broadcast the last active rank's model."""
+        if self._algorithm_class.averages_gradients:  # the learning rate may have changed meanwhile
+            broadcast_from_source_rank(self._flat.x, is_source=is_last)
 
     def mean_state(self) -> dict[str, Any]:
-        """Return the state of the mean model: what a training is for. All ranks call it together.
+        """Return the state dict of the model averaged over all ranks. All ranks must call this.
 
-        It is the model's `state_dict` with means over ranks in place of its parameters and of
-        floating-point buffers, such as running statistics; the model itself is left as it is.
+        Parameters and floating-point buffers, such as batch norm statistics, are averaged. The
+        model itself is not modified.
         """
         means = dict(
             zip(
@@ -281,7 +287,7 @@ class Gossip(Uneven):
                 strict=True,
             )
         )
-        buffers = {id(one) for one in self.model.buffers() if one.is_floating_point()}
+        buffers = {id(buffer) for buffer in self.model.buffers() if buffer.is_floating_point()}
         state: dict[str, Any] = {}
         for name, value in self.model.state_dict(keep_vars=True).items():
             if id(value) in means:
@@ -293,127 +299,135 @@ class Gossip(Uneven):
         return state
 
     def disagreement(self) -> float:
-        """Return the mean square distance of the ranks' parameters from their mean.
-
-        (1/n) sum_i |x_i - mean|^2; all ranks call it together.
-        """
+        """Return the consensus distance, (1/n) sum_i ||x_i - mean||^2. All ranks must call this."""
         x_P = self._flat.x
-        away_P = wide(x_P) - mean_over_ranks(x_P, self.monitor)
-        away = torch.linalg.vector_norm(away_P, dtype=torch.float64)
-        return float(mean_over_ranks(away.square().reshape(1), self.monitor))
+        deviation_P = upcast_half(x_P) - all_reduce_mean(x_P, self.monitor)
+        distance = torch.linalg.vector_norm(deviation_P, dtype=torch.float64)
+        return float(all_reduce_mean(distance.square().reshape(1), self.monitor))
 
     def _mean(self, x: torch.Tensor) -> torch.Tensor:
-        return mean_over_ranks(x, self.monitor).to(x.dtype)
+        return all_reduce_mean(x, self.monitor).to(x.dtype)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what a rank's checkpoint keeps beside the model's and the optimizer's state."""
+        """Return this rank's gossip state, to be saved with the model and optimizer states."""
         algorithm = self._algorithm
         state = {
             "algorithm": self._name,
             "step": algorithm.step if algorithm else 0,
-            "tensors": algorithm.tensors() if algorithm else {},
+            "tensors": algorithm.state_dict() if algorithm else {},
         }
         if algorithm and algorithm.x is not self._flat.x:
             state["precise"] = algorithm.x
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` returned; the model's state is loaded before this.
+        """Restore the result of `state_dict`. Load the model's state first.
 
         Raises:
-            UserError: The state is of another algorithm, or a step has begun.
+            UserError: The state belongs to another algorithm, or a step is in progress.
         """
         if state["algorithm"] != self._name:
-            raise UserError(f"the state is of {state['algorithm']}, not of {self._name}")
-        if self._has_begun:
             raise UserError(
-                "a step has begun with the forward pass, so no state can be loaded",
-                "load it right after Gossip(...) or after a step",
+                f"cannot load a state saved with algorithm {state['algorithm']} into a Gossip "
+                f"that uses {self._name}"
+            )
+        if self._step_in_progress:
+            raise UserError(
+                "cannot load a state while a step is in progress (the forward pass has run)",
+                "call load_state_dict() directly after Gossip(...) or after step()",
             )
         self._algorithm = self._make_algorithm()
         if state["step"]:
-            self._algorithm.load(state["tensors"], int(state["step"]))
+            self._algorithm.load_state_dict(state["tensors"], int(state["step"]))
         if "precise" in state:
             self._algorithm.x.copy_(state["precise"])
 
     def release(self) -> None:
-        """Let the model go, to be trained on its own or in another Gossip, as on another graph.
+        """Detach the model, to train it locally or wrap it in a new `Gossip`.
 
         Raises:
-            UserError: A step has begun.
+            UserError: A step is in progress.
         """
-        if self._has_begun:
+        if self._step_in_progress:
             raise UserError(
-                "a step has begun, so the model cannot be released", "release it right after a step"
+                "cannot release the model while a step is in progress",
+                "call release() directly after step()",
             )
         for hook in self._hooks:
             hook.remove()
         self._is_released = True
         for module in self.model.modules():
-            _WRAPPED.discard(module)
+            _WRAPPED_MODULES.discard(module)
 
-    def _refuse(self, closure: Any) -> None:
-        """Refuse a step that cannot be taken."""
+    def _check_can_step(self, closure: Any) -> None:
+        """Raise `UserError` if the model was released or moved, or if a closure was passed."""
         if self._is_released:
             raise UserError(
-                "the model was released from this Gossip", "step the one that it is in now"
+                "cannot step a Gossip whose model was released",
+                "call step() on the Gossip that now wraps the model",
             )
         if closure is not None:
             raise UserError(
-                "Gossip.step takes no closure", "call loss.backward() and then gossip.step()"
+                "Gossip.step() does not support a closure",
+                "call loss.backward() and then gossip.step()",
             )
         self._flat.check()
 
-    def _begin(self) -> Algorithm:
-        """Return the algorithm at the begin of a step. Made late: weights may be loaded first."""
+    def _begin_step(self) -> Algorithm:
+        """Begin a step. The algorithm is built lazily, so that weights can be loaded first."""
         if self._algorithm is None:
             self._algorithm = self._make_algorithm()
-        if not self._has_begun:
+        if not self._step_in_progress:
             if not self._is_shadow:
                 self.announce()
-            self._values.follow()
-            self._algorithm.before()
-            self._has_begun = True
+            self._master.sync_from_model()
+            self._algorithm.before_forward()
+            self._step_in_progress = True
         return self._algorithm
 
     def _make_algorithm(self) -> Algorithm:
-        self._values = MasterCopy(self._flat.x, wanted=self._kind.adds_up)
-        return make_algorithm(self._name, self._values.x, self._mixer, **self._settings)
+        self._master = MasterWeights(
+            self._flat.x, enabled=self._algorithm_class.needs_master_weights
+        )
+        return make_algorithm(self._name, self._master.x, self._mixer, **self._settings)
 
-    def _lr(self) -> float:
-        if self._kind.own_momentum and not is_plain_sgd(self.optimizer):
-            raise UserError(f"{self._name} needs one learning rate for all parameters")
+    def _get_lr(self) -> float:
+        if self._algorithm_class.has_builtin_momentum and not is_plain_sgd(self.optimizer):
+            raise UserError(f"{self._name} requires a single learning rate for all parameters")
         return float(self.optimizer.param_groups[0]["lr"])
 
 
-def _begin_with_forward(gossip: Gossip) -> RemovableHandle:
-    """Let a step begin with the forward pass, whose time hides what an algorithm sends at once.
+def _register_begin_step_hook(gossip: Gossip) -> RemovableHandle:
+    """Begin each step in a forward pre-hook, so that early sends overlap with the computation.
 
-    The model holds no reference to the Gossip, so that it is copied and freed as before.
+    The hook uses weak references, so the model can still be copied and garbage-collected.
     """
-    held, model = weakref.ref(gossip), weakref.ref(gossip.model)
+    gossip_ref, model = weakref.ref(gossip), weakref.ref(gossip.model)
 
     def begin(module: nn.Module, inputs: Any) -> None:
-        there = held()
-        if there and module is model() and module.training and torch.is_grad_enabled():
+        instance = gossip_ref()
+        if instance and module is model() and module.training and torch.is_grad_enabled():
             with torch.no_grad():
-                there._begin()
+                instance._begin_step()
 
     return gossip.model.register_forward_pre_hook(begin)
 
 
-def _graph_of(
-    graph: str | Graph, num_ranks: int, weights: WeightsName, form: FormName, seed: int
+def _resolve_graph(
+    graph: str | Graph, num_ranks: int, weights: WeightingRuleName, form: MixingFormName, seed: int
 ) -> Graph:
-    """Return the graph, in which every rank's value reaches all others.
+    """Build a graph from its name, or validate a custom one.
 
     Raises:
-        UserError: There is no such graph, or it is of another number of ranks.
+        UserError: The graph is unknown, is not strongly connected, or does not match the world
+            size.
     """
     if isinstance(graph, str):
         seed = derive_seed(seed, "graph")
         graph = make_graph(graph, num_ranks, weights=weights, form=form, seed=seed)
     elif graph.num_ranks != num_ranks:
-        raise UserError(f"{graph.name} is of {graph.num_ranks} ranks, and there are {num_ranks}")
+        raise UserError(
+            f"graph {graph.name} has {graph.num_ranks} ranks, but the world size is {num_ranks}"
+        )
     check_connected(graph)
     return graph

@@ -1,7 +1,7 @@
-"""Exchanges that the backward pass hides: a bucket of parameters is stepped and sent at once.
+"""`OverlappedGossip`: overlap gossip with the backward pass, one parameter bucket at a time.
 
-The backward pass comes to the last layers first. As soon as all gradients of a bucket are there,
-the optimizer steps it and its exchange begins, while gradients of the layers before are computed.
+The backward pass reaches the last layers first. Once all gradients of a bucket are ready, the
+optimizer steps that bucket and its exchange starts, while earlier layers are still computing.
 
 Shape letters: P parameters.
 """
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.exchange.user_loop import Arrivals
+from mlscale.decentral.exchange.user_loop import StaleGradientTracker
 from mlscale.decentral.gossip import Gossip
 
 if TYPE_CHECKING:
@@ -25,64 +25,64 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.utils.hooks import RemovableHandle
 
-    from mlscale.decentral.exchange.mixer import Wait
+    from mlscale.decentral.exchange.mixer import ExchangeHandle
     from mlscale.decentral.graphs.mixing import Graph
-    from mlscale.decentral.graphs.names import FormName, WeightsName
+    from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
-BUCKET_BYTES = 8_000_000
-AT_ONCE = "atc"
+DEFAULT_BUCKET_BYTES = 8_000_000
+OVERLAPPED_ALGORITHM = "atc"
 
 
 @dataclass(frozen=True, slots=True)
-class Bucket:
-    """Neighboring parameter tensors that are stepped and sent together.
+class ParameterBucket:
+    """Adjacent parameter tensors that are stepped and sent together.
 
-    Args:
-        tensors: Their numbers in the layout.
-        part: Where they lie in the flat tensor.
+    Attributes:
+        tensors: Their indices in the layout.
+        part: Their slice of the flat tensor.
     """
 
     tensors: range
     part: slice
 
 
-def buckets_of(sizes: Sequence[int], most: int) -> list[Bucket]:
-    """Return buckets of tensors from the last to the first.
+def assign_buckets(sizes: Sequence[int], max_elements: int) -> list[ParameterBucket]:
+    """Group parameter tensors into buckets, from the last tensor to the first.
 
     Args:
-        sizes: Values in each tensor, in their order in the flat tensor.
-        most: Values after which a bucket is closed; a larger tensor is alone in one.
+        sizes: The number of elements of each tensor, in flat order.
+        max_elements: Maximum number of elements per bucket. A larger tensor gets its own bucket.
     """
     buckets = []
     end, last = len(sizes), sum(sizes)
-    held = 0
-    for number in reversed(range(len(sizes))):
-        held += sizes[number]
-        following = sizes[number - 1] if number else most
-        if held + following > most:
-            buckets.append(Bucket(range(number, end), slice(last - held, last)))
-            end, last, held = number, last - held, 0
+    bucket_size = 0
+    for index in reversed(range(len(sizes))):
+        bucket_size += sizes[index]
+        next_size = sizes[index - 1] if index else max_elements
+        if bucket_size + next_size > max_elements:
+            buckets.append(ParameterBucket(range(index, end), slice(last - bucket_size, last)))
+            end, last, bucket_size = index, last - bucket_size, 0
     return buckets
 
 
 class OverlappedGossip(Gossip):
-    """Adapt-then-combine as `Gossip` does it, to the last bit, with most of the waiting hidden.
+    """Adapt-then-combine gossip that overlaps with the backward pass. It matches `Gossip` bitwise.
 
-    Parameters change during `backward()`: gradients cannot be clipped, unscaled or changed in
-    any way after it, and there is one backward pass for a step, others within `accumulate`. Where
-    the model's inputs need gradients themselves, as those that a generator makes for it, the loss
-    may be another model's, and parameters wait for `step`.
+    Parameters are updated during `backward()`, so gradients cannot be clipped, unscaled or
+    otherwise modified afterward. Each step has one backward pass; run any others inside
+    `accumulate`. If the model's inputs require gradients, e.g. a generator's outputs, the loss may
+    belong to another model, so updates are deferred to `step`.
 
-    The optimizer's `step` is called for each bucket, which suits optimizers that treat every
-    tensor by itself, as all of torch's own do. Of other algorithms, awc hides its exchange by
-    itself.
+    The optimizer's `step` is called once per bucket. This suits optimizers that update each tensor
+    independently, as all built-in ones do. With `Gossip`, the awc algorithm also overlaps its
+    exchange.
 
     Args:
-        algorithm: atc; others are refused. The other arguments are those of `Gossip`.
-        bucket_bytes: Bytes of parameters after which a bucket is closed.
+        algorithm: Must be "atc". The other arguments are those of `Gossip`.
+        bucket_bytes: Maximum size of a parameter bucket.
 
     Raises:
-        UserError: As for `Gossip`, or another algorithm is asked for.
+        UserError: The algorithm is not "atc", or `Gossip` rejects the arguments.
     """
 
     def __init__(
@@ -91,17 +91,17 @@ class OverlappedGossip(Gossip):
         optimizer: torch.optim.Optimizer,
         *,
         graph: str | Graph = "exp",
-        algorithm: str = AT_ONCE,
-        weights: WeightsName = "default",
-        form: FormName = "plain",
+        algorithm: str = OVERLAPPED_ALGORITHM,
+        weights: WeightingRuleName = "default",
+        form: MixingFormName = "plain",
         seed: int = 0,
         broadcast: bool = True,
-        bucket_bytes: int = BUCKET_BYTES,
+        bucket_bytes: int = DEFAULT_BUCKET_BYTES,
     ) -> None:
-        if algorithm != AT_ONCE:
+        if algorithm != OVERLAPPED_ALGORITHM:
             raise UserError(
-                f"a bucket can be sent before the others for atc alone, not for {algorithm}",
-                "use Gossip, whose awc hides its exchange too",
+                f"OverlappedGossip supports only algorithm 'atc', got {algorithm!r}",
+                "use Gossip; its awc algorithm also overlaps communication with computation",
             )
         super().__init__(
             model,
@@ -113,35 +113,37 @@ class OverlappedGossip(Gossip):
             seed=seed,
             broadcast=broadcast,
         )
-        # Divide the parameters into buckets, from the last layer on.
+        # Group the parameters into buckets, starting at the last layer.
         flat = self._flat
-        sizes = [one.numel() for one in flat.parameters]
-        self._buckets = buckets_of(sizes, max(1, bucket_bytes // flat.x.element_size()))
-        self._bucket_of = {
-            number: index for index, one in enumerate(self._buckets) for number in one.tensors
+        sizes = [item.numel() for item in flat.parameters]
+        self._buckets = assign_buckets(sizes, max(1, bucket_bytes // flat.x.element_size()))
+        self._bucket_index = {
+            tensor_index: index
+            for index, item in enumerate(self._buckets)
+            for tensor_index in item.tensors
         }
         self._parts = [flat.x[bucket.part] for bucket in self._buckets]
-        # Notice when each gradient is complete, and whether it is new.
+        # Track when each gradient is ready, and whether it is stale.
         self._accumulates = self._defers = False
-        self._arrivals = Arrivals(flat.parameters)
+        self._stale_tracker = StaleGradientTracker(flat.parameters)
         self._reset()
-        self._hooks.append(_defer_with_forward(self))
-        for number, parameter in enumerate(flat.parameters):
-            arrival = _Arrival(self, number)
+        self._hooks.append(_register_defer_hook(self))
+        for tensor_index, parameter in enumerate(flat.parameters):
+            hook = _GradientReadyHook(self, tensor_index)
             self._hooks.append(
-                parameter.register_post_accumulate_grad_hook(arrival)  # type: ignore[no-untyped-call]
+                parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
             )
 
     def _reset(self) -> None:
         self._versions: dict[int, int | None] = {}
-        self._taken: set[int] = set()
+        self._ready: set[int] = set()
         self._missing = [len(bucket.tensors) for bucket in self._buckets]
         self._stepped = [False] * len(self._buckets)
-        self._waits: list[Wait] = []
+        self._waits: list[ExchangeHandle] = []
 
     @contextmanager
     def accumulate(self) -> Iterator[None]:
-        """Only add up gradients in the backward passes of the block: the step's last is outside."""
+        """Only accumulate gradients in the block. Run the step's last backward pass outside it."""
         self._accumulates = True
         try:
             yield
@@ -155,27 +157,29 @@ class OverlappedGossip(Gossip):
         scaler: torch.amp.GradScaler | None = None,
         max_grad_norm: float | None = None,
     ) -> None:
-        """Step and send what is left, and wait for the averages.
+        """Step and send the remaining buckets, and wait for all exchanges.
 
         Args:
-            closure: Refused, as by `Gossip`.
-            scaler: Refused: parameters change before gradients could be unscaled.
-            max_grad_norm: Refused: or clipped.
+            closure: Not supported.
+            scaler: Not supported, because parameters are updated before gradients can be unscaled.
+            max_grad_norm: Not supported, because parameters are updated before the norm is known.
 
         Raises:
-            UserError: Gradients were changed after the backward pass, or are still those of an
-                earlier step or another loss; or as for `Gossip`.
-            MissingRankError: A rank is gone or late.
+            UserError: Gradients are stale or were modified after the backward pass, or an
+                unsupported argument was passed.
+            MissingRankError: A rank exited or timed out.
         """
         if scaler is not None:
             raise UserError(
-                "OverlappedGossip steps before gradients can be unscaled",
+                "OverlappedGossip does not support GradScaler: it steps before gradients can be "
+                "unscaled",
                 "train in bfloat16, which needs no scaler, or use Gossip",
             )
         if max_grad_norm is not None:
             raise UserError(
-                "OverlappedGossip steps before the norm of all gradients is known",
-                "use Gossip, or clip nothing",
+                "OverlappedGossip does not support max_grad_norm: it steps before the global "
+                "gradient norm is known",
+                "use Gossip, or disable gradient clipping",
             )
         self._refuse(closure)
         self._check_gradients()
@@ -193,7 +197,7 @@ class OverlappedGossip(Gossip):
         )
 
     def shadow(self) -> None:
-        """Take part in a step of the others without data: the model is averaged, not trained."""
+        """Take part in a step after running out of data: the model is averaged but not trained."""
         self._is_shadow = True
         try:
             self._stepped = [True] * len(self._buckets)
@@ -202,113 +206,117 @@ class OverlappedGossip(Gossip):
             self._is_shadow = False
 
     def _finish(self) -> None:
-        """Send what is left, and wait for the averages."""
+        """Send the remaining buckets, and wait for all exchanges."""
         with torch.no_grad():
             self._send_ready()
             for part, wait in zip(self._parts, self._waits, strict=True):
                 wait(into=part)
             self._begin().step += 1
-        self._has_begun = self._defers = False
-        self._arrivals.use()
+        self._step_in_progress = self._defers = False
+        self._stale_tracker.mark_used()
         self._reset()
 
-    def take(self, number: int) -> None:
-        """Take note that the gradient of a parameter is complete.
+    def mark_gradient_ready(self, number: int) -> None:
+        """Record that the gradient of parameter `number` is ready, and step its bucket if complete.
 
         Raises:
-            UserError: It was before, and the parameter has been stepped; or it was added to one
-                that was used before.
+            UserError: The parameter was already stepped, or its gradient was accumulated onto a
+                stale one.
         """
-        self._arrivals.add(number)
+        self._stale_tracker.add(number)
         if self._accumulates or self._defers:
             return
-        if number in self._taken:
+        if number in self._ready:
             raise UserError(
-                "a gradient came a second time before gossip.step(), and its parameter has been "
-                "stepped already",
-                "of several backward passes put all but the last into `with gossip.accumulate():`; "
-                "activation checkpoints of a layer that is used more than once need "
-                "use_reentrant=False",
+                "a parameter received a second gradient before gossip.step(), after it was "
+                "already updated",
+                "run all but the last backward pass inside `with gossip.accumulate():`; "
+                "activation checkpointing of a reused layer needs use_reentrant=False",
             )
-        if self._arrivals.is_old(number):
-            raise _old_gradients()
-        self._taken.add(number)
-        index = self._bucket_of[number]
+        if self._stale_tracker.is_stale(number):
+            raise _make_stale_gradient_error()
+        self._ready.add(number)
+        index = self._bucket_index[number]
         self._missing[index] -= 1
         if not self._missing[index]:
             with torch.no_grad():
                 self._step_bucket(index)
                 self._send_ready()
 
+    def take(self, number: int) -> None:
+        """Call `mark_gradient_ready`. This alias is kept for backward compatibility."""
+        self.mark_gradient_ready(number)
+
     def _step_bucket(self, index: int) -> None:
-        """Let the optimizer step the parameters of a bucket and none besides."""
-        own = [self._flat.parameters[number] for number in self._buckets[index].tensors]
-        chosen = set(map(id, own))
+        """Run the optimizer step on the parameters of one bucket only."""
+        params = [
+            self._flat.parameters[tensor_index] for tensor_index in self._buckets[index].tensors
+        ]
+        param_ids = set(map(id, params))
         groups = self.optimizer.param_groups
-        some = [
-            {**group, "params": [one for one in group["params"] if id(one) in chosen]}
+        bucket_groups = [
+            {**group, "params": [param for param in group["params"] if id(param) in param_ids]}
             for group in groups
         ]
         try:
-            self.optimizer.param_groups = [group for group in some if group["params"]]
+            self.optimizer.param_groups = [group for group in bucket_groups if group["params"]]
             self.optimizer.step()
         finally:
             self.optimizer.param_groups = groups
         self._stepped[index] = True
-        for number in self._buckets[index].tensors:
-            gradient = self._flat.parameters[number].grad
-            self._versions[number] = None if gradient is None else gradient._version
+        for tensor_index in self._buckets[index].tensors:
+            gradient = self._flat.parameters[tensor_index].grad
+            self._versions[tensor_index] = None if gradient is None else gradient._version
 
     def _send_ready(self) -> None:
-        """Begin exchanges of stepped buckets, in the order that all ranks keep."""
+        """Start the exchanges of stepped buckets, in the same order on all ranks."""
         step = self._begin().step
         while len(self._waits) < len(self._buckets) and self._stepped[len(self._waits)]:
             self._waits.append(self._mixer.start(self._parts[len(self._waits)], step))
 
     def _check_gradients(self) -> None:
-        """Refuse gradients that were changed after use, as by clipping, or were there before."""
+        """Raise `UserError` if a gradient is stale or was modified after its bucket was stepped."""
         for index, bucket in enumerate(self._buckets):
-            if not self._stepped[index] and any(map(self._arrivals.is_old, bucket.tensors)):
-                raise _old_gradients()
-            for number in bucket.tensors if self._stepped[index] else ():
-                gradient = self._flat.parameters[number].grad
-                if gradient is not None and gradient._version != self._versions[number]:
+            if not self._stepped[index] and any(map(self._stale_tracker.is_stale, bucket.tensors)):
+                raise _make_stale_gradient_error()
+            for tensor_index in bucket.tensors if self._stepped[index] else ():
+                gradient = self._flat.parameters[tensor_index].grad
+                if gradient is not None and gradient._version != self._versions[tensor_index]:
                     raise UserError(
-                        "gradients were changed after backward(), as by clipping, and parameters "
-                        "had been stepped by then",
-                        "use Gossip, or clip nothing",
+                        "gradients were modified after backward(), e.g. by clipping, but "
+                        "OverlappedGossip had already updated the parameters",
+                        "use Gossip, or disable gradient clipping",
                     )
 
 
-def _old_gradients() -> UserError:
+def _make_stale_gradient_error() -> UserError:
     return UserError(
-        "gradients of an earlier step or of another loss are still there, and the model would be "
-        "stepped along them too",
+        "stale gradients from an earlier step or another loss would be included in this update",
         "call optimizer.zero_grad() before the backward pass",
     )
 
 
-def _defer_with_forward(gossip: OverlappedGossip) -> RemovableHandle:
-    """Step nothing in the backward pass of a model whose inputs need gradients themselves.
+def _register_defer_hook(gossip: OverlappedGossip) -> RemovableHandle:
+    """Defer updates to `step` if the model's inputs require gradients.
 
-    The model holds no reference to the Gossip, so that it is copied and freed as before.
+    The hook uses weak references, so the model can still be copied and garbage-collected.
     """
-    held, model = weakref.ref(gossip), weakref.ref(gossip.model)
+    gossip_ref, model = weakref.ref(gossip), weakref.ref(gossip.model)
 
-    def look(module: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
-        there = held()
-        if there and module is model() and torch.is_grad_enabled():
-            given = (*inputs, *named.values())
-            there._defers = any(torch.is_tensor(one) and one.requires_grad for one in given)
+    def check_inputs(module: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        instance = gossip_ref()
+        if instance and module is model() and torch.is_grad_enabled():
+            arguments = (*inputs, *kwargs.values())
+            instance._defers = any(torch.is_tensor(arg) and arg.requires_grad for arg in arguments)
 
-    return gossip.model.register_forward_pre_hook(look, with_kwargs=True)
+    return gossip.model.register_forward_pre_hook(check_inputs, with_kwargs=True)
 
 
-class _Arrival:
-    """Tells a Gossip that a parameter's gradient is complete."""
+class _GradientReadyHook:
+    """A gradient hook that notifies `OverlappedGossip` when a parameter's gradient is ready."""
 
     def __init__(self, gossip: OverlappedGossip, number: int) -> None:
         self._gossip, self._number = gossip, number
 
     def __call__(self, parameter: Any) -> None:
-        self._gossip.take(self._number)
+        self._gossip.mark_gradient_ready(self._number)

@@ -12,21 +12,30 @@ from mlscale.core.summary import (
     plain_table,
     short_table,
 )
-from mlscale.decentral.bench.config import BASELINE
-from mlscale.decentral.bench.tables import accuracies, costs
-from mlscale.decentral.graphs.report import properties
-from mlscale.decentral.plan.report import costs as costs_of_step
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.bench.tables import build_accuracy_table, build_traffic_table
+from mlscale.decentral.graphs.report import build_properties_table
+from mlscale.decentral.plan.report import build_cost_table
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+TRAIN_METRIC_LABELS = {
+    "local_accuracy": "replica accuracy",
+    "test_loss": "test loss",
+    "bits_per_byte": "bits per byte",
+    "disagreement": "consensus distance",
+    "gini": "Gini coefficient",
+    "sent_bytes_per_step": "traffic per step",
+}
+
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what a training came to, and what its numbers hold under."""
+    """Summarize the final metrics and the configuration of a training run."""
     metrics, protocol = document["metrics"], document["protocol"]
     if not metrics:
         return
-    yield metrics_table(metrics)
+    yield metrics_table(metrics, labels=TRAIN_METRIC_LABELS)
     graphs = ", ".join(
         stage["graph"] + (f" from epoch {stage['epoch']}" if stage["epoch"] > 1 else "")
         for stage in protocol["graphs"]
@@ -35,72 +44,80 @@ def summarize_train(document: Document) -> Iterator[SummaryBlock]:
     yield (
         f"{protocol['task']}, {protocol['algorithm']} on {graphs}, "
         f"{protocol['replicas']} replicas; {epochs} epochs of {protocol['steps_per_epoch']} "
-        f"steps, batches of {protocol['batch_per_replica']} a replica"
+        f"steps, batch size {protocol['batch_per_replica']} per replica"
     )
 
 
 def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the graphs of each number of replicas side by side, and what was found."""
+    """Summarize the topology comparison and its findings at each world size."""
     tables = document["tables"]
     rows = tables.get("cells", [])
     for variant, num_ranks in dict.fromkeys((row["variant"], row["n"]) for row in rows):
-        own = [row for row in rows if (row["variant"], row["n"]) == (variant, num_ranks)]
-        several = len({row["algorithm"] for row in own} - {BASELINE}) > 1
-        named = [row | {"label": _name(row, with_algorithm=several)} for row in own]
+        size_rows = [row for row in rows if (row["variant"], row["n"]) == (variant, num_ranks)]
+        has_multiple_algorithms = (
+            len({row["algorithm"] for row in size_rows} - {BASELINE_ALGORITHM}) > 1
+        )
+        labeled = [
+            row | {"label": _format_row_label(row, with_algorithm=has_multiple_algorithms)}
+            for row in size_rows
+        ]
         yield f"n = {num_ranks}" + (f", {variant}" if variant else "")
-        for table in (accuracies(named), costs(named)):
+        for table in (build_accuracy_table(labeled), build_traffic_table(labeled)):
             yield short_table(table)
             yield ""
         for entry in tables.get("verdict", []):
             if (entry["variant"], entry["n"]) == (variant, num_ranks):
-                begin = f"{entry['algorithm']}: " if several else ""
+                prefix = f"{entry['algorithm']}: " if has_multiple_algorithms else ""
                 for sentence in entry["sentences"].values():
-                    yield f"{begin}{sentence}"
+                    yield f"{prefix}{sentence}"
         yield ""
     if rows:
-        yield "links: the most others that one receives from in a step"
-        yield "gain: over all-reduce, percentage points, paired by seed; 95 %: over seeds"
-        yield "apart: mean squared distance from the mean; gini: of tensor norms"
-        yield "MB: sent by a replica in a step"
+        yield "degree: maximum number of replicas that one receives from in a step"
+        yield "vs. all-reduce: percentage points, paired by seed; CIs are over seeds"
+        yield "consensus dist.: mean squared distance of the replicas from their average"
+        yield "Gini: dispersion of tensor norms across replicas"
+        yield "MB/step: data sent per replica; x all-reduce: relative to all-reduce"
 
 
-def _name(row: dict[str, Any], *, with_algorithm: bool) -> str:
-    """Return what a row is of, without what stands above its table."""
-    begin = f"{row['algorithm']} " if with_algorithm and row["graph"] else ""
-    return begin + str(row["label"]).removesuffix(f", {row['variant']}")
+def _format_row_label(row: dict[str, Any], *, with_algorithm: bool) -> str:
+    """Return a row's label without the variant, which the table heading already shows."""
+    prefix = f"{row['algorithm']} " if with_algorithm and row["graph"] else ""
+    return prefix + str(row["label"]).removesuffix(f", {row['variant']}")
 
 
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the costs of a step at each number of ranks, and what they mean."""
+    """Summarize the predicted communication cost per step at each world size."""
     protocol, config = document["protocol"], document["config"]
     megabytes = headline(protocol["model_bytes"] / 1e6)
     yield (
         f"{protocol['num_params']:,} parameters, {megabytes} MB; "
-        f"{config['bandwidth']}, {config['latency']} a message"
+        f"{config['bandwidth']}, latency {config['latency']}"
     )
     for entry in document["tables"]["verdict"]:
-        own = [row for row in document["tables"]["plan"] if row["n"] == entry["n"]]
+        size_rows = [row for row in document["tables"]["plan"] if row["n"] == entry["n"]]
         yield ""
-        yield short_table(costs_of_step(own), first_header=f"n = {entry['n']}")
+        yield short_table(build_cost_table(size_rows), first_header=f"n = {entry['n']}")
         yield from entry["sentences"]
     yield ""
-    yield "models, MB: sent by a rank in a step, in the mean; share: of all-reduce's bytes"
-    yield "ms: for the busiest rank; from: the latency from which it beats all-reduce"
+    yield "copies, MB: mean model copies and data sent per rank and step"
+    yield "comm ms: communication time of the busiest rank"
+    yield "break-even: latency above which the topology is faster than all-reduce"
     if config["compute_ms"] is not None:
-        yield "step: computing, then sending; overlapped: the longer of the two"
-    yield f"{protocol['scope']}: see `mlscale decentral graphs`"
+        yield "step: compute plus communication; overlap: the longer of the two"
+    yield f"scope: {protocol['scope']}"
+    yield "for spectral gaps, see `mlscale decentral graphs`"
 
 
 def summarize_graphs(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize what graphs are like at each number of ranks, and what they are."""
+    """Summarize the mixing properties at each world size, and list the topology families."""
     for num_ranks in document["config"]["n"]:
-        own = [row for row in document["tables"]["graphs"] if row["n"] == num_ranks]
-        yield short_table(properties(own), first_header=f"n = {num_ranks}")
+        size_rows = [row for row in document["tables"]["graphs"] if row["n"] == num_ranks]
+        yield short_table(build_properties_table(size_rows), first_header=f"n = {num_ranks}")
         yield ""
     for title, meaning in document["protocol"].items():
         yield f"{title}: {meaning}"
     if not document["config"]["graph"]:
-        table = plain_table("graph", "a rank listens to")
+        table = plain_table("graph", "neighbors of each rank")
         for row in document["tables"]["families"]:
             table.add_row(row["graph"], row["about"])
         yield ""

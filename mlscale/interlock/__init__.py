@@ -1,7 +1,8 @@
-"""Interlocking backpropagation: pipeline stages that follow a loss only a few stages ahead.
+"""Interlocking backpropagation: each pipeline stage trains on a loss a few stages downstream.
 
-Source work: Gomez et al. 2022 (JMLR), of which the abstract and the released code are used and no
-table is quoted.
+Source: Gomez et al. 2022 (JMLR). The implementation follows the abstract and the released code, and
+none of the paper's results are quoted.
 
-Letters: K stages; n stages that a weight's loss may lie ahead, its own counted; M micro-batches.
+Notation: K stages; M micro-batches; n (the reach) is the number of stages from a stage to the loss
+that trains it, both included.
 """

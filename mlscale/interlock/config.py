@@ -1,4 +1,4 @@
-"""Settings of the `mlscale interlock` commands. Standard library only: `--help` imports this."""
+"""Configuration of the `mlscale interlock` commands. Standard library only: `--help` imports it."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Literal
 from mlscale.core.config import Seeded, check_fields, opt
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
-from mlscale.core.torchrun import torchrun_size
+from mlscale.core.torchrun import get_torchrun_world_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-NAMES = {"local": 1, "pairwise": 2}
-PIPELINES = ("gpipe", "1f1b")
-"""End-to-end training by torch's own pipelines."""
+REACH_BY_STRATEGY = {"local": 1, "pairwise": 2}
+BASELINE_STRATEGIES = ("gpipe", "1f1b")
+"""Strategies that train end to end with PyTorch's built-in pipeline schedules."""
 MIN_PIPELINE_TORCH = (2, 8)
 
 
@@ -27,7 +27,7 @@ def check_pipeline_support(strategy: str) -> None:
     Raises:
         UserError: The strategy needs a newer torch.
     """
-    if strategy not in PIPELINES:
+    if strategy not in BASELINE_STRATEGIES:
         return
     from importlib.metadata import version
 
@@ -42,13 +42,17 @@ def check_pipeline_support(strategy: str) -> None:
 
 
 def reach_of(strategy: str, num_stages: int) -> int:
-    """Return n, how many stages ahead a strategy's losses lie, the own one counted.
+    """Return a strategy's n: the number of stages from a stage to its loss, both included.
 
     Raises:
-        UserError: There is no such strategy, or it needs more stages.
+        UserError: The strategy is unknown or needs more stages.
     """
     match = re.fullmatch(r"(\d+)-wise", strategy)
-    reach = num_stages if strategy in ("end-to-end", *PIPELINES) else NAMES.get(strategy)
+    reach = (
+        num_stages
+        if strategy in ("end-to-end", *BASELINE_STRATEGIES)
+        else REACH_BY_STRATEGY.get(strategy)
+    )
     reach = int(match[1]) if match else reach
     if reach is None or reach < 1:
         raise UserError(
@@ -57,79 +61,154 @@ def reach_of(strategy: str, num_stages: int) -> int:
         )
     if reach > num_stages:
         raise UserError(
-            f"{strategy} training needs {reach} stages, not {num_stages}",
-            "end-to-end follows the last loss from every stage",
+            f"{strategy} training requires at least {reach} stages, got {num_stages}",
+            "increase --stages, or use end-to-end to train every stage on the final loss",
         )
     return reach
 
 
-def name_of(reach: int, num_stages: int) -> str:
-    """Return the name of a strategy."""
+def get_strategy_name(reach: int, num_stages: int) -> str:
+    """Return the name of the n-wise strategy, e.g. "local", "3-wise" or "end-to-end"."""
     if reach == num_stages:
         return "end-to-end"
-    return {number: name for name, number in NAMES.items()}.get(reach, f"{reach}-wise")
+    return {number: name for name, number in REACH_BY_STRATEGY.items()}.get(reach, f"{reach}-wise")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanConfig(Seeded):
-    """Settings of `mlscale interlock plan`."""
+    """Configuration of `mlscale interlock plan`."""
 
     stages: tuple[int, ...] = opt(
-        (4, 8), help="Stages of the pipeline, with commas.", metavar="N,N", ge=2, le=64
+        (4, 8),
+        help="Comma-separated numbers of pipeline stages to simulate.",
+        metavar="N,N",
+        ge=2,
+        le=64,
     )
     micro_batches: tuple[int, ...] = opt(
-        (1, 2, 4, 8), help="Micro-batches of a batch, with commas.", metavar="N,N", ge=1, le=64
+        (1, 2, 4, 8),
+        help="Comma-separated numbers of micro-batches per batch to simulate.",
+        metavar="N,N",
+        ge=1,
+        le=64,
     )
     head: float = opt(
-        0.3, help="Time of a head, in forward passes of a batch through a stage.", ge=0, le=100
+        0.3,
+        help="Compute time of an auxiliary head, relative to one stage's forward pass of a batch.",
+        ge=0,
+        le=100,
+        cli_name="head-time",
     )
-    hop: float = opt(0.0, help="Time from one stage to the next, in the same unit.", ge=0, le=100)
+    hop: float = opt(
+        0.0,
+        help=(
+            "Transfer time between adjacent stages, relative to one stage's forward pass of a "
+            "batch."
+        ),
+        ge=0,
+        le=100,
+        cli_name="transfer-time",
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainConfig(Seeded):
-    """Settings of `mlscale interlock train`."""
+    """Configuration of `mlscale interlock train`."""
 
-    strategy: str = opt("pairwise", help="local, pairwise, 3-wise, ..., end-to-end, gpipe or 1f1b.")
-    stages: int = opt(4, help="Parts that the network is cut into.", ge=2, found=torchrun_size)
-    micro_batches: int = opt(2, help="Parts of a batch that are under way together.", ge=1)
-    finish: str | None = opt(None, help="Strategy of the last epochs, as in end-to-end.")
+    strategy: str = opt(
+        "pairwise",
+        help="Gradient routing strategy: local, pairwise, 3-wise, ..., end-to-end, gpipe or 1f1b.",
+        section="Pipeline",
+    )
+    stages: int = opt(
+        4,
+        help="Number of pipeline stages.",
+        ge=2,
+        found=get_torchrun_world_size,
+        section="Pipeline",
+    )
+    micro_batches: int = opt(2, help="Number of micro-batches per batch.", ge=1, section="Pipeline")
+    finish: str | None = opt(
+        None,
+        help="Strategy to switch to for the final epochs, e.g. end-to-end. Default: no switch.",
+        cli_name="final-strategy",
+        section="Pipeline",
+    )
     finish_at: float = opt(
-        0.5, help="Share of the epochs after which that one takes over.", ge=0, le=1
+        0.5,
+        help="Fraction of the epochs after which training switches to --final-strategy.",
+        ge=0,
+        le=1,
+        cli_name="switch-at",
+        section="Pipeline",
     )
     cut: tuple[int, ...] = opt(
-        (), help="Layers after which to cut, with commas; else balanced.", metavar="N,N", ge=1
+        (),
+        help=(
+            "Comma-separated layer counts after which the network is split into stages. Default: "
+            "balanced automatically."
+        ),
+        metavar="N,N",
+        ge=1,
+        cli_name="split-points",
+        section="Pipeline",
     )
     balance: Literal["flops", "time"] = opt(
         "flops",
-        help="What stages share evenly: operations, or seconds, which differ from run to run.",
+        help=(
+            "Cost that automatic split points balance across stages: FLOPs, or measured time, "
+            "which varies between runs."
+        ),
+        section="Pipeline",
     )
-    head_layers: int = opt(0, help="Blocks of its own before each head.", ge=0, le=8)
-    task: str = opt("digits-resnet8", help="What is learned: text-gpt, cifar10, ...")
-    data_dir: Path | None = opt(None, help="Folder with the task's data.")
-    max_train: int | None = opt(None, help="Training examples kept.", ge=1)
-    epochs: int = opt(10, help="Passes over the data.", ge=1)
-    batch: int = opt(64, help="Examples between two changes of the weights.", ge=1)
-    optimizer: Literal["sgd", "adamw"] = opt("sgd", help="Of every stage.")
-    lr: float = opt(0.05, help="Largest learning rate.", gt=0)
-    weight_decay: float = opt(1e-4, help="Of the optimizer.", ge=0, flag=False)
+    head_layers: int = opt(
+        0, help="Number of extra blocks in each auxiliary head.", ge=0, le=8, section="Pipeline"
+    )
+    task: str = opt(
+        "digits-resnet8", help="Training task, e.g. text-gpt or cifar10.", section="Data"
+    )
+    data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
+    max_train: int | None = opt(
+        None,
+        help="Maximum number of training examples. Default: all.",
+        ge=1,
+        cli_name="max-train-samples",
+        section="Data",
+    )
+    epochs: int = opt(10, help="Number of training epochs.", ge=1, section="Optimization")
+    batch: int = opt(
+        64,
+        help="Batch size per optimizer step.",
+        ge=1,
+        cli_name="batch-size",
+        section="Optimization",
+    )
+    optimizer: Literal["sgd", "adamw"] = opt(
+        "sgd", help="Optimizer used by each pipeline stage.", section="Optimization"
+    )
+    lr: float = opt(0.05, help="Peak learning rate.", gt=0, section="Optimization")
+    weight_decay: float = opt(1e-4, help="Weight decay of the optimizer.", ge=0, flag=False)
     schedule: Literal["cosine", "linear", "constant"] = opt(
-        "cosine", help="How the learning rate falls."
+        "cosine", help="Learning rate decay schedule after the warmup.", section="Optimization"
     )
-    warmup: float = opt(0.05, help="Share of the training that it rises.", ge=0, le=1, flag=False)
+    warmup: float = opt(
+        0.05, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
+    )
     engine: Literal["processes", "one"] = opt(
-        "processes", help="A process for each stage, or all in one: the same numbers."
+        "processes",
+        help="Run one process per stage, or all stages in one process. The results are identical.",
+        section="Pipeline",
     )
     silence_limit_s: float = opt(
         600.0,
-        help="Seconds without a sign of life after which a stage is given up.",
+        help="Heartbeat timeout in seconds, after which a stage counts as failed.",
         gt=0,
         flag=False,
         may_change=True,
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields, the strategies, the micro-batches and the split points."""
         check_fields(self)
         for strategy in (self.strategy, self.finish):
             if strategy is not None:
@@ -137,66 +216,113 @@ class TrainConfig(Seeded):
                 check_pipeline_support(strategy)
         if self.batch % self.micro_batches:
             raise UserError(
-                f"--batch {self.batch} does not divide into {self.micro_batches} micro-batches",
-                f"use --batch {self.batch - self.batch % self.micro_batches or self.micro_batches}",
+                f"--batch-size {self.batch} is not divisible by --micro-batches "
+                f"{self.micro_batches}",
+                "use --batch-size "
+                f"{self.batch - self.batch % self.micro_batches or self.micro_batches}",
             )
-        if self.strategy in PIPELINES and (self.finish or self.engine == "one"):
+        if self.strategy in BASELINE_STRATEGIES and (self.finish or self.engine == "one"):
             raise UserError(
-                f"{self.strategy} runs in processes, from the first epoch to the last",
-                "end-to-end learns the same",
+                f"--strategy {self.strategy} does not support --final-strategy or --engine one",
+                "use --strategy end-to-end, which computes the same gradients",
             )
         if self.strategy == "1f1b" and self.micro_batches < self.stages:
             raise UserError(
-                f"1f1b needs a micro-batch for each of {self.stages} stages, or more",
-                f"use --micro-batches {self.stages}, or gpipe",
+                f"1f1b requires at least as many micro-batches as stages ({self.stages}), got "
+                f"{self.micro_batches}",
+                f"use --micro-batches {self.stages}, or --strategy gpipe",
             )
         if self.cut and len(self.cut) != self.stages - 1:
-            raise UserError(f"--cut needs {self.stages - 1} places for {self.stages} stages")
+            raise UserError(
+                f"--split-points requires {self.stages - 1} values for {self.stages} stages, got "
+                f"{len(self.cut)}"
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BenchConfig(JobSettings, Seeded):
-    """Settings of `mlscale interlock bench`."""
+    """Configuration of `mlscale interlock bench`."""
 
     strategies: tuple[str, ...] = opt(
         ("local", "pairwise", "3-wise", "end-to-end", "local+end-to-end"),
-        help="What to compare; with a plus, the second one trains the later half.",
+        help=(
+            "Comma-separated strategies to compare. A+B switches from A to B halfway through "
+            "training."
+        ),
         metavar="NAME,NAME",
+        section="Comparison",
     )
-    stages: int = opt(4, help="Parts that the network is cut into.", ge=2)
-    micro_batches: int = opt(4, help="Parts of a batch, for speed and memory.", ge=1)
+    stages: int = opt(4, help="Number of pipeline stages.", ge=2, section="Pipeline")
+    micro_batches: int = opt(
+        4,
+        help="Number of micro-batches per batch, for the speed and memory estimates.",
+        ge=1,
+        section="Pipeline",
+    )
     head: float = opt(
-        0.3, help="Time of a head, in forward passes through a stage.", ge=0, flag=False
+        0.3,
+        help="Compute time of an auxiliary head, relative to one stage's forward pass.",
+        ge=0,
+        flag=False,
     )
-    head_layers: int = opt(0, help="Blocks of its own before each head.", ge=0, le=8)
-    task: str = opt("digits-resnet8", help="What is learned: text-gpt, cifar10, ...")
-    data_dir: Path | None = opt(None, help="Folder with the task's data.")
-    max_train: int | None = opt(None, help="Training examples kept.", ge=1)
-    epochs: int = opt(10, help="Passes over the data.", ge=1)
-    batch: int = opt(64, help="Examples between two changes of the weights.", ge=1)
-    optimizer: Literal["sgd", "adamw"] = opt("sgd", help="Of every stage.")
+    head_layers: int = opt(
+        0, help="Number of extra blocks in each auxiliary head.", ge=0, le=8, section="Pipeline"
+    )
+    task: str = opt(
+        "digits-resnet8", help="Training task, e.g. text-gpt or cifar10.", section="Data"
+    )
+    data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
+    max_train: int | None = opt(
+        None,
+        help="Maximum number of training examples. Default: all.",
+        ge=1,
+        cli_name="max-train-samples",
+        section="Data",
+    )
+    epochs: int = opt(10, help="Number of training epochs.", ge=1, section="Optimization")
+    batch: int = opt(
+        64,
+        help="Batch size per optimizer step.",
+        ge=1,
+        cli_name="batch-size",
+        section="Optimization",
+    )
+    optimizer: Literal["sgd", "adamw"] = opt(
+        "sgd", help="Optimizer used by each pipeline stage.", section="Optimization"
+    )
     lrs: tuple[float, ...] = opt(
-        (0.02, 0.06, 0.2), help="Learning rates that each is tried with.", metavar="X,X", gt=0
+        (0.02, 0.06, 0.2),
+        help="Comma-separated peak learning rates to try for each strategy.",
+        metavar="X,X",
+        gt=0,
+        section="Optimization",
     )
-    seeds: int = opt(5, help="Training runs of each: seed, seed + 1, ...", ge=1, may_change=True)
+    seeds: int = opt(
+        5,
+        help="Number of seeds per strategy and learning rate, counting up from --seed.",
+        ge=1,
+        may_change=True,
+        section="Comparison",
+    )
     accuracy_margin: float = opt(
         0.01,
         help="Non-inferiority margin: the largest acceptable accuracy loss (0.01 is one point).",
         ge=0,
         le=1,
         may_change=True,
+        section="Comparison",
     )
 
     def __post_init__(self) -> None:
-        """Check the settings, as every training run would."""
+        """Validate the fields and the training configuration of each strategy."""
         check_fields(self)
         if "end-to-end" not in self.strategies or len({*self.strategies}) < len(self.strategies):
-            raise UserError("--strategies names each once, end-to-end among them")
+            raise UserError("--strategies must include end-to-end and must not contain duplicates")
         for strategy in self.strategies:
             self.training(strategy, self.lrs[0], self.seed, self.micro_batches)
 
     def training(self, strategy: str, lr: float, seed: int, micro_batches: int = 1) -> TrainConfig:
-        """Return the settings of one training run; the quality does not depend on the engine."""
+        """Build the configuration of one single-process run. Accuracy is engine-independent."""
         first, _, finish = strategy.partition("+")
         return TrainConfig(
             strategy=first,
@@ -216,19 +342,19 @@ class BenchConfig(JobSettings, Seeded):
         )
 
 
-def tiny_bench() -> BenchConfig:
-    """Return a quick look."""
+def make_tiny_bench_config() -> BenchConfig:
+    """Return a small benchmark preset that finishes in seconds."""
     return BenchConfig(
         strategies=("local", "end-to-end"), epochs=2, max_train=400, batch=32, lrs=(0.06,), seeds=2
     )
 
 
-BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {"tiny": tiny_bench}
+BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {"tiny": make_tiny_bench_config}
 
 
-def tiny() -> TrainConfig:
-    """Return a training that ends in seconds."""
+def make_tiny_config() -> TrainConfig:
+    """Return a small training preset that finishes in seconds."""
     return TrainConfig(epochs=2, max_train=400, batch=32)
 
 
-TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": tiny}
+TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": make_tiny_config}

@@ -1,8 +1,8 @@
-"""Which loss each stage's weights follow, and which gradients it passes on: from K and n alone.
+"""Gradient routing: which loss trains each stage, and which gradients each stage relays.
 
-A network is cut into K stages. Each but the last has a head with a loss of its own, and the weights
-of stage k follow the loss n - 1 stages ahead, or the last one. n = 1 is local learning, n = K is
-ordinary backpropagation.
+A network is split into K stages. Each stage but the last can have an auxiliary head with its own
+loss. Stage k is trained on the loss n - 1 stages downstream, or on the final loss if that is
+closer. n = 1 is local learning, and n = K is end-to-end backpropagation.
 """
 
 from __future__ import annotations
@@ -13,58 +13,57 @@ from mlscale.core.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
-    """What a stage has to do with losses, which are named after their stages.
+class GradientRoute:
+    """The gradient routing of one stage. Each loss is identified by the index of its stage.
 
     Attributes:
-        follows: The loss that its weights follow.
-        passes: Losses whose gradients it sends to the stage before, in the order they come.
-        receives: Losses whose gradients it gets from the stage after.
-        has_head: Whether a head's loss here is followed by any stage.
-        is_last: Whether its loss is the network's.
+        training_loss: The loss that trains this stage's weights.
+        relayed_losses: The losses whose gradients it sends to the previous stage, in arrival order.
+        received_losses: The losses whose gradients it receives from the next stage.
+        has_head: Whether any stage is trained on an auxiliary loss at this stage.
+        is_last: Whether this stage computes the final loss.
     """
 
-    follows: int
-    passes: tuple[int, ...]
-    receives: tuple[int, ...]
+    training_loss: int
+    relayed_losses: tuple[int, ...]
+    received_losses: tuple[int, ...]
     has_head: bool
     is_last: bool
 
     @property
     def has_loss(self) -> bool:
-        """Whether it computes a loss."""
+        """Whether this stage computes an auxiliary or final loss."""
         return self.has_head or self.is_last
 
 
-def routes(num_stages: int, reach: int) -> tuple[Route, ...]:
-    """Return what each stage does.
-
-    Args:
-        num_stages: K.
-        reach: n.
+def compute_gradient_routes(num_stages: int, reach: int) -> tuple[GradientRoute, ...]:
+    """Compute each stage's gradient route for n-wise training with n = `reach`.
 
     Raises:
-        UserError: There are fewer than two stages, or n is not among 1 to K.
+        UserError: There are fewer than two stages, or `reach` is not in [1, num_stages].
     """
     if num_stages < 2:
-        raise UserError(f"--stages {num_stages} is no pipeline", "use two stages or more")
+        raise UserError(
+            f"a pipeline requires at least 2 stages, got --stages {num_stages}",
+            "use --stages 2 or more",
+        )
     if not 1 <= reach <= num_stages:
         raise UserError(
-            f"{reach}-wise training needs {reach} stages, not {num_stages}",
-            f"use 1 to {num_stages}, which is end to end",
+            f"{reach}-wise training is invalid for {num_stages} stages",
+            f"use n-wise training with n from 1 (local) to {num_stages} (end-to-end)",
         )
     last = num_stages - 1
     follows = [min(stage + reach - 1, last) for stage in range(num_stages)]
-    # A gradient goes back as far as somebody follows its loss.
+    # A gradient is relayed back to the earliest stage that is trained on its loss.
     passes = [
         tuple(loss for loss in range(stage, last + 1) if loss in follows[:stage])
         for stage in range(num_stages)
     ]
     return tuple(
-        Route(
-            follows=follows[stage],
-            passes=passes[stage],
-            receives=passes[stage + 1] if stage < last else (),
+        GradientRoute(
+            training_loss=follows[stage],
+            relayed_losses=passes[stage],
+            received_losses=passes[stage + 1] if stage < last else (),
             has_head=stage < last and stage in follows,
             is_last=stage == last,
         )

@@ -1,8 +1,9 @@
-"""What a stage does next: the same rules for stages that compute and for those of a simulation.
+"""Task scheduling within a pipeline stage, shared by real training and the simulation.
 
-Weights change once a batch, so a stage begins a batch when it is done with the one before. Of what
-is ready, it takes what others wait for before its own weights. In local training nobody waits for a
-gradient: there it ends a micro-batch before it begins the next, and keeps no more than one.
+Weights are updated once per batch, so a stage starts a batch only after finishing the previous one.
+Among ready tasks, it prioritizes those that other stages wait for over its own weight gradients. In
+local training no stage waits for a gradient, so each micro-batch is finished before the next
+starts, and only one is kept in memory.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import heapq
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from mlscale.interlock.routing import Route
+from mlscale.interlock.routing import GradientRoute
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -21,14 +22,15 @@ RANKS = {"forward": 0, "head": 1, "pass": 2, "weights": 3}
 
 
 class Task(NamedTuple):
-    """Something that a stage computes; of what is ready, it takes what sorts first.
+    """A unit of work of a pipeline stage. Among ready tasks, the smallest tuple runs first.
 
     Attributes:
-        rank: Of `RANKS`.
-        batch: Which.
-        part: Micro-batch.
-        kind: One of `RANKS`; "weights" is a backward pass that also takes the own gradients.
-        loss: Whose gradient it is; -1 of a forward pass.
+        rank: The priority. Lower values run first.
+        batch: The batch index.
+        part: The micro-batch index.
+        kind: "forward", "head" (auxiliary loss), "pass" (backward for the input gradient only) or
+            "weights" (backward that also computes the weight gradients).
+        loss: The loss that the gradient belongs to, or -1 for a forward pass.
     """
 
     rank: int
@@ -39,88 +41,92 @@ class Task(NamedTuple):
 
 
 @dataclass(slots=True)
-class Worker:
-    """A stage: what it could do now, and how far it is."""
+class StageQueue:
+    """The ready queue and progress of one pipeline stage."""
 
-    route: Route
+    route: GradientRoute
     ready: list[Task] = field(default_factory=list)
     waiting: dict[int, list[Task]] = field(default_factory=dict)
     batch: int = 0
-    num_ended: int = 0
-    num_passed: dict[tuple[int, int], int] = field(default_factory=dict)
+    num_finished: int = 0
+    num_relayed: dict[tuple[int, int], int] = field(default_factory=dict)
     is_busy: bool = False
 
-    def offer(self, task: Task) -> None:
-        """Take a task that can be done now, or once the stage has come to its batch."""
+    def enqueue(self, task: Task) -> None:
+        """Enqueue a task, deferring it until the stage reaches its batch."""
         if task.batch > self.batch:
             self.waiting.setdefault(task.batch, []).append(task)
         else:
             heapq.heappush(self.ready, task)
 
-    def may_end(self, task: Task) -> bool:
-        """Return whether the own gradients of a micro-batch can be taken, which ends it.
+    def can_finish(self, task: Task) -> bool:
+        """Return whether a micro-batch's weight gradients can be computed, which finishes it.
 
-        Messages may overtake one another. What is only passed on must be through before, and
-        micro-batches end in their order: the stage before counts on it.
+        Messages can arrive out of order. All relayed gradients must be sent first, and
+        micro-batches must finish in order, because the previous stage relies on that order.
         """
-        num = len({*self.route.passes} - {self.route.follows})
-        is_next = task.part == self.num_ended
-        return is_next and self.num_passed.get((task.batch, task.part), 0) == num
+        num_relayed = len({*self.route.relayed_losses} - {self.route.training_loss})
+        is_next = task.part == self.num_finished
+        return is_next and self.num_relayed.get((task.batch, task.part), 0) == num_relayed
 
-    def note_passed(self, task: Task) -> None:
-        """Note that a gradient was passed on."""
-        place = (task.batch, task.part)
-        self.num_passed[place] = self.num_passed.get(place, 0) + 1
+    def record_relayed(self, task: Task) -> None:
+        """Record that a gradient was relayed to the previous stage."""
+        key = (task.batch, task.part)
+        self.num_relayed[key] = self.num_relayed.get(key, 0) + 1
 
-    def end_part(self, num_parts: int) -> None:
-        """Note that a micro-batch's own gradients are there; after the last, weights change."""
-        self.num_ended += 1
-        if self.num_ended == num_parts:
-            self.num_ended, self.batch = 0, self.batch + 1
-            self.num_passed.clear()
+    def finish_micro_batch(self, num_micro_batches: int) -> None:
+        """Record a finished micro-batch, and advance to the next batch after the last one."""
+        self.num_finished += 1
+        if self.num_finished == num_micro_batches:
+            self.num_finished, self.batch = 0, self.batch + 1
+            self.num_relayed.clear()
             for task in self.waiting.pop(self.batch, []):
                 heapq.heappush(self.ready, task)
 
 
-def first_task(batch: int, part: int) -> Task:
-    """Return the forward pass of a micro-batch, with which each stage begins it."""
-    return Task(RANKS["forward"], batch, part, "forward", -1)
+def first_task(batch: int, micro_batch: int) -> Task:
+    """Return the forward task with which each stage starts a micro-batch."""
+    return Task(RANKS["forward"], batch, micro_batch, "forward", -1)
 
 
-def arriving(batch: int, part: int, loss: int, route: Route) -> Task:
-    """Return what a stage can do once a neighbor has sent something.
-
-    Args:
-        batch: Which.
-        part: Micro-batch.
-        loss: Whose gradient came; -1 of activations.
-        route: Of the stage that it came to.
-    """
-    return first_task(batch, part) if loss < 0 else _backward(batch, part, loss, route)
+def make_task_for_message(batch: int, micro_batch: int, loss: int, route: GradientRoute) -> Task:
+    """Return the task that a received message enables. `loss` is -1 for activations."""
+    return (
+        first_task(batch, micro_batch)
+        if loss < 0
+        else _make_backward_task(batch, micro_batch, loss, route)
+    )
 
 
-def follow_ups(ended: Task, stage: int, table: Sequence[Route]) -> Iterator[tuple[int, Task]]:
-    """Yield what can be done after a task, and by which stage."""
-    route, batch, part = table[stage], ended.batch, ended.part
-    if ended.kind == "forward":
+def iter_enabled_tasks(
+    finished: Task, stage: int, stage_routes: Sequence[GradientRoute]
+) -> Iterator[tuple[int, Task]]:
+    """Yield the (stage index, task) pairs that a finished task enables."""
+    route, batch, micro_batch = stage_routes[stage], finished.batch, finished.part
+    if finished.kind == "forward":
         if route.has_head:
-            yield stage, Task(_rank("head", route), batch, part, "head", stage)
+            yield stage, Task(_get_priority("head", route), batch, micro_batch, "head", stage)
         if route.is_last:
-            yield stage, _backward(batch, part, stage, route)
+            yield stage, _make_backward_task(batch, micro_batch, stage, route)
         else:
-            yield stage + 1, ended
-    elif ended.kind == "head":
-        yield stage, _backward(batch, part, stage, route)
-    elif ended.loss in route.passes:
-        yield stage - 1, _backward(batch, part, ended.loss, table[stage - 1])
+            yield stage + 1, finished
+    elif finished.kind == "head":
+        yield stage, _make_backward_task(batch, micro_batch, stage, route)
+    elif finished.loss in route.relayed_losses:
+        yield (
+            stage - 1,
+            _make_backward_task(batch, micro_batch, finished.loss, stage_routes[stage - 1]),
+        )
 
 
-def _backward(batch: int, part: int, loss: int, route: Route) -> Task:
-    """Return the backward pass of a loss through a stage."""
-    rank = _rank("pass" if loss in route.passes else "weights", route)
-    return Task(rank, batch, part, "weights" if loss == route.follows else "pass", loss)
+def _make_backward_task(batch: int, micro_batch: int, loss: int, route: GradientRoute) -> Task:
+    """Return the task that backpropagates a loss through a stage."""
+    priority = _get_priority("pass" if loss in route.relayed_losses else "weights", route)
+    return Task(
+        priority, batch, micro_batch, "weights" if loss == route.training_loss else "pass", loss
+    )
 
 
-def _rank(kind: str, route: Route) -> int:
-    """Return whose turn comes first; of the same rank, the earlier micro-batch."""
-    return RANKS[kind] if route.passes or route.receives else 0
+def _get_priority(kind: str, route: GradientRoute) -> int:
+    """Return a task kind's priority. Ties go to the earlier micro-batch."""
+    return RANKS[kind] if route.relayed_losses or route.received_losses else 0

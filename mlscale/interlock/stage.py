@@ -1,11 +1,11 @@
-"""One stage of a pipeline: its part of the network, its head, and the gradients that it takes.
+"""One pipeline stage: its slice of the network, its auxiliary head and its backward passes.
 
-Both engines drive stages by the same calls, micro-batch by micro-batch:
+All engines drive a stage with the same calls for each micro-batch m:
 
-    hidden = stage.forward(m, inputs)        # for the next stage
-    stage.learn_head(m, targets)             # its own loss, if anyone follows it
-    back = stage.back(m, loss, gradient)     # for each loss that it receives, and for its own
-    stage.step()                             # once all micro-batches are through
+    hidden = stage.forward(m, inputs)           # activations for the next stage
+    stage.compute_loss(m, targets)              # if any stage is trained on this stage's loss
+    grad = stage.backward(m, loss, gradient)    # for each received loss, and for its own
+    stage.step()                                # after all micro-batches
 """
 
 from __future__ import annotations
@@ -21,87 +21,86 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.optim import Optimizer
 
-    from mlscale.interlock.routing import Route
+    from mlscale.interlock.routing import GradientRoute
 
     Loss = Callable[[Tensor, Tensor], Tensor]
 
 
 class Stage:
-    """A stage and what it remembers of the micro-batches that are under way.
+    """A pipeline stage, with the saved activations of its in-flight micro-batches.
 
     Args:
-        number: From 0.
-        route: What it has to do with losses.
-        body: Its part of the network.
-        head: From what it gives to outputs; None where it needs none. The last stage has none: its
-            body ends in the network's outputs.
-        loss: From outputs and targets to a mean loss.
-        num_parts: M, whose mean gradient counts.
-        optimizer: Of body and head.
+        number: The zero-based stage index.
+        route: The stage's gradient route.
+        body: The stage's slice of the network.
+        head: The auxiliary head, or None. The last stage has none, since its body produces the
+            network's outputs.
+        loss: Maps outputs and targets to a mean loss.
+        num_parts: The number of micro-batches M, over which gradients are averaged.
+        optimizer: The optimizer of the body and the head.
 
     Attributes:
-        losses: Its own loss on each micro-batch since the last step; of the last stage, the
-            network's.
+        losses: This stage's auxiliary or final loss on each micro-batch since the last step.
     """
 
     def __init__(
         self,
         number: int,
-        route: Route,
+        route: GradientRoute,
         body: nn.Module,
         head: nn.Module | None,
         loss: Loss,
-        num_parts: int,
+        num_micro_batches: int,
         optimizer: Optimizer | None = None,
     ) -> None:
         self.number, self.route, self.body, self.head = number, route, body, head
-        self._loss, self._num_parts, self.optimizer = loss, num_parts, optimizer
+        self._loss, self._num_micro_batches, self.optimizer = loss, num_micro_batches, optimizer
         self._inputs: dict[int, Tensor] = {}
         self._outputs: dict[int, Tensor] = {}
-        self._own: dict[int, Tensor] = {}
+        self._local_grads: dict[int, Tensor] = {}
         self.losses: list[Tensor] = []
 
-    def forward(self, part: int, inputs: Tensor) -> Tensor:
-        """Return what the next stage takes, cut off from this one's graph."""
-        needs_gradient = bool(self.route.passes) and inputs.is_floating_point()
-        self._inputs[part] = inputs.detach().requires_grad_(needs_gradient)
-        self._outputs[part] = self.body(self._inputs[part])
-        return self._outputs[part].detach()
+    def forward(self, micro_batch: int, inputs: Tensor) -> Tensor:
+        """Run the forward pass, and return the detached activations for the next stage."""
+        needs_gradient = bool(self.route.relayed_losses) and inputs.is_floating_point()
+        self._inputs[micro_batch] = inputs.detach().requires_grad_(needs_gradient)
+        self._outputs[micro_batch] = self.body(self._inputs[micro_batch])
+        return self._outputs[micro_batch].detach()
 
-    def learn_head(self, part: int, targets: Tensor) -> None:
-        """Take the own loss of a micro-batch, and the head's gradients of it."""
-        hidden = self._outputs[part].detach().requires_grad_()
+    def learn_head(self, micro_batch: int, targets: Tensor) -> None:
+        """Compute this stage's loss on a micro-batch, and backpropagate it through the head."""
+        hidden = self._outputs[micro_batch].detach().requires_grad_()
         outputs = hidden if self.head is None else self.head(hidden)
-        loss = self._loss(outputs, targets) / self._num_parts
+        loss = self._loss(outputs, targets) / self._num_micro_batches
         loss.backward()  # type: ignore[no-untyped-call]
-        assert hidden.grad is not None  # noqa: S101 - it was asked for above
-        self._own[part] = hidden.grad
-        self.losses.append(loss.detach() * self._num_parts)
+        assert hidden.grad is not None  # noqa: S101 - requires_grad_() was set above
+        self._local_grads[micro_batch] = hidden.grad
+        self.losses.append(loss.detach() * self._num_micro_batches)
 
-    def back(self, part: int, loss: int, gradient: Tensor | None = None) -> Tensor | None:
-        """Take a loss's gradient through the stage.
+    def back(self, micro_batch: int, loss: int, gradient: Tensor | None = None) -> Tensor | None:
+        """Backpropagate one loss's gradient through the stage.
 
-        The loss that its weights follow comes last, and ends the micro-batch.
+        The loss that trains this stage's weights must come last, because it frees the micro-batch.
 
         Args:
-            part: Of which micro-batch.
-            loss: Whose gradient it is.
-            gradient: With respect to the outputs; None for its own loss.
+            micro_batch: The micro-batch index.
+            loss: The loss that the gradient belongs to.
+            gradient: The gradient of the stage's outputs, or None for this stage's own loss.
 
         Returns:
-            With respect to the inputs, if the stage before wants it.
+            The gradient of the stage's inputs if the previous stage needs it, otherwise None.
         """
-        gradient = self._own.pop(part) if gradient is None else gradient
-        inputs, outputs = self._inputs[part], self._outputs[part]
-        if loss != self.route.follows:
-            (found,) = torch.autograd.grad(outputs, inputs, gradient, retain_graph=True)
-            return found
-        del self._inputs[part], self._outputs[part]
+        gradient = self._local_grads.pop(micro_batch) if gradient is None else gradient
+        inputs, outputs = self._inputs[micro_batch], self._outputs[micro_batch]
+        if loss != self.route.training_loss:
+            (input_grad,) = torch.autograd.grad(outputs, inputs, gradient, retain_graph=True)
+            return input_grad
+        del self._inputs[micro_batch], self._outputs[micro_batch]
         outputs.backward(gradient)  # type: ignore[no-untyped-call]
-        return inputs.grad if loss in self.route.passes else None
+        return inputs.grad if loss in self.route.relayed_losses else None
 
     def step(self) -> float:
-        """Change the weights, and return the mean of the own losses; NaN without any."""
+        """Step the optimizer, and return this stage's mean loss, or NaN if it computes none."""
         if self.optimizer is not None:
             self.optimizer.step()
             self.optimizer.zero_grad()
@@ -109,27 +108,27 @@ class Stage:
         return float(torch.stack(losses).mean()) if losses else float("nan")
 
 
-def take_gradients(stages: list[Stage], parts: list[tuple[Any, Any]]) -> None:
-    """Take a batch through all stages in this process: the reference for every other engine.
+def take_gradients(stages: list[Stage], micro_batches: list[tuple[Any, Any]]) -> None:
+    """Accumulate a batch's gradients through all stages in one process (reference implementation).
 
     Args:
-        stages: Of one network, in order.
-        parts: Inputs and targets of each micro-batch.
+        stages: The stages of one network, in order.
+        micro_batches: The inputs and targets of each micro-batch.
     """
-    for part, (inputs, targets) in enumerate(parts):
+    for micro_batch, (inputs, targets) in enumerate(micro_batches):
         hidden = inputs
         for stage in stages:
-            hidden = stage.forward(part, hidden)
+            hidden = stage.forward(micro_batch, hidden)
             if stage.route.has_loss:
-                stage.learn_head(part, targets)
-        arriving: dict[int, Tensor] = {}
+                stage.learn_head(micro_batch, targets)
+        incoming: dict[int, Tensor] = {}
         for stage in reversed(stages):
-            gradients: dict[int, Tensor | None] = dict(arriving)
+            gradients: dict[int, Tensor | None] = dict(incoming)
             if stage.route.has_loss:
-                gradients[stage.number] = None  # its own
-            arriving = {}
-            last = stage.route.follows
-            for loss in [*(one for one in gradients if one != last), last]:
-                found = stage.back(part, loss, gradients[loss])
-                if found is not None:
-                    arriving[loss] = found
+                gradients[stage.number] = None  # this stage's own loss
+            incoming = {}
+            training_loss = stage.route.training_loss
+            for loss in [*(other for other in gradients if other != training_loss), training_loss]:
+                input_grad = stage.back(micro_batch, loss, gradients[loss])
+                if input_grad is not None:
+                    incoming[loss] = input_grad

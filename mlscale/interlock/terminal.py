@@ -17,35 +17,33 @@ if TYPE_CHECKING:
 
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize the numbers of a training run."""
+    """Summarize the final metrics and the stage partition of a training run."""
     if document["metrics"]:
-        yield metrics_table(document["metrics"])
+        yield metrics_table(document["metrics"], labels={"test_loss": "test loss"})
     protocol = document["protocol"]
     layers = ", ".join(map(str, protocol["layers_in_stages"]))
-    yield f"{protocol['strategy']}, layers in stages: {layers}"
+    yield f"{protocol['strategy']}, layers per stage: {layers}"
 
 
 def summarize_bench(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize a line for each strategy, and what it is worth."""
-    from mlscale.interlock.bench.report import costs_table, strategies_table
+    """Summarize each strategy's accuracy, speed and memory, and the recommendation."""
+    from mlscale.interlock.bench.report import build_plan_table, costs_table
 
     tables = document["tables"]
     if tables.get("strategies"):
-        yield short_table(strategies_table(tables["strategies"]))
-        if tables.get("costs"):  # older results have none
+        yield short_table(build_plan_table(tables["strategies"]))
+        if tables.get("costs"):  # missing in older results
             yield short_table(costs_table(tables["costs"]))
         for name, sentence in tables["found"].items():
             yield to_plain_text(f"{name}: {sentence}")
         if tables.get("answer"):
-            yield to_plain_text(f"worth leaving 1F1B? {tables['answer']}")
+            yield to_plain_text(f"recommendation (vs. 1F1B): {tables['answer']}")
 
 
 def summarize_plan(document: Document) -> Iterator[SummaryBlock]:
-    """Summarize a line for each strategy and number of micro-batches."""
-    from mlscale.interlock.plan.run import strategies_table
+    """Summarize the predicted throughput by strategy and number of micro-batches."""
+    from mlscale.interlock.plan.run import build_plan_table
 
-    yield short_table(strategies_table(document["tables"]["strategies"]))
-    yield (
-        "time: for a batch, in forward passes of it through one stage; 1F1B from: micro-batches "
-        "from which on an ordinary pipeline is as fast"
-    )
+    yield short_table(build_plan_table(document["tables"]["strategies"]))
+    yield "time: per batch, in units of one stage's forward pass; util.: stage utilization"
+    yield "1F1B break-even: micro-batches from which a 1F1B pipeline is at least as fast"

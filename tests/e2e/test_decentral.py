@@ -27,11 +27,11 @@ from mlscale.core.metrics_log import read_records
 from mlscale.core.runs import Run
 from mlscale.core.tasks.base import evaluate
 from mlscale.core.tasks.registry import make_task
-from mlscale.decentral.exchange.flat import Layout
+from mlscale.decentral.exchange.flat import ParameterLayout
 from mlscale.decentral.training import run as train
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.engines import processes
-from mlscale.decentral.training.setup import make_setup
+from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
     import subprocess
@@ -108,7 +108,7 @@ def test_processes_and_a_simulation_come_to_the_same_parameters(
 def test_a_complete_graph_is_training_with_the_large_batch(engine: str, tmp_path: Path) -> None:
     config = TrainConfig(graph="complete", gpus=4, epochs=2, batch=32, engine=engine)  # type: ignore[arg-type]
     mixed_NP = trained(config, tmp_path / "run")
-    setup = make_setup(config)
+    setup = build_training_setup(config)
     model = setup.task.make_model(config.seed)
     optimizer = torch.optim.SGD(
         model.parameters(), lr=0.1, momentum=config.momentum, weight_decay=config.weight_decay
@@ -122,7 +122,7 @@ def test_a_complete_graph_is_training_with_the_large_batch(engine: str, tmp_path
             output = model(torch.cat([x_B for x_B, _ in taken]))
             setup.task.loss(output, torch.cat([y_B for _, y_B in taken])).backward()
             optimizer.step()
-    single_P = Layout.of(model).flatten(model)
+    single_P = ParameterLayout.from_model(model).flatten(model)
     assert torch.allclose(mixed_NP, single_P.expand_as(mixed_NP), atol=1e-5)
 
 
@@ -286,7 +286,8 @@ def test_checkpoints_outlive_a_divergence(tmp_path: Path, monkeypatch: pytest.Mo
 
     config = TrainConfig(gpus=2, epochs=5, batch=64, engine="simulate")
     monkeypatch.setattr(
-        "mlscale.decentral.training.setup.Setup.lr", lambda self, step: 0.1 if step < 25 else 1e30
+        "mlscale.decentral.training.setup.TrainingSetup.lr",
+        lambda self, step: 0.1 if step < 25 else 1e30,
     )
     run_ = Run("decentral.train", config, tmp_path / "run")
     with pytest.raises(WorkFailed, match="training diverged") as raised:
@@ -300,7 +301,7 @@ def test_a_rank_that_cannot_begin_is_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(processes, "WORK", "mlscale.decentral.no_such_module:work")
+    monkeypatch.setattr(processes, "WORKER_ENTRY_POINT", "mlscale.decentral.no_such_module:work")
     for more in ([], ["--on-failure", "continue"]):
         arguments = ["decentral", "train", "--gpus", "2", *more, "--out", f"run{len(more)}"]
         assert main.run_command(arguments) == 1
@@ -381,7 +382,7 @@ def test_mean_parameters_are_the_mean_of_replicas(tmp_path: Path) -> None:
     config = TrainConfig(gpus=3, epochs=1, batch=64, graph="ring", engine="simulate")
     x_NP = trained(config, tmp_path / "run")
     model = load_file(tmp_path / "run" / "model.safetensors")
-    layout = Layout.of(make_task("digits").make_model(0))
+    layout = ParameterLayout.from_model(make_task("digits").make_model(0))
     mean_P = torch.cat([model[name].flatten() for name in layout.names])
     expected_P = x_NP.double().mean(dim=0).float()
     assert np.abs((mean_P - expected_P).numpy()).max() < 1e-7

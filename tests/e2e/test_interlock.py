@@ -12,7 +12,7 @@ import pytest
 from runner import TIMEOUT_S, child_pids, run_mlscale, start_mlscale, wait_until
 from safetensors.numpy import load_file
 
-from mlscale.interlock.training.run import Observer
+from mlscale.interlock.training.observer import PipelineEvaluator
 
 pytestmark = pytest.mark.slow
 TINY = ("train", "--preset", "tiny")
@@ -70,14 +70,14 @@ def test_stages_wait_for_slow_evaluation(
     tmp_path: Path, here, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Evaluation reads the stages' checkpoints, and only the last two are kept."""
-    load = Observer.load
+    load = PipelineEvaluator.load
 
-    def load_late(self: Observer, epoch: int) -> None:
+    def load_late(self: PipelineEvaluator, epoch: int) -> None:
         if epoch == 1:
             time.sleep(2)  # long enough for the stages to finish all epochs unless they wait
         load(self, epoch)
 
-    monkeypatch.setattr(Observer, "load", load_late)
+    monkeypatch.setattr(PipelineEvaluator, "load", load_late)
     (tmp_path / "text").mkdir()
     (tmp_path / "text" / "fox.txt").write_text("the quick brown fox jumps over the dog\n" * 200)
     task = ("--task", "text-gpt", "--data-dir", "text", "--max-train", "4", "--batch", "4")

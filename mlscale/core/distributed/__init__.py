@@ -1,6 +1,6 @@
 """Rendezvous, agreement and failure detection for synchronous training over torch.distributed."""
 
-from mlscale.core.distributed.launch import backend_for, join_world
+from mlscale.core.distributed.launch import get_backend, join_world
 from mlscale.core.distributed.monitor import (
     LateRankError,
     LostRankError,
@@ -15,6 +15,6 @@ __all__ = [
     "MissingRankError",
     "RankMonitor",
     "Session",
-    "backend_for",
+    "get_backend",
     "join_world",
 ]

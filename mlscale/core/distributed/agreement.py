@@ -1,4 +1,4 @@
-"""What all ranks must agree on before the first step, and errors that name the difference."""
+"""Check that all ranks have the same versions, settings and inputs before the first step."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PER_HOST_SETTINGS = frozenset(
 """Settings that do not change what is computed. The content of `data_dir` is checked as input."""
 ANY_PATH = "PATH"
 """Replaces a path in the compared settings. The file's content is checked as input."""
-MAX_LISTED = 4
+MAX_LISTED_INPUTS = 4
 
 
 def get_shared_settings(config: DataclassInstance, **overrides: Any) -> dict[str, Any]:
@@ -88,10 +88,14 @@ def check_inputs(inputs: Sequence[Sequence[Sequence[str]]], names: Sequence[str]
         missing = _find_unmatched(inputs[0], rank_inputs)
         if unmatched or missing:
             listed = unmatched or [f"{input_name} (not read)" for input_name in missing]
-            more = f" and {len(listed) - MAX_LISTED:,} more" if len(listed) > MAX_LISTED else ""
+            more = (
+                f" and {len(listed) - MAX_LISTED_INPUTS:,} more"
+                if len(listed) > MAX_LISTED_INPUTS
+                else ""
+            )
             raise UserError(
                 f"the inputs of {name} differ from those of {names[0]}: "
-                f"{', '.join(listed[:MAX_LISTED])}{more}",
+                f"{', '.join(listed[:MAX_LISTED_INPUTS])}{more}",
                 "copy the same files to every machine; their paths may differ",
             )
 

@@ -1,4 +1,4 @@
-"""Join the other ranks of a torchrun launch, and turn their failures into one clear error."""
+"""Join the process group of a torchrun launch, and report a rank's failure as one clear error."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import PrefixStore, TCPStore
 from mlscale.core.distributed.agreement import check_launches, describe_launch
 from mlscale.core.distributed.monitor import MissingRankError, RankMonitor, is_transport_error
 from mlscale.core.distributed.network import (
-    INTERFACE_VARIABLE,
+    GLOO_INTERFACE_ENV_VAR,
     choose_interface,
     get_source_address,
 )
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from mlscale.core.torchrun import World
 
 STARTUP_REPORT_TIMEOUT_S = 30.0
-"""How long a rank that failed before the rendezvous waits for rank 0, to tell it why."""
+"""How long a rank that failed before the rendezvous waits for rank 0 to report its error."""
 
 _join_started = threading.Event()
 
@@ -84,22 +84,22 @@ def join_world(
         session.device = "cpu" if "cpu" in session.all_gather(device) else device
         _init_process_group(session)
         yield session
-    # Not after a failure: the other ranks may be gone.
+    # Not after a failure: the other ranks may have exited.
     with contextlib.suppress(TimeoutError):
         call_with_timeout(dist.destroy_process_group, timeout_s)
 
 
-def backend_for(device: str) -> str:
+def get_backend(device: str) -> str:
     """Return the process group backend that supports tensors on a device and on the CPU."""
     return "cpu:gloo,cuda:nccl" if device.startswith("cuda") else "gloo"
 
 
 def report_startup_failure(world: World, error: MlscaleError) -> None:
-    """Tell the other ranks why this one will not join, so that they do not wait for the timeout."""
+    """Publish a startup error, so that the other ranks do not wait for the rendezvous timeout."""
     if _join_started.is_set():  # `join_world` has published the failure
         return
     with contextlib.suppress(OSError, MlscaleError, StoreUnreachableError):
-        # Fail at once if the store is gone: torch would keep retrying.
+        # Fail immediately if the store has shut down: torch would keep retrying.
         socket.create_connection(_get_store_address(), FAILURE_TIMEOUT_S).close()
         timeout_s = STARTUP_REPORT_TIMEOUT_S
         session = Session(_connect(world, timeout_s), world, timeout_s)
@@ -112,7 +112,7 @@ def explain_missing_rank(session: Session, error: MissingRankError) -> MlscaleEr
     world, rank = session.world, error.rank
     if rank is None and world.size == 2:
         rank = 1 - world.rank
-    message = error.said if rank is None else error.describe(session.describe_rank(rank))
+    message = error.message if rank is None else error.describe(session.describe_rank(rank))
     return session.report_failure(ReportedFailure(message, error.hint))
 
 
@@ -148,14 +148,16 @@ def _init_process_group(session: Session) -> None:
     world = session.world
     if world.size > world.local_size:
         addresses = session.all_gather(get_source_address(_get_store_address()[0]))
-        interface = os.environ.get(INTERFACE_VARIABLE) or choose_interface(addresses, world.rank)
+        interface = os.environ.get(GLOO_INTERFACE_ENV_VAR) or choose_interface(
+            addresses, world.rank
+        )
         if interface:
-            os.environ[INTERFACE_VARIABLE] = interface
+            os.environ[GLOO_INTERFACE_ENV_VAR] = interface
     # A separate connection, which gloo's blocking calls do not share with the session.
     store = PrefixStore(f"{session.prefix}/group", _connect(world, session.timeout_s))
     initialize = functools.partial(
         dist.init_process_group,
-        backend_for(session.device),
+        get_backend(session.device),
         store=store,
         rank=world.rank,
         world_size=world.size,
@@ -167,11 +169,12 @@ def _init_process_group(session: Session) -> None:
     except StoreUnreachableError:
         raise
     except (RuntimeError, TimeoutError) as error:
-        interface = os.environ.get(INTERFACE_VARIABLE)
+        interface = os.environ.get(GLOO_INTERFACE_ENV_VAR)
         via = f"interface {interface}" if interface else "the address of its host name"
         raise WorkFailed(
             f"cannot connect to the other ranks via {via}: {one_line(error)}",
-            f"on each machine, set {INTERFACE_VARIABLE} to the interface that reaches the others, "
+            f"on each machine, set {GLOO_INTERFACE_ENV_VAR} to the interface that reaches the "
+            "others, "
             "and allow TCP connections between the machines on all ports",
         ) from error
 
@@ -201,15 +204,15 @@ def _publish_failures(session: Session) -> Iterator[None]:
             if shares_terminal_with_rank_0 and missing.rank != 0:
                 raise ToldElsewhereError(cause.message) from None
             raise cause from None
-        own = _attribute_to_rank(session, error)
-        is_first = session.report_failure(own) is own
+        attributed = _attribute_to_rank(session, error)
+        is_first = session.report_failure(attributed) is attributed
         if shares_terminal_with_rank_0 and isinstance(error, WorkFailed) and not is_first:
             raise ToldElsewhereError(error.message) from None  # e.g. a NaN loss on all ranks
         raise
 
 
 def as_missing_rank(world: World, error: BaseException) -> MissingRankError | None:
-    """Return which rank is missing if an error comes from a failed exchange, else None."""
+    """Convert a communication error to a `MissingRankError`. Return None for any other error."""
     if isinstance(error, MissingRankError):
         return error
     if isinstance(error, RuntimeError) and is_transport_error(error):

@@ -25,36 +25,33 @@ if TYPE_CHECKING:
 
     from torch._C._distributed_c10d import Store
 
-KEY = "mlscale/gave-up"
-TRANSPORT_ERROR = re.compile("gloo|NCCL|Connection (closed|reset)|ProcessGroup")
+REPORT_KEY_PREFIX = "mlscale/gave-up"
+TRANSPORT_ERROR_PATTERN = re.compile("gloo|NCCL|Connection (closed|reset)|ProcessGroup")
 """Matches torch's errors about a failed exchange, which have no exception type of their own."""
-TIMED_OUT = re.compile("timed? ?out", re.IGNORECASE)
-"""What torch's backends say of a wait that took too long, and of nothing else."""
-GRACE_S = 5.0
-"""Others give up about when this rank does: their waits began within a step of each other."""
-LAST_GRACE_S = 1.0
-"""The last one has no longer, when all others have given up: it is the one that is late."""
-CLOSED_GRACE_S = 1.0
-"""A rank that gives up closes its connections a moment before it can report."""
+TIMEOUT_ERROR_PATTERN = re.compile("timed? ?out", re.IGNORECASE)
+"""Matches the timeout errors of the torch.distributed backends, and no other errors."""
+REPORT_GRACE_S = 5.0
+"""Wait for other ranks' timeout reports. Their waits started within one step of this rank's."""
+LAST_REPORT_GRACE_S = 1.0
+"""Shorter wait for the last report: once all other ranks have reported, that rank is stalled."""
+CLOSED_CONNECTION_GRACE_S = 1.0
+"""Wait for a peer's report: a rank that times out closes its connections before it reports."""
 
-_report_prefix: str | None = KEY
+_report_prefix: str | None = REPORT_KEY_PREFIX
 """Key prefix of the reports. None while the ranks agree on a new one."""
 
 
 def is_transport_error(error: RuntimeError) -> bool:
     """Return whether an error comes from a failed exchange between ranks."""
-    return TRANSPORT_ERROR.search(str(error)) is not None
+    return TRANSPORT_ERROR_PATTERN.search(str(error)) is not None
 
 
 class MissingRankError(WorkFailed):
-    """Nothing came from another rank.
-
-    Args:
-        rank: Which; None where only that one of all is missing.
+    """Communication failed because another rank exited or timed out.
 
     Attributes:
         rank: The missing rank, or None if it is unknown.
-        said: What is the matter with that rank.
+        said: The original error message.
     """
 
     def __init__(self, rank: int | None) -> None:
@@ -62,7 +59,7 @@ class MissingRankError(WorkFailed):
         self.said = self.describe("another rank" if rank is None else f"rank {rank}")
         super().__init__(self.said)
 
-    def describe(self, which: str) -> str:
+    def describe(self, rank_name: str) -> str:
         """Return the error message, given the name of the missing rank."""
         raise NotImplementedError
 
@@ -72,37 +69,33 @@ class MissingRankError(WorkFailed):
 
 
 class LostRankError(MissingRankError):
-    """Another rank is gone: its process has ended."""
+    """Another rank's process has exited."""
 
-    def describe(self, which: str) -> str:
+    def describe(self, rank_name: str) -> str:
         """Return the error message, given the name of the missing rank."""
-        return f"{which} is gone"
+        return f"{rank_name} has exited"
 
 
 class LateRankError(MissingRankError):
-    """Another rank is there, and sent nothing for as long as the process group waits."""
+    """Another rank is alive but sent nothing within the process group's timeout."""
 
-    def describe(self, which: str) -> str:
+    def describe(self, rank_name: str) -> str:
         """Return the error message, given the name of the missing rank."""
-        return f"{which} is late: the others waited for it until the time limit"
+        return f"{rank_name} timed out: it did not respond within the process group timeout"
 
 
 class RankMonitor:
-    """Finds out which rank all wait for.
-
-    Args:
-        rank: The own.
-        num_ranks: N.
+    """Identifies the rank that caused a failed exchange.
 
     Attributes:
-        begun: Exchanges that this rank has begun.
-        late_hint: What to do about ranks that are late.
+        begun: The number of exchanges that this rank has started.
+        late_hint: The hint to attach to a `LateRankError`.
     """
 
     def __init__(self, rank: int, num_ranks: int) -> None:
-        self._rank, self._all = rank, range(num_ranks)
+        self._rank, self._ranks = rank, range(num_ranks)
         self.begun = 0
-        self.late_hint: str | None = None
+        self.timeout_hint: str | None = None
 
     def renew_report_keys(self, device: torch.device) -> None:
         """Agree on new store keys for the reports of all monitors. All ranks must call this.
@@ -119,16 +112,16 @@ class RankMonitor:
         global _report_prefix
         _report_prefix = None
         nonce = torch.tensor([secrets.randbits(62)], device=device)
-        with self.watching():
+        with self.watch():
             dist.all_reduce(nonce, op=dist.ReduceOp.MAX)
-        _report_prefix = f"{KEY}/{int(nonce)}"
+        _report_prefix = f"{REPORT_KEY_PREFIX}/{int(nonce)}"
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        """Say who is missing where an exchange of all ranks in the block fails.
+    def watch(self) -> Iterator[None]:
+        """Convert a failed collective in the block to an error that names the missing rank.
 
         Raises:
-            MissingRankError: A rank is gone or late.
+            MissingRankError: A rank has exited or timed out.
         """
         try:
             yield
@@ -136,77 +129,81 @@ class RankMonitor:
             raise self.missing(error) from None
 
     def missing(self, error: RuntimeError, peer: int | None = None) -> MissingRankError:
-        """Return who is missing after an exchange has failed.
+        """Identify the missing rank after a failed exchange.
 
         Args:
-            error: What torch says of it.
-            peer: With whom it was; None for all.
+            error: The error that torch.distributed raised.
+            peer: The other rank of a point-to-point operation, or None for a collective.
         """
-        missing = self._missing(error, peer)
+        missing = self._diagnose(error, peer)
         if isinstance(missing, LateRankError):
-            missing.hint = self.late_hint
+            missing.hint = self.timeout_hint
         return missing
 
-    def _missing(self, error: RuntimeError, peer: int | None) -> MissingRankError:
-        is_late = has_waited = TIMED_OUT.search(str(error)) is not None
-        default_store = _store()
+    def _diagnose(self, error: RuntimeError, peer: int | None) -> MissingRankError:
+        is_late = has_waited = TIMEOUT_ERROR_PATTERN.search(str(error)) is not None
+        default_store = _get_default_store()
         if default_store is None or _report_prefix is None:
             return LateRankError(peer) if is_late else LostRankError(peer)
         store = BoundedStore(default_store, FAILURE_TIMEOUT_S)
         try:
             if not is_late:
-                ranks = self._all if peer is None else [peer]
-                reports = self._collect(store, ranks, CLOSED_GRACE_S, 1).values()
+                ranks = self._ranks if peer is None else [peer]
+                reports = self._collect_reports(store, ranks, CLOSED_CONNECTION_GRACE_S, 1).values()
                 lost = next((item["lost"] for item in reports if "lost" in item), peer)
                 is_late = any("begun" in report for report in reports)
             if not is_late:
-                self._report(store, {"lost": lost})
+                self._write_report(store, {"lost": lost})
                 return LostRankError(lost)
-            self._report(store, {"begun": self.begun, "has_waited": has_waited})
-            by_rank = self._collect(store, self._all, GRACE_S, len(self._all))
+            self._write_report(store, {"begun": self.begun, "has_waited": has_waited})
+            by_rank = self._collect_reports(store, self._ranks, REPORT_GRACE_S, len(self._ranks))
         except RuntimeError:  # the store is unreachable
             return LateRankError(peer) if is_late else LostRankError(peer)
-        return LateRankError(_last(self._all, by_rank, peer))
+        return LateRankError(_find_straggler(self._ranks, by_rank, peer))
 
-    def _report(self, store: BoundedStore, report: dict[str, int | None]) -> None:
+    def _write_report(self, store: BoundedStore, report: dict[str, int | None]) -> None:
         store.set(f"{_report_prefix}/{self._rank}", json.dumps(report))
 
-    def _collect(
-        self, store: BoundedStore, ranks: Iterable[int], grace_s: float, enough: int
+    def _collect_reports(
+        self, store: BoundedStore, ranks: Iterable[int], grace_s: float, num_expected: int
     ) -> dict[int, dict[str, Any]]:
-        """Return the reports by rank, once there are enough or the grace period has ended."""
+        """Return the reports by rank, once `num_expected` have arrived or the grace period ends."""
         reports: dict[int, dict[str, Any]] = {}
-        until_s = time.monotonic() + grace_s
+        deadline_s = time.monotonic() + grace_s
         while True:
             for rank in ranks:
                 if rank not in reports and (report := store.get(f"{_report_prefix}/{rank}")):
                     reports[rank] = json.loads(report)
-            if len(reports) == enough - 1 > 0:
-                until_s = min(until_s, time.monotonic() + LAST_GRACE_S)
-            if len(reports) >= enough or time.monotonic() >= until_s:
+            if len(reports) == num_expected - 1 > 0:
+                deadline_s = min(deadline_s, time.monotonic() + LAST_REPORT_GRACE_S)
+            if len(reports) >= num_expected or time.monotonic() >= deadline_s:
                 return reports
             time.sleep(POLL_INTERVAL_S)
 
 
-def _last(ranks: Iterable[int], reports: dict[int, dict[str, Any]], peer: int | None) -> int | None:
-    """Return who is behind all others: who reported nothing, else who began the least.
+def _find_straggler(
+    ranks: Iterable[int], reports: dict[int, dict[str, Any]], peer: int | None
+) -> int | None:
+    """Return the straggler: a rank without a report, or else the one with the fewest exchanges.
 
-    Of those that began as few, it is who came when the others had waited until the time limit.
+    On a tie, it is the rank that arrived after the others had already timed out.
     """
     silent = [rank for rank in ranks if rank not in reports]
     if silent:
         return silent[0]
-    begun = {
-        rank: (one["begun"], one["has_waited"]) for rank, one in reports.items() if "begun" in one
+    progress = {
+        rank: (report["begun"], report["has_waited"])
+        for rank, report in reports.items()
+        if "begun" in report
     }
-    fewest = min(begun, key=lambda rank: begun[rank])
-    return fewest if begun[fewest] < max(begun.values()) else peer
+    slowest = min(progress, key=lambda rank: progress[rank])
+    return slowest if progress[slowest] < max(progress.values()) else peer
 
 
-def _store() -> Store | None:
-    """Return the store that the process group met by; None without one."""
+def _get_default_store() -> Store | None:
+    """Return the default process group's rendezvous store, or None if it is unavailable."""
     try:
         store: Store = dist.distributed_c10d._get_default_store()
-    except (AttributeError, ValueError):  # torch keeps it to itself and may rename it
+    except (AttributeError, ValueError):  # a private torch API, which may be renamed
         return None
     return store

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
+GLOO_INTERFACE_ENV_VAR = "GLOO_SOCKET_IFNAME"
 SIOCGIFADDR = 0x8915  # from <linux/sockios.h>
 
 

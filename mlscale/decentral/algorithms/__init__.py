@@ -1,1 +1,1 @@
-"""How replicas descend and mix: one small file for each algorithm over the same parts."""
+"""Decentralized optimization algorithms, built on a common `Algorithm` interface."""

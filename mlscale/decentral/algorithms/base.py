@@ -1,8 +1,8 @@
-"""What all algorithms share: when they are called, and what of them a checkpoint keeps.
+"""The base class of decentralized algorithms: training step hooks and checkpoint state.
 
-In a training step the trainer calls `before`, computes gradients, calls `gradient` and `settle`,
-lets the optimizer change the parameters, and calls `after`. Everything is in place on flat
-parameters (..., P): of one replica in a process, of all in a simulation.
+In each step, the trainer calls `before_forward`, computes gradients, calls `transform_gradient` and
+`before_step`, steps the optimizer, and calls `after_step`. All hooks operate in place on flat
+parameters (..., P): one replica's in a worker process, or all replicas' in a simulation.
 
 Shape letters: P parameters.
 """
@@ -15,65 +15,65 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.decentral.exchange.mixer import Mixer
-    from mlscale.decentral.graphs.mixing import Mixing
+    from mlscale.decentral.graphs.mixing import MixingMatrix
 
 
 class Algorithm:
-    """One way to descend and mix.
+    """A decentralized optimization algorithm, defined by hooks around the optimizer step.
 
     Args:
-        x: (..., P) the parameters, which the optimizer and this change in place.
-        mixer: Carries values between replicas.
+        x: (..., P) flat parameters, which the optimizer and the algorithm update in place.
+        mixer: Exchanges tensors between replicas.
 
     Attributes:
-        step: The training step, from 0, whose round of the graph is next.
+        step: The zero-based training step, which selects the next mixing matrix.
     """
 
     summary: ClassVar[str]
-    """One line for listings."""
-    needs_all: ClassVar[bool] = False
-    """Whether none may fall out: a step takes the mean of all, or its state counts on them."""
-    own_momentum: ClassVar[bool] = False
-    """Whether it has a momentum of its own, so that the optimizer must be plain SGD."""
+    """One-line description for listings."""
+    requires_all_replicas: ClassVar[bool] = False
+    """Whether losing a replica is fatal, because of global averages or state that sums over all."""
+    has_builtin_momentum: ClassVar[bool] = False
+    """Whether the algorithm has built-in momentum, which requires plain SGD as the optimizer."""
     averages_gradients: ClassVar[bool] = False
-    """Whether the optimizer is given the mean gradient of all, so that replicas stay alike."""
-    adds_up: ClassVar[bool] = False
-    """Whether it keeps sums over many steps, which half precision is too coarse for."""
+    """Whether the optimizer receives the all-reduced gradient, which keeps replicas identical."""
+    needs_master_weights: ClassVar[bool] = False
+    """Whether state accumulates over many steps, which needs more than half precision."""
     period_steps: ClassVar[int] = 1
-    """Steps after which replicas exchange anything, unless set otherwise."""
-    takes_means: ClassVar[bool] = False
-    """Whether it takes the mean of all in every so many steps, which users may choose."""
+    """Default number of steps between communications."""
+    uses_global_average: ClassVar[bool] = False
+    """Whether the algorithm takes a global average every `inner_steps` steps."""
     vectors_per_step: ClassVar[float] = 1.0
-    """How many times the parameters every neighbor is sent in a step."""
+    """Number of parameter-sized vectors sent to each neighbor per step."""
 
     def __init__(self, x: Tensor, mixer: Mixer) -> None:
         self.x, self.mixer = x, mixer
         self.step = 0
 
     @classmethod
-    def prepared(cls, mixing: Mixing) -> Mixing:
-        """Return the weights that this algorithm uses in place of those of a round."""
+    def prepare_mixing(cls, mixing: MixingMatrix) -> MixingMatrix:
+        """Return the mixing matrix that this algorithm uses in place of the topology's."""
         return mixing
 
-    def before(self) -> None:
-        """Do what comes before the gradient."""
+    def before_forward(self) -> None:
+        """Run before the forward pass."""
 
-    def gradient(self, g: Tensor) -> None:
-        """Turn the gradient (..., P) into the one that the optimizer is given, in place."""
+    def transform_gradient(self, g: Tensor) -> None:
+        """Transform the gradient (..., P) in place before the optimizer uses it."""
 
-    def settle(self) -> None:
-        """Finish what comes before the optimizer's step, the gradient being there."""
+    def before_step(self) -> None:
+        """Run after the backward pass, immediately before the optimizer step."""
 
-    def after(self, lr: float) -> None:
-        """Mix; the optimizer has just changed the parameters by a step of this size."""
+    def after_step(self, lr: float) -> None:
+        """Mix the parameters after an optimizer step with learning rate `lr`."""
         raise NotImplementedError
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Return what a checkpoint keeps: tensors (..., P) or (..., 1), the parameters apart."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the algorithm's state tensors, (..., P) or (..., 1), excluding the parameters."""
         return {}
 
-    def load(self, tensors: dict[str, Tensor], step: int) -> None:
-        """Put back what `tensors` gave, at the step it was asked at."""
+    def load_state_dict(self, tensors: dict[str, Tensor], step: int) -> None:
+        """Restore the result of `state_dict`, which was saved at the given step."""
         self.step = step
-        for name, own in self.tensors().items():
-            own.copy_(tensors[name])
+        for name, tensor in self.state_dict().items():
+            tensor.copy_(tensors[name])

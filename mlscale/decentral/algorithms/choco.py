@@ -1,4 +1,4 @@
-"""CHOCO-SGD: gossip of compressed differences, whose errors feed back."""
+"""CHOCO-SGD: gossip with compressed differences and error feedback."""
 
 from __future__ import annotations
 
@@ -14,43 +14,43 @@ if TYPE_CHECKING:
 
 
 class Choco(Algorithm):
-    """Sends how a replica differs from what the others hold of it, in a shorter form.
+    """CHOCO-SGD: sends the compressed difference between a replica and its public copy x^.
 
-    h = x - lr g; q = Q(h - x^), x^ += q everywhere; x+ = h + c (sum_j w_ij x^_j - x^_i). What is
-    lost in q is still in the next difference. The sum is kept up by what comes, so no replica
-    stores its neighbors' copies, and the weights must stay the same from step to step.
+    h = x - lr g; q = Q(h - x^); x^ += q on all ranks; x+ = h + c (sum_j w_ij x^_j - x^_i). The
+    compression error remains in the next difference. The weighted sum is updated incrementally, so
+    no replica stores its neighbors' copies, but the mixing matrix must be static.
 
     Args:
-        x: (..., P) the parameters.
-        mixer: Carries values between replicas.
-        codec: The form, with the consensus step c.
+        x: (..., P) flat parameters.
+        mixer: Exchanges tensors between replicas.
+        codec: The compression operator Q, with its consensus step size c.
 
-    Source: Koloskova, Stich and Jaggi 2019, in the form that needs no copy of each neighbor.
+    Source: Koloskova, Stich and Jaggi 2019, memory-efficient variant.
     """
 
-    summary: ClassVar[str] = "compressed differences with error feedback (CHOCO-SGD)"
-    needs_all: ClassVar[bool] = True
-    adds_up: ClassVar[bool] = True
+    summary: ClassVar[str] = "compressed gossip with error feedback (CHOCO-SGD)"
+    requires_all_replicas: ClassVar[bool] = True
+    needs_master_weights: ClassVar[bool] = True
 
     def __init__(self, x: Tensor, mixer: Mixer, codec: Codec) -> None:
         super().__init__(x, mixer)
         self._codec = codec
-        self._own = x.clone()
+        self._public_copy = x.clone()
         self._average = x.clone()
 
-    def before(self) -> None:
-        """Begin from whole copies: the first exchange is not compressed."""
+    def before_forward(self) -> None:
+        """Initialize the neighbors' weighted average with one uncompressed exchange at step 0."""
         if self.step == 0:
             self.mixer.average(self.x, self.step, into=self._average)
 
-    def after(self, lr: float) -> None:
-        """Exchange differences and move towards the average of the copies."""
-        q, wait = self.mixer.start_encoded(self.x - self._own, self.step, self._codec)
-        self._own.add_(q)
+    def after_step(self, lr: float) -> None:
+        """Exchange compressed differences, and move toward the average of the public copies."""
+        q, wait = self.mixer.start_encoded(self.x - self._public_copy, self.step, self._codec)
+        self._public_copy.add_(q)
         self._average.add_(wait())
-        self.x.add_(self._average - self._own, alpha=self._codec.consensus_step)
+        self.x.add_(self._average - self._public_copy, alpha=self._codec.consensus_step)
         self.step += 1
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Return the copy that the others hold and the average of theirs."""
-        return {"own": self._own, "average": self._average}
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return this replica's public copy and the weighted average of all neighbors' copies."""
+        return {"own": self._public_copy, "average": self._average}

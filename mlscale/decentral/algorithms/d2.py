@@ -1,4 +1,4 @@
-"""D2: cancels the differences between replicas' data by their last steps."""
+"""D2: decentralized training that corrects for heterogeneous data using the previous step."""
 
 from __future__ import annotations
 
@@ -13,34 +13,35 @@ if TYPE_CHECKING:
 
 
 class D2(Algorithm):
-    """Adds what the last step had moved before mixing and takes away where it led.
+    """D2: corrects each update with the previous iterate and gradient before mixing.
 
-    x+ = W (2 x - x- - lr (g - g-)), the first step adapt-then-combine. With h = x - lr g that is
-    W (h + x - h-), which holds for any optimizer. Needs symmetric W, no eigenvalue below -1/3.
+    x+ = W (2 x - x- - lr (g - g-)), with adapt-then-combine as the first step. With h = x - lr g,
+    this equals W (h + x - h-), which works with any optimizer. W must be symmetric, with no
+    eigenvalue below -1/3.
 
     Source: Tang et al. 2018.
     """
 
-    summary: ClassVar[str] = "for replicas with different data, symmetric graphs (D2)"
-    needs_all: ClassVar[bool] = True
-    adds_up: ClassVar[bool] = True
+    summary: ClassVar[str] = "corrects for non-IID data; needs a symmetric topology (D2)"
+    requires_all_replicas: ClassVar[bool] = True
+    needs_master_weights: ClassVar[bool] = True
 
     def __init__(self, x: Tensor, mixer: Mixer) -> None:
         super().__init__(x, mixer)
-        self._before = x.clone()
+        self._x_before = x.clone()
         self._stepped = x.clone()  # so that the first step is adapt-then-combine
 
-    def before(self) -> None:
-        """Keep where this step begins."""
-        self._before.copy_(self.x)
+    def before_forward(self) -> None:
+        """Save the parameters at the start of the step."""
+        self._x_before.copy_(self.x)
 
-    def after(self, lr: float) -> None:
-        """Correct the step by the last one, and mix."""
-        corrected = self._before.sub_(self._stepped).add_(self.x)
+    def after_step(self, lr: float) -> None:
+        """Apply the D2 correction from the previous step, and mix."""
+        corrected = self._x_before.sub_(self._stepped).add_(self.x)
         self._stepped.copy_(self.x)
         self.mixer.average(corrected, self.step, into=self.x)
         self.step += 1
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Return where the last step led before mixing."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the previous step's parameters before mixing."""
         return {"stepped": self._stepped}

@@ -1,4 +1,4 @@
-"""Decentralized SGD in both orders of stepping and averaging, and all-reduce, the baseline."""
+"""Decentralized SGD (adapt-then-combine and D-PSGD), and the all-reduce baseline."""
 
 from __future__ import annotations
 
@@ -9,59 +9,59 @@ from mlscale.decentral.algorithms.base import Algorithm
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from mlscale.decentral.exchange.mixer import Wait
+    from mlscale.decentral.exchange.mixer import ExchangeHandle
 
 
 class AdaptThenCombine(Algorithm):
-    """Steps, then averages with the neighbors.
+    """Adapt-then-combine (ATC): takes an optimizer step, then averages with the neighbors.
 
     Source: Cattivelli and Sayed 2010, the ATC form of diffusion; x <- W (x - lr g).
     """
 
-    summary: ClassVar[str] = "step, then average with the neighbours"
+    summary: ClassVar[str] = "optimizer step, then gossip (adapt-then-combine)"
 
-    def after(self, lr: float) -> None:
-        """Take the neighbors' average."""
+    def after_step(self, lr: float) -> None:
+        """Replace the parameters with the weighted average over the neighbors."""
         self.mixer.average(self.x, self.step, into=self.x)
         self.step += 1
 
 
 class CombineWhileAdapt(Algorithm):
-    """Averages the parameters while the gradient is computed at them.
+    """D-PSGD: overlaps gossip with the gradient computation.
 
-    The optimizer steps from the average, with the gradient of before it. Weight decay, where the
-    optimizer has it, is therefore that of the average.
+    The optimizer steps from the averaged parameters, using the gradient from before averaging.
+    Weight decay therefore applies to the averaged parameters.
 
     Source: Lian et al. 2017; x <- W x - lr g(x).
     """
 
-    summary: ClassVar[str] = "average while the gradient is computed, then step (D-PSGD)"
+    summary: ClassVar[str] = "gossip overlapped with the gradient computation (D-PSGD)"
 
-    def before(self) -> None:
-        """Begin the exchange, which the gradient hides."""
-        self._wait: Wait = self.mixer.start(self.x, self.step)
+    def before_forward(self) -> None:
+        """Start the exchange, so that it overlaps with the forward and backward passes."""
+        self._wait: ExchangeHandle = self.mixer.start(self.x, self.step)
 
-    def settle(self) -> None:
-        """Take the neighbors' average."""
+    def before_step(self) -> None:
+        """Wait for the exchange, and replace the parameters with the weighted average."""
         self._wait(into=self.x)
 
-    def after(self, lr: float) -> None:
-        """Count the step."""
+    def after_step(self, lr: float) -> None:
+        """Advance the step counter."""
         self.step += 1
 
 
 class AllReduce(Algorithm):
-    """Large-batch SGD; no graph is used."""
+    """Synchronous data-parallel SGD with all-reduced gradients. It uses no topology."""
 
-    summary: ClassVar[str] = "centralised: the mean gradient of all (baseline)"
-    needs_all: ClassVar[bool] = True
+    summary: ClassVar[str] = "centralized baseline: all-reduced gradients"
+    requires_all_replicas: ClassVar[bool] = True
     averages_gradients: ClassVar[bool] = True
     vectors_per_step: ClassVar[float] = 0.0
 
-    def gradient(self, g: Tensor) -> None:
-        """Give the optimizer the mean gradient."""
+    def transform_gradient(self, g: Tensor) -> None:
+        """Replace the gradient with its mean over all replicas."""
         g.copy_(self.mixer.mean(g))
 
-    def after(self, lr: float) -> None:
-        """Do nothing: all have taken the same step."""
+    def after_step(self, lr: float) -> None:
+        """Advance the step counter. The replicas are already identical."""
         self.step += 1

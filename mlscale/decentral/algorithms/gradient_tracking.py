@@ -1,4 +1,4 @@
-"""Gradient tracking: replicas follow the mean gradient, so data may differ between them."""
+"""Gradient tracking: each replica tracks the global mean gradient, which handles non-IID data."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ if TYPE_CHECKING:
 
 
 class GradientTracking(Algorithm):
-    """Mixes estimates of the mean gradient beside the parameters.
+    """Gradient tracking: gossips an estimate y of the mean gradient along with the parameters.
 
     y+ = W y + g(x+) - g(x), from y = g; x+ = W (x - lr y).
 
     Source: Di Lorenzo and Scutari 2016; Nedic, Olshevsky and Shi 2017, in the ATC order for x.
     """
 
-    summary: ClassVar[str] = "replicas follow an estimate of the mean gradient"
-    needs_all: ClassVar[bool] = True
-    adds_up: ClassVar[bool] = True
+    summary: ClassVar[str] = "tracks the global mean gradient (gradient tracking)"
+    requires_all_replicas: ClassVar[bool] = True
+    needs_master_weights: ClassVar[bool] = True
     vectors_per_step: ClassVar[float] = 2.0
 
     def __init__(self, x: Tensor, mixer: Mixer) -> None:
@@ -30,19 +30,19 @@ class GradientTracking(Algorithm):
         self._tracked = x.new_zeros(x.shape)
         self._gradient = x.new_zeros(x.shape)
 
-    def gradient(self, g: Tensor) -> None:
-        """Give the optimizer the estimate in place of the gradient."""
-        if self.step:  # along the round that moved the parameters here
+    def transform_gradient(self, g: Tensor) -> None:
+        """Update the estimate of the mean gradient, and pass it to the optimizer."""
+        if self.step:  # use the mixing matrix of the previous parameter update
             self.mixer.average(self._tracked, self.step - 1, into=self._tracked)
         self._tracked.add_(g).sub_(self._gradient)
         self._gradient.copy_(g)
         g.copy_(self._tracked)
 
-    def after(self, lr: float) -> None:
-        """Mix the parameters."""
+    def after_step(self, lr: float) -> None:
+        """Average the parameters with the neighbors."""
         self.mixer.average(self.x, self.step, into=self.x)
         self.step += 1
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Return the estimate and the last gradient."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the tracked gradient estimate and the previous local gradient."""
         return {"tracked": self._tracked, "gradient": self._gradient}

@@ -1,4 +1,4 @@
-"""Local SGD and Gossip-PGA, which take the mean of all replicas in every so many steps."""
+"""Local SGD and Gossip-PGA, which periodically average the parameters of all replicas."""
 
 from __future__ import annotations
 
@@ -11,49 +11,46 @@ if TYPE_CHECKING:
 
     from mlscale.decentral.exchange.mixer import Mixer
 
-PERIOD_STEPS = 16
+DEFAULT_INNER_STEPS = 16
 
 
 class LocalSGD(Algorithm):
-    """Trains each replica on its own between the means; no graph is used.
-
-    Args:
-        x: (..., P) the parameters.
-        mixer: Carries values between replicas.
-        inner_steps: Steps from one mean to the next.
+    """Local SGD: trains replicas independently, with a global average every `inner_steps` steps.
 
     Source: Stich 2019.
     """
 
-    summary: ClassVar[str] = f"each on its own, the mean of all every {PERIOD_STEPS} steps"
-    period_steps: ClassVar[int] = PERIOD_STEPS
-    needs_all: ClassVar[bool] = True
-    takes_means: ClassVar[bool] = True
+    summary: ClassVar[str] = (
+        f"local training with a global average every {DEFAULT_INNER_STEPS} steps"
+    )
+    period_steps: ClassVar[int] = DEFAULT_INNER_STEPS
+    requires_all_replicas: ClassVar[bool] = True
+    uses_global_average: ClassVar[bool] = True
     vectors_per_step: ClassVar[float] = 0.0
 
-    def __init__(self, x: Tensor, mixer: Mixer, inner_steps: int = PERIOD_STEPS) -> None:
+    def __init__(self, x: Tensor, mixer: Mixer, inner_steps: int = DEFAULT_INNER_STEPS) -> None:
         super().__init__(x, mixer)
         self._inner_steps = inner_steps
 
-    def after(self, lr: float) -> None:
-        """Take everybody's average when it is due."""
+    def after_step(self, lr: float) -> None:
+        """Average the parameters of all replicas every `inner_steps` steps."""
         self.step += 1
         if self.step % self._inner_steps == 0:
             self.x.copy_(self.mixer.mean(self.x))
 
 
 class GossipPGA(LocalSGD):
-    """Adapt-then-combine between the means.
+    """Gossip-PGA: adapt-then-combine gossip with periodic global averaging.
 
     Source: Chen et al. 2021.
     """
 
-    summary: ClassVar[str] = f"gossip, and the mean of all every {PERIOD_STEPS} steps"
+    summary: ClassVar[str] = f"gossip with a global average every {DEFAULT_INNER_STEPS} steps"
     period_steps: ClassVar[int] = 1
     vectors_per_step: ClassVar[float] = 1.0
 
-    def after(self, lr: float) -> None:
-        """Take the neighbors' average, or everybody's."""
+    def after_step(self, lr: float) -> None:
+        """Average with the neighbors, or with all replicas every `inner_steps` steps."""
         if (self.step + 1) % self._inner_steps:
             self.mixer.average(self.x, self.step, into=self.x)
-        super().after(lr)
+        super().after_step(lr)

@@ -1,4 +1,4 @@
-"""Algorithms with a momentum of the mixed parameters: DecentLaM and QG-DSGDm."""
+"""DecentLaM and QG-DSGDm, whose momentum includes the parameter change from gossip."""
 
 from __future__ import annotations
 
@@ -11,68 +11,68 @@ if TYPE_CHECKING:
 
     from mlscale.decentral.exchange.mixer import Mixer
 
-BETA = 0.9
-MU = 0.9
+MOMENTUM_BETA = 0.9
+QUASI_GLOBAL_MU = 0.9
 
 
-class MomentumOfMixed(Algorithm):
-    """Keeps a momentum and where the step began, which the change by mixing is counted from."""
+class GossipMomentum(Algorithm):
+    """Base class that stores a momentum buffer and the parameters at the start of each step."""
 
-    own_momentum: ClassVar[bool] = True
-    adds_up: ClassVar[bool] = True
+    has_builtin_momentum: ClassVar[bool] = True
+    needs_master_weights: ClassVar[bool] = True
 
     def __init__(self, x: Tensor, mixer: Mixer) -> None:
         super().__init__(x, mixer)
         self._momentum = x.new_zeros(x.shape)
-        self._before = x.clone()
+        self._x_before = x.clone()
 
-    def gradient(self, g: Tensor) -> None:
-        """Keep where the step begins."""
-        self._before.copy_(self.x)
+    def transform_gradient(self, g: Tensor) -> None:
+        """Save the parameters before the optimizer step."""
+        self._x_before.copy_(self.x)
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Return the momentum."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the momentum buffer."""
         return {"momentum": self._momentum}
 
 
-class DecentLaM(MomentumOfMixed):
-    """Momentum of the change that a step and mixing make together.
+class DecentLaM(GossipMomentum):
+    """DecentLaM: applies momentum to the combined change from the optimizer step and gossip.
 
     m+ = beta m + (x - W (x - lr g)) / lr; x+ = x - lr m+. Stable with symmetric W only.
 
     Source: Yuan et al. 2021.
     """
 
-    summary: ClassVar[str] = "momentum without its bias, for symmetric graphs (DecentLaM)"
+    summary: ClassVar[str] = "bias-corrected momentum; needs a symmetric topology (DecentLaM)"
 
-    def after(self, lr: float) -> None:
-        """Mix, take up what changed, and go along the momentum instead."""
+    def after_step(self, lr: float) -> None:
+        """Mix, add the combined change to the momentum, and redo the step along the momentum."""
         mixed = self.mixer.average(self.x, self.step, into=self.x)
         if lr:
-            self._momentum.mul_(BETA).add_(self._before - mixed, alpha=1 / lr)
-        self.x.copy_(self._before).sub_(self._momentum, alpha=lr)
+            self._momentum.mul_(MOMENTUM_BETA).add_(self._x_before - mixed, alpha=1 / lr)
+        self.x.copy_(self._x_before).sub_(self._momentum, alpha=lr)
         self.step += 1
 
 
-class QuasiGlobalMomentum(MomentumOfMixed):
-    """Adapt-then-combine with a momentum of what changed after mixing.
+class QuasiGlobalMomentum(GossipMomentum):
+    """QG-DSGDm: adapt-then-combine with quasi-global momentum, estimated after mixing.
 
     x+ = W (x - lr (beta m + g)); m+ = mu m + (1 - mu) (x - x+) / lr.
 
     Source: Lin et al. 2021 (QG-DSGDm), with mu as in the authors' code.
     """
 
-    summary: ClassVar[str] = "momentum of the mixed parameters (QG-DSGDm)"
+    summary: ClassVar[str] = "quasi-global momentum (QG-DSGDm)"
 
-    def gradient(self, g: Tensor) -> None:
-        """Add the momentum."""
+    def transform_gradient(self, g: Tensor) -> None:
+        """Add the quasi-global momentum to the gradient."""
         super().gradient(g)
-        g.add_(self._momentum, alpha=BETA)
+        g.add_(self._momentum, alpha=MOMENTUM_BETA)
 
-    def after(self, lr: float) -> None:
-        """Mix, and take up what changed."""
+    def after_step(self, lr: float) -> None:
+        """Mix, and update the momentum from the parameter change."""
         self.mixer.average(self.x, self.step, into=self.x)
-        change = self._before.sub_(self.x)
+        change = self._x_before.sub_(self.x)
         if lr:
-            self._momentum.mul_(MU).add_(change, alpha=(1 - MU) / lr)
+            self._momentum.mul_(QUASI_GLOBAL_MU).add_(change, alpha=(1 - QUASI_GLOBAL_MU) / lr)
         self.step += 1

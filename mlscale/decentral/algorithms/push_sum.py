@@ -1,64 +1,63 @@
-"""Stochastic gradient push: a weight mixes along and takes the bias of directed graphs away."""
+"""Stochastic gradient push (SGP): push-sum weights remove the bias of directed graphs."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar
 
+import numpy as np
+
 from mlscale.decentral.algorithms.base import Algorithm
-from mlscale.decentral.graphs.mixing import Mixing
+from mlscale.decentral.graphs.mixing import MixingMatrix
 
 if TYPE_CHECKING:
-    import numpy as np
     from torch import Tensor
 
     from mlscale.decentral.exchange.mixer import Mixer
 
 
 class PushSum(Algorithm):
-    """Every replica splits its value evenly among those that receive it, and a weight with it.
+    """Stochastic gradient push: each replica splits a value and a weight among its out-neighbors.
 
-    The parameters are the values divided by the weights.
+    The de-biased parameters are the push-sum value divided by the push-sum weight.
 
     Source: Assran et al. 2019 (SGP).
     """
 
     summary: ClassVar[str] = "stochastic gradient push, for directed graphs (SGP)"
-    adds_up: ClassVar[bool] = True
+    needs_master_weights: ClassVar[bool] = True
 
     def __init__(self, x: Tensor, mixer: Mixer) -> None:
         super().__init__(x, mixer)
         self._pushed = x.clone()
         self._weight = x.new_ones((*x.shape[:-1], 1))
-        self._before = x.clone()
+        self._x_before = x.clone()
 
     @classmethod
-    def prepared(cls, mixing: Mixing) -> Mixing:
-        """Return the same edges with columns that sum to 1: a sender's share is even."""
-        counts = _count(mixing)
-        return Mixing(mixing.starts, mixing.sources_E, 1.0 / counts[mixing.sources_E])
+    def prepare_mixing(cls, mixing: MixingMatrix) -> MixingMatrix:
+        """Return a column-stochastic matrix with the same edges and uniform weights per sender."""
+        counts = _count_column_entries(mixing)
+        return MixingMatrix(mixing.starts, mixing.sources_E, 1.0 / counts[mixing.sources_E])
 
-    def before(self) -> None:
-        """Keep what the optimizer's change is counted from."""
-        self._before.copy_(self.x)
+    def before_forward(self) -> None:
+        """Save the parameters, to compute the optimizer's update later."""
+        self._x_before.copy_(self.x)
 
-    def after(self, lr: float) -> None:
-        """Push the stepped value and its weight."""
+    def after_step(self, lr: float) -> None:
+        """Add the update to the push-sum value, mix the value and weight, and de-bias."""
         import torch
 
-        self._pushed.add_(self.x.sub_(self._before))
-        both = torch.cat((self._pushed, self._weight), dim=-1)
-        mixed = self.mixer.average(both, self.step, into=both)
+        self._pushed.add_(self.x.sub_(self._x_before))
+        value_and_weight = torch.cat((self._pushed, self._weight), dim=-1)
+        mixed = self.mixer.average(value_and_weight, self.step, into=value_and_weight)
         self._pushed.copy_(mixed[..., :-1])
         self._weight.copy_(mixed[..., -1:])
         torch.div(self._pushed, self._weight, out=self.x)
         self.step += 1
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Return values and weights."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the push-sum value and weight."""
         return {"pushed": self._pushed, "weight": self._weight}
 
 
-def _count(mixing: Mixing) -> np.ndarray:
-    import numpy as np
-
+def _count_column_entries(mixing: MixingMatrix) -> np.ndarray:
     return np.bincount(mixing.sources_E, minlength=mixing.num_ranks).astype(np.float64)

@@ -1,4 +1,4 @@
-"""Algorithms by name, and which of them fit which graph."""
+"""Look up and build decentralized algorithms by name."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError, unknown_name
 from mlscale.decentral.algorithms.choco import Choco
 from mlscale.decentral.algorithms.d2 import D2
-from mlscale.decentral.algorithms.diloco import OUTER_LR, OUTER_MOMENTUM, DiLoCo
+from mlscale.decentral.algorithms.diloco import DEFAULT_OUTER_LR, DEFAULT_OUTER_MOMENTUM, DiLoCo
 from mlscale.decentral.algorithms.dsgd import AdaptThenCombine, AllReduce, CombineWhileAdapt
 from mlscale.decentral.algorithms.gradient_tracking import GradientTracking
 from mlscale.decentral.algorithms.local_sgd import GossipPGA, LocalSGD
@@ -37,11 +37,7 @@ ALGORITHMS: dict[str, type[Algorithm]] = {
 
 
 def find_algorithm(name: str) -> type[Algorithm]:
-    """Return the algorithm of a name.
-
-    Raises:
-        UserError: There is none.
-    """
+    """Return the algorithm class for a name, or raise `UserError` if it is unknown."""
     if name not in ALGORITHMS:
         listing = f"algorithms: {', '.join(ALGORITHMS)}"
         raise unknown_name("algorithm", name, ALGORITHMS, listing=listing)
@@ -55,34 +51,36 @@ def make_algorithm(
     *,
     codec: str = "top-k",
     inner_steps: int | None = None,
-    outer_lr: float = OUTER_LR,
-    outer_momentum: float = OUTER_MOMENTUM,
+    outer_lr: float = DEFAULT_OUTER_LR,
+    outer_momentum: float = DEFAULT_OUTER_MOMENTUM,
 ) -> Algorithm:
-    """Return an algorithm at its start.
+    """Build a decentralized algorithm in its initial state.
 
     Args:
-        name: As in `ALGORITHMS`.
-        x: (..., P) the parameters.
-        mixer: Carries values between replicas.
-        codec: What choco sends.
-        inner_steps: Steps from one mean of all to the next, where the algorithm takes such means;
-            None for its own number.
-        outer_lr: Learning rate of diloco's outer steps.
-        outer_momentum: Their momentum.
+        name: A key of `ALGORITHMS`.
+        x: (..., P) flat parameters.
+        mixer: Exchanges tensors between replicas.
+        codec: The compression operator of CHOCO-SGD.
+        inner_steps: Steps between global averages in local, pga and diloco. None selects the
+            algorithm's default.
+        outer_lr: Learning rate of DiLoCo's outer optimizer.
+        outer_momentum: Momentum of DiLoCo's outer optimizer.
 
     Raises:
-        UserError: There is no such algorithm or codec, or no such number of steps.
+        UserError: The algorithm or codec is unknown, or `inner_steps` is less than 1.
     """
     from mlscale.decentral.compression.registry import CODECS
 
-    kind = find_algorithm(name)
+    algorithm_class = find_algorithm(name)
     if inner_steps is not None and inner_steps < 1:
         raise UserError(f"inner_steps must be at least 1, got {inner_steps}")
-    own: dict[str, Any] = {"inner_steps": inner_steps} if kind.takes_means and inner_steps else {}
-    if kind is DiLoCo:
-        own |= {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
-    if kind is not Choco:
-        return kind(x, mixer, **own)
+    options: dict[str, Any] = (
+        {"inner_steps": inner_steps} if algorithm_class.uses_global_average and inner_steps else {}
+    )
+    if algorithm_class is DiLoCo:
+        options |= {"outer_lr": outer_lr, "outer_momentum": outer_momentum}
+    if algorithm_class is not Choco:
+        return algorithm_class(x, mixer, **options)
     if codec not in CODECS:
         raise unknown_name("codec", codec, CODECS, listing=f"codecs: {', '.join(CODECS)}")
     return Choco(x, mixer, CODECS[codec])

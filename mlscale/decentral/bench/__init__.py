@@ -1,1 +1,1 @@
-"""`mlscale decentral bench` and `report`: graphs, scales and algorithms on equal terms."""
+"""`mlscale decentral bench` and `report`: compare topologies, world sizes and algorithms."""

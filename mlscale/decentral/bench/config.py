@@ -1,4 +1,4 @@
-"""Settings of `mlscale decentral bench` and `report`.
+"""Configuration of `mlscale decentral bench` and `mlscale decentral report`.
 
 Standard library only: `--help` imports this.
 """
@@ -14,92 +14,123 @@ from mlscale.core.config import Seeded, check_fields, opt
 from mlscale.core.devices import check_device_name
 from mlscale.core.engine.config import JobSettings
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.names import FormName, WeightsName
-from mlscale.decentral.plan.config import check_graphs, check_ranks
-from mlscale.decentral.training.config import AlgorithmName, EngineName, Recipe, TrainConfig
+from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
+from mlscale.decentral.plan.config import check_graph_names, check_world_sizes
+from mlscale.decentral.training.config import AlgorithmName, EngineName, TrainConfig, TrainingRecipe
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-ADA = "ada"
-BASELINE = "allreduce"
-MOST_REPLICAS = 1024
-"""A simulation holds them all."""
+ADA_GRAPH_NAME = "ada"
+BASELINE_ALGORITHM = "allreduce"
+MAX_BENCH_REPLICAS = 1024
+"""Size limit, because a simulation keeps all replicas in memory."""
 
 
-SOME_USE = {
-    "k0": {ADA},
-    "gamma": {ADA},
+OPTION_USERS = {
+    "k0": {ADA_GRAPH_NAME},
+    "gamma": {ADA_GRAPH_NAME},
     "inner_steps": {"local", "pga", "diloco"},
     "outer_lr": {"diloco"},
     "outer_momentum": {"diloco"},
 }
-"""Settings for a few graphs or algorithms; training runs of others keep the defaults."""
+"""The topologies or algorithms that use each specific option. Other runs keep its default."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BenchConfig(Recipe, JobSettings):
-    """Settings of `mlscale decentral bench`."""
+class BenchConfig(TrainingRecipe, JobSettings):
+    """Configuration of `mlscale decentral bench`."""
 
     graphs: tuple[str, ...] = opt(
-        ("complete", "exp", "torus", "ring", "onepeer", ADA),
-        help="Graphs to compare, with commas.",
+        ("complete", "exp", "torus", "ring", "onepeer", ADA_GRAPH_NAME),
+        help="Comma-separated communication topologies to compare.",
+        section="Comparison",
         metavar="NAMES",
     )
     n: tuple[int, ...] = opt(
-        (8,), help="Numbers of replicas, with commas.", ge=2, le=MOST_REPLICAS, metavar="N[,N]"
+        (8,),
+        help="Comma-separated numbers of replicas to compare.",
+        section="Comparison",
+        ge=2,
+        le=MAX_BENCH_REPLICAS,
+        metavar="N[,N]",
     )
     algorithms: tuple[AlgorithmName, ...] = opt(
         ("atc",),
-        help="Algorithms of train, with commas; all-reduce is always compared with.",
+        help=(
+            "Comma-separated decentralized algorithms. The all-reduce baseline is always included."
+        ),
+        section="Comparison",
         metavar="NAMES",
     )
-    seeds: int = opt(5, help="Training runs of each.", ge=1, may_change=True)
-    epochs: int = opt(20, help="Passes over the data, at each n the same examples.", ge=1)
-    replicas: EngineName = opt("simulate", help="All in one process, or a process for each.")
-    weights: WeightsName = opt("default", help="Rule of the graphs' weights.", flag=False)
-    form: FormName = opt("plain", help="Matrices W, or lazy: (I + W) / 2.", flag=False)
-    judged: int = opt(
-        64, help="Replicas whose own accuracy is measured, chosen evenly.", ge=1, flag=False
+    seeds: int = opt(
+        5, help="Number of seeds per configuration.", ge=1, may_change=True, section="Comparison"
     )
-    report: bool = opt(True, help="Draw figures and report.html.", flag=False)
+    epochs: int = opt(
+        20,
+        help=(
+            "Number of training epochs, adjusted so that every world size sees equally many "
+            "examples."
+        ),
+        ge=1,
+        section="Optimization",
+    )
+    replicas: EngineName = opt(
+        "simulate",
+        help="Simulate all replicas of a run in one process, or run one process per replica.",
+        cli_name="replica-engine",
+        section="Execution",
+    )
+    weights: WeightingRuleName = opt(
+        "default", help="Weighting rule of the mixing matrices.", flag=False
+    )
+    form: MixingFormName = opt(
+        "plain", help="Form of the mixing matrices: plain W, or lazy (I + W) / 2.", flag=False
+    )
+    judged: int = opt(
+        64,
+        help="Maximum number of evenly spaced replicas that are evaluated individually.",
+        ge=1,
+        flag=False,
+    )
+    report: bool = opt(True, help="Write the figures and report.html.", flag=False)
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields, topologies, algorithms and engines."""
         check_fields(self)
         check_device_name(self.device)
-        check_ranks(self.n)
-        check_graphs(tuple(name for name in self.graphs if name != ADA))
-        if self.graphs.count(ADA) > 1:
-            raise UserError("the same graph is named twice", "name each once")
+        check_world_sizes(self.n)
+        check_graph_names(tuple(name for name in self.graphs if name != ADA_GRAPH_NAME))
+        if self.graphs.count(ADA_GRAPH_NAME) > 1:
+            raise UserError(
+                f"duplicate graph names in {','.join(self.graphs)}", "list each graph once"
+            )
         if not self.algorithms or len(set(self.algorithms)) != len(self.algorithms):
-            raise UserError("--algorithms must name one or more, each once", "as in atc,tracking")
+            raise UserError(
+                "--algorithms must list at least one algorithm, without duplicates",
+                "e.g. --algorithms atc,tracking",
+            )
         if self.replicas == "processes" and self.engine == "ray":
             raise UserError(
-                "--replicas processes talk to one another on this machine, not on Ray",
-                "use --engine local, or --replicas simulate",
+                "--replica-engine processes runs on this machine and does not support --engine ray",
+                "use --engine local, or --replica-engine simulate",
             )
 
     def training(
         self, algorithm: str, graph: str | None, n: int, *, seed: int, epochs: int
     ) -> TrainConfig:
-        """Return the settings of one training.
+        """Build the configuration of one training run with `n` replicas.
 
-        Args:
-            algorithm: As the user names it.
-            graph: As the user names it; None where the algorithm uses none.
-            n: Replicas.
-            seed: Of this training.
-            epochs: Of this training.
+        `graph` is None for an algorithm that uses no topology.
         """
         shared: dict[str, Any] = {
-            field.name: getattr(self, field.name) for field in dataclasses.fields(Recipe)
+            field.name: getattr(self, field.name) for field in dataclasses.fields(TrainingRecipe)
         }
-        defaults = {field.name: field.default for field in dataclasses.fields(Recipe)}
-        for name, users in SOME_USE.items():
+        defaults = {field.name: field.default for field in dataclasses.fields(TrainingRecipe)}
+        for name, users in OPTION_USERS.items():
             if not users & {algorithm, graph}:
                 shared[name] = defaults[name]
-        own: dict[str, Any] = {
+        overrides: dict[str, Any] = {
             "algorithm": algorithm,
             "graph": graph or "complete",
             "gpus": n,
@@ -109,20 +140,20 @@ class BenchConfig(Recipe, JobSettings):
             "weights": self.weights if graph else "default",
             "form": self.form if graph else "plain",
             "judged": self.judged,
-            "judged_every_epochs": epochs,  # the last alone: it costs more than training does
+            "judged_every_epochs": epochs,  # last epoch only: evaluation costs more than training
         }
-        return TrainConfig(**(shared | own))
+        return TrainConfig(**(shared | overrides))
 
     def drawn(self, epochs: int) -> list[TrainConfig]:
-        """Return settings with each graph at the fewest replicas, for a report to draw."""
+        """Return one configuration per topology at the smallest world size, for the graph plots."""
         return [
             self.training("atc", graph, min(self.n), seed=self.seed, epochs=epochs)
             for graph in self.graphs
         ]
 
 
-def tiny_bench() -> BenchConfig:
-    """Return a benchmark that ends in seconds."""
+def make_tiny_bench_config() -> BenchConfig:
+    """Return a small benchmark preset that finishes in seconds."""
     return BenchConfig(
         graphs=("complete", "ring", "ada"),
         n=(4,),
@@ -134,21 +165,21 @@ def tiny_bench() -> BenchConfig:
     )
 
 
-BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {"tiny": tiny_bench}
+BENCH_PRESETS: dict[str, Callable[[], BenchConfig]] = {"tiny": make_tiny_bench_config}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportConfig(Seeded):
-    """Settings of `mlscale decentral report`."""
+    """Configuration of `mlscale decentral report`."""
 
     runs: tuple[Path, ...] = opt(
-        help="Run directories of `mlscale decentral bench` and `train`.",
+        help="Run directories of `mlscale decentral bench` or `train` to compare.",
         argument=True,
         metavar="RUN...",
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and the list of runs."""
         check_fields(self)
         if not self.runs or len(set(self.runs)) != len(self.runs):
-            raise UserError("RUN... must name one run or more, each once")
+            raise UserError("RUN... must list at least one run directory, without duplicates")

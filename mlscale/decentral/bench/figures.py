@@ -1,6 +1,6 @@
-"""The figures of a benchmark: a panel for each group of graphs that are compared.
+"""Figures of `decentral bench`, with one panel per group of compared topologies.
 
-A graph looks the same in all panels and figures.
+Each topology has the same color and marker in all panels and figures.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.figures import INK, add_legend, look, short
 from mlscale.core.report.numbers import tick
-from mlscale.decentral.bench.summary import baseline_of, groups
+from mlscale.decentral.bench.summary import find_baseline_row, group_comparable_rows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -19,24 +19,27 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 Row = dict[str, Any]
-PANELS_A_ROW = 2
+PANELS_PER_ROW = 2
 PANEL_HEIGHT_IN = 2.7
-LEGEND_IN = 0.5
-ROUNDING = 1e-9
-"""Less than this is no distance: float32 is not exact."""
+LEGEND_HEIGHT_IN = 0.5
+MIN_PLOTTED_DISTANCE = 1e-9
+"""Smaller distances are float32 rounding error and are not plotted."""
 
 
-def height_in(rows: Sequence[Row]) -> float:
-    """Return how high a figure with a panel for each group is."""
-    return PANEL_HEIGHT_IN * -(-max(1, len(groups(rows))) // PANELS_A_ROW) + LEGEND_IN
+def compute_figure_height(rows: Sequence[Row]) -> float:
+    """Return the height in inches of a figure with one panel per comparison group."""
+    return (
+        PANEL_HEIGHT_IN * -(-max(1, len(group_comparable_rows(rows))) // PANELS_PER_ROW)
+        + LEGEND_HEIGHT_IN
+    )
 
 
-def paint_against(figure: Figure, rows: Sequence[Row], measure: str, title: str) -> None:
-    """Paint accuracy against a measure: a small point for each seed, a large one for the mean."""
+def plot_accuracy_vs_metric(figure: Figure, rows: Sequence[Row], metric: str, title: str) -> None:
+    """Plot accuracy against a metric, with small markers for seeds and large ones for means."""
 
-    # A graph in its panel: points for seeds, and the mean with its intervals.
-    def paint(axes: Axes, row: Row, k: int) -> Any:
-        style, x, y = look(k), row[measure], row["accuracy"]
+    # One topology: its seeds, and its mean with confidence intervals.
+    def plot_row(axes: Axes, row: Row, k: int) -> Any:
+        style, x, y = look(k), row[metric], row["accuracy"]
         axes.plot(
             x["values"], y["values"], style.marker, color=style.color, alpha=0.35, markersize=3.5
         )
@@ -46,23 +49,23 @@ def paint_against(figure: Figure, rows: Sequence[Row], measure: str, title: str)
         axes.errorbar(
             x["mean"],
             y["mean"],
-            xerr=_bars(x),
-            yerr=_bars(y),
+            xerr=_get_error_bars(x),
+            yerr=_get_error_bars(y),
             color=style.color,
             linewidth=1.0,
             capsize=2,
         )
         return handle
 
-    handles = _panels(figure, rows, paint, needs=(measure, "accuracy"))
-    # The axes of each panel, and all-reduce as a line with a band.
-    for axes, _, (variant, n, _) in _with_groups(figure, rows):
+    handles = _plot_panels(figure, rows, plot_row, required_metrics=(metric, "accuracy"))
+    # Label each panel, and add the all-reduce baseline with its confidence band.
+    for axes, _, (variant, n, _) in _iter_panels(figure, rows):
         axes.set_xlabel(title)
-        _accuracy_axis(axes)
-        if measure == "neighbours":
+        _label_accuracy_axis(axes)
+        if metric == "neighbours":
             axes.set_xscale("log", base=2)
             axes.xaxis.set_major_formatter(lambda value, _: f"{value:g}")
-        baseline = baseline_of(variant, n, rows)
+        baseline = find_baseline_row(variant, n, rows)
         if baseline is not None:
             line = axes.axhline(
                 baseline["accuracy"]["mean"],
@@ -74,27 +77,23 @@ def paint_against(figure: Figure, rows: Sequence[Row], measure: str, title: str)
             if baseline["accuracy"]["ci95"]:
                 axes.axhspan(*baseline["accuracy"]["ci95"], color=INK, alpha=0.07, linewidth=0)
             handles["all-reduce"] = line
-    _legend(figure, handles)
+    _add_legend_if_any(figure, handles)
 
 
-def paint_curves(figure: Figure, rows: Sequence[Row], measure: str, title: str) -> None:
-    """Paint a measure over epochs on a logarithmic axis, with bands where there are any.
+def plot_metric_curves(figure: Figure, rows: Sequence[Row], metric: str, title: str) -> None:
+    """Plot a metric over epochs on a log scale, with confidence bands if available.
 
-    Args:
-        figure: Empty.
-        rows: As `cell_rows` returns them.
-        measure: Its name; zeros are not drawn, nor what rounding makes of them.
-        title: Of the axis.
+    Values within rounding error of zero are omitted. `title` is the y-axis label.
     """
 
-    def paint(axes: Axes, row: Row, k: int) -> Any:
-        style, curve = look(k), row["curves"][measure]
+    def plot_row(axes: Axes, row: Row, k: int) -> Any:
+        style, curve = look(k), row["curves"][metric]
         epochs = row["curves"]["epoch"]
-        shown = [y is not None and y > ROUNDING for y in curve["mean"]]
+        shown = [y is not None and y > MIN_PLOTTED_DISTANCE for y in curve["mean"]]
         if curve["low"] is not None and any(shown):
-            # An interval that reaches below zero would fill a logarithmic axis.
-            floors = [max((y or 0) / 10, ROUNDING) for y in curve["mean"]]
-            low = [max(y, floor) for y, floor in zip(curve["low"], floors, strict=True)]
+            # Clip the band, since a bound below zero would stretch the log axis.
+            minimums = [max((y or 0) / 10, MIN_PLOTTED_DISTANCE) for y in curve["mean"]]
+            low = [max(y, minimum) for y, minimum in zip(curve["low"], minimums, strict=True)]
             axes.fill_between(
                 epochs, low, curve["high"], where=shown, color=style.color, alpha=0.2, linewidth=0
             )
@@ -108,59 +107,59 @@ def paint_curves(figure: Figure, rows: Sequence[Row], measure: str, title: str) 
 
     from matplotlib.ticker import LogFormatter, MaxNLocator
 
-    handles = _panels(figure, rows, paint, needs=("accuracy",))
-    for axes, _, _ in _with_groups(figure, rows):
+    handles = _plot_panels(figure, rows, plot_row, required_metrics=("accuracy",))
+    for axes, _, _ in _iter_panels(figure, rows):
         axes.set_yscale("log")
-        axes.yaxis.set_major_formatter(LogFormatter())  # the default one writes formulas
+        axes.yaxis.set_major_formatter(LogFormatter())  # the default formatter uses mathtext
         axes.yaxis.set_minor_formatter(LogFormatter(minor_thresholds=(1, 0.4)))
-        axes.set_xlabel("epoch")
+        axes.set_xlabel("Epoch")
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
         axes.set_ylabel(title)
-    _legend(figure, handles)
+    _add_legend_if_any(figure, handles)
 
 
-def _panels(
+def _plot_panels(
     figure: Figure,
     rows: Sequence[Row],
-    paint: Callable[[Axes, Row, int], Any],
-    needs: Sequence[str],
+    plot_row: Callable[[Axes, Row, int], Any],
+    required_metrics: Sequence[str],
 ) -> dict[str, Any]:
-    """Paint every row into the panel of its group; return what a legend shows, by label."""
-    found = groups(rows)
-    columns = min(PANELS_A_ROW, len(found))
-    panels = figure.subplots(-(-len(found) // columns), columns, squeeze=False).flat
-    for spare in list(panels)[len(found) :]:
-        spare.set_visible(False)
-    labels = list(dict.fromkeys(row["label"] for _, own in found for row in own))
+    """Plot each row in its group's panel, and return the legend handles by label."""
+    all_groups = group_comparable_rows(rows)
+    columns = min(PANELS_PER_ROW, len(all_groups))
+    panels = figure.subplots(-(-len(all_groups) // columns), columns, squeeze=False).flat
+    for unused in list(panels)[len(all_groups) :]:
+        unused.set_visible(False)
+    labels = list(dict.fromkeys(row["label"] for _, group_rows in all_groups for row in group_rows))
     handles: dict[str, Any] = {}
-    for axes, own, (variant, n, algorithm) in _with_groups(figure, rows):
+    for axes, group_rows, (variant, n, algorithm) in _iter_panels(figure, rows):
         axes.set_title(", ".join(filter(None, (f"n = {n}", algorithm, variant))))
-        for row in own:
-            if all(row[name] is not None for name in needs):
-                handles[row["label"]] = paint(axes, row, labels.index(row["label"]))
+        for row in group_rows:
+            if all(row[name] is not None for name in required_metrics):
+                handles[row["label"]] = plot_row(axes, row, labels.index(row["label"]))
     return handles
 
 
-def _with_groups(
+def _iter_panels(
     figure: Figure, rows: Sequence[Row]
 ) -> Iterator[tuple[Axes, list[Row], tuple[str, int, str]]]:
-    for axes, (key, own) in zip(figure.axes, groups(rows), strict=False):
-        yield axes, own, key
+    for axes, (key, group_rows) in zip(figure.axes, group_comparable_rows(rows), strict=False):
+        yield axes, group_rows, key
 
 
-def _bars(summary: Row) -> list[list[float]] | None:
-    """Return how far an interval reaches below and above its mean."""
+def _get_error_bars(summary: Row) -> list[list[float]] | None:
+    """Return the distances from the mean to the lower and upper confidence bounds."""
     if summary["ci95"] is None:
         return None
     low, high = summary["ci95"]
     return [[max(summary["mean"] - low, 0.0)], [max(high - summary["mean"], 0.0)]]
 
 
-def _accuracy_axis(axes: Axes) -> None:
-    axes.set_ylabel("accuracy of the mean model")
+def _label_accuracy_axis(axes: Axes) -> None:
+    axes.set_ylabel("Test accuracy of the mean model")
     axes.yaxis.set_major_formatter(lambda value, _: tick(round(value, 6)))
 
 
-def _legend(figure: Figure, handles: dict[str, Any]) -> None:
+def _add_legend_if_any(figure: Figure, handles: dict[str, Any]) -> None:
     if handles:
         add_legend(figure, list(handles.values()))

@@ -1,4 +1,4 @@
-"""One training of a benchmark, as a job: it yields a record for each epoch.
+"""One training run of `decentral bench`, as an engine job that yields one record per epoch.
 
 Shape letters: N replicas; K parameter tensors.
 """
@@ -20,10 +20,10 @@ from mlscale.core.files import remove_written
 from mlscale.core.results import Result
 from mlscale.core.runs import Run, open_run
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.dispersion import MEASURES
-from mlscale.decentral.training.observer import Observer
-from mlscale.decentral.training.run import ENGINES, choose_device
-from mlscale.decentral.training.setup import make_setup
+from mlscale.decentral.training.dispersion import DISPERSION_METRICS
+from mlscale.decentral.training.observer import EpochEvaluator
+from mlscale.decentral.training.run import TRAINING_ENGINES, choose_device
+from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -31,115 +31,117 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-PULSE_S = 0.5
-"""Between two signs of life: steps of small models are many."""
-DIVERGED = "training diverged"
-"""What the trainer says when a loss is NaN or infinite."""
+HEARTBEAT_INTERVAL_S = 0.5
+"""Minimum time between heartbeats, because small models take many steps per second."""
+DIVERGENCE_MESSAGE = "training diverged"
+"""The phrase in the trainer's error when a loss is NaN or infinite."""
 
 
 def train_job(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress | None]:
-    """Train, yielding the epochs that are not finished and at last how it ended; see `Work`.
+    """Run one training job, yielding new epoch records and finally its outcome. See `Work`.
 
     Args:
-        payload: cell (what every record begins with), training (its settings) and folder (a run
-            directory for its checkpoints, or None to begin anew when it is cut off).
-        finished: Records of earlier attempts.
+        payload: "cell" (the keys that start every record), "training" (the configuration) and
+            "folder" (a run directory for checkpoints, or None to restart if interrupted).
+        finished: The records of earlier attempts.
 
     Raises:
-        UserError: Task, graph and algorithm do not go together.
-        WorkFailed: A replica is gone.
+        UserError: The task, topology and algorithm are incompatible.
+        WorkFailed: A replica failed.
     """
-    names: Record = dict(payload["cell"])
-    config = from_dict(TrainConfig, dict(payload["training"]), where="settings of the job")
-    known = {record["epoch"] for record in finished if "epoch" in record}
-    messages = _Messages(known)
-    run = _open(config, payload["folder"], messages)
-    run.listeners.append(messages)
+    cell_keys: Record = dict(payload["cell"])
+    config = from_dict(TrainConfig, dict(payload["training"]), where="job configuration")
+    logged_epochs = {record["epoch"] for record in finished if "epoch" in record}
+    stream = _RecordStream(logged_epochs)
+    run = _open_job_run(config, payload["folder"], stream)
+    run.listeners.append(stream)
     try:
-        for message in messages.while_running(config, run):
-            yield message if isinstance(message, Progress) else {**names, **message}
+        for message in stream.train_and_stream(config, run):
+            yield message if isinstance(message, Progress) else {**cell_keys, **message}
     except WorkFailed as error:
-        if DIVERGED not in error.message:
+        if DIVERGENCE_MESSAGE not in error.message:
             raise
         run.finish(Result(study=run.study, status="failed"))
-        yield {**names, "outcome": "diverged", "why": error.message}
+        yield {**cell_keys, "outcome": "diverged", "why": error.message}
         return
     run.finish(Result(study=run.study))
-    yield {**names, "outcome": "trained"}
+    yield {**cell_keys, "outcome": "trained"}
 
 
-def _open(config: TrainConfig, folder: str | None, messages: _Messages) -> Run:
-    if folder is None:
-        return Run("decentral.train", config, reporter=messages)
-    path = Path(folder)
-    if not (path / "result.json").exists():  # an attempt that was killed before it began
+def _open_job_run(config: TrainConfig, directory: str | None, reporter: _RecordStream) -> Run:
+    if directory is None:
+        return Run("decentral.train", config, reporter=reporter)
+    path = Path(directory)
+    if not (path / "result.json").exists():  # an earlier attempt was killed during startup
         remove_written(path)
-    return open_run("decentral.train", config, out=path, reporter=messages)
+    return open_run("decentral.train", config, out=path, reporter=reporter)
 
 
-class TensorObserver(Observer):
-    """Also measures the dispersion of each parameter tensor: "gini/NAME" and so on."""
+class PerTensorEvaluator(EpochEvaluator):
+    """An observer that also logs each parameter tensor's dispersion, e.g. as "gini/NAME"."""
 
-    def by_tensor(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
-        """Return the measures of each tensor."""
+    def compute_tensor_metrics(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
+        """Return each dispersion metric of each parameter tensor."""
         return {
-            f"{measure}/{name}": value
-            for measure, of in MEASURES.items()
-            for name, value in zip(self.mean_model.layout.names, of(norms_NK).tolist(), strict=True)
+            f"{metric}/{name}": value
+            for metric, compute in DISPERSION_METRICS.items()
+            for name, value in zip(
+                self.mean_model.layout.names, compute(norms_NK).tolist(), strict=True
+            )
         }
 
 
-def train(config: TrainConfig, run: Run) -> None:
-    """Train from the last checkpoint on, logging each epoch."""
+def train_from_checkpoint(config: TrainConfig, run: Run) -> None:
+    """Train from the last checkpoint, logging each epoch."""
     use_threads()
     keep_freed_memory()
     run.device = choose_device(config)
-    setup = make_setup(config)
-    ENGINES[config.engine](setup, run, TensorObserver(setup, run, run.device))
+    setup = build_training_setup(config)
+    TRAINING_ENGINES[config.engine](setup, run, PerTensorEvaluator(setup, run, run.device))
 
 
-class _Messages:
-    """Turns what a training in a thread of its own reports to its run into a stream.
+class _RecordStream:
+    """A reporter that turns the callbacks of a training thread into a stream of events.
 
     Args:
-        known: Numbers of the epochs whose records the caller has.
+        logged_epochs: The epochs whose records the caller already has.
     """
 
-    def __init__(self, known: set[Any]) -> None:
-        self._known = set(known)
+    def __init__(self, logged_epochs: set[Any]) -> None:
+        self._logged_epochs = set(logged_epochs)
         self._queue: SimpleQueue[Record | Progress | BaseException | None] = SimpleQueue()
         self._last_s = 0.0
 
     def note(self, text: str) -> None:
-        """Drop a note: the benchmark says once what holds for all its training runs."""
+        """Discard a note. The benchmark reports notes once for all of its training runs."""
 
     def progress(self, done: float, total: float | None, text: str) -> None:
-        """Pass on how many epochs are done, now and then."""
+        """Forward the epoch progress as a rate-limited heartbeat."""
         now_s = time.monotonic()
-        if now_s - self._last_s >= PULSE_S:
+        if now_s - self._last_s >= HEARTBEAT_INTERVAL_S:
             self._last_s = now_s
             self._queue.put(Progress({"epoch": done}))
 
     def logged(self, records: Sequence[Mapping[str, Any]]) -> None:
-        """Pass on the records that the caller has not; earlier attempts may have kept some."""
+        """Forward the records that the caller does not have from earlier attempts."""
         for record in records:
-            if record["epoch"] not in self._known:
-                self._known.add(record["epoch"])
+            if record["epoch"] not in self._logged_epochs:
+                self._logged_epochs.add(record["epoch"])
                 self._queue.put(dict(record))
 
     def close(self) -> None:
-        """Do nothing: a training that starts over does the same epochs again."""
+        """Do nothing, because a restarted run repeats the same epochs."""
 
-    def while_running(self, config: TrainConfig, run: Run) -> Iterator[Record | Progress]:
-        """Train in a thread and yield what it reports; raise what it raises."""
+    def train_and_stream(self, config: TrainConfig, run: Run) -> Iterator[Record | Progress]:
+        """Train in a thread, yielding its events and re-raising its exception."""
 
         def work() -> None:
             try:
-                train(config, run)
+                train_from_checkpoint(config, run)
                 self.logged(run.records)
-            except BaseException as error:  # noqa: BLE001 - raised again below
+            except BaseException as error:  # noqa: BLE001 - re-raised below
                 self._queue.put(error)
             else:
                 self._queue.put(None)

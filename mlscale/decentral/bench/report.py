@@ -1,4 +1,4 @@
-"""The page of a benchmark: figures, tables, and what they say."""
+"""The HTML report of `decentral bench`: findings, figures and tables."""
 
 from __future__ import annotations
 
@@ -11,18 +11,22 @@ from mlscale.core.figures import draw
 from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.numbers import counted, fixed, interval_of, percent
-from mlscale.decentral.bench.config import BASELINE
-from mlscale.decentral.bench.figures import height_in, paint_against, paint_curves
-from mlscale.decentral.bench.summary import groups
-from mlscale.decentral.bench.tables import (
-    accuracies,
-    correlations,
-    costs,
-    in_words,
-    scales,
-    tensors,
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.bench.figures import (
+    compute_figure_height,
+    plot_accuracy_vs_metric,
+    plot_metric_curves,
 )
-from mlscale.decentral.training.setup import topology_of
+from mlscale.decentral.bench.summary import group_comparable_rows
+from mlscale.decentral.bench.tables import (
+    build_accuracy_table,
+    build_correlations_table,
+    build_tensors_table,
+    build_traffic_table,
+    build_training_length_table,
+    get_metric_label,
+)
+from mlscale.decentral.training.setup import build_topology_schedule
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -35,91 +39,106 @@ if TYPE_CHECKING:
 Row = dict[str, Any]
 
 
-def write_report(run: Run, result: Result, drawn: Sequence[TrainConfig], *, title: str) -> None:
-    """Draw figures, and graphs as settings have them, and write `report.html` for the run."""
+def write_report(
+    run: Run, result: Result, plotted_configs: Sequence[TrainConfig], *, title: str
+) -> None:
+    """Write `report.html`, including plots of the topologies in `plotted_configs`."""
     tables = result.tables
     rows: Sequence[Row] = tables["cells"]
-    sections = [*_found(tables["verdict"]), *_figures(run, rows)]
-    sections.append(Section("Cells", (accuracies(rows), costs(rows))))
+    sections = [*_build_figure_sections(run, rows), *_build_finding_sections(tables["verdict"])]
+    sections.append(
+        Section(
+            "Accuracy and cost by topology",
+            (build_accuracy_table(rows), build_traffic_table(rows)),
+            "cells",
+        )
+    )
     if tables["correlations"]:
-        sections.append(Section("Correlations", (correlations(tables["correlations"]),)))
+        sections.append(
+            Section("Correlations", (build_correlations_table(tables["correlations"]),))
+        )
     if tables["tensors"]:
-        sections.append(Section("Dispersion by tensor", (tensors(tables["tensors"]),)))
-    if graphs := graphs_to_draw(drawn):
-        sections.append(_drawings(run, graphs))
-    sections.append(Section("Conditions", (Facts.of(result.protocol),)))
+        sections.append(Section("Dispersion by tensor", (build_tensors_table(tables["tensors"]),)))
+    if graphs := select_graphs_to_plot(plotted_configs):
+        sections.append(_build_topology_section(run, graphs))
+    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
     if tables["scales"]:
-        sections.append(Section("Scales", (scales(tables["scales"]),)))
+        sections.append(
+            Section("Training length", (build_training_length_table(tables["scales"]),), "scales")
+        )
     report = report_on(
         run,
         result,
         title=title,
-        cards=_cards(rows, tables["correlations"]),
+        cards=_build_cards(rows, tables["correlations"]),
         sections=tuple(sections),
     )
     write_page(run, report)
 
 
-def _found(verdict: Sequence[Mapping[str, Any]]) -> list[Section]:
+def _build_finding_sections(verdict: Sequence[Mapping[str, Any]]) -> list[Section]:
     return [
-        Section(f"Found {_where(entry)}", (Facts(entry["sentences"]),))
+        Section(f"Findings {_describe_group(entry)}", (Facts(entry["sentences"]),))
         for entry in verdict
         if entry["sentences"]
     ]
 
 
-def _where(entry: Mapping[str, Any]) -> str:
+def _describe_group(entry: Mapping[str, Any]) -> str:
     variant = f", {entry['variant']}" if entry["variant"] else ""
     return f"at n = {entry['n']} with {entry['algorithm']}{variant}"
 
 
-def _figures(run: Run, rows: Sequence[Row]) -> list[Section]:
-    if not groups(rows):
+def _build_figure_sections(run: Run, rows: Sequence[Row]) -> list[Section]:
+    if not group_comparable_rows(rows):
         return []
-    means = "Large: means over seeds with 95 % intervals; small: seeds. Dotted: all-reduce."
+    legend_note = (
+        "Large markers: means over seeds with 95% CIs. Small markers: individual seeds. Dotted "
+        "line: all-reduce."
+    )
     figures = (
         (
             "accuracy_gini",
-            paint_against,
+            plot_accuracy_vs_metric,
             "gini",
-            "gini of tensor norms over replicas",
-            f"Accuracy against dispersion. {means}",
+            "Gini coefficient of tensor norms across replicas",
+            f"Accuracy versus parameter dispersion. {legend_note}",
         ),
         (
             "accuracy_connections",
-            paint_against,
+            plot_accuracy_vs_metric,
             "neighbours",
-            "connections",
-            "Accuracy against connections: the most replicas that one receives from in a step. "
-            f"{means}",
+            "Degree (neighbors per step)",
+            "Accuracy versus degree. The degree is the maximum number of replicas that one "
+            f"replica receives from in a step. {legend_note}",
         ),
         (
             "disagreement",
-            paint_curves,
+            plot_metric_curves,
             "disagreement",
-            "disagreement",
-            "Mean squared distance of replicas from their mean after each epoch, mean over seeds. "
-            "A graph whose replicas are exactly alike has no line.",
+            "Consensus distance",
+            "Consensus distance by epoch. It is the mean squared distance of the replicas from "
+            "their average, averaged over seeds. Topologies with identical replicas have no line.",
         ),
         (
             "gini",
-            paint_curves,
+            plot_metric_curves,
             "gini",
-            "gini",
-            "Gini coefficient of tensor norms over replicas before mixing, mean over tensors and "
-            "seeds.",
+            "Gini coefficient",
+            "Gini coefficient of tensor norms across replicas. It is measured before gossip and "
+            "averaged over tensors and seeds.",
         ),
     )
     blocks = []
-    for name, paint, measure, title, caption in figures:
-        if measure != "neighbours" or any(row["neighbours"] for row in rows):
-            painted = functools.partial(paint, rows=rows, measure=measure, title=title)
-            svg = draw(run, name, painted, height_in=height_in(rows))
+    for name, plot, metric, title, caption in figures:
+        if metric != "neighbours" or any(row["neighbours"] for row in rows):
+            plot_figure = functools.partial(plot, rows=rows, measure=metric, title=title)
+            svg = draw(run, name, plot_figure, height_in=compute_figure_height(rows))
             blocks.append(FigureBlock(svg=svg, caption=caption, alt=caption.split(".")[0]))
-    return [Section("Figures", tuple(blocks))]
+    return [Section("Accuracy and consensus", tuple(blocks))]
 
 
-def _cards(rows: Sequence[Row], correlated: Sequence[Row]) -> tuple[Card, ...]:
+def _build_cards(rows: Sequence[Row], correlated: Sequence[Row]) -> tuple[Card, ...]:
     baselines = (
         Card(
             name=f"{row['label']}, n = {row['n']}: accuracy",
@@ -128,11 +147,14 @@ def _cards(rows: Sequence[Row], correlated: Sequence[Row]) -> tuple[Card, ...]:
             n=counted(len(row["seeds"]), "seed"),
         )
         for row in rows
-        if row["algorithm"] == BASELINE and row["accuracy"] is not None
+        if row["algorithm"] == BASELINE_ALGORITHM and row["accuracy"] is not None
     )
-    links = (
+    correlation_cards = (
         Card(
-            name=f"{in_words(row['measure'])} and accuracy, n = {row['n']}, {row['algorithm']}",
+            name=(
+                f"{get_metric_label(row['measure'])} vs. accuracy, n = {row['n']}, "
+                f"{row['algorithm']}"
+            ),
             value=fixed(row["mean"]),
             interval=interval_of(row),
             n=f"{row['graphs']} graphs, {counted(len(row['seeds']), 'seed')}",
@@ -141,29 +163,31 @@ def _cards(rows: Sequence[Row], correlated: Sequence[Row]) -> tuple[Card, ...]:
         for row in correlated
         if row["measure"] in ("gini", "neighbours")
     )
-    return (*baselines, *links)
+    return (*baselines, *correlation_cards)
 
 
-def graphs_to_draw(training_runs: Sequence[TrainConfig]) -> dict[str, Graph]:
-    """Return the graphs of training runs with the fewest replicas by title; of Ada both ends."""
-    fewest = min((training.gpus for training in training_runs), default=0)
-    found: dict[str, Graph] = {}
+def select_graphs_to_plot(training_runs: Sequence[TrainConfig]) -> dict[str, Graph]:
+    """Return the graphs of the smallest world size by title, with Ada's first and last graph."""
+    min_replicas = min((training.gpus for training in training_runs), default=0)
+    graphs: dict[str, Graph] = {}
     for training in training_runs:
-        if training.gpus == fewest:
-            with suppress(UserError):  # there is none of so many, or its file is gone
-                stages = topology_of(training).stages
+        if training.gpus == min_replicas:
+            with suppress(UserError):  # unsupported size, or the edge list file is missing
+                stages = build_topology_schedule(training).stages
                 for epoch, graph in (stages[0], stages[-1])[: len(stages)]:
                     when = f", epoch {epoch + 1}" if len(stages) > 1 else ""
-                    found.setdefault(f"{training.graph}{when}", graph)
-    return found
+                    graphs.setdefault(f"{training.graph}{when}", graph)
+    return graphs
 
 
-def _drawings(run: Run, graphs: Mapping[str, Graph]) -> Section:
-    from mlscale.decentral.graphs.drawing import draw_first_rounds
+def _build_topology_section(run: Run, graphs: Mapping[str, Graph]) -> Section:
+    from mlscale.decentral.graphs.plotting import plot_first_rounds
 
     (num_ranks, *_) = (graph.num_ranks for graph in graphs.values())
-    caption = "Lines join replicas that exchange values; arrows point from sender to receiver."
-    block = FigureBlock(
-        svg=draw_first_rounds(graphs, run, "graphs"), caption=caption, alt=", ".join(graphs)
+    caption = (
+        "Lines connect replicas that exchange parameters. Arrows point from sender to receiver."
     )
-    return Section(f"The graphs at n = {num_ranks}", (block,))
+    block = FigureBlock(
+        svg=plot_first_rounds(graphs, run, "graphs"), caption=caption, alt=", ".join(graphs)
+    )
+    return Section(f"Topologies at n = {num_ranks}", (block,))

@@ -1,7 +1,6 @@
-"""The result of a benchmark, or of stored training runs side by side, and what it says in words.
+"""Build the result of `decentral bench` or `decentral report`, with its findings in words.
 
-Every sentence that says "more", "less", "better" or "worse" has a 95 % interval that leaves out
-zero behind it.
+A finding claims "higher", "lower", "better" or "worse" only if its 95% CI excludes zero.
 """
 
 from __future__ import annotations
@@ -13,48 +12,50 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.comparison import BETTER, INTERVAL_METHOD, side
 from mlscale.core.report.numbers import counted, estimate, points
 from mlscale.core.results import Metric, Result
-from mlscale.decentral.bench.config import ADA
+from mlscale.decentral.bench.config import ADA_GRAPH_NAME
 from mlscale.decentral.bench.summary import (
-    FEWEST_GRAPHS,
-    baseline_of,
-    cell_rows,
-    correlations,
-    difference_in_accuracy,
-    groups,
-    tensor_rows,
+    MIN_GRAPHS_FOR_CORRELATION,
+    build_cell_rows,
+    build_tensor_rows,
+    compute_accuracy_difference,
+    compute_correlations,
+    find_baseline_row,
+    group_comparable_rows,
 )
-from mlscale.decentral.bench.training_runs import MEASURES
+from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from mlscale.core.results import Status
     from mlscale.decentral.bench.config import BenchConfig
-    from mlscale.decentral.bench.training_runs import Scale, TrainingRun
+    from mlscale.decentral.bench.training_runs import TrainingLength, TrainingRun
 
 Row = dict[str, Any]
-HEADLINE = ("accuracy", "local_accuracy", "disagreement", "gini", "sent_bytes_per_step")
-CONVENTIONS = {
-    "accuracy": "of the mean model on all test examples, after the last epoch",
-    "connections": "the most replicas that one receives from in a step, mean over epochs",
-    "dispersion": "of each parameter tensor's norm over replicas, before mixing in the last step "
-    "of an epoch; mean over tensors and epochs",
-    "difference": "to all-reduce with the same seed, so from the same weights and batches",
-    "correlation": "Spearman's over graphs, of each seed; then the mean over seeds",
+HEADLINE_METRICS = ("accuracy", "local_accuracy", "disagreement", "gini", "sent_bytes_per_step")
+METRIC_DEFINITIONS = {
+    "accuracy": "test accuracy of the mean model after the last epoch",
+    "connections": "degree: maximum in-degree of any replica in a step, averaged over epochs",
+    "dispersion": (
+        "spread of each parameter tensor's norm across replicas, before gossip in an epoch's "
+        "last step, averaged over tensors and epochs"
+    ),
+    "difference": "relative to all-reduce with the same seed, initial weights and batches",
+    "correlation": "Spearman rank correlation across topologies per seed, averaged over seeds",
     "interval": INTERVAL_METHOD,
 }
-"""What the numbers mean."""
+"""Definitions of the reported metrics, for the result's protocol."""
 
 
-def outcome(
+def build_bench_result(
     study: str,
     training_runs: Sequence[TrainingRun],
     config: BenchConfig,
     *,
-    scales: Sequence[Scale],
+    scales: Sequence[TrainingLength],
     status: Status,
 ) -> Result:
-    """Return the result of a benchmark's training runs."""
+    """Build the benchmark's result from its training runs."""
     protocol = {
         "task": config.task,
         "seeds": config.seeds,
@@ -64,7 +65,7 @@ def outcome(
         "split": config.split,
         "examples": ", ".join(f"{scale.examples:,} at n = {scale.n}" for scale in scales),
     }
-    return side_by_side(
+    return compare_training_runs(
         study,
         training_runs,
         protocol=protocol,
@@ -73,7 +74,7 @@ def outcome(
     )
 
 
-def side_by_side(
+def compare_training_runs(
     study: str,
     training_runs: Sequence[TrainingRun],
     *,
@@ -81,160 +82,168 @@ def side_by_side(
     status: Status = "complete",
     scales: Sequence[Mapping[str, Any]] = (),
 ) -> Result:
-    """Return training runs compared: a row for each cell, correlations, and what they say."""
-    rows = cell_rows(training_runs)
-    correlated = correlations(rows)
+    """Compare training runs: one row per configuration, rank correlations and findings."""
+    rows = build_cell_rows(training_runs)
+    correlated = compute_correlations(rows)
     metrics = {
         f"{row['algorithm']}/{row['label']}/n{row['n']}/{name}": Metric(
-            row[name]["mean"], MEASURES[name], len(row["seeds"]), row[name]["ci95"]
+            row[name]["mean"], BENCH_METRIC_UNITS[name], len(row["seeds"]), row[name]["ci95"]
         )
         for row in rows
-        for name in HEADLINE
+        for name in HEADLINE_METRICS
         if row[name] is not None
     }
     return Result(
         study=study,
         metrics=metrics,
-        protocol={**protocol, **CONVENTIONS},
+        protocol={**protocol, **METRIC_DEFINITIONS},
         tables={
             "cells": rows,
             "correlations": correlated,
-            "tensors": tensor_rows(training_runs),
-            "verdict": verdicts(rows, correlated),
+            "tensors": build_tensor_rows(training_runs),
+            "verdict": build_findings(rows, correlated),
             "scales": list(scales),
         },
         status=status,
     )
 
 
-def verdicts(rows: Sequence[Row], correlated: Sequence[Row]) -> list[dict[str, Any]]:
-    """Return what to take from each group of graphs: topics and a sentence or two on each."""
-    found = []
-    for (variant, n, algorithm), own in groups(rows):
+def build_findings(rows: Sequence[Row], correlated: Sequence[Row]) -> list[dict[str, Any]]:
+    """Summarize each group of compared topologies in a sentence or two per topic."""
+    findings = []
+    for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
         names = {"variant": variant, "n": n, "algorithm": algorithm}
         rhos = {
             row["measure"]: row
             for row in correlated
             if all(row[name] == value for name, value in names.items())
         }
-        baseline = baseline_of(variant, n, rows)
+        baseline = find_baseline_row(variant, n, rows)
         sentences = {
-            "connections": _connections(own, rhos.get("neighbours")),
-            "dispersion": _dispersion(own, rhos.get("gini")),
-            "all-reduce": _against_baseline(own),
-            ADA: _ada(own, baseline),
-            "diverged": _diverged(rows, variant, n, algorithm),
+            "connections": _describe_degree_effect(group_rows, rhos.get("neighbours")),
+            "dispersion": _describe_dispersion_effect(group_rows, rhos.get("gini")),
+            "all-reduce": _describe_baseline_differences(group_rows),
+            ADA_GRAPH_NAME: _describe_ada(group_rows, baseline),
+            "diverged": _describe_divergence(rows, variant, n, algorithm),
         }
-        found_out = {topic: sentence for topic, sentence in sentences.items() if sentence}
-        found.append({**names, "sentences": found_out})
-    return found
+        nonempty = {topic: sentence for topic, sentence in sentences.items() if sentence}
+        findings.append({**names, "sentences": nonempty})
+    return findings
 
 
-def _rho(row: Row) -> str:
+def _format_correlation(row: Row) -> str:
     seeds = counted(len(row["seeds"]), "seed")
     if row["tied_seeds"]:
-        seeds += f" ({counted(len(row['tied_seeds']), 'seed')} more without any order)"
+        seeds += f" ({counted(len(row['tied_seeds']), 'seed')} excluded for ties)"
     return f"rank correlation {estimate(row)} over {row['graphs']} graphs, {seeds}"
 
 
-def _points_of(found: Mapping[str, Any]) -> str:
-    return estimate(found, functools.partial(points, digits=2), " points")
+def _format_points(summary: Mapping[str, Any]) -> str:
+    return estimate(summary, functools.partial(points, digits=2), " points")
 
 
-def _connections(own: Sequence[Row], rho: Row | None) -> str:
+def _describe_degree_effect(group_rows: Sequence[Row], rho: Row | None) -> str:
     if rho is None:
-        return _no_rank(own, "connections")
+        return _explain_missing_correlation(group_rows, "degree")
     words = {
-        1: "More connections went with better accuracy",
-        -1: "More connections went with worse accuracy",
-        0: "Connections and accuracy show no clear link over these seeds",
-        None: "Too few seeds to tell whether connections and accuracy are linked",
+        1: "A higher degree was associated with higher accuracy",
+        -1: "A higher degree was associated with lower accuracy",
+        0: "Degree and accuracy show no significant correlation",
+        None: "Too few seeds to test whether degree and accuracy are correlated",
     }
-    said = f"{words[side(rho['ci95'])]}: {_rho(rho)}."
-    ordered = sorted(own, key=lambda row: float(row["neighbours"]["mean"]))
-    fewest, most = ordered[0], ordered[-1]
-    between = difference_in_accuracy(most, fewest)
-    if between is None:
-        return said
-    return f"{said} {_linked(most)} less {_linked(fewest)}: {_points_of(between)}."
+    sentence = f"{words[side(rho['ci95'])]}: {_format_correlation(rho)}."
+    ordered = sorted(group_rows, key=lambda row: float(row["neighbours"]["mean"]))
+    sparsest, densest = ordered[0], ordered[-1]
+    gap = compute_accuracy_difference(densest, sparsest)
+    if gap is None:
+        return sentence
+    return (
+        f"{sentence} {_format_label_with_degree(densest)} minus "
+        f"{_format_label_with_degree(sparsest)}: {_format_points(gap)}."
+    )
 
 
-def _linked(row: Row) -> str:
-    return f"{row['label']} (connections: {row['neighbours']['mean']:.3g})"
+def _format_label_with_degree(row: Row) -> str:
+    return f"{row['label']} (degree {row['neighbours']['mean']:.3g})"
 
 
-def _no_rank(own: Sequence[Row], measure: str) -> str:
-    if len(own) < FEWEST_GRAPHS:
+def _explain_missing_correlation(group_rows: Sequence[Row], metric: str) -> str:
+    if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
         return ""
-    return f"No rank correlation: accuracy or {measure} were the same on all graphs."
+    return f"No rank correlation: accuracy or {metric} was identical on all topologies."
 
 
-def _dispersion(own: Sequence[Row], rho: Row | None) -> str:
+def _describe_dispersion_effect(group_rows: Sequence[Row], rho: Row | None) -> str:
     if rho is None:
-        return _no_rank(own, "dispersion")
+        return _explain_missing_correlation(group_rows, "dispersion")
     words = {
-        1: "Accuracy was better where replicas' norms differed more",
-        -1: "Accuracy was worse where replicas' norms differed more",
-        0: "Dispersion of norms and accuracy show no clear link over these seeds",
-        None: "Too few seeds to tell whether dispersion of norms and accuracy are linked",
+        1: "More dispersion of tensor norms was associated with higher accuracy",
+        -1: "More dispersion of tensor norms was associated with lower accuracy",
+        0: "Dispersion of tensor norms and accuracy show no significant correlation",
+        None: (
+            "Too few seeds to test whether dispersion of tensor norms and accuracy are correlated"
+        ),
     }
-    return f"{words[side(rho['ci95'])]}: of gini, {_rho(rho)}."
+    return f"{words[side(rho['ci95'])]}: Gini {_format_correlation(rho)}."
 
 
-def _against_baseline(own: Sequence[Row]) -> str:
-    compared = [row for row in own if row["difference"] is not None]
+def _describe_baseline_differences(group_rows: Sequence[Row]) -> str:
+    compared = [row for row in group_rows if row["difference"] is not None]
     if not compared:
         return ""
     parts = []
-    for where, words in (
+    for sign, words in (
         (-1, "Worse than all-reduce"),
         (1, "Better than all-reduce"),
-        (0, "No clear difference from all-reduce over these seeds"),
-        (None, "Beside all-reduce, with too few seeds for intervals"),
+        (0, "No significant difference from all-reduce"),
+        (None, "Compared with all-reduce (too few seeds for a CI)"),
     ):
-        named = [
-            f"{row['label']} {_points_of(row['difference'])}"
+        entries = [
+            f"{row['label']} {_format_points(row['difference'])}"
             for row in compared
-            if side(row["difference"]["ci95"]) == where
+            if side(row["difference"]["ci95"]) == sign
         ]
-        if named:
-            parts.append(f"{words}: {'; '.join(named)}.")
+        if entries:
+            parts.append(f"{words}: {'; '.join(entries)}.")
     return " ".join(parts)
 
 
-def _ada(own: Sequence[Row], baseline: Row | None) -> str:
-    """Set Ada beside all-reduce, and beside the graph whose bytes are nearest to its own.
+def _describe_ada(group_rows: Sequence[Row], baseline: Row | None) -> str:
+    """Compare Ada with all-reduce, and with the topology whose traffic is closest to Ada's.
 
-    That graph is chosen by its cost, not by its accuracy: the best of several would be favored.
+    That topology is chosen by cost, not accuracy, because picking the best would bias the result.
     """
-    for ada in own:
-        if ada["graph"] == ADA:
+    for ada in group_rows:
+        if ada["graph"] == ADA_GRAPH_NAME:
             break
     else:
         return ""
     num_bytes = ada["sent_bytes_per_step"]["mean"]
     parts = []
     if baseline is not None and ada["difference"] is not None:
-        share = num_bytes / baseline["sent_bytes_per_step"]["mean"]
+        traffic_ratio = num_bytes / baseline["sent_bytes_per_step"]["mean"]
         parts.append(
-            f"Ada against all-reduce: {_points_of(ada['difference'])} with {share:.2f} times its "
-            "bytes."
+            f"Ada vs. all-reduce: {_format_points(ada['difference'])} with {traffic_ratio:.2f} "
+            "times the traffic."
         )
-    others = [row for row in own if row is not ada]
+    others = [row for row in group_rows if row is not ada]
     if others:
-        near = min(others, key=lambda row: abs(row["sent_bytes_per_step"]["mean"] - num_bytes))
-        against = difference_in_accuracy(ada, near)
-        if against is not None:
-            times = num_bytes / near["sent_bytes_per_step"]["mean"]
+        nearest = min(others, key=lambda row: abs(row["sent_bytes_per_step"]["mean"] - num_bytes))
+        gap = compute_accuracy_difference(ada, nearest)
+        if gap is not None:
+            nearest_ratio = num_bytes / nearest["sent_bytes_per_step"]["mean"]
             parts.append(
-                f"Against {near['label']}, whose bytes are nearest ({times:.2f} times as many): "
-                f"{BETTER[side(against['ci95'])]}, {_points_of(against)}."
+                f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
+                f"{nearest_ratio:.2f} times as much): {BETTER[side(gap['ci95'])]}, "
+                f"{_format_points(gap)}."
             )
     return " ".join(parts)
 
 
-def _diverged(rows: Sequence[Mapping[str, Any]], variant: str, n: int, algorithm: str) -> str:
-    named = [
+def _describe_divergence(
+    rows: Sequence[Mapping[str, Any]], variant: str, n: int, algorithm: str
+) -> str:
+    entries = [
         f"{row['label']} in {len(row['diverged'])} of "
         f"{len(row['diverged']) + len(row['seeds']) + len(row['unfinished'])} seeds"
         for row in rows
@@ -242,4 +251,8 @@ def _diverged(rows: Sequence[Mapping[str, Any]], variant: str, n: int, algorithm
         and (row["variant"], row["n"]) == (variant, n)
         and row["algorithm"] in (algorithm, "allreduce")
     ]
-    return f"{'; '.join(named)}. Means leave these out, which favours them." if named else ""
+    return (
+        f"{'; '.join(entries)}. Diverged seeds are excluded, which biases these means upward."
+        if entries
+        else ""
+    )

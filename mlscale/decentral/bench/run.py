@@ -1,10 +1,10 @@
-"""`mlscale decentral bench` (DBench): graphs, scales and algorithms on equal terms.
+"""`mlscale decentral bench` (DBench): compare topologies, world sizes and algorithms.
 
-At each number of replicas every graph trains with the same seeds, on the same examples in the
-same batches, and is compared with all-reduce seed by seed.
+At each world size, all topologies train with the same seeds, examples and batches, and are compared
+with all-reduce, paired by seed.
 
-Source: the benchmark's questions are those of Xie, Yin, Zhou, Oral and Wang 2025 (arXiv
-2509.12213); its protocol is not published, so this one is ours.
+Source: the research questions follow Xie, Yin, Zhou, Oral and Wang 2025 (arXiv 2509.12213). Their
+protocol is unpublished, so mlscale defines its own.
 """
 
 from __future__ import annotations
@@ -20,8 +20,12 @@ from mlscale.core.environment import usable_cpus
 from mlscale.core.grid import Grid, GridProgress, run_grid
 from mlscale.core.seeding import derive_seed
 from mlscale.decentral.bench.report import write_report
-from mlscale.decentral.bench.results import outcome
-from mlscale.decentral.bench.training_runs import make_cells, scale_at, training_runs_of
+from mlscale.decentral.bench.results import build_bench_result
+from mlscale.decentral.bench.training_runs import (
+    build_bench_cells,
+    collect_training_runs,
+    compute_training_length,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -30,44 +34,46 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.decentral.bench.config import BenchConfig
-    from mlscale.decentral.bench.training_runs import Cell, Scale
+    from mlscale.decentral.bench.training_runs import BenchCell, TrainingLength
 
-WORK = "mlscale.decentral.bench.job:train_job"
-PRELOAD = ("torch._dynamo",)
-"""What the first gradient by `torch.func` imports."""
-UNFINISHED = "unfinished"
-"""Folder of the checkpoints of training runs under way."""
-NAMES = ("algorithm", "graph", "n", "seed")
+WORKER_ENTRY_POINT = "mlscale.decentral.bench.job:train_job"
+PRELOADED_MODULES = ("torch._dynamo",)
+"""Modules that the first `torch.func` gradient would otherwise import."""
+UNFINISHED_RUNS_DIR = "unfinished"
+"""The directory for the checkpoints of training runs in progress."""
+JOB_KEY_FIELDS = ("algorithm", "graph", "n", "seed")
 
 
 def run(config: BenchConfig, run: Run) -> Result:
-    """Run the training runs that are missing and compare all of them.
+    """Run the missing training runs, and compare all of them.
 
     Raises:
-        UserError: Task, graphs and algorithms do not go together.
-        WorkFailed: A training failed; `partial` holds the result of those that did not.
+        UserError: The task, topologies and algorithms are incompatible.
+        WorkFailed: A training run failed. `partial` contains the result of the others.
     """
-    # As many examples for every number of replicas; graphs that do not fit are left out.
-    scales = {n: scale_at(config, n) for n in config.n}
-    cells = make_cells(config, run)
+    # Equalize the examples seen across world sizes, and skip unsupported topologies.
+    scales = {n: compute_training_length(config, n) for n in config.n}
+    cells = build_bench_cells(config, run)
     if config.judged < max(config.n):
         run.note(
-            f"the accuracy of replicas by themselves is that of {config.judged} of them where "
-            "there are more, chosen evenly"
+            f"per-replica accuracy is evaluated on at most {config.judged} evenly spaced replicas"
         )
 
-    # A training run for each cell and seed; checkpoints are kept until it is finished.
-    folder = None if run.path is None or config.engine == "ray" else run.path / UNFINISHED
-    jobs = make_jobs(config, cells, scales, folder)
-    busy = max(config.n) if config.replicas == "processes" else 1
+    # One job per configuration and seed. Its checkpoints are kept until it finishes.
+    directory = (
+        None if run.path is None or config.engine == "ray" else run.path / UNFINISHED_RUNS_DIR
+    )
+    jobs = make_jobs(config, cells, scales, directory)
+    processes_per_job = max(config.n) if config.replicas == "processes" else 1
     engine = make_engine(
         config.engine,
-        num_workers=config.workers or (None if busy == 1 else max(1, usable_cpus() // busy)),
+        num_workers=config.workers
+        or (None if processes_per_job == 1 else max(1, usable_cpus() // processes_per_job)),
         threads_per_worker=1,
         silence_limit_s=config.silence_limit_s,
-        preload=PRELOAD,
+        preload=PRELOADED_MODULES,
     )
-    grid = Grid(work=WORK, jobs=jobs, key_of=_key)
+    grid = Grid(work=WORKER_ENTRY_POINT, jobs=jobs, key_of=_format_job_key)
     finished = grid.finished(run)
     epochs = {
         job.key: int(job.payload["training"]["epochs"])
@@ -75,54 +81,61 @@ def run(config: BenchConfig, run: Run) -> Result:
         if not grid.is_done(job, finished[job.key])
     }
     ended = run_grid(run, grid, engine, take=GridProgress(run, "epoch", epochs).take)
-    if folder is not None:
-        with suppress(OSError):  # those that failed keep theirs
-            folder.rmdir()
+    if directory is not None:
+        with suppress(OSError):  # failed runs keep their checkpoints
+            directory.rmdir()
 
-    # Every graph beside all-reduce, seed by seed: as tables, and as a page with the graphs drawn.
-    training_runs = training_runs_of(run.records, config)
-    result = outcome(
+    # Compare each topology with all-reduce, paired by seed.
+    training_runs = collect_training_runs(run.records, config)
+    result = build_bench_result(
         run.study, training_runs, config, scales=list(scales.values()), status=ended.status
     )
     if config.report and run.path is not None:
-        drawn = config.drawn(scales[min(config.n)].epochs)
-        write_report(run, result, drawn, title=f"DBench on {config.task}")
+        plotted_configs = config.drawn(scales[min(config.n)].epochs)
+        write_report(run, result, plotted_configs, title=f"DBench on {config.task}")
     return ended.checked(result)
 
 
 def make_jobs(
-    config: BenchConfig, cells: Sequence[Cell], scales: Mapping[int, Scale], folder: Path | None
+    config: BenchConfig,
+    cells: Sequence[BenchCell],
+    scales: Mapping[int, TrainingLength],
+    directory: Path | None,
 ) -> list[Job]:
-    """Return one job for each training, cells taking turns.
+    """Build one job per configuration and seed, ordered by seed.
 
     Args:
-        config: The benchmark.
-        cells: What it compares.
-        scales: By number of replicas.
-        folder: Where training runs under way keep checkpoints; None for nowhere.
+        config: The benchmark configuration.
+        cells: The configurations to compare.
+        scales: The training length for each world size.
+        directory: The directory for checkpoints of unfinished runs, or None to disable them.
     """
     jobs = []
     for seed in range(config.seed, config.seed + config.seeds):
         for cell in cells:
             names: Record = dict(
-                zip(NAMES, (cell.algorithm, cell.graph, cell.n, seed), strict=True)
+                zip(JOB_KEY_FIELDS, (cell.algorithm, cell.graph, cell.n, seed), strict=True)
             )
             training = config.training(
                 cell.algorithm, cell.graph, cell.n, seed=seed, epochs=scales[cell.n].epochs
             )
-            key = _key(names)
-            own = None if folder is None else str((folder / _folder_name(key)).absolute())
-            payload = {"cell": names, "training": to_dict(training), "folder": own}
+            key = _format_job_key(names)
+            job_dir = (
+                None
+                if directory is None
+                else str((directory / _make_directory_name(key)).absolute())
+            )
+            payload = {"cell": names, "training": to_dict(training), "folder": job_dir}
             jobs.append(Job(key, payload))
     return jobs
 
 
-def _key(names: Mapping[str, Any]) -> str:
+def _format_job_key(names: Mapping[str, Any]) -> str:
     graph = f" on {names['graph']}" if names["graph"] else ""
     return f"{names['algorithm']}{graph}, n = {names['n']}, seed {names['seed']}"
 
 
-def _folder_name(key: str) -> str:
-    """Return a name for a folder; graphs may be called after any file."""
+def _make_directory_name(key: str) -> str:
+    """Return a safe directory name for a job key, which may contain any edge list path."""
     words = re.sub(r"[^A-Za-z0-9]+", "-", key)[-60:].strip("-")
     return f"{words}-{derive_seed(0, key):08x}"

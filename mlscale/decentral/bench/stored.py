@@ -1,4 +1,4 @@
-"""`mlscale decentral report`: stored benchmarks and training runs side by side, in a new report."""
+"""`mlscale decentral report`: compare stored benchmark and training runs in a new report."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from mlscale.core.errors import UserError
 from mlscale.core.metrics_log import read_records
 from mlscale.core.safe_text import command_line
 from mlscale.core.stored_runs import read_run
-from mlscale.decentral.algorithms.fits import GRAPHLESS
+from mlscale.decentral.algorithms.compatibility import GRAPHLESS_ALGORITHMS
 from mlscale.decentral.bench.config import BenchConfig
 from mlscale.decentral.bench.report import write_report
-from mlscale.decentral.bench.results import side_by_side
-from mlscale.decentral.bench.training_runs import Cell, TrainingRun, training_runs_of
-from mlscale.decentral.training.config import Recipe, TrainConfig
+from mlscale.decentral.bench.results import compare_training_runs
+from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun, collect_training_runs
+from mlscale.decentral.training.config import TrainConfig, TrainingRecipe
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,117 +25,122 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.decentral.bench.config import ReportConfig
 
-BENCH, TRAIN = "decentral.bench", "decentral.train"
-NO_SETTING = {"seed", "data_dir", "device", "silence_limit_s"}
-"""What two runs may differ in and still be seeds of the same."""
+BENCH_STUDY, TRAIN_STUDY = "decentral.bench", "decentral.train"
+IGNORED_OPTIONS = {"seed", "data_dir", "device", "silence_limit_s"}
+"""Options in which two runs may differ and still count as seeds of one configuration."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Stored:
-    """A run as read back.
+class LoadedRun:
+    """A benchmark or training run loaded from its directory.
 
-    Args:
-        path: Where.
-        settings: What was learned and how, to tell runs apart by.
-        training_runs: What it trained.
-        drawn: Settings whose graphs are worth a drawing.
+    Attributes:
+        path: The run directory.
+        settings: The task and optimizer options, which distinguish runs.
+        training_runs: The training runs that it contains.
+        plotted_configs: The configurations whose topologies are plotted.
     """
 
     path: Path
     settings: dict[str, Any]
     training_runs: list[TrainingRun]
-    drawn: list[TrainConfig]
+    plotted_configs: list[TrainConfig]
 
 
 def run(config: ReportConfig, run: Run) -> Result:
-    """Read the runs and write a report on all of their training runs.
+    """Load the runs and write a report that compares all of their training runs.
 
-    Settings in which runs differ become part of the names of what they trained.
+    Options that differ between the runs are added to the row labels.
 
     Raises:
-        UserError: A run is none of `bench` or `train`, has no epoch, or two hold the same.
+        UserError: A run is not from `bench` or `train`, has no epochs, or duplicates another.
     """
-    stored = [read_stored(path, run) for path in config.runs]
-    training_runs = _named_apart(stored)
-    result = side_by_side(
+    stored = [load_decentral_run(path, run) for path in config.runs]
+    training_runs = _label_variants(stored)
+    result = compare_training_runs(
         run.study,
         training_runs,
-        protocol=_protocol(stored),
+        protocol=_build_protocol(stored),
     )
     if run.path is not None:
-        drawn = [training for one in stored for training in one.drawn]
-        tasks = " and ".join(dict.fromkeys(str(one.settings["task"]) for one in stored))
-        write_report(run, result, drawn, title=f"Decentralised training on {tasks}")
+        plotted_configs = [training for loaded in stored for training in loaded.plotted_configs]
+        tasks = " and ".join(dict.fromkeys(str(loaded.settings["task"]) for loaded in stored))
+        write_report(run, result, plotted_configs, title=f"Decentralized training on {tasks}")
     return result
 
 
-def read_stored(path: Path, run: Run) -> Stored:
-    """Read a run of `bench` or `train`.
+def load_decentral_run(path: Path, run: Run) -> LoadedRun:
+    """Load a run of `decentral bench` or `decentral train`.
 
     Raises:
-        UserError: It is another study's, or has no epoch yet.
+        UserError: The run belongs to another command, or has no finished epoch.
     """
-    found = read_run(path)
-    if found.study not in (BENCH, TRAIN):
+    stored = read_run(path)
+    if stored.study not in (BENCH_STUDY, TRAIN_STUDY):
         raise UserError(
-            f"{path} is a run of {found.study}, not of {BENCH} or {TRAIN}",
-            "train with `mlscale decentral bench` or `mlscale decentral train`",
+            f"{path} is a {stored.study} run, expected {BENCH_STUDY} or {TRAIN_STUDY}",
+            "pass a run directory of `mlscale decentral bench` or `mlscale decentral train`",
         )
-    if found.status != "complete":
-        run.note(f"{path} is {found.status}: what is there is taken")
+    if stored.status != "complete":
+        run.note(f"{path} is {stored.status}: using its partial results")
     records = read_records(path / "metrics.jsonl")
     if not any("epoch" in record for record in records):
         resume = command_line(["mlscale", "runs", "resume", path])
-        raise UserError(f"{path} has no epoch yet", f"resume with: {resume}")
+        raise UserError(f"{path} has no finished epoch", f"resume with: {resume}")
     where = str(path / "config.json")
-    if found.study == BENCH:
-        bench = from_dict(BenchConfig, found.config, where=where)
-        found_runs = training_runs_of(records, bench)
-        return Stored(path, _settings(bench), found_runs, bench.drawn(bench.epochs))
-    config = from_dict(TrainConfig, found.config, where=where)
-    graph = None if config.algorithm in GRAPHLESS else config.graph
-    cell = Cell(config.algorithm, graph, config.gpus)
-    # What a training cut short has learned is compared as it is, and the note above says so.
+    if stored.study == BENCH_STUDY:
+        bench = from_dict(BenchConfig, stored.config, where=where)
+        training_runs = collect_training_runs(records, bench)
+        return LoadedRun(
+            path, _get_compared_options(bench), training_runs, bench.drawn(bench.epochs)
+        )
+    config = from_dict(TrainConfig, stored.config, where=where)
+    graph = None if config.algorithm in GRAPHLESS_ALGORITHMS else config.graph
+    cell = BenchCell(config.algorithm, graph, config.gpus)
+    # An unfinished run is compared at its last epoch, as the note above says.
     training = TrainingRun(cell=cell, seed=config.seed, epochs=records, outcome="trained")
-    return Stored(path, _settings(config), [training], [config] if graph else [])
+    return LoadedRun(path, _get_compared_options(config), [training], [config] if graph else [])
 
 
-def _settings(config: BenchConfig | TrainConfig) -> dict[str, Any]:
-    names = {field.name for field in dataclasses.fields(Recipe)} | {"weights", "form"}
-    return {name: value for name, value in to_dict(config).items() if name in names - NO_SETTING}
+def _get_compared_options(config: BenchConfig | TrainConfig) -> dict[str, Any]:
+    names = {field.name for field in dataclasses.fields(TrainingRecipe)} | {"weights", "form"}
+    return {
+        name: value for name, value in to_dict(config).items() if name in names - IGNORED_OPTIONS
+    }
 
 
-def _named_apart(stored: Sequence[Stored]) -> list[TrainingRun]:
-    """Return all training runs, their cells named after what sets their runs apart."""
+def _label_variants(stored: Sequence[LoadedRun]) -> list[TrainingRun]:
+    """Return all training runs, labeled with the options in which their runs differ."""
     differing = [
         name
         for name in stored[0].settings
-        if any(one.settings[name] != stored[0].settings[name] for one in stored)
+        if any(loaded.settings[name] != stored[0].settings[name] for loaded in stored)
     ]
-    found: dict[tuple[Cell, int], Path] = {}
+    paths: dict[tuple[BenchCell, int], Path] = {}
     training_runs = []
-    for one in stored:
-        variant = ", ".join(f"{name} {one.settings[name]}" for name in differing)
-        for training in one.training_runs:
+    for loaded in stored:
+        variant = ", ".join(f"{name} {loaded.settings[name]}" for name in differing)
+        for training in loaded.training_runs:
             cell = training.cell._replace(variant=variant)
             key = cell, training.seed
-            if key in found:
+            if key in paths:
                 raise UserError(
-                    f"{found[key]} and {one.path} both hold {cell.algorithm} on {cell.label}, "
+                    f"{paths[key]} and {loaded.path} both contain {cell.algorithm} on "
+                    f"{cell.label}, "
                     f"n = {cell.n}, seed {training.seed}",
-                    "leave one of them out",
+                    "pass only one of them",
                 )
-            found[key] = one.path
+            paths[key] = loaded.path
             training_runs.append(dataclasses.replace(training, cell=cell))
     return training_runs
 
 
-def _protocol(stored: Sequence[Stored]) -> dict[str, Any]:
-    """Return the settings that all runs share, and where they lie."""
+def _build_protocol(stored: Sequence[LoadedRun]) -> dict[str, Any]:
+    """Return the options that all runs share, and the run directories."""
     first = stored[0].settings
     shared = {
         name: value
         for name, value in first.items()
-        if value is not None and all(one.settings[name] == value for one in stored)
+        if value is not None and all(loaded.settings[name] == value for loaded in stored)
     }
-    return {**shared, "runs": ", ".join(str(one.path) for one in stored)}
+    return {**shared, "runs": ", ".join(str(loaded.path) for loaded in stored)}

@@ -1,4 +1,4 @@
-"""Training runs side by side: means over seeds, differences seed by seed, rank correlations.
+"""Aggregate training runs: means over seeds, paired differences and rank correlations.
 
 Shape letters: R seeds; K epochs.
 """
@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mlscale.core.comparison import by_seed, curve_over_seeds, difference, over_seeds, spearman
-from mlscale.decentral.bench.config import BASELINE
-from mlscale.decentral.bench.training_runs import MEASURES
-from mlscale.decentral.training.dispersion import MEASURES as DISPERSION
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
+from mlscale.decentral.training.dispersion import BENCH_METRIC_UNITS as DISPERSION
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,120 +21,130 @@ if TYPE_CHECKING:
     from mlscale.decentral.bench.training_runs import TrainingRun
 
 Row = dict[str, Any]
-CURVES = ("accuracy", "disagreement", "gini")
-CORRELATED = (*DISPERSION, "disagreement", "neighbours", "sent_bytes_per_step")
-"""What is set against accuracy."""
-FEWEST_GRAPHS = 3
-"""Two graphs are in the same order or in the other one, and that says nothing."""
+CURVE_METRICS = ("accuracy", "disagreement", "gini")
+CORRELATED_METRICS = (*DISPERSION, "disagreement", "neighbours", "sent_bytes_per_step")
+"""The metrics that are correlated with accuracy."""
+MIN_GRAPHS_FOR_CORRELATION = 3
+"""With two topologies, the rank correlation is always +1 or -1 and carries no information."""
 
 
-def cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
-    """Return a row for each cell: its seeds, its measures with intervals, its curves.
+def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
+    """Build one row per configuration, with its seeds, metrics, CIs and curves.
 
-    Training runs that diverged or are unfinished are named, and count in no mean.
+    Diverged and unfinished runs are listed but excluded from the means.
     """
     rows = []
     for cell in dict.fromkeys(training.cell for training in training_runs):
-        own = [training for training in training_runs if training.cell == cell]
-        done = [one for one in own if one.outcome == "trained" and one.epochs]
-        done.sort(key=lambda training: training.seed)
+        cell_runs = [training for training in training_runs if training.cell == cell]
+        trained = [item for item in cell_runs if item.outcome == "trained" and item.epochs]
+        trained.sort(key=lambda training: training.seed)
         row: Row = {
             **cell._asdict(),
             "label": cell.label,
-            "seeds": [training.seed for training in done],
-            "diverged": sorted(one.seed for one in own if one.outcome == "diverged"),
-            "unfinished": sorted(one.seed for one in own if one.outcome == "unfinished"),
+            "seeds": [training.seed for training in trained],
+            "diverged": sorted(item.seed for item in cell_runs if item.outcome == "diverged"),
+            "unfinished": sorted(item.seed for item in cell_runs if item.outcome == "unfinished"),
         }
-        measured = [training.measures() for training in done]
-        for name in MEASURES:
-            row[name] = over_seeds([one[name] for one in measured])
+        run_metrics = [training.compute_metrics() for training in trained]
+        for name in BENCH_METRIC_UNITS:
+            row[name] = over_seeds([item[name] for item in run_metrics])
         if cell.graph is None:
-            row["neighbours"] = None  # a mean over all is no neighbor
-        row["curves"] = _curves(done)
+            row["neighbours"] = None  # global averaging has no degree
+        row["curves"] = _average_curves(trained)
         rows.append(row)
     for row in rows:
-        baseline = baseline_of(row["variant"], row["n"], rows)
+        baseline = find_baseline_row(row["variant"], row["n"], rows)
         row["difference"] = None
         if baseline is not None and row is not baseline:
-            row["difference"] = difference_in_accuracy(row, baseline)
+            row["difference"] = compute_accuracy_difference(row, baseline)
     return rows
 
 
-def difference_in_accuracy(first: Row, second: Row) -> Difference | None:
-    """Return the accuracy of the first cell less that of the second, paired by seed."""
-    mine, others = (by_seed(row["seeds"], row["accuracy"]) for row in (first, second))
-    return difference(mine, others)
+def compute_accuracy_difference(first: Row, second: Row) -> Difference | None:
+    """Return the first configuration's accuracy minus the second's, paired by seed."""
+    first_by_seed, second_by_seed = (
+        by_seed(row["seeds"], row["accuracy"]) for row in (first, second)
+    )
+    return difference(first_by_seed, second_by_seed)
 
 
-def groups(rows: Sequence[Row]) -> list[tuple[tuple[str, int, str], list[Row]]]:
-    """Return the rows on graphs that are compared with one another, by variant, n, algorithm."""
-    found: dict[tuple[str, int, str], list[Row]] = {}
+def group_comparable_rows(rows: Sequence[Row]) -> list[tuple[tuple[str, int, str], list[Row]]]:
+    """Group the topology rows that are compared with each other, by variant, n and algorithm."""
+    grouped: dict[tuple[str, int, str], list[Row]] = {}
     for row in rows:
         if row["graph"] is not None and row["seeds"]:
             key = row["variant"], row["n"], row["algorithm"]
-            found.setdefault(key, []).append(row)
-    return list(found.items())
+            grouped.setdefault(key, []).append(row)
+    return list(grouped.items())
 
 
-def baseline_of(variant: str, n: int, rows: Sequence[Row]) -> Row | None:
-    """Return the row of all-reduce for so many replicas."""
+def find_baseline_row(variant: str, n: int, rows: Sequence[Row]) -> Row | None:
+    """Return the all-reduce row of a variant and world size, or None."""
     for row in rows:
-        if (row["variant"], row["n"], row["algorithm"]) == (variant, n, BASELINE) and row["seeds"]:
+        if (row["variant"], row["n"], row["algorithm"]) == (variant, n, BASELINE_ALGORITHM) and row[
+            "seeds"
+        ]:
             return row
     return None
 
 
-def correlations(rows: Sequence[Row]) -> list[Row]:
-    """Return how measures rank with accuracy over graphs, each seed by itself, then over seeds.
+def compute_correlations(rows: Sequence[Row]) -> list[Row]:
+    """Correlate each metric with accuracy across topologies per seed, and average over seeds.
 
-    Only seeds count with which every graph was trained, and none where a measure is the same on
-    all graphs.
+    Only seeds that finished on every topology are used. A seed is excluded if the metric is
+    identical on all topologies.
     """
-    found = []
-    for (variant, n, algorithm), own in groups(rows):
-        if len(own) < FEWEST_GRAPHS:
+    results = []
+    for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
+        if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
             continue
-        accuracy = [by_seed(row["seeds"], row["accuracy"]) for row in own]
-        common = [seed for seed in accuracy[0] if all(seed in one for one in accuracy)]
-        for name in CORRELATED:
-            measure = [by_seed(row["seeds"], row[name]) for row in own]
-            by_rank = {
-                seed: spearman([one[seed] for one in measure], [one[seed] for one in accuracy])
+        accuracy = [by_seed(row["seeds"], row["accuracy"]) for row in group_rows]
+        common = [seed for seed in accuracy[0] if all(seed in entry for entry in accuracy)]
+        for name in CORRELATED_METRICS:
+            metric = [by_seed(row["seeds"], row[name]) for row in group_rows]
+            rho_by_seed = {
+                seed: spearman(
+                    [entry[seed] for entry in metric], [entry[seed] for entry in accuracy]
+                )
                 for seed in common
-                if all(seed in one for one in measure)
+                if all(seed in entry for entry in metric)
             }
-            known = {seed: rho for seed, rho in by_rank.items() if rho is not None}
-            rho = over_seeds(list(known.values()))
+            defined = {seed: rho for seed, rho in rho_by_seed.items() if rho is not None}
+            rho = over_seeds(list(defined.values()))
             if rho is not None:
                 names = {"variant": variant, "n": n, "algorithm": algorithm, "measure": name}
-                tied = [seed for seed, one in by_rank.items() if one is None]
-                counted = {"graphs": len(own), "seeds": list(known), "tied_seeds": tied}
-                found.append({**names, **counted, **rho})
-    return found
+                tied = [seed for seed, entry in rho_by_seed.items() if entry is None]
+                counts = {"graphs": len(group_rows), "seeds": list(defined), "tied_seeds": tied}
+                results.append({**names, **counts, **rho})
+    return results
 
 
-def tensor_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
-    """Return the dispersion of each parameter tensor in each cell, mean over epochs and seeds."""
-    found = []
+def build_tensor_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
+    """Return each tensor's dispersion per configuration, averaged over epochs and seeds."""
+    rows = []
     for cell in dict.fromkeys(training.cell for training in training_runs):
-        done = [one for one in training_runs if one.cell == cell and one.outcome == "trained"]
-        measured = [training.tensors() for training in done if training.epochs]
-        for tensor in measured[0] if measured else ():
+        trained = [
+            item for item in training_runs if item.cell == cell and item.outcome == "trained"
+        ]
+        dispersions = [
+            training.compute_tensor_dispersions() for training in trained if training.epochs
+        ]
+        for tensor in dispersions[0] if dispersions else ():
             means = {
-                measure: float(np.mean([one[tensor][measure] for one in measured]))
-                for measure in DISPERSION
+                metric: float(np.mean([item[tensor][metric] for item in dispersions]))
+                for metric in DISPERSION
             }
-            found.append({**cell._asdict(), "label": cell.label, "tensor": tensor, **means})
-    return found
+            rows.append({**cell._asdict(), "label": cell.label, "tensor": tensor, **means})
+    return rows
 
 
-def _curves(training_runs: Sequence[TrainingRun]) -> Row | None:
-    """Return the mean curves over epochs, each with an interval at each epoch."""
+def _average_curves(training_runs: Sequence[TrainingRun]) -> Row | None:
+    """Return the mean curves over seeds, with a CI at each epoch."""
     if not training_runs:
         return None
     epochs = list(zip(*(training.epochs for training in training_runs), strict=False))
     curves: Row = {"epoch": [records[0]["epoch"] for records in epochs]}
-    for name in CURVES:
+    for name in CURVE_METRICS:
         curves[name] = curve_over_seeds(
             np.transpose([[record[name] for record in records] for records in epochs])
         )

@@ -1,6 +1,6 @@
-"""The tables of a benchmark, for its page, for files and for the terminal.
+"""Tables of `decentral bench` for the HTML report, the exported files and the terminal.
 
-They need no numpy, so that a stored result shows at once.
+This module does not import NumPy, so that stored results display quickly.
 """
 
 from __future__ import annotations
@@ -9,37 +9,48 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.numbers import interval_of, mean_of
-from mlscale.decentral.bench.config import BASELINE
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 Row = dict[str, Any]
-DISPERSION = ("gini", "cv", "iod", "qcd")
-"""The measures of `training.dispersion`."""
-NAMES = (Column("graph", short="graph"), Column("n", "number", 0), Column("algorithm"))
-"""What a row is of."""
+DISPERSION_KEYS = ("gini", "cv", "iod", "qcd")
+"""The keys of the metrics in `training.dispersion`."""
+KEY_COLUMNS = (Column("graph", short="graph"), Column("n", "number", 0), Column("algorithm"))
+"""The columns that identify a row."""
+METRIC_LABELS = {
+    "neighbours": "degree",
+    "disagreement": "consensus distance",
+    "gini": "Gini coefficient",
+    "cv": "coefficient of variation",
+    "iod": "index of dispersion",
+    "qcd": "quartile dispersion",
+}
 
 
-def accuracies(rows: Sequence[Row]) -> SortableTable:
-    """Return how good mean models are, by themselves and beside all-reduce."""
+def build_accuracy_table(rows: Sequence[Row]) -> SortableTable:
+    """Build the table of mean-model accuracies and their differences from all-reduce."""
     missing = [name for name in ("diverged", "unfinished") if any(row[name] for row in rows)]
     return SortableTable(
-        caption="Means over seeds. Less all-reduce: percentage points, paired by seed.",
+        caption=(
+            "Means over seeds. Differences from all-reduce are in percentage points, paired by "
+            "seed."
+        ),
         columns=(
-            *NAMES,
-            Column("connections", "number", 1, "most replicas that one receives from", "links"),
-            Column("accuracy, %", "percent", 2, "of the mean model", "accuracy"),
-            Column("95 %", short="95 %"),
-            Column("less all-reduce", "percent", 2, short="gain"),
-            Column("its 95 %", short="95 %"),
-            Column("replicas, %", "percent", 2, "mean accuracy of replicas by themselves"),
+            *KEY_COLUMNS,
+            Column("degree", "number", 1, "Maximum in-degree of any replica", "degree"),
+            Column("accuracy (%)", "percent", 2, "Test accuracy of the mean model", "acc. %"),
+            Column("95% CI", short="95% CI"),
+            Column("vs. all-reduce", "percent", 2, short="vs. all-reduce"),
+            Column("95% CI of the difference", short="95% CI"),
+            Column("replica accuracy (%)", "percent", 2, "Mean accuracy of individual replicas"),
             Column("seeds", "number", 0),
             *(Column(name, "number", 0, short=name) for name in missing),
         ),
         rows=tuple(
             (
-                *_names(row),
+                *_get_key_cells(row),
                 mean_of(row["neighbours"]),
                 mean_of(row["accuracy"]),
                 interval_of(row["accuracy"], factor=100),
@@ -54,39 +65,50 @@ def accuracies(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def costs(rows: Sequence[Row]) -> SortableTable:
-    """Return how far apart replicas are, and what each sends."""
-    whole = {
+def build_traffic_table(rows: Sequence[Row]) -> SortableTable:
+    """Build the table of consensus distance, dispersion, traffic and training time."""
+    baseline_bytes = {
         (row["variant"], row["n"]): mean_of(row["sent_bytes_per_step"])
         for row in rows
-        if row["algorithm"] == BASELINE
+        if row["algorithm"] == BASELINE_ALGORITHM
     }
 
-    def times(row: Row) -> float | None:
-        mine, its = mean_of(row["sent_bytes_per_step"]), whole.get((row["variant"], row["n"]))
-        return mine / its if mine is not None and its else None
+    def traffic_ratio(row: Row) -> float | None:
+        sent, baseline = (
+            mean_of(row["sent_bytes_per_step"]),
+            baseline_bytes.get((row["variant"], row["n"])),
+        )
+        return sent / baseline if sent is not None and baseline else None
 
     return SortableTable(
-        caption="How far apart replicas are, what each sends, and the time of these runs on this "
-        "machine: a simulation's is that of all replicas in turn, and no forecast.",
+        caption=(
+            "Consensus distance, dispersion of tensor norms, traffic per replica, and training "
+            "time on this machine. A simulation's time covers all replicas and does not predict "
+            "distributed speed."
+        ),
         columns=(
-            *NAMES,
-            Column("disagreement", "magnitude", 3, short="apart"),
+            *KEY_COLUMNS,
+            Column("consensus distance", "magnitude", 3, short="consensus dist."),
             *(
-                Column(f"{name}, 1e-3", "number", 3, short="gini, 1e-3" if name == "gini" else "")
-                for name in DISPERSION
+                Column(
+                    f"{get_metric_label(name)} (1e-3)",
+                    "number",
+                    3,
+                    short="Gini (1e-3)" if name == "gini" else "",
+                )
+                for name in DISPERSION_KEYS
             ),
-            Column("MB a step", "number", 4, short="MB"),
-            Column("times all-reduce", "number", 2, short="times all-reduce"),
-            Column("seconds", "number", 1),
+            Column("MB per step", "number", 4, short="MB/step"),
+            Column("traffic / all-reduce", "number", 2, short="x all-reduce"),
+            Column("time (s)", "number", 1),
         ),
         rows=tuple(
             (
-                *_names(row),
+                *_get_key_cells(row),
                 mean_of(row["disagreement"]),
-                *(mean_of(row[name], 1e3) for name in DISPERSION),
+                *(mean_of(row[name], 1e3) for name in DISPERSION_KEYS),
                 mean_of(row["sent_bytes_per_step"], 1e-6),
-                times(row),
+                traffic_ratio(row),
                 mean_of(row["seconds"]),
             )
             for row in rows
@@ -94,22 +116,23 @@ def costs(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def correlations(rows: Sequence[Row]) -> SortableTable:
-    """Return how measures rank with accuracy."""
+def build_correlations_table(rows: Sequence[Row]) -> SortableTable:
+    """Build the table of rank correlations between each metric and accuracy."""
     return SortableTable(
-        caption="Spearman's rank correlation with accuracy over graphs, mean over seeds.",
+        caption="Spearman rank correlation with accuracy across topologies, averaged over seeds.",
         columns=(
-            Column("measure"),
+            Column("metric"),
             Column("n", "number", 0),
             Column("algorithm"),
             Column("correlation", "number", 2),
-            Column("95 %"),
+            Column("95% CI"),
             Column("graphs", "number", 0),
             Column("seeds", "number", 0),
         ),
         rows=tuple(
             (
-                in_words(row["measure"]) + (f", {row['variant']}" if row["variant"] else ""),
+                get_metric_label(row["measure"])
+                + (f", {row['variant']}" if row["variant"] else ""),
                 row["n"],
                 row["algorithm"],
                 row["mean"],
@@ -122,47 +145,49 @@ def correlations(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def tensors(rows: Sequence[Row]) -> SortableTable:
-    """Return how much the norms of each tensor differ over replicas."""
+def build_tensors_table(rows: Sequence[Row]) -> SortableTable:
+    """Build the table of each parameter tensor's dispersion across replicas."""
     return SortableTable(
-        caption="Of each parameter tensor's norm over replicas before mixing: means over epochs "
-        "and seeds.",
+        caption=(
+            "Dispersion of each parameter tensor's norm across replicas before gossip, averaged "
+            "over epochs and seeds."
+        ),
         columns=(
-            *NAMES,
+            *KEY_COLUMNS,
             Column("tensor"),
-            *(Column(f"{name}, 1e-3", "number", 3) for name in DISPERSION),
+            *(Column(f"{get_metric_label(name)} (1e-3)", "number", 3) for name in DISPERSION_KEYS),
         ),
         rows=tuple(
             (
-                *_names(row),
+                *_get_key_cells(row),
                 row["tensor"],
-                *(1e3 * row[name] for name in DISPERSION),
+                *(1e3 * row[name] for name in DISPERSION_KEYS),
             )
             for row in rows
         ),
     )
 
 
-def scales(rows: Sequence[Row]) -> SortableTable:
-    """Return how long training runs are."""
+def build_training_length_table(rows: Sequence[Row]) -> SortableTable:
+    """Build the table of batch size, steps, epochs and examples at each world size."""
     names = {
         "n": "n",
-        "batch": "batch of a replica",
-        "steps_per_epoch": "steps an epoch",
+        "batch": "batch size per replica",
+        "steps_per_epoch": "steps per epoch",
         "epochs": "epochs",
         "examples": "examples seen",
     }
     return SortableTable(
-        caption="How long training runs are at each number of replicas.",
+        caption="Training length at each number of replicas.",
         columns=tuple(Column(name, "number", 0) for name in names.values()),
         rows=tuple(tuple(row[key] for key in names) for row in rows),
     )
 
 
-def in_words(measure: str) -> str:
-    """Return what tables call a measure."""
-    return measure.replace("neighbours", "connections").replace("_", " ")
+def get_metric_label(metric: str) -> str:
+    """Return the display label of a metric key."""
+    return METRIC_LABELS.get(metric, metric.replace("_", " "))
 
 
-def _names(row: Row) -> tuple[str, int, str]:
+def _get_key_cells(row: Row) -> tuple[str, int, str]:
     return row["label"], row["n"], row["algorithm"]

@@ -1,4 +1,4 @@
-"""What a benchmark trains, and its training runs as read back from the records of their epochs."""
+"""The configurations that `decentral bench` trains, and its runs as read from epoch records."""
 
 from __future__ import annotations
 
@@ -9,10 +9,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.algorithms.fits import GRAPHLESS, check_fit, check_optimizer_fits
-from mlscale.decentral.bench.config import BASELINE
-from mlscale.decentral.training.dispersion import MEASURES as DISPERSION
-from mlscale.decentral.training.setup import make_setup, topology_of
+from mlscale.decentral.algorithms.compatibility import (
+    GRAPHLESS_ALGORITHMS,
+    check_graph_compatible,
+    check_optimizer_compatible,
+)
+from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.training.dispersion import BENCH_METRIC_UNITS as DISPERSION
+from mlscale.decentral.training.setup import build_topology_schedule, build_training_setup
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -20,34 +24,34 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.decentral.bench.config import BenchConfig
 
-LAST = ("accuracy", "local_accuracy", "test_loss")
-"""What is taken of the last epoch."""
-MEAN = ("disagreement", *DISPERSION, "neighbours", "sent_bytes_per_step")
-"""What is averaged over epochs: with a falling learning rate the last one is no fair picture."""
-MEASURES = {
-    "accuracy": "share of test targets, mean model",
-    "local_accuracy": "share of test targets, mean of replicas",
+FINAL_EPOCH_METRICS = ("accuracy", "local_accuracy", "test_loss")
+"""Metrics that are taken from the last epoch."""
+EPOCH_AVERAGED_METRICS = ("disagreement", *DISPERSION, "neighbours", "sent_bytes_per_step")
+"""Metrics that are averaged over epochs, since learning rate decay makes the last one atypical."""
+BENCH_METRIC_UNITS = {
+    "accuracy": "fraction of test targets, mean model",
+    "local_accuracy": "fraction of test targets, mean over replicas",
     "test_loss": "nats, mean model",
-    "disagreement": "mean squared distance from the mean, mean over epochs",
-    "gini": "of tensor norms over replicas before mixing, mean over tensors and epochs",
-    "cv": "as gini",
-    "iod": "as gini",
-    "qcd": "as gini",
-    "neighbours": "most replicas that one receives from in a step, mean over epochs",
-    "sent_bytes_per_step": "bytes a replica",
-    "seconds": "of training on this machine, evaluation apart",
+    "disagreement": "consensus distance, mean over epochs",
+    "gini": "tensor norms across replicas before gossip, mean over tensors and epochs",
+    "cv": "coefficient of variation of tensor norms",
+    "iod": "index of dispersion of tensor norms",
+    "qcd": "quartile coefficient of dispersion of tensor norms",
+    "neighbours": "maximum in-degree per step, mean over epochs",
+    "sent_bytes_per_step": "bytes per replica",
+    "seconds": "training time on this machine, excluding evaluation",
 }
-"""Units of what is measured of a training."""
+"""The unit of each metric of a training run."""
 
 
-class Cell(NamedTuple):
-    """What all seeds of a comparison have in common.
+class BenchCell(NamedTuple):
+    """One configuration of the benchmark grid, which is trained with several seeds.
 
     Attributes:
-        algorithm: As the user names it.
-        graph: As the user names it; None where the algorithm uses none.
-        n: Replicas.
-        variant: Settings in which it differs from other runs side by side, in words.
+        algorithm: The algorithm name.
+        graph: The topology name, or None if the algorithm uses no topology.
+        n: The number of replicas.
+        variant: The options in which it differs from other compared runs, as text.
     """
 
     algorithm: str
@@ -57,14 +61,16 @@ class Cell(NamedTuple):
 
     @property
     def label(self) -> str:
-        """How tables and figures call it beside others of the same algorithm and n."""
-        name = "all-reduce" if self.algorithm == BASELINE else self.graph or self.algorithm
+        """The label in tables and figures, within a group of the same algorithm and n."""
+        name = (
+            "all-reduce" if self.algorithm == BASELINE_ALGORITHM else self.graph or self.algorithm
+        )
         return f"{name}, {self.variant}" if self.variant else name
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
-    """How long a training of `n` replicas is; `batch` is that of one replica."""
+class TrainingLength:
+    """The training length at a world size of `n`. `batch` is the batch size per replica."""
 
     n: int
     batch: int
@@ -73,138 +79,138 @@ class Scale:
 
     @property
     def examples(self) -> int:
-        """Training examples seen, by all replicas together."""
+        """The total number of training examples seen by all replicas."""
         return self.n * self.batch * self.steps_per_epoch * self.epochs
 
 
-def scale_at(config: BenchConfig, n: int) -> Scale:
-    """Return how long n replicas train to see as many examples as any other number does.
+def compute_training_length(config: BenchConfig, n: int) -> TrainingLength:
+    """Choose the epochs for `n` replicas so that all world sizes see equally many examples.
 
-    What does not fill a last batch is left out of an epoch, more of it the more replicas there
-    are, so they get more epochs; to the nearest whole one.
+    Each replica drops its incomplete last batch, so larger world sizes drop more examples per epoch
+    and get more epochs, rounded to the nearest integer.
 
     Raises:
-        UserError: There is no such task, or too few examples for so many replicas.
+        UserError: The task is unknown, or has too few examples for `n` replicas.
     """
-    setup = make_setup(config.training(BASELINE, None, n, seed=config.seed, epochs=config.epochs))
+    setup = build_training_setup(
+        config.training(BASELINE_ALGORITHM, None, n, seed=config.seed, epochs=config.epochs)
+    )
     seen = n * setup.batch * setup.steps_per_epoch
     epochs = max(1, round(config.epochs * len(setup.task.train) / seen))
-    return Scale(n, setup.batch, setup.steps_per_epoch, epochs)
+    return TrainingLength(n, setup.batch, setup.steps_per_epoch, epochs)
 
 
-def make_cells(config: BenchConfig, run: Run) -> list[Cell]:
-    """Return what is compared, the baseline first at each number of replicas.
+def build_bench_cells(config: BenchConfig, run: Run) -> list[BenchCell]:
+    """List the configurations to compare, with the baseline first at each world size.
 
-    A graph that there is not for so many replicas, or that an algorithm cannot use, is left out
-    and said.
+    A topology that does not support the world size or algorithm is skipped with a note.
 
     Raises:
-        UserError: Nothing is left.
+        UserError: All topologies were skipped.
     """
-    cells, refused = [], []
+    cells, errors = [], []
     for n in config.n:
-        cells.append(Cell(BASELINE, None, n))
+        cells.append(BenchCell(BASELINE_ALGORITHM, None, n))
         for algorithm in config.algorithms:
-            if algorithm in GRAPHLESS:
-                cells.append(Cell(algorithm, None, n))
+            if algorithm in GRAPHLESS_ALGORITHMS:
+                cells.append(BenchCell(algorithm, None, n))
                 continue
             for graph in config.graphs:
-                cell = Cell(algorithm, graph, n)
+                cell = BenchCell(algorithm, graph, n)
                 try:
-                    _check(config, cell, run)
+                    _check_cell(config, cell, run)
                 except UserError as error:
-                    refused.append(error)
-                    run.note(f"{algorithm} on {graph} left out at n = {n}: {error.message}")
+                    errors.append(error)
+                    run.note(f"skipped {algorithm} on {graph} at n = {n}: {error.message}")
                 else:
                     cells.append(cell)
-    if refused and all(cell.graph is None for cell in cells):
-        raise refused[0]
+    if errors and all(cell.graph is None for cell in cells):
+        raise errors[0]
     return list(dict.fromkeys(cells))
 
 
-def _check(config: BenchConfig, cell: Cell, run: Run) -> None:
+def _check_cell(config: BenchConfig, cell: BenchCell, run: Run) -> None:
     training = config.training(
         cell.algorithm, cell.graph, cell.n, seed=config.seed, epochs=config.epochs
     )
-    check_optimizer_fits(cell.algorithm, config.optimizer)
-    for _, graph in topology_of(training).stages:
-        for warning in check_fit(cell.algorithm, graph):
+    check_optimizer_compatible(cell.algorithm, config.optimizer)
+    for _, graph in build_topology_schedule(training).stages:
+        for warning in check_graph_compatible(cell.algorithm, graph):
             run.note(warning)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingRun:
-    """One training of a cell.
+    """One seed's training run of a benchmark configuration.
 
-    Args:
-        cell: Of which.
-        seed: With which seed.
-        epochs: A record of each epoch, in order.
-        outcome: "trained", "diverged", or "unfinished".
+    Attributes:
+        epochs: One record per epoch, in order.
+        outcome: "trained", "diverged" or "unfinished".
     """
 
-    cell: Cell
+    cell: BenchCell
     seed: int
     epochs: Sequence[Mapping[str, Any]]
     outcome: str
 
-    def measures(self) -> dict[str, float | None]:
-        """Return what is measured of it as a whole, as in `MEASURES`."""
+    def compute_metrics(self) -> dict[str, float | None]:
+        """Return the run's summary metrics, with the keys of `BENCH_METRIC_UNITS`."""
         last = self.epochs[-1]
         return {
-            **{name: last.get(name) for name in LAST},
-            **{name: self._mean(name) for name in MEAN},
+            **{name: last.get(name) for name in FINAL_EPOCH_METRICS},
+            **{name: self._mean(name) for name in EPOCH_AVERAGED_METRICS},
             "seconds": sum(float(record.get("seconds") or 0) for record in self.epochs),
         }
 
-    def tensors(self) -> dict[str, dict[str, float]]:
-        """Return the dispersion of each parameter tensor, mean over epochs, where it is known."""
+    def compute_tensor_dispersions(self) -> dict[str, dict[str, float]]:
+        """Return each parameter tensor's dispersion averaged over epochs, if it was logged."""
         names = [key.partition("/")[2] for key in self.epochs[-1] if key.startswith("gini/")]
-        found = {}
+        dispersions = {}
         for name in names:
-            means = {measure: self._mean(f"{measure}/{name}") for measure in DISPERSION}
-            found[name] = {measure: mean for measure, mean in means.items() if mean is not None}
-        return found
+            means = {metric: self._mean(f"{metric}/{name}") for metric in DISPERSION}
+            dispersions[name] = {metric: mean for metric, mean in means.items() if mean is not None}
+        return dispersions
 
     def _mean(self, name: str) -> float | None:
         values = [record[name] for record in self.epochs if record.get(name) is not None]
         return float(np.mean(values)) if values else None
 
 
-def training_runs_of(
+def collect_training_runs(
     records: Iterable[Mapping[str, Any]], config: BenchConfig | None = None
 ) -> list[TrainingRun]:
-    """Return the training runs of a benchmark's records.
+    """Group a benchmark's records, in any order, into training runs.
 
-    Args:
-        records: In any order.
-        config: Whose order of graphs is kept; without it training runs come as they began.
+    With `config`, runs follow its order of world sizes, algorithms and topologies. Otherwise they
+    are ordered by their first record.
     """
-    epochs: dict[tuple[Cell, int], dict[int, Mapping[str, Any]]] = {}
-    outcomes: dict[tuple[Cell, int], str] = {}
+    epochs: dict[tuple[BenchCell, int], dict[int, Mapping[str, Any]]] = {}
+    outcomes: dict[tuple[BenchCell, int], str] = {}
     for record in records:
-        key = Cell(record["algorithm"], record["graph"], record["n"]), record["seed"]
-        own = epochs.setdefault(key, {})
+        key = BenchCell(record["algorithm"], record["graph"], record["n"]), record["seed"]
+        by_epoch = epochs.setdefault(key, {})
         if "epoch" in record:
-            own[record["epoch"]] = record
+            by_epoch[record["epoch"]] = record
         if "outcome" in record:
             outcomes[key] = record["outcome"]
-    found = [
+    training_runs = [
         TrainingRun(
             cell=cell,
             seed=seed,
-            epochs=[own[epoch] for epoch in sorted(own)],
+            epochs=[by_epoch[epoch] for epoch in sorted(by_epoch)],
             outcome=outcomes.get((cell, seed), "unfinished"),
         )
-        for (cell, seed), own in epochs.items()
+        for (cell, seed), by_epoch in epochs.items()
     ]
     if config is not None:
-        found.sort(key=lambda training: (*_place(training.cell, config), training.seed))
-    return found
+        training_runs.sort(
+            key=lambda training: (*_get_sort_key(training.cell, config), training.seed)
+        )
+    return training_runs
 
 
-def _place(cell: Cell, config: BenchConfig) -> tuple[int, int, int]:
-    """Return where a cell stands: by n, then by algorithm, all-reduce first, then by graph."""
-    algorithms = [BASELINE, *config.algorithms]
+def _get_sort_key(cell: BenchCell, config: BenchConfig) -> tuple[int, int, int]:
+    """Return a cell's sort key: world size, then algorithm with all-reduce first, then topology."""
+    algorithms = [BASELINE_ALGORITHM, *config.algorithms]
     graph = 0 if cell.graph is None else config.graphs.index(cell.graph)
     return config.n.index(cell.n), algorithms.index(cell.algorithm), graph

@@ -1,1 +1,1 @@
-"""Shorter forms of what replicas send."""
+"""Compression operators (codecs) for CHOCO-SGD."""

@@ -1,35 +1,35 @@
-"""What a compressed form is, and the forms by name.
+"""The codec interface, and the codecs by name.
 
-Shape letters: P parameters; S bytes sent.
+Shape letters: P parameters; S encoded bytes.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from mlscale.decentral.compression.quantize import Quantise
-from mlscale.decentral.compression.sign import Sign
-from mlscale.decentral.compression.top_k import TopK
+from mlscale.decentral.compression.quantize import QSGDCodec
+from mlscale.decentral.compression.sign import SignCodec
+from mlscale.decentral.compression.top_k import TopKCodec
 
 if TYPE_CHECKING:
     from torch import Generator, Tensor
 
 
 class Codec(Protocol):
-    """Turns parameters into bytes and bytes into what the others take for them."""
+    """A lossy compression operator that encodes a parameter vector as bytes."""
 
     @property
     def consensus_step(self) -> float:
-        """How far CHOCO-SGD moves towards the neighbors' average; smaller for coarser forms."""
+        """CHOCO-SGD's consensus step size, which is smaller for stronger compression."""
 
     def num_bytes(self, num_parameters: int) -> int:
-        """Return S, which P alone decides."""
+        """Return the encoded size S in bytes, which depends only on P."""
 
     def encode(self, x_P: Tensor, rng: Generator) -> Tensor:
-        """Return bytes (S,) for float32 or float64 values (P,) on the CPU."""
+        """Encode float32 or float64 CPU values (P,) as bytes (S,)."""
 
     def decode(self, sent_S: Tensor, num_parameters: int) -> Tensor:
-        """Return the float32 values (P,) that bytes (S,) stand for."""
+        """Decode bytes (S,) to float32 values (P,)."""
 
 
-CODECS: dict[str, Codec] = {"top-k": TopK(), "sign": Sign(), "quantise": Quantise()}
+CODECS: dict[str, Codec] = {"top-k": TopKCodec(), "sign": SignCodec(), "quantise": QSGDCodec()}

@@ -1,6 +1,6 @@
-"""The largest values alone.
+"""Top-k sparsification.
 
-Shape letters: P parameters; K values sent; S bytes sent.
+Shape letters: P parameters; K transmitted values; S encoded bytes.
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class TopK:
-    """Sends the values of largest magnitude with their places, in 8 bytes each.
+class TopKCodec:
+    """Top-k codec: the values of largest magnitude with their indices, in 8 bytes each.
 
-    Args:
-        share: Share of the values that is sent, at least one.
-        consensus_step: As for `Codec`.
+    Attributes:
+        fraction: Fraction of the values to send. At least one value is sent.
+        consensus_step: CHOCO-SGD's consensus step size.
 
     Source: Stich, Cordonnier and Jaggi 2018.
     """
 
-    share: float = 0.1
+    fraction: float = 0.1
     consensus_step: float = 0.2
 
     def _num_values(self, num_parameters: int) -> int:
-        return min(max(1, round(self.share * num_parameters)), num_parameters)
+        return min(max(1, round(self.fraction * num_parameters)), num_parameters)
 
     def num_bytes(self, num_parameters: int) -> int:
-        """Return S."""
+        """Return the encoded size S in bytes."""
         return 8 * self._num_values(num_parameters)
 
     def encode(self, x_P: Tensor, rng: Generator) -> Tensor:
-        """Return places and values as bytes (S,)."""
+        """Encode the indices and values of the top-k entries as bytes (S,)."""
         import torch
 
-        places_K = x_P.abs().topk(self._num_values(len(x_P)), sorted=False).indices
-        values_K = x_P[places_K].float()
-        return torch.cat((places_K.int().view(torch.uint8), values_K.view(torch.uint8)))
+        indices_K = x_P.abs().topk(self._num_values(len(x_P)), sorted=False).indices
+        values_K = x_P[indices_K].float()
+        return torch.cat((indices_K.int().view(torch.uint8), values_K.view(torch.uint8)))
 
     def decode(self, sent_S: Tensor, num_parameters: int) -> Tensor:
-        """Return the values (P,), zero where none was sent."""
+        """Decode bytes (S,) to values (P,), with zeros for the entries that were not sent."""
         import torch
 
-        places_S, values_S = sent_S.chunk(2)
+        indices_S, values_S = sent_S.chunk(2)
         x_P = torch.zeros(num_parameters)
-        x_P[places_S.view(torch.int32).long()] = values_S.view(torch.float32)
+        x_P[indices_S.view(torch.int32).long()] = values_S.view(torch.float32)
         return x_P

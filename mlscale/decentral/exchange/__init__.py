@@ -1,1 +1,1 @@
-"""How replicas exchange values: mixers in one process and over torch.distributed."""
+"""Communication between replicas: simulated in one process, or over torch.distributed."""

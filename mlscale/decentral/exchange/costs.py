@@ -1,12 +1,12 @@
-"""What a step of averaging costs: bytes sent, and seconds by a model of latency and bandwidth.
+"""A latency-bandwidth cost model of gossip and all-reduce.
 
-Letters: N ranks; E entries of a mixing matrix that are not zero.
+Shape letters: N ranks; E nonzero entries of a mixing matrix.
 
-S is the model's size in bytes, alpha the latency of a message in seconds, B a rank's bandwidth in
-bytes per second, each way at once. All-reduce is by the ring algorithm: every rank sends 2(n-1)
-pieces of S/n one after another (Patarasuk and Yuan 2009, doi 10.1016/j.jpdc.2008.09.002). In a
-round of gossip every rank sends its whole model to its neighbors at once, so latency counts once;
-by doubling (`mlscale.decentral.exchange.doubling`) it counts in each round of that.
+S is the model size in bytes, alpha the message latency in seconds, and B a rank's full-duplex
+bandwidth in bytes per second. In a ring all-reduce, each rank sends 2(n-1) chunks of size S/n
+sequentially (Patarasuk and Yuan 2009, doi 10.1016/j.jpdc.2008.09.002). In a gossip round, each rank
+sends its full model to all neighbors concurrently, so latency counts once. With recursive doubling
+(`mlscale.decentral.exchange.doubling`), it counts once per doubling round.
 """
 
 from __future__ import annotations
@@ -19,71 +19,70 @@ import numpy as np
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from mlscale.decentral.graphs.mixing import Graph, Mixing
+    from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
 
-DRAWN_ROUNDS = 32
-"""Rounds looked at of a graph that is drawn anew for ever."""
+NUM_RANDOM_ROUNDS_COUNTED = 32
+"""Number of rounds used to estimate the traffic of a graph that is resampled at every step."""
 
 
 @dataclass(frozen=True, slots=True)
-class Sends:
-    """How many models a rank sends in a round of a graph.
+class SendCounts:
+    """The number of model copies that a rank sends per gossip round.
 
-    Args:
-        mean: Over all ranks and rounds.
-        most: The most that any rank sends in any round.
-        busiest: The most that any rank sends or receives, mean over rounds: what a step waits for.
+    Attributes:
+        mean: Mean over all ranks and rounds.
+        maximum: Maximum over all ranks and rounds.
+        busiest: Maximum sent or received by any rank, averaged over rounds. It limits the step
+            time.
     """
 
     mean: float
-    most: int
+    maximum: int
     busiest: float
 
 
-def count_sends(graph: Graph) -> Sends:
-    """Return how many models a rank sends in a round, over a period of the graph.
+def count_sends(graph: Graph) -> SendCounts:
+    """Count the model copies that ranks send per round, over one period of a graph.
 
-    Of a graph without a period the first 32 rounds count.
+    For a randomly sampled graph, the first 32 rounds are used.
     """
-    rounds = [graph.at(step) for step in range(graph.period or DRAWN_ROUNDS)]
-    sent = np.array([sends_of_ranks(mixing) for mixing in rounds])
+    rounds = [graph.at(step) for step in range(graph.period or NUM_RANDOM_ROUNDS_COUNTED)]
+    sent = np.array([compute_out_degrees(mixing) for mixing in rounds])
     received = np.array([mixing.degrees for mixing in rounds])
-    return Sends(
+    return SendCounts(
         mean=float(sent.mean()),
-        most=int(sent.max()),
+        maximum=int(sent.max()),
         busiest=float(np.maximum(sent, received).max(axis=1).mean()),
     )
 
 
-def sends_of_ranks(mixing: Mixing) -> NDArray[np.int64]:
-    """Return how many others each rank sends to in a round, (N,): the lengths of its `targets`."""
+def compute_out_degrees(mixing: MixingMatrix) -> NDArray[np.int64]:
+    """Return the out-degree of each rank in a gossip round, (N,)."""
     rows_E = mixing.entry_rows
     sources_E = mixing.sources_E[mixing.sources_E != rows_E]
     sends_N: NDArray[np.int64] = np.bincount(sources_E, minlength=mixing.num_ranks)
     return sends_N
 
 
-def all_reduce_bytes(model_bytes: float, num_ranks: int) -> float:
-    """Return what a rank sends in a ring all-reduce, 2S(n-1)/n bytes."""
+def count_all_reduce_bytes(model_bytes: float, num_ranks: int) -> float:
+    """Return the bytes that each rank sends in a ring all-reduce, 2S(n-1)/n."""
     return 2 * model_bytes * (num_ranks - 1) / num_ranks
 
 
-def all_reduce_s(
+def estimate_all_reduce_s(
     model_bytes: float, num_ranks: int, *, latency_s: float, bandwidth: float
 ) -> float:
-    """Return the seconds of a ring all-reduce, 2(n-1) alpha + 2S(n-1)/(nB).
+    """Estimate the duration of a ring all-reduce in seconds, 2(n-1) alpha + 2S(n-1)/(nB).
 
-    Args:
-        model_bytes: S.
-        num_ranks: n. Ranks that share a network card change nothing: the ring goes from machine
-            to machine, so through a card goes one message at a time.
-        latency_s: Alpha, of one message.
-        bandwidth: B in bytes per second.
+    Ranks that share a NIC do not change it: the ring goes from machine to machine, so each NIC
+    carries one message at a time. `bandwidth` is in bytes per second.
     """
-    return 2 * (num_ranks - 1) * latency_s + all_reduce_bytes(model_bytes, num_ranks) / bandwidth
+    return (
+        2 * (num_ranks - 1) * latency_s + count_all_reduce_bytes(model_bytes, num_ranks) / bandwidth
+    )
 
 
-def gossip_s(
+def estimate_gossip_s(
     model_bytes: float,
     num_sends: float,
     *,
@@ -92,23 +91,22 @@ def gossip_s(
     ranks_per_nic: int = 1,
     num_waits: int = 1,
 ) -> float:
-    """Return the seconds of a round of gossip, alpha + mdS/B; 0 where nothing is sent.
+    """Estimate the duration of a gossip round in seconds, alpha + mdS/B, or 0 without traffic.
 
     Args:
-        model_bytes: S.
-        num_sends: d, the models that the busiest rank sends or receives.
-        latency_s: Alpha, of one message.
-        bandwidth: B of a network card in bytes per second.
-        ranks_per_nic: m, ranks that share a card. All neighbors count as on other machines,
-            which is the worst case.
-        num_waits: How often latency counts: once, or in every round of a sum made by doubling.
+        model_bytes: The model size S.
+        num_sends: d, the number of model copies that the busiest rank sends or receives.
+        latency_s: The message latency alpha.
+        bandwidth: The NIC bandwidth B in bytes per second.
+        ranks_per_nic: m, the ranks that share a NIC. As a worst case, all neighbors are remote.
+        num_waits: Number of sequential latencies: 1, or the rounds of recursive doubling.
     """
     if num_sends == 0:
         return 0.0
     return num_waits * latency_s + ranks_per_nic * num_sends * model_bytes / bandwidth
 
 
-def break_even_latency_s(
+def compute_break_even_latency_s(
     model_bytes: float,
     num_ranks: int,
     num_sends: float,
@@ -117,17 +115,19 @@ def break_even_latency_s(
     ranks_per_nic: int = 1,
     num_waits: int = 1,
 ) -> float:
-    """Return the latency above which a round of gossip is faster than all-reduce; 0 for any.
+    """Return the latency above which gossip is faster than all-reduce, or 0 if it always is.
 
-    The two times are equal where (2(n-1) - w) alpha = (md - 2(n-1)/n) S/B.
+    The durations are equal when (2(n-1) - w) alpha = (md - 2(n-1)/n) S/B.
 
     Args:
-        model_bytes: S.
-        num_ranks: n, at least 2.
-        num_sends: d, at least 1 in the mean.
-        bandwidth: B in bytes per second.
-        ranks_per_nic: m.
-        num_waits: w, fewer than 2(n-1).
+        model_bytes: The model size S.
+        num_ranks: The world size n, at least 2.
+        num_sends: d, the model copies sent per round, at least 1 on average.
+        bandwidth: The NIC bandwidth B in bytes per second.
+        ranks_per_nic: m, the ranks that share a NIC.
+        num_waits: w, the number of sequential latencies, less than 2(n-1).
     """
-    more_bytes = ranks_per_nic * num_sends * model_bytes - all_reduce_bytes(model_bytes, num_ranks)
-    return max(0.0, more_bytes / bandwidth / (2 * (num_ranks - 1) - num_waits))
+    extra_bytes = ranks_per_nic * num_sends * model_bytes - count_all_reduce_bytes(
+        model_bytes, num_ranks
+    )
+    return max(0.0, extra_bytes / bandwidth / (2 * (num_ranks - 1) - num_waits))

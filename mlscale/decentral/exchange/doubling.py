@@ -1,11 +1,11 @@
-"""Averages over a window of neighboring ranks by doubling: fewer messages, in rounds.
+"""Recursive doubling: average over a window of adjacent ranks with fewer messages.
 
-In round j every rank knows the sum over a window of 2^j ranks. It makes that twice as wide with
-the sum of one other rank, and where the binary digits of the whole window ask for it, takes a
-second one of the same width that lies elsewhere in the window. A window of w ranks so takes
-floor(log2 w) rounds and floor(log2 w) + popcount(w) - 1 messages a rank in place of w - 1.
+In round j, each rank holds the sum over 2^j ranks and doubles its width with one other rank's sum.
+If bit j of the window size is set, it also receives a second sum of that width from elsewhere in
+the window. A window of w ranks takes floor(log2 w) rounds and floor(log2 w) + popcount(w) - 1
+messages per rank, instead of w - 1 messages.
 
-Letters: E entries of a mixing matrix that are not zero; w ranks of a window.
+Letters: E nonzero entries of a mixing matrix; w window size.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 if TYPE_CHECKING:
-    from mlscale.decentral.graphs.mixing import Mixing
+    from mlscale.decentral.graphs.mixing import MixingMatrix
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
-    """Whose sums a rank receives, all being of as many ranks as its own.
+class DoublingRound:
+    """One round of recursive doubling. All partial sums in a round have the same width.
 
-    Args:
-        wider_from: Distance to the rank whose sum makes the own one twice as wide.
-        part_from: Distance to the rank whose sum goes into the result; None where none does.
+    Attributes:
+        wider_from: Rank offset of the sum that doubles this rank's own sum.
+        part_from: Rank offset of a sum that is added directly to the result, or None.
     """
 
     wider_from: int
     part_from: int | None
 
     def sources(self, rank: int, num_ranks: int) -> list[int]:
-        """Return the ranks to receive from, that of the wider sum first."""
+        """Return the ranks to receive from, starting with the one whose sum doubles this rank's."""
         return [(rank + distance) % num_ranks for distance in self._distances]
 
     def targets(self, rank: int, num_ranks: int) -> list[int]:
@@ -46,63 +46,60 @@ class Round:
 
 
 @dataclass(frozen=True, slots=True)
-class Doubling:
-    """A mixing of all ranks of a window, made by doubling.
+class DoublingPlan:
+    """A recursive doubling plan for a mixing matrix with uniform weights over a window.
 
-    Args:
-        own_weight: Of the own value.
-        weight: Of each other rank of the window.
-        rounds: One after another; the last makes the own sum as wide as it gets.
+    Attributes:
+        own_weight: The self-weight.
+        weight: The weight of every other rank in the window.
+        rounds: The sequential communication rounds.
     """
 
     own_weight: float
     weight: float
-    rounds: tuple[Round, ...]
+    rounds: tuple[DoublingRound, ...]
 
 
-def doubling_sends(window: int) -> int:
-    """Return the messages a rank sends for the sum over `window` ranks in a row, at least 1."""
+def count_doubling_sends(window: int) -> int:
+    """Return the messages per rank that recursive doubling needs for a nonempty window."""
     return window.bit_length() + window.bit_count() - 2
 
 
-def doubling_rounds(window: int) -> int:
-    """Return how many rounds those messages take, each waiting for the one before."""
+def count_doubling_rounds(window: int) -> int:
+    """Return the number of sequential rounds that recursive doubling needs for a window."""
     return window.bit_length() - 1
 
 
-def rounds_for(window: int) -> tuple[Round, ...]:
-    """Return the rounds after which every rank has the sum over its window.
+def plan_doubling_rounds(window: int) -> tuple[DoublingRound, ...]:
+    """Plan the doubling rounds that give each rank the sum over its window of w >= 1 ranks.
 
-    The window begins (w - 1) // 2 ranks before the own. The widest own sum is put so that all
-    other parts lie before it; so nothing need be moved to the middle afterwards.
-
-    Args:
-        window: w, at least 1.
+    The window starts (w - 1) // 2 ranks before the rank itself. The rank's widest own sum is placed
+    at the end of the window, so that the result needs no final shift.
     """
-    widest = 1 << doubling_rounds(window)
-    before = (window - 1) // 2 - (window - widest)  # ranks of the widest own sum before the own
+    widest = 1 << count_doubling_rounds(window)
+    before = (window - 1) // 2 - (window - widest)  # preceding ranks in the widest sum
     free_to = -before
     rounds = []
-    for power in range(doubling_rounds(window)):
+    for power in range(count_doubling_rounds(window)):
         width = 1 << power
         part_from = None
         if window & width:
-            # A sum of this width begins before % width ranks before the rank that has it.
+            # A sum of this width begins before % width ranks before its owner.
             part_from = free_to - width + before % width
             free_to -= width
-        rounds.append(Round(-width if before & width else width, part_from))
+        rounds.append(DoublingRound(-width if before & width else width, part_from))
     return tuple(rounds)
 
 
 @functools.lru_cache(maxsize=64)
-def doubling_of(mixing: Mixing) -> Doubling | None:
-    """Return how a round is made by doubling; None where that takes no fewer messages.
+def find_doubling_plan(mixing: MixingMatrix) -> DoublingPlan | None:
+    """Return the recursive doubling plan of a mixing matrix, or None if it saves no messages.
 
-    It can be made so where all ranks give the same weight to all others of a window around them.
+    Doubling applies if each rank weights all other ranks in a centered window equally.
     """
     num_ranks = mixing.num_ranks
     window = int(mixing.starts[1])
-    if window < 2 or doubling_sends(window) >= window - 1:
+    if window < 2 or count_doubling_sends(window) >= window - 1:
         return None
     if not np.array_equal(np.diff(mixing.starts), np.full(num_ranks, window)):
         return None
@@ -110,16 +107,18 @@ def doubling_of(mixing: Mixing) -> Doubling | None:
     distances_E = (mixing.sources_E - mixing.entry_rows + before) % num_ranks
     if distances_E.max() >= window:
         return None
-    is_own_E = distances_E == before
-    own, others = mixing.weights_E[is_own_E], mixing.weights_E[~is_own_E]
-    if len(own) < num_ranks or np.ptp(own) or np.ptp(others):
+    is_self_E = distances_E == before
+    self_weights, peer_weights = mixing.weights_E[is_self_E], mixing.weights_E[~is_self_E]
+    if len(self_weights) < num_ranks or np.ptp(self_weights) or np.ptp(peer_weights):
         return None
-    return Doubling(float(own[0]), float(others[0]), rounds_for(window))
+    return DoublingPlan(
+        float(self_weights[0]), float(peer_weights[0]), plan_doubling_rounds(window)
+    )
 
 
-def sends_per_rank(mixing: Mixing) -> float:
-    """Return the messages that a rank sends in a round, the mean over ranks."""
-    doubling = doubling_of(mixing)
+def count_sends_per_rank(mixing: MixingMatrix) -> float:
+    """Return the mean number of messages per rank in a gossip round, using doubling if possible."""
+    doubling = find_doubling_plan(mixing)
     if doubling is None:
         return float(mixing.degrees.mean())
-    return doubling_sends(int(mixing.starts[1]))
+    return count_doubling_sends(int(mixing.starts[1]))

@@ -1,4 +1,4 @@
-"""The parameters of a model as one flat tensor, which optimizers and exchanges share.
+"""Flatten a model's parameters into one tensor that the optimizer and the mixer share.
 
 Shape letters: N replicas; P parameters; K parameter tensors.
 """
@@ -18,38 +18,40 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
-    """Where each parameter tensor lies. Shared ones lie there once, frozen ones do not.
+class ParameterLayout:
+    """The layout of a flat parameter vector. Tied parameters appear once, and frozen ones never.
 
-    Args:
-        names: K names, as in the model's state.
-        shapes: K shapes.
+    Attributes:
+        names: The K parameter names, as in the state dict.
+        shapes: The K parameter shapes.
     """
 
     names: tuple[str, ...]
     shapes: tuple[tuple[int, ...], ...]
 
     @classmethod
-    def of(cls, model: nn.Module) -> Layout:
+    def from_model(cls, model: nn.Module) -> ParameterLayout:
         """Return the layout of a model's trainable parameters.
 
         Raises:
-            UserError: There is none, or they are of more than one dtype or device.
+            UserError: There are no trainable parameters, or they differ in dtype or device.
         """
-        trained = dict(trainable(model))
-        if not trained:
-            raise UserError("the model has no trainable parameter")
-        kinds = {f"{parameter.dtype} on {parameter.device}" for parameter in trained.values()}
-        if len(kinds) > 1:
+        params = dict(get_trainable_parameters(model))
+        if not params:
+            raise UserError("the model has no trainable parameters")
+        placements = {f"{parameter.dtype} on {parameter.device}" for parameter in params.values()}
+        if len(placements) > 1:
             raise UserError(
-                f"parameters are kept together, and these are {' and '.join(sorted(kinds))}",
-                "keep all in float32 on one device; autocast computes in less",
+                "all trainable parameters must have the same dtype and device, got "
+                f"{' and '.join(sorted(placements))}",
+                "keep the parameters in float32 on one device, and use autocast for mixed "
+                "precision",
             )
-        return cls(tuple(trained), tuple(tuple(one.shape) for one in trained.values()))
+        return cls(tuple(params), tuple(tuple(param.shape) for param in params.values()))
 
     @property
     def num_parameters(self) -> int:
-        """P."""
+        """The total number of parameters, P."""
         return sum(self._sizes)
 
     @property
@@ -57,7 +59,7 @@ class Layout:
         return [math.prod(shape) for shape in self.shapes]
 
     def views(self, x: Tensor) -> list[Tensor]:
-        """Return the K tensors (..., *shape) that lie in a flat one (..., P), as views."""
+        """Split a flat tensor (..., P) into K views of shape (..., *shape)."""
         parts = x.split(self._sizes, dim=-1)  # type: ignore[no-untyped-call]
         return [
             part.unflatten(-1, shape) if shape else part.squeeze(-1)
@@ -65,148 +67,141 @@ class Layout:
         ]
 
     def named(self, x: Tensor) -> dict[str, Tensor]:
-        """Return the views by name."""
+        """Split a flat tensor (..., P) into views, keyed by parameter name."""
         return dict(zip(self.names, self.views(x), strict=True))
 
     def flatten(self, model: nn.Module) -> Tensor:
-        """Return a model's parameters as a new flat tensor (P,)."""
-        import torch
-
-        return torch.cat([one.detach().flatten() for _, one in trainable(model)])
+        """Copy a model's trainable parameters into a new flat tensor (P,)."""
+        return torch.cat([param.detach().flatten() for _, param in get_trainable_parameters(model)])
 
     def norms(self, x: Tensor) -> Tensor:
-        """Return the Euclidean norm of each tensor (..., K) in x (..., P)."""
-        import torch
-
+        """Compute the L2 norm (..., K) of each parameter tensor in a flat tensor (..., P)."""
         parts = x.split(self._sizes, dim=-1)  # type: ignore[no-untyped-call]
         return torch.stack([part.norm(dim=-1) for part in parts], dim=-1)
 
 
-def trainable(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
-    """Return the parameters that gradients are computed for, shared ones once."""
-    return [(name, one) for name, one in model.named_parameters() if one.requires_grad]
+def get_trainable_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
+    """Return the named parameters that require gradients, with tied parameters listed once."""
+    return [(name, param) for name, param in model.named_parameters() if param.requires_grad]
 
 
-def wide(x: Tensor) -> Tensor:
-    """Return values as they are summed: half-precision ones in float32, others as they are."""
+def upcast_half(x: Tensor) -> Tensor:
+    """Upcast a half-precision tensor to float32 for accumulation. Other dtypes are unchanged."""
     return x if x.element_size() >= 4 else x.float()
 
 
-def limit_norm(g: Tensor, largest: float) -> None:
-    """Scale each replica's gradient (..., P) down to a norm in place."""
+def clip_flat_grad_norm(g: Tensor, max_norm: float) -> None:
+    """Clip the L2 norm of each replica's gradient (..., P) in place."""
     norms = g.norm(dim=-1, keepdim=True)
-    g.mul_((largest / norms.clamp_min(1e-12)).clamp_max(1.0))
+    g.mul_((max_norm / norms.clamp_min(1e-12)).clamp_max(1.0))
 
 
 class FlatModel:
-    """Parameters in one tensor, to be sent at once; the model is used as before.
+    """Makes a model's parameters views of one flat tensor, so that they can be sent together.
 
     Args:
-        model: With floating-point parameters of one dtype on one device. Parameters keep their
-            identity, so an optimizer made of them goes on working.
+        model: Its floating-point parameters must share a dtype and device. The parameter objects
+            are preserved, so an existing optimizer keeps working.
 
     Attributes:
-        layout: Where each parameter lies.
-        x: (P,) parameters.
-        parameters: Those that are trained, shared ones once.
+        layout: The position of each parameter tensor in `x`.
+        x: (P,) flat parameters.
+        parameters: The trainable parameters, with tied ones listed once.
 
     Raises:
-        UserError: The model has no trainable parameters, or they are not of one kind.
+        UserError: There are no trainable parameters, or they differ in dtype or device.
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self.layout = Layout.of(model)
+        self.layout = ParameterLayout.from_model(model)
         self.x = self.layout.flatten(model)
-        self.parameters: list[Tensor] = [one for _, one in trainable(model)]
-        self._frozen = [one for one in model.parameters() if not one.requires_grad]
+        self.parameters: list[Tensor] = [param for _, param in get_trainable_parameters(model)]
+        self._frozen = [param for param in model.parameters() if not param.requires_grad]
         for parameter, view in zip(self.parameters, self.layout.views(self.x), strict=True):
             parameter.data = view
-        self._places = [one.data_ptr() for one in self.parameters]
-        self._given: Tensor | None = None
+        self._data_ptrs = [param.data_ptr() for param in self.parameters]
+        self._grad_buffer: Tensor | None = None
         self._gradients: list[Tensor] = []
 
     def check(self) -> None:
-        """See that the parameters are still where they were put.
+        """Check that the parameters are still views of the flat tensor.
 
         Raises:
-            UserError: The model was moved or cast, or more of it is trained now.
+            UserError: The model was moved or cast, or a frozen parameter was unfrozen.
         """
-        places = zip(self.parameters, self._places, strict=True)
-        if any(one.data_ptr() != place for one, place in places):
+        pointers = zip(self.parameters, self._data_ptrs, strict=True)
+        if any(param.data_ptr() != pointer for param, pointer in pointers):
             raise UserError(
                 "the model's parameters were moved or cast after Gossip(...)",
-                "call model.to(...) before it, and make the optimizer after that",
+                "call model.to(...) first, then create the optimizer and Gossip(...)",
             )
-        if any(one.requires_grad for one in self._frozen):
+        if any(param.requires_grad for param in self._frozen):
             raise UserError(
-                "parameters that were frozen at Gossip(...) are trained now, and nobody is sent "
-                "them",
-                "unfreeze them before it",
+                "parameters were unfrozen after Gossip(...), so they would not be averaged",
+                "unfreeze the parameters before creating Gossip(...)",
             )
 
-    def gather(self) -> Tensor:
-        """Return the gradients, and behind them 1 for each tensor that has one, as (P + K,).
+    def gather_gradients(self) -> Tensor:
+        """Return the flat gradients followed by a has-gradient flag per tensor, (P + K,).
 
-        Where there is none, as after `zero_grad` or where the loss does not use a parameter, it
-        counts as 0.
+        A missing gradient, e.g. after `zero_grad` or for an unused parameter, counts as zero.
 
         Raises:
             UserError: A gradient is sparse.
         """
-        if self._given is None:
-            self._given = self.x.new_zeros(len(self.x) + len(self.parameters))
-            self._gradients = self.layout.views(self._given[: len(self.x)])
-        found = [one.grad for one in self.parameters]
-        for name, gradient, view in zip(self.layout.names, found, self._gradients, strict=True):
+        if self._grad_buffer is None:
+            self._grad_buffer = self.x.new_zeros(len(self.x) + len(self.parameters))
+            self._gradients = self.layout.views(self._grad_buffer[: len(self.x)])
+        gradients = [item.grad for item in self.parameters]
+        for name, gradient, view in zip(self.layout.names, gradients, self._gradients, strict=True):
             if gradient is None:
                 view.zero_()
             elif gradient.layout != torch.strided:
                 raise UserError(
-                    f"the gradient of {name} is sparse, and this algorithm changes gradients",
-                    "make its layer with sparse=False, or use atc, awc, sgp, pga or local",
+                    f"the gradient of {name} is sparse, but this algorithm needs dense gradients",
+                    "create the layer with sparse=False, or use atc, awc, sgp, pga or local",
                 )
             elif gradient.data_ptr() != view.data_ptr():
                 view.copy_(gradient)
-        has_gradient_K = torch.tensor([float(one is not None) for one in found])
-        self._given[len(self.x) :] = has_gradient_K
-        return self._given
+        has_gradient_K = torch.tensor([float(item is not None) for item in gradients])
+        self._grad_buffer[len(self.x) :] = has_gradient_K
+        return self._grad_buffer
 
-    def hand_out(self) -> None:
-        """Give the parameters what `gather` returned, as it is now, for their gradients.
+    def scatter_gradients(self) -> None:
+        """Assign the current contents of the flat gradient buffer to the parameters' `.grad`.
 
-        A parameter that had none and is given nothing but zeros keeps none: optimizers then leave
-        it alone, where they would let it decay or follow its momentum.
+        A parameter without a gradient that receives only zeros keeps `grad=None`, so that the
+        optimizer applies neither weight decay nor momentum to it.
         """
-        if self._given is None:
+        if self._grad_buffer is None:
             return
-        flags_K = self._given[len(self.x) :]
+        flags_K = self._grad_buffer[len(self.x) :]
         views = enumerate(zip(self.parameters, self._gradients, strict=True))
-        for number, (parameter, view) in views:
-            if parameter.grad is not None or bool(flags_K[number]) or bool(view.any()):
+        for index, (parameter, view) in views:
+            if parameter.grad is not None or bool(flags_K[index]) or bool(view.any()):
                 parameter.grad = view
 
 
-class MasterCopy:
-    """The parameters for algorithms whose sums over many steps need more than half precision.
+class MasterWeights:
+    """A float32 master copy of half-precision parameters, for algorithms that accumulate state.
 
     Args:
-        x_P: (P,) the parameters, in any precision.
-        wanted: Whether the algorithm needs it.
+        x_P: (P,) parameters of any floating-point dtype.
+        wanted: Whether the algorithm needs a master copy.
 
     Attributes:
-        x: (P,) the same tensor, or of half precision its values in float32, which keep what the
-            parameters lose to rounding.
+        x: (P,) float32 master weights, or `x_P` itself if no copy is needed.
     """
 
-    def __init__(self, x_P: Tensor, *, wanted: bool) -> None:
-        self.x, self._rounded_P = wide(x_P) if wanted else x_P, x_P
+    def __init__(self, x_P: Tensor, *, enabled: bool) -> None:
+        self.x, self._rounded_P = upcast_half(x_P) if enabled else x_P, x_P
 
-    def follow(self) -> None:
-        """Take over what has changed the parameters since, as an optimizer's step."""
+    def sync_from_model(self) -> None:
+        """Add updates of the half-precision parameters to the master copy."""
         if self.x is not self._rounded_P:
             self.x += self._rounded_P.float() - self.x.to(self._rounded_P.dtype).float()
 
-    def apply(self) -> None:
-        """Give the parameters the values."""
+    def sync_to_model(self) -> None:
+        """Copy the master weights to the half-precision parameters."""
         if self.x is not self._rounded_P:
             self._rounded_P.copy_(self.x)

@@ -1,4 +1,4 @@
-"""The processes of a training as torch.distributed knows them, over gloo or NCCL.
+"""Mixer selection and collectives for the default process group (gloo or NCCL).
 
 Shape letters: P parameters.
 """
@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.exchange.flat import wide
+from mlscale.decentral.exchange.flat import upcast_half
 from mlscale.decentral.exchange.processes import DoublingMixer, _Bucket, _Message
 
 if TYPE_CHECKING:
@@ -21,32 +21,32 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from mlscale.core.distributed import RankMonitor
-    from mlscale.decentral.graphs.mixing import Mixing
+    from mlscale.decentral.graphs.mixing import MixingMatrix
 
 
 def make_mixer(
     device: torch.device,
     rank: int,
     num_ranks: int,
-    round_at: Callable[[int], Mixing],
+    round_at: Callable[[int], MixingMatrix],
     *,
     seed: int = 0,
 ) -> DoublingMixer:
-    """Return the transport for the default process group. All ranks must call this.
+    """Build the mixer for the default process group. All ranks must call this.
 
     Args:
-        device: Where the values are.
-        rank: The own.
-        num_ranks: N.
-        round_at: The round of a step.
-        seed: Draws what codecs round.
+        device: The device of the parameters.
+        rank: This process's rank.
+        num_ranks: The world size.
+        round_at: Returns the mixing matrix of a step.
+        seed: The seed for stochastic rounding in codecs.
 
     Raises:
-        UserError: The values are on a GPU and the group is not of NCCL.
+        UserError: The parameters are not on the CPU, and the backend is not NCCL.
     """
     if device.type != "cpu" and (device.type != "cuda" or not _has_nccl()):
         raise UserError(
-            f"the parameters are on {device}, and this process group carries none from there",
+            f"the process group's backend does not support parameters on {device}",
             "call init_process_group with nccl for CUDA devices, or train on the CPU over gloo",
         )
     if device.type == "cpu":
@@ -63,13 +63,13 @@ def _has_nccl() -> bool:
 
 
 class NcclMixer(DoublingMixer):
-    """Posts the messages of a bucket as one batch, over NCCL between GPUs.
+    """A mixer for GPUs that posts each bucket's messages as one batched NCCL operation.
 
-    Written after torch's documentation and not tried on several GPUs yet.
+    It follows the PyTorch documentation and has not been tested on multiple GPUs.
 
-    NCCL runs what is posted one after another, so that two ranks that both receive first would
-    wait for each other; within a batch the order is free. Waiting holds up the GPU's stream, not
-    the process, so the time waited is not measured, and no rank can be lost.
+    NCCL executes operations in order, so two ranks that both receive first would deadlock. Within a
+    batch, order does not matter. Waiting blocks the CUDA stream rather than the process, so wait
+    time is not measured, and training cannot continue after losing a rank.
     """
 
     bucket_bytes: ClassVar[int] = 25_000_000
@@ -79,21 +79,21 @@ class NcclMixer(DoublingMixer):
         self,
         rank: int,
         num_ranks: int,
-        round_at: Callable[[int], Mixing],
+        round_at: Callable[[int], MixingMatrix],
         seed: int = 0,
         *,
         device: torch.device,
     ) -> None:
         super().__init__(rank, num_ranks, round_at, seed)
-        # All ranks must take part in the first call of a group, and in a round some may be idle.
+        # All ranks must join a group's first call, but some may be idle in a gossip round.
         dist.all_reduce(torch.zeros(1, device=device))
 
     def _post(self, x_P: Tensor, part: slice, sources: list[int], targets: list[int]) -> _Bucket:
-        received = {source: self._buffer(x_P[part]) for source in sources}
+        received = {source: self._get_buffer(x_P[part]) for source in sources}
         ops = [dist.P2POp(dist.irecv, buffer, peer) for peer, buffer in received.items()]
         ops += [dist.P2POp(dist.isend, x_P[part], peer) for peer in targets]
         works = dist.batch_isend_irecv(ops)
-        if len(works) == 1:  # the backend joins a batch
+        if len(works) == 1:  # the backend coalesced the batch
             works *= len(ops)
         self.traffic.sent_bytes += x_P[part].nbytes * len(targets)
         return _Bucket(
@@ -109,38 +109,35 @@ class NcclMixer(DoublingMixer):
         )
 
 
-def mean_over_ranks(x: Tensor, monitor: RankMonitor) -> Tensor:
-    """Return the mean over all ranks in the same shape, as a new tensor; all call it together.
+def all_reduce_mean(x: Tensor, monitor: RankMonitor) -> Tensor:
+    """All-reduce a tensor's mean into a new tensor. All ranks must call this.
 
-    Of half precision it is in float32.
+    The mean of half-precision tensors is returned in float32.
 
     Raises:
-        MissingRankError: A rank is gone or late.
+        MissingRankError: A rank exited or timed out.
     """
-    mean = wide(x.clone(memory_format=torch.contiguous_format))
-    with monitor.watching():
+    mean = upcast_half(x.clone(memory_format=torch.contiguous_format))
+    with monitor.watch():
         dist.all_reduce(mean)
     return mean.div_(dist.get_world_size())
 
 
-def check_same_size(x_P: Tensor) -> None:
-    """Refuse ranks whose models differ: exchanges would hang or mix what does not belong together.
-
-    Raises:
-        UserError: The numbers of parameters differ.
-    """
-    own = torch.tensor([len(x_P), -len(x_P)], device=x_P.device)
-    dist.all_reduce(own, op=dist.ReduceOp.MAX)
-    largest, smallest = int(own[0]), -int(own[1])
+def check_same_parameter_count(x_P: Tensor) -> None:
+    """Raise `UserError` if the ranks' parameter counts differ, which would break gossip."""
+    extremes = torch.tensor([len(x_P), -len(x_P)], device=x_P.device)
+    dist.all_reduce(extremes, op=dist.ReduceOp.MAX)
+    largest, smallest = int(extremes[0]), -int(extremes[1])
     if largest != smallest:
         raise UserError(
-            f"the ranks' models have from {smallest:,} to {largest:,} trainable parameters",
-            "make the same model on every rank",
+            f"the number of trainable parameters differs between ranks: {smallest:,} to "
+            f"{largest:,}",
+            "build the same model on every rank",
         )
 
 
-def broadcast_from_one(x_P: Tensor, *, is_source: bool) -> None:
-    """Give all ranks the values of one of those that offer theirs; all call it together."""
+def broadcast_from_source_rank(x_P: Tensor, *, is_source: bool) -> None:
+    """Broadcast a tensor from the highest rank that sets `is_source`. All ranks must call this."""
     rank = dist.get_rank() if is_source else -1
     source = torch.tensor([rank], device=x_P.device)
     dist.all_reduce(source, op=dist.ReduceOp.MAX)
@@ -148,16 +145,11 @@ def broadcast_from_one(x_P: Tensor, *, is_source: bool) -> None:
 
 
 def broadcast_model(model: nn.Module, x_P: Tensor) -> None:
-    """Give all ranks the parameters and buffers of rank 0.
-
-    Args:
-        model: The own, of which this changes everything in place.
-        x_P: (P,) its trainable parameters.
-    """
+    """Broadcast rank 0's flat trainable parameters, frozen parameters and buffers in place."""
     dist.broadcast(x_P, 0)
-    frozen = [one.detach() for one in model.parameters() if not one.requires_grad]
+    frozen = [param.detach() for param in model.parameters() if not param.requires_grad]
     for tensor in (*frozen, *model.buffers()):
-        if tensor.numel():  # as bytes: not every backend knows every dtype
+        if tensor.numel():  # send bytes, since backends support different dtypes
             values = tensor.contiguous().flatten().view(torch.uint8)
             dist.broadcast(values, 0)
             tensor.copy_(values.view(tensor.dtype).view(tensor.shape))

@@ -1,7 +1,7 @@
-"""What an algorithm asks of whoever carries values between replicas.
+"""The `Mixer` interface, through which algorithms exchange tensors between replicas.
 
-Values are flat: (P,) for the one replica of a process, (N, P) for all replicas of a simulation. So
-each algorithm is written once, and a simulation does what the processes do.
+Tensors are flat: (P,) for the replica of one process, or (N, P) for all replicas of a simulation.
+Each algorithm is therefore written once, and the simulation matches multi-process training.
 
 Shape letters: N replicas; P parameters.
 """
@@ -17,25 +17,26 @@ if TYPE_CHECKING:
     from mlscale.decentral.compression.registry import Codec
 
 
-class Wait(Protocol):
-    """Waits for an exchange, once."""
+class ExchangeHandle(Protocol):
+    """A handle for an exchange in progress. It may be called only once."""
 
     def __call__(self, into: Tensor | None = None) -> Tensor:
-        """Return the weighted sum of what came and of the own values.
+        """Wait for the exchange, and return the weighted sum of the received and local values.
 
         Args:
-            into: (..., P) where to put it: the values sent or a tensor apart from them. Without
-                it the sum is a new tensor or, where nothing comes, may be the values themselves.
+            into: (..., P) output tensor: either the sent tensor or one that does not overlap it.
+                Without it, the result is a new tensor, or possibly the sent tensor if nothing is
+                received.
         """
 
 
 @dataclass(slots=True)
-class Traffic:
-    """What a replica has sent and waited for.
+class TrafficStats:
+    """A replica's communication volume and wait time.
 
     Attributes:
-        sent_bytes: Bytes handed over for sending; in a simulation, the mean over replicas.
-        waited_s: Seconds in which nothing else was done.
+        sent_bytes: Bytes submitted for sending. In a simulation, the mean over replicas.
+        waited_s: Seconds spent blocked on communication.
     """
 
     sent_bytes: float = 0.0
@@ -43,36 +44,29 @@ class Traffic:
 
 
 class Mixer(Protocol):
-    """Carries values between replicas along the rounds of a graph.
+    """Exchanges tensors between replicas according to each step's mixing matrix.
 
     Attributes:
-        traffic: What was sent and waited for so far.
+        traffic: Cumulative bytes sent and wait time.
     """
 
-    traffic: Traffic
+    traffic: TrafficStats
 
-    def start(self, x: Tensor, step: int) -> Wait:
-        """Begin to exchange values with the neighbors of a step's round.
+    def start(self, x: Tensor, step: int) -> ExchangeHandle:
+        """Start an asynchronous gossip exchange with the neighbors of a step.
 
-        Args:
-            x: (..., P) what every replica sends; unchanged until the exchange is waited for.
-            step: Whose round it is.
+        `x` (..., P) must not change until the returned handle has been called.
         """
 
     def average(self, x: Tensor, step: int, *, into: Tensor) -> Tensor:
-        """Exchange values and wait, as `start` and its `Wait` do, in less memory; return `into`."""
+        """Run a blocking gossip exchange that needs less memory than `start`, and return `into`."""
 
-    def start_encoded(self, x: Tensor, step: int, codec: Codec) -> tuple[Tensor, Wait]:
-        """Begin to exchange values in a shorter form.
-
-        Args:
-            x: (..., P) what is encoded.
-            step: Whose round it is.
-            codec: The form.
+    def start_encoded(self, x: Tensor, step: int, codec: Codec) -> tuple[Tensor, ExchangeHandle]:
+        """Start a gossip exchange of `x` (..., P), compressed with a codec.
 
         Returns:
-            What the others get of the own values, decoded, and what waits for the weighted sum.
+            The local values as the neighbors decode them, and a handle for the weighted sum.
         """
 
     def mean(self, x: Tensor) -> Tensor:
-        """Return the mean over all replicas, in the shape of x (..., P); of one, x itself."""
+        """Return the mean over all replicas in the shape of `x`, or `x` itself for one replica."""

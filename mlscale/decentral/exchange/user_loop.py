@@ -1,4 +1,4 @@
-"""What `Gossip` must know of a training loop that is the user's: checks, gradients, uneven data."""
+"""Support for `Gossip` in a custom training loop: validation, gradient hooks and uneven inputs."""
 
 from __future__ import annotations
 
@@ -23,91 +23,84 @@ if TYPE_CHECKING:
     from mlscale.decentral.algorithms.base import Algorithm
 
 
-AVERAGES_ITSELF = ("DistributedDataParallel", "FullyShardedDataParallel", "DataParallel")
+DATA_PARALLEL_WRAPPERS = ("DistributedDataParallel", "FullyShardedDataParallel", "DataParallel")
 
 
 def check_process_group() -> None:
-    """Refuse to train alone by mistake.
-
-    Raises:
-        UserError: There is no process group.
-    """
+    """Raise `UserError` if the default process group is not initialized."""
     if not (dist.is_available() and dist.is_initialized()):
         raise UserError(
-            "there is no process group to gossip in",
+            "Gossip requires an initialized process group",
             'call torch.distributed.init_process_group("gloo") first, and start the script with '
             "torchrun",
         )
 
 
-def check_model(model: nn.Module) -> None:
-    """Refuse models that others average or spread already, and numbers that are not sent.
+def check_model_supported(model: nn.Module) -> None:
+    """Check that gossip supports a model.
 
     Raises:
-        UserError: The model is wrapped by torch's own parallel training, or has parameters that
-            are spread over ranks, sparse or complex.
+        UserError: The model is wrapped in DDP, FSDP or DataParallel, or has sharded, sparse or
+            complex parameters.
     """
     wrapper = type(model).__name__
-    if wrapper in AVERAGES_ITSELF:
+    if wrapper in DATA_PARALLEL_WRAPPERS:
         raise UserError(
-            f"the model is in {wrapper}, whose place gossip takes", "give Gossip the model alone"
+            f"Gossip replaces {wrapper} and cannot wrap it", "pass the unwrapped model to Gossip"
         )
     for name, parameter in model.named_parameters():
         if hasattr(parameter, "placements"):  # a DTensor, whose module takes a second to import
             raise UserError(
-                f"the parameter {name} is spread over ranks, as fully_shard does it, and gossip "
-                "averages whole models",
-                "leave fully_shard out, or train with it alone",
+                f"parameter {name} is sharded across ranks (DTensor), but Gossip requires a full "
+                "replica on each rank",
+                "use either fully_shard or Gossip, not both",
             )
         if parameter.layout != torch.strided:
             raise UserError(
-                f"the parameter {name} is sparse, and gossip sends dense ones",
-                "keep it dense: parameter.to_dense()",
+                f"parameter {name} is sparse, but Gossip supports only dense parameters",
+                "convert it with parameter.to_dense()",
             )
         if parameter.is_complex():
             raise UserError(
-                f"the parameter {name} is complex, and gossip averages real numbers",
-                "keep it as pairs of real numbers: torch.view_as_real(parameter)",
+                f"parameter {name} is complex, but Gossip supports only real parameters",
+                "store it as real pairs with torch.view_as_real(parameter)",
             )
 
 
-def check_optimizer(
-    optimizer: torch.optim.Optimizer, model: nn.Module, name: str, kind: type[Algorithm]
+def check_optimizer_supported(
+    optimizer: torch.optim.Optimizer, model: nn.Module, name: str, algorithm_class: type[Algorithm]
 ) -> None:
-    """Refuse optimizers that cannot step a replica.
-
-    Args:
-        optimizer: As the user made it.
-        model: Whose parameters it must have.
-        name: Of the algorithm.
-        kind: The algorithm.
+    """Check that an optimizer is compatible with a model and a decentralized algorithm.
 
     Raises:
-        UserError: It is none, needs a closure, has foreign parameters, or a second momentum.
+        UserError: It is not a torch optimizer, needs a closure, has parameters from outside the
+            model, or conflicts with the algorithm's built-in momentum.
     """
     if not isinstance(optimizer, torch.optim.Optimizer):
-        raise UserError(f"the optimizer is a {type(optimizer).__name__}, not torch's Optimizer")
+        raise UserError(f"expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
     if isinstance(optimizer, torch.optim.LBFGS):
         raise UserError(
-            "LBFGS evaluates the loss many times in a step, which gossip does not",
+            "Gossip does not support LBFGS, which evaluates the loss several times per step",
             "choose an optimizer whose step() takes no closure",
         )
-    own = set(map(id, model.parameters()))
-    foreign = sum(id(one) not in own for group in optimizer.param_groups for one in group["params"])
-    if foreign:
+    model_ids = set(map(id, model.parameters()))
+    num_foreign = sum(
+        id(param) not in model_ids for group in optimizer.param_groups for param in group["params"]
+    )
+    if num_foreign:
         raise UserError(
-            f"the optimizer has {foreign} tensors that are no parameters of the model",
-            "make it from model.parameters(), after model.to(...)",
+            f"the optimizer has {num_foreign} tensors that are not parameters of the model",
+            "create the optimizer from model.parameters(), after model.to(...)",
         )
-    if kind.own_momentum and not is_plain_sgd(optimizer):
+    if algorithm_class.has_builtin_momentum and not is_plain_sgd(optimizer):
         raise UserError(
-            f"{name} has a momentum of its own and needs plain SGD",
-            "use torch.optim.SGD(model.parameters(), lr=...) with one learning rate for all",
+            f"{name} has built-in momentum and requires plain SGD",
+            "use torch.optim.SGD(model.parameters(), lr=...) with a single learning rate",
         )
 
 
 def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether every parameter moves by one learning rate times its gradient."""
+    """Return whether an optimizer is SGD with no momentum and a single learning rate."""
     groups = optimizer.param_groups
     return (
         type(optimizer) in (torch.optim.SGD, eager.SGD)
@@ -116,152 +109,150 @@ def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
     )
 
 
-class _Seen(NamedTuple):
-    """A gradient as it was."""
+class _GradientSnapshot(NamedTuple):
+    """A gradient tensor's identity and version counter at some point in time."""
 
     gradient: TensorWeakRef
     version: int
 
-    def is_now(self, gradient: Tensor | None, *, num_changes: int = 0) -> bool:
-        """Return whether a gradient is this one after so many changes."""
+    def matches(self, gradient: Tensor | None, *, num_changes: int = 0) -> bool:
+        """Return whether `gradient` is the same tensor after `num_changes` in-place updates."""
         if gradient is None or self.gradient() is not gradient:
             return False
         return gradient._version == self.version + num_changes
 
 
-class Arrivals:
-    """Follows the gradients of parameters from one step to the next.
+class StaleGradientTracker:
+    """Detects stale gradients, which were not zeroed after the previous step.
 
-    A backward pass adds to a gradient in place, which torch counts as one change of the same
-    tensor. `zero_grad` leaves another tensor, or changes this one before.
-
-    Args:
-        parameters: Whose gradients; those that are there already are old.
+    A backward pass accumulates in place, which increments the tensor's version counter by one.
+    `zero_grad` either replaces the tensor or increments the counter beforehand. Gradients that
+    exist at construction count as stale.
     """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
-        self._old: dict[int, _Seen] = {}
-        self.use()
+        self._stale: dict[int, _GradientSnapshot] = {}
+        self.mark_used()
 
-    def use(self) -> None:
-        """Take note that all gradients have been used, and are old from here on."""
-        self._old = {
-            number: _Seen(TensorWeakRef(one.grad), one.grad._version)
-            for number, one in enumerate(self._parameters)
-            if one.grad is not None
+    def mark_used(self) -> None:
+        """Mark all current gradients as used, and therefore stale."""
+        self._stale = {
+            index: _GradientSnapshot(TensorWeakRef(param.grad), param.grad._version)
+            for index, param in enumerate(self._parameters)
+            if param.grad is not None
         }
 
-    def add(self, number: int) -> None:
-        """Take note that a backward pass has come to a parameter."""
-        old, gradient = self._old.pop(number, None), self._parameters[number].grad
-        if old is not None and old.is_now(gradient, num_changes=1):
-            self._old[number] = _Seen(old.gradient, old.version + 1)
+    def add(self, index: int) -> None:
+        """Record that a backward pass has accumulated a parameter's gradient."""
+        old, gradient = self._stale.pop(index, None), self._parameters[index].grad
+        if old is not None and old.matches(gradient, num_changes=1):
+            self._stale[index] = _GradientSnapshot(old.gradient, old.version + 1)
 
-    def is_old(self, number: int) -> bool:
-        """Return whether a parameter's gradient holds one that was used before, or no new one."""
-        old = self._old.get(number)
-        return old is not None and old.is_now(self._parameters[number].grad)
+    def is_stale(self, index: int) -> bool:
+        """Return whether a parameter's gradient still contains one that was already used."""
+        old = self._stale.get(index)
+        return old is not None and old.matches(self._parameters[index].grad)
 
 
-class Changes:
-    """Notices gradients that are changed after the backward pass, as clipping does.
-
-    Args:
-        parameters: Whose gradients.
+class GradientModificationTracker:
+    """Detects gradients that are modified after the backward pass, e.g. by clipping.
 
     Attributes:
-        hooks: To be removed with this.
+        hooks: The gradient hooks, which the owner must remove.
     """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
         self._versions: dict[int, int] = {}
         self.hooks: list[RemovableHandle] = [
-            one.register_post_accumulate_grad_hook(self._arrived)  # type: ignore[no-untyped-call]
-            for one in parameters
+            param.register_post_accumulate_grad_hook(self._record_version)  # type: ignore[no-untyped-call]
+            for param in parameters
         ]
 
-    def _arrived(self, parameter: Tensor) -> None:
+    def _record_version(self, parameter: Tensor) -> None:
         if parameter.grad is not None:
-            self._versions[_counter(parameter.grad)] = parameter.grad._version
+            self._versions[_get_version_counter_id(parameter.grad)] = parameter.grad._version
 
-    def found(self) -> bool:
-        """Return whether any was changed since its backward pass, and forget all."""
+    def check_and_reset(self) -> bool:
+        """Return whether any gradient was modified since its backward pass, and reset."""
         versions, self._versions = self._versions, {}
-        gradients = [one.grad for one in self._parameters if one.grad is not None]
-        return any(versions.get(_counter(one), one._version) != one._version for one in gradients)
+        gradients = [item.grad for item in self._parameters if item.grad is not None]
+        return any(
+            versions.get(_get_version_counter_id(item), item._version) != item._version
+            for item in gradients
+        )
 
 
-def _counter(gradient: Tensor) -> int:
-    """Return what tells apart gradients whose changes torch counts apart: views count as one."""
+def _get_version_counter_id(gradient: Tensor) -> int:
+    """Return an ID of a gradient's version counter, which views share with their base tensor."""
     return id(gradient if gradient._base is None else gradient._base)
 
 
-class Uneven(Joinable):
-    """What steps with other ranks, and can do without data, as DistributedDataParallel can.
+class UnevenInputsJoinable(Joinable):
+    """Adds support for uneven inputs through PyTorch's `Join`, like DistributedDataParallel.
 
     Attributes:
-        monitor: Knows who is missing when an exchange fails.
+        monitor: Identifies the missing rank when an exchange fails.
     """
 
     monitor: RankMonitor
 
     def shadow(self) -> None:
-        """Take part in a step of the others without data."""
+        """Take part in the other ranks' step after this rank has run out of data."""
         raise NotImplementedError
 
     def settle(self, *, is_last: bool) -> None:
-        """End a block of `join`, on all ranks together.
+        """Finalize a `join` block. All ranks call this together.
 
         Args:
-            is_last: Whether no other rank had more data than this one.
+            is_last: Whether this rank was among the last to run out of data.
         """
         raise NotImplementedError
 
     @contextmanager
     def join(self) -> Iterator[None]:
-        """Let ranks take different numbers of steps in the block, as where data is uneven.
+        """Allow ranks to take different numbers of steps in the block (uneven inputs).
 
-        A rank that leaves the block takes part in the exchanges of the others, without data, until
-        all have left it. Together with others of torch's it is `Join([gossip, ...])`.
+        A rank that leaves the block keeps taking part in the other ranks' exchanges until all have
+        left. To combine this with other joinables, use PyTorch's `Join([gossip, ...])`.
 
         Raises:
-            MissingRankError: A rank is gone or late.
+            MissingRankError: A rank exited or timed out.
         """
         joined = Join([self])
         try:
             yield
-            with self.monitor.watching():
+            with self.monitor.watch():
                 joined.__exit__(None, None, None)
         finally:
-            Joinable.__init__(self)  # steps after the block are not announced
+            Joinable.__init__(self)  # disable join notifications after the block
 
     def announce(self) -> None:
-        """Tell ranks without data that a step begins; nothing outside of `join`."""
+        """Notify ranks without data that a step starts. This does nothing outside `join`."""
         Join.notify_join_context(self)
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
-        """Return what torch's `Join` calls on a rank that has no more data."""
-        return _Shadow(self)
+        """Return the hook that PyTorch's `Join` runs on a rank that is out of data."""
+        return _ShadowJoinHook(self)
 
     @property
     def join_device(self) -> torch.device:
-        """Where torch's `Join` counts the ranks that have data."""
+        """The device on which PyTorch's `Join` counts the active ranks."""
         raise NotImplementedError
 
     @property
     def join_process_group(self) -> Any:
-        """The ranks."""
+        """The process group that PyTorch's `Join` uses."""
         return dist.group.WORLD
 
 
-class _Shadow(JoinHook):
-    def __init__(self, one: Uneven) -> None:
-        self._one = one
+class _ShadowJoinHook(JoinHook):
+    def __init__(self, joinable: UnevenInputsJoinable) -> None:
+        self._joinable = joinable
 
     def main_hook(self) -> None:
-        self._one.shadow()
+        self._joinable.shadow()
 
     def post_hook(self, is_last_joiner: bool) -> None:
-        self._one.settle(is_last=is_last_joiner)
+        self._joinable.settle(is_last=is_last_joiner)

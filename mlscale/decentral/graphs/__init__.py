@@ -1,1 +1,1 @@
-"""Who averages with whom: graphs as periodic lists of sparse mixing matrices."""
+"""Communication topologies, represented as periodic sequences of sparse mixing matrices."""

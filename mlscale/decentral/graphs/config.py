@@ -1,37 +1,52 @@
-"""Settings of `mlscale decentral graphs`. Standard library only: `--help` imports this."""
+"""Configuration of `mlscale decentral graphs`. Standard library only: `--help` imports this."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from mlscale.core.config import Seeded, check_fields, opt
-from mlscale.decentral.graphs.names import FormName, WeightsName
-from mlscale.decentral.plan.config import check_graphs, check_ranks
+from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
+from mlscale.decentral.plan.config import check_graph_names, check_world_sizes
 
-MOST_RANKS = 2048
-"""Some graphs need the eigenvalues of a whole matrix, (N, N)."""
+MAX_ANALYZED_RANKS = 2048
+"""Size limit, because some topologies need the eigenvalues of a dense (N, N) matrix."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GraphsConfig(Seeded):
-    """Settings of `mlscale decentral graphs`."""
+    """Configuration of `mlscale decentral graphs`."""
 
     n: tuple[int, ...] = opt(
-        (8, 16, 64), help="Numbers of ranks, with commas.", ge=1, le=MOST_RANKS, metavar="N[,N]"
+        (8, 16, 64),
+        help="Comma-separated numbers of ranks (world sizes) to analyze.",
+        ge=1,
+        le=MAX_ANALYZED_RANKS,
+        metavar="N[,N]",
     )
     graph: tuple[str, ...] = opt(
         (),
-        help="Only these, with commas, as in ring,lattice-4,file:PATH; one of every family by "
-        "default.",
+        help=(
+            "Comma-separated topologies, e.g. ring,lattice-4,file:PATH. Default: one of each "
+            "family."
+        ),
         metavar="NAMES",
     )
-    weights: WeightsName = opt("default", help="Rule of the weights; by default the family's own.")
-    form: FormName = opt("plain", help="W, lazy (I + W) / 2 or damped (1 - a) I + a W.")
-    damping: float = opt(0.5, help="The a of the damped form.", gt=0, le=1)
-    draw: bool = opt(False, help="Draw each graph into a run directory; --out DIR draws too.")
+    weights: WeightingRuleName = opt(
+        "default", help="Weighting rule of the mixing matrix. Each topology has a default."
+    )
+    form: MixingFormName = opt(
+        "plain",
+        help="Form of the mixing matrix: plain W, lazy (I + W) / 2, or damped (1 - a) I + a W.",
+    )
+    damping: float = opt(0.5, help="Damping factor a of --form damped, in (0, 1].", gt=0, le=1)
+    draw: bool = opt(
+        False,
+        help="Plot each topology in a run directory. --out DIR implies this.",
+        cli_name="plot",
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields, the numbers of ranks and the topology names."""
         check_fields(self)
-        check_ranks(self.n)
-        check_graphs(self.graph)
+        check_world_sizes(self.n)
+        check_graph_names(self.graph)

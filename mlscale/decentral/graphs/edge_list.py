@@ -1,15 +1,15 @@
-"""Graphs of one's own: files with one edge a line, or with a matrix.
+"""Read a custom topology from an edge list or a matrix file.
 
-# ranks 0 to 3
-0 1          both ways
-1 2 0.25     with a weight, the same both ways
-2 > 3        one way: 2 sends to 3
+    # ranks 0 to 3
+    0 1          undirected
+    1 2 0.25     undirected, with a weight
+    2 > 3        directed: 2 sends to 3
 
-What other programs write is read as what they mean: see `edge_text`. Lines that do not say so go
-both ways, but where something shows that they cannot: a comment above them says "directed", both
-directions are named, weights of ranks' own only add up so, or networkx has written an edge that it
-writes of directed graphs alone. Row i of a matrix, as numpy, pandas and networkx write it, has the
-weights that rank i gives to what it receives, or 1 for each neighbor where links are both ways.
+Exports from other programs are also accepted; see `edge_text`. An edge without an explicit
+direction is undirected, unless the file shows otherwise: a leading comment says "directed", both
+directions are listed, the self-weights sum to 1 only if edges are directed, or the edge order is
+one that networkx writes only for directed graphs. In a matrix from NumPy, pandas or networkx, row i
+contains rank i's mixing weights, or 0/1 adjacency entries of an undirected graph.
 """
 
 from __future__ import annotations
@@ -22,116 +22,130 @@ from typing import TYPE_CHECKING
 from mlscale.core.data.text_files import read_text
 from mlscale.core.errors import UserError
 from mlscale.core.inputs import track_input
-from mlscale.decentral.graphs.edge_text import Written, take_apart
-from mlscale.decentral.graphs.links import Links
-from mlscale.decentral.graphs.mixing import TOLERANCE, Mixing, Periodic, check_connected
-from mlscale.decentral.graphs.weights import metropolis, uniform
+from mlscale.decentral.graphs.edge_text import RawEdge, tokenize_edge_list
+from mlscale.decentral.graphs.links import EdgeSet
+from mlscale.decentral.graphs.mixing import (
+    STOCHASTIC_TOLERANCE,
+    MixingMatrix,
+    PeriodicGraph,
+    check_connected,
+)
+from mlscale.decentral.graphs.weights import apply_metropolis_weights, apply_uniform_weights
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from pathlib import Path
 
-    from mlscale.decentral.graphs.edge_text import Cells, EdgeText
-    from mlscale.decentral.graphs.names import WeightsName
+    from mlscale.decentral.graphs.edge_text import TokenizedEdgeList, TokenizedLine
+    from mlscale.decentral.graphs.names import WeightingRuleName
 
-ROUNDED = 0.01
-"""By how much a rank's own weight may differ from what its edges leave, having few digits."""
+SELF_WEIGHT_TOLERANCE = 0.01
+"""Allowed deviation of a row sum from 1 when the file lists rounded self-weights."""
 
 
 @dataclass(frozen=True, slots=True)
 class Edge:
-    """One line.
+    """A validated edge of a custom topology.
 
-    Args:
-        one: A rank; the sender when the edge is one way.
-        other: Another; the receiver.
-        one_way: Whether only `one` sends.
-        weight: What the receiver gives it (both, when it is both ways); None for a rule's.
+    Attributes:
+        first: The first rank, which is the sender of a directed edge.
+        second: The second rank, which is the receiver of a directed edge.
+        is_directed: Whether the edge is directed.
+        weight: The mixing weight, or None to apply a weighting rule.
     """
 
-    one: int
-    other: int
-    one_way: bool = False
+    first: int
+    second: int
+    is_directed: bool = False
     weight: float | None = None
 
     @property
     def links(self) -> list[tuple[int, int]]:
-        """The pairs (receiver, sender)."""
-        forward = (self.other, self.one)
-        return [forward] if self.one_way else [forward, (self.one, self.other)]
+        """The (receiver, sender) pairs of this edge."""
+        forward = (self.second, self.first)
+        return [forward] if self.is_directed else [forward, (self.first, self.second)]
 
 
-def read_graph(path: Path, num_ranks: int, weights: WeightsName = "default") -> Periodic:
-    """Return the graph in a file.
+def read_graph(path: Path, num_ranks: int, weights: WeightingRuleName = "default") -> PeriodicGraph:
+    """Read a topology from an edge list or matrix file.
 
-    Weights given in the file leave the rest of every rank's weight to its own value. Without any,
-    the default is Metropolis's where all links are both ways, which keeps the mean, and uniform
-    where not, which does not.
+    If the file has weights, each rank's self-weight is 1 minus their sum. Otherwise undirected
+    graphs default to Metropolis weights, which preserve the mean, and directed graphs default to
+    uniform weights, which do not.
 
     Raises:
-        UserError: The file cannot be read, a line is wrong, or the graph falls into parts.
+        UserError: The file is unreadable or malformed, or the graph is not strongly connected.
     """
     track_input(path)
     text, _ = read_text(path)
     edges = parse_edges(text, num_ranks, str(path))
     name = f"file:{path}"
-    given = [edge.weight is not None for edge in edges]
-    if any(given):
+    has_weight = [edge.weight is not None for edge in edges]
+    if any(has_weight):
         if weights != "default":
             raise UserError(
-                f"{path} gives its own weights, so the {weights} rule has nothing to do",
-                "leave the rule out, or the weights in the file",
+                f"--weights {weights} conflicts with the edge weights in {path}",
+                "omit --weights, or remove the weights from the file",
             )
-        mixing = _given(edges, num_ranks)
+        mixing = _build_weighted_mixing(edges, num_ranks)
     else:
         pairs = [pair for edge in edges for pair in edge.links]
-        links = Links.of(num_ranks, [to for to, _ in pairs], [sender for _, sender in pairs])
+        links = EdgeSet.from_pairs(
+            num_ranks, [receiver for receiver, _ in pairs], [sender for _, sender in pairs]
+        )
         symmetric = weights == "metropolis" or (weights == "default" and links.is_symmetric)
-        mixing = metropolis(links, name) if symmetric else uniform(links)
-    graph = Periodic(name, (mixing,))
+        mixing = (
+            apply_metropolis_weights(links, name) if symmetric else apply_uniform_weights(links)
+        )
+    graph = PeriodicGraph(name, (mixing,))
     check_connected(graph)
     return graph
 
 
-def matrix_edges(found: EdgeText, num_ranks: int) -> list[Written] | None:
-    """Return what a matrix says of the edges, the ranks' own weights among them.
+def parse_matrix(parsed: TokenizedEdgeList, num_ranks: int) -> list[RawEdge] | None:
+    """Interpret a file as a weight or adjacency matrix, and return its edges and self-loops.
 
     Returns:
-        None where the file is no matrix.
+        None if the file is not a matrix.
 
     Raises:
-        UserError: A cell is no number, or the matrix says who is linked and not who sends.
+        UserError: A cell is not a number, or a 0/1 matrix is asymmetric and therefore ambiguous.
     """
-    rows = None if found.columns else _square(found.lines, num_ranks)
+    rows = None if parsed.columns else _extract_matrix_rows(parsed.lines, num_ranks)
     if rows is None:
         return None
-    values = [[_number(found, line, cell) for cell in cells] for line, cells in rows]
-    turned = list(map(list, zip(*values, strict=True)))
+    values = [[_parse_matrix_cell(parsed, line, cell) for cell in cells] for line, cells in rows]
+    transposed = list(map(list, zip(*values, strict=True)))
     is_weighted = any(value not in (0, 1) for row in values for value in row)
-    if num_ranks <= 3 and len(rows[0][0].cells) == num_ranks:  # without labels: edges as well?
+    if (
+        num_ranks <= 3 and len(rows[0][0].cells) == num_ranks
+    ):  # unlabeled: could also be an edge list
         may_be_ranks = all(value % 1 == 0 for row in values for value in row[:2])
-        is_flags = num_ranks == 3 and values == turned and not is_weighted
-        if may_be_ranks and not is_flags:
+        is_adjacency = num_ranks == 3 and values == transposed and not is_weighted
+        if may_be_ranks and not is_adjacency:
             return None
-    written = []
+    raw_edges = []
     for receiver, (line, _) in enumerate(rows):
         for sender, value in enumerate(values[receiver]):
             if not is_weighted and value != values[sender][receiver]:
                 raise UserError(
-                    f"{line.where}: {receiver} and {sender} are linked one way, and a matrix of 0 "
-                    "and 1 does not say which",
-                    f'write the edges, one a line: "{receiver} > {sender}" where {receiver} sends',
+                    f"{line.where}: the 0/1 matrix is asymmetric between ranks {receiver} and "
+                    f"{sender}, so the edge direction is ambiguous",
+                    f'use an edge list instead, e.g. "{receiver} > {sender}" if rank {receiver} '
+                    "sends",
                 )
             if value and (is_weighted or sender != receiver):
                 weight = value if is_weighted else None
-                written.append(Written(line.where, line.line, sender, receiver, None, weight))
-    return written
+                raw_edges.append(RawEdge(line.where, line.line, sender, receiver, None, weight))
+    return raw_edges
 
 
-def _square(lines: Sequence[Cells], num_ranks: int) -> list[tuple[Cells, Sequence[str]]] | None:
-    """Return the rows of a matrix without their labels; None where lines are none."""
+def _extract_matrix_rows(
+    lines: Sequence[TokenizedLine], num_ranks: int
+) -> list[tuple[TokenizedLine, Sequence[str]]] | None:
+    """Return the rows of a square matrix without labels, or None if the lines are not a matrix."""
     if num_ranks < 2 or any(
-        line.one_way is not None or line.attributes is not None for line in lines
+        line.is_directed is not None or line.attributes is not None for line in lines
     ):
         return None
     labels = [str(rank) for rank in range(num_ranks)]
@@ -145,182 +159,193 @@ def _square(lines: Sequence[Cells], num_ranks: int) -> list[tuple[Cells, Sequenc
     return [(line, line.cells) for line in lines] if widths == {num_ranks} else None
 
 
-def _number(found: EdgeText, line: Cells, cell: str) -> float:
+def _parse_matrix_cell(parsed: TokenizedEdgeList, line: TokenizedLine, cell: str) -> float:
     try:
-        value = found.number(cell)
+        value = parsed.number(cell)
     except ValueError:
         value = None
     if value is None:
         raise UserError(
-            f"{line.where}: not a number: {cell[:40]!r}", "a matrix has a number for every rank"
+            f"{line.where}: not a number: {cell[:40]!r}", "every matrix cell must be a number"
         )
     return value
 
 
 def parse_edges(text: str, num_ranks: int, file: str) -> list[Edge]:
-    """Return the edges in a text, in its order.
+    """Parse and validate the edges of an edge list or matrix, in file order.
 
     Args:
-        text: One edge a line, or a matrix; `#` begins a comment.
-        num_ranks: Ranks there are, from 0.
-        file: Its name, for errors.
+        text: One edge per line, or a matrix. `#` starts a comment.
+        num_ranks: The world size. Ranks are zero-based.
+        file: The file name for error messages.
 
     Raises:
-        UserError: A line is malformed, or names an unknown rank or an edge that was there before;
-            a weight is not above 0, is missing where others are given, or does not leave a rank
-            what it keeps of its own value.
+        UserError: A line is malformed, a rank is out of range, an edge is duplicated, or a weight
+            is invalid, missing or inconsistent with a row sum of 1.
     """
-    found = take_apart(text, file)
-    written = matrix_edges(found, num_ranks)
-    if written is None:
-        written = found.written(num_ranks)
-    own = [one for one in written if one.one == one.other]
-    written = [one for one in written if one.one != one.other]
-    if _are_flags(written, num_ranks):
-        own, written = [], [dataclasses.replace(one, weight=None) for one in written]
-    _check_weights(written)
-    if found.is_directed or _is_directed(written, own):
-        written = _directed(written)
-    edges = _edges(written, num_ranks)
-    _check_own(own, edges, num_ranks)
+    parsed = tokenize_edge_list(text, file)
+    raw_edges = parse_matrix(parsed, num_ranks)
+    if raw_edges is None:
+        raw_edges = parsed.parse_raw_edges(num_ranks)
+    self_loops = [edge for edge in raw_edges if edge.first == edge.second]
+    raw_edges = [edge for edge in raw_edges if edge.first != edge.second]
+    if _are_adjacency_flags(raw_edges, num_ranks):
+        self_loops, raw_edges = [], [dataclasses.replace(edge, weight=None) for edge in raw_edges]
+    _check_weights(raw_edges)
+    if parsed.is_directed or _infer_directed(raw_edges, self_loops):
+        raw_edges = _resolve_directions(raw_edges)
+    edges = _validate_edges(raw_edges, num_ranks)
+    _check_self_weights(self_loops, edges, num_ranks)
     return edges
 
 
-def _are_flags(written: Sequence[Written], num_ranks: int) -> bool:
-    """Return whether weights only say that there is an edge: all are 1, and too many for that."""
-    if not written or any(one.weight != 1 for one in written):
+def _are_adjacency_flags(raw_edges: Sequence[RawEdge], num_ranks: int) -> bool:
+    """Return whether the weights are adjacency flags: all equal 1, and some row sum exceeds 1."""
+    if not raw_edges or any(edge.weight != 1 for edge in raw_edges):
         return False
-    return max(_totals(written, num_ranks, one_way=bool(written[0].one_way))) > 1
+    return (
+        max(_sum_incoming_weights(raw_edges, num_ranks, one_way=bool(raw_edges[0].is_directed))) > 1
+    )
 
 
-def _check_weights(written: Sequence[Written]) -> None:
-    """Refuse weights that no edge has."""
-    for one in written:
-        if one.weight is not None and not 0 < one.weight < math.inf:
-            wrong = "negative" if one.weight < 0 else "out of range"
+def _check_weights(raw_edges: Sequence[RawEdge]) -> None:
+    """Raise `UserError` if a weight is not positive and finite, or only some edges have one."""
+    for edge in raw_edges:
+        if edge.weight is not None and not 0 < edge.weight < math.inf:
+            problem = "negative" if edge.weight < 0 else "out of range"
             raise UserError(
-                f"{one.where}: the weight {one.weight:g} is {wrong}",
-                "weights lie above 0, up to 1; leave an edge of weight 0 out",
+                f"{edge.where}: the weight {edge.weight:g} is {problem}",
+                "weights must be in (0, 1]; omit edges with weight 0",
             )
-        if (one.weight is None) != (written[0].weight is None):
+        if (edge.weight is None) != (raw_edges[0].weight is None):
             raise UserError(
-                f"{one.where}: some edges have weights and some have none",
-                "give all of them, or none",
+                f"{edge.where}: some edges have weights and others do not",
+                "give a weight for every edge or for none",
             )
 
 
-def _is_directed(written: Sequence[Written], own: Sequence[Written]) -> bool:
-    """Return whether edges that do not say so can only go one way."""
-    plain = [one for one in written if one.one_way is None]
-    pairs = {(one.one, one.other) for one in plain}
-    if pairs and all((other, one) in pairs for one, other in pairs):
+def _infer_directed(raw_edges: Sequence[RawEdge], self_loops: Sequence[RawEdge]) -> bool:
+    """Infer whether the edges without an explicit direction must be directed."""
+    unmarked = [edge for edge in raw_edges if edge.is_directed is None]
+    pairs = {(edge.first, edge.second) for edge in unmarked}
+    if pairs and all((other, edge) in pairs for edge, other in pairs):
         return True
-    if plain and plain[0].is_networkx:
-        # It names an undirected edge with the first of its ends, and never comes back to that.
+    if unmarked and unmarked[0].is_networkx:
+        # networkx lists undirected edges by their first node, and never refers back to it.
         done: set[int] = set()
-        last = plain[0].one
-        for one in plain:
-            if one.one != last:
+        last = unmarked[0].first
+        for edge in unmarked:
+            if edge.first != last:
                 done.add(last)
-                last = one.one
-            if one.other in done:
+                last = edge.first
+            if edge.second in done:
                 return True
-    kept = {one.one: one.weight or 0.0 for one in own if one.weight is not None}
-    if not kept or any(one.weight is None for one in written):
+    self_weights = {
+        edge.first: edge.weight or 0.0 for edge in self_loops if edge.weight is not None
+    }
+    if not self_weights or any(edge.weight is None for edge in raw_edges):
         return False
-    num_ranks = 1 + max(max(one.one, one.other) for one in (*written, *own))
+    num_ranks = 1 + max(max(edge.first, edge.second) for edge in (*raw_edges, *self_loops))
 
-    def add_up(*, one_way: bool) -> bool:
-        totals = _totals(written, num_ranks, one_way=one_way)
-        return all(abs(totals[rank] + weight - 1) <= ROUNDED for rank, weight in kept.items())
+    def rows_sum_to_one(*, one_way: bool) -> bool:
+        totals = _sum_incoming_weights(raw_edges, num_ranks, one_way=one_way)
+        return all(
+            abs(totals[rank] + weight - 1) <= SELF_WEIGHT_TOLERANCE
+            for rank, weight in self_weights.items()
+        )
 
-    return add_up(one_way=True) and not add_up(one_way=False)
+    return rows_sum_to_one(one_way=True) and not rows_sum_to_one(one_way=False)
 
 
-def _totals(written: Iterable[Written], num_ranks: int, *, one_way: bool) -> list[float]:
-    """Return what weights add up to for every rank that receives.
-
-    Args:
-        written: The edges.
-        num_ranks: Ranks there are.
-        one_way: Of edges that do not say it.
-    """
+def _sum_incoming_weights(
+    raw_edges: Iterable[RawEdge], num_ranks: int, *, one_way: bool
+) -> list[float]:
+    """Sum each rank's incoming weights. `is_directed` applies to edges without a direction."""
     totals = [0.0] * num_ranks
-    for one in written:
-        totals[one.other] += one.weight or 0.0
-        if not (one_way if one.one_way is None else one.one_way):
-            totals[one.one] += one.weight or 0.0
+    for edge in raw_edges:
+        totals[edge.second] += edge.weight or 0.0
+        if not (one_way if edge.is_directed is None else edge.is_directed):
+            totals[edge.first] += edge.weight or 0.0
     return totals
 
 
-def _directed(written: Sequence[Written]) -> list[Written]:
-    """Return edges that all say which way they go, one for two that go to and fro alike."""
-    weights = {(one.one, one.other): one.weight for one in written if one.one_way is None}
+def _resolve_directions(raw_edges: Sequence[RawEdge]) -> list[RawEdge]:
+    """Give each edge a direction, merging opposite edges of equal weight into an undirected one."""
+    weights = {
+        (edge.first, edge.second): edge.weight for edge in raw_edges if edge.is_directed is None
+    }
     seen: set[tuple[int, int]] = set()
-    found = []
-    for one in written:
-        if one.one_way is not None:
-            found.append(one)
+    resolved = []
+    for edge in raw_edges:
+        if edge.is_directed is not None:
+            resolved.append(edge)
             continue
-        pair, back = (one.one, one.other), (one.other, one.one)
-        is_alike = back in weights and weights[back] == one.weight
-        if is_alike and back in seen and pair not in seen:
+        pair, back = (edge.first, edge.second), (edge.second, edge.first)
+        is_mirrored = back in weights and weights[back] == edge.weight
+        if is_mirrored and back in seen and pair not in seen:
             seen.add(pair)
             continue
         seen.add(pair)
-        found.append(dataclasses.replace(one, one_way=not is_alike))
-    return found
+        resolved.append(dataclasses.replace(edge, is_directed=not is_mirrored))
+    return resolved
 
 
-def _edges(written: Sequence[Written], num_ranks: int) -> list[Edge]:
-    """Return the edges, none of them twice, whose weights leave every rank something."""
+def _validate_edges(raw_edges: Sequence[RawEdge], num_ranks: int) -> list[Edge]:
+    """Convert raw edges to `Edge`s, rejecting duplicates and row sums above 1."""
     edges: list[Edge] = []
     line_of: dict[tuple[int, int], int] = {}
     totals = [0.0] * num_ranks
-    for one in written:
-        edge = Edge(one.one, one.other, bool(one.one_way), one.weight)
+    for raw_edge in raw_edges:
+        edge = Edge(raw_edge.first, raw_edge.second, bool(raw_edge.is_directed), raw_edge.weight)
         for receiver, sender in edge.links:
             if (receiver, sender) in line_of:
                 earlier = line_of[receiver, sender]
                 raise UserError(
-                    f"{one.where}: {sender} sends to {receiver} already on line {earlier}",
-                    'name every edge once; without > it goes both ways, unless "# directed" stands '
-                    "above all",
+                    f"{raw_edge.where}: duplicate edge from {sender} to {receiver}, first given "
+                    f"on line {earlier}",
+                    "list each edge once; edges without > are undirected unless the file starts "
+                    'with "# directed"',
                 )
-            line_of[receiver, sender] = one.line
+            line_of[receiver, sender] = raw_edge.line
             totals[receiver] += edge.weight or 0.0
-            if totals[receiver] > 1 + TOLERANCE:
+            if totals[receiver] > 1 + STOCHASTIC_TOLERANCE:
                 raise UserError(
-                    f"{one.where}: the weights that rank {receiver} gives others add up to "
-                    f"{totals[receiver]:.6g}, so its row cannot sum to 1",
-                    "what they leave of 1 is a rank's own weight; make them smaller",
+                    f"{raw_edge.where}: the incoming weights of rank {receiver} sum to "
+                    f"{totals[receiver]:.6g}, which exceeds 1",
+                    "reduce the weights: a rank's self-weight is 1 minus their sum",
                 )
         edges.append(edge)
     return edges
 
 
-def _check_own(own: Sequence[Written], edges: Sequence[Edge], num_ranks: int) -> None:
-    """Refuse weights of ranks' own values that are not what their edges leave."""
+def _check_self_weights(
+    self_loops: Sequence[RawEdge], edges: Sequence[Edge], num_ranks: int
+) -> None:
+    """Raise `UserError` if an explicit self-weight does not make its row sum to 1."""
     totals = [0.0] * num_ranks
     for edge in edges:
         for receiver, _ in edge.links:
             totals[receiver] += edge.weight or 0.0
-    for one in own:
-        if one.weight is not None and abs(totals[one.one] + one.weight - 1) > ROUNDED:
+    for loop in self_loops:
+        if (
+            loop.weight is not None
+            and abs(totals[loop.first] + loop.weight - 1) > SELF_WEIGHT_TOLERANCE
+        ):
             raise UserError(
-                f"{one.where}: the weights of rank {one.one} add up to "
-                f"{totals[one.one] + one.weight:.6g} with its own, not to 1",
-                "leave its own out: every rank keeps what its edges leave of its weight",
+                f"{loop.where}: the weights of rank {loop.first}, including its self-weight, sum "
+                "to "
+                f"{totals[loop.first] + loop.weight:.6g} instead of 1",
+                "omit the self-loop: the self-weight defaults to 1 minus the other weights",
             )
 
 
-def _given(edges: list[Edge], num_ranks: int) -> Mixing:
-    """Return the round with the weights of the file."""
+def _build_weighted_mixing(edges: list[Edge], num_ranks: int) -> MixingMatrix:
+    """Build the mixing matrix from the file's weights, with self-weights that complete each row."""
     rows: list[list[tuple[int, float]]] = [[] for _ in range(num_ranks)]
     for edge in edges:
         for receiver, sender in edge.links:
             rows[receiver].append((sender, edge.weight or 0.0))
     for rank, row in enumerate(rows):
-        own = 1 - math.fsum(weight for _, weight in row)
-        row.append((rank, own if abs(own) > TOLERANCE else 0.0))
-    return Mixing.from_rows(rows)
+        self_weight = 1 - math.fsum(weight for _, weight in row)
+        row.append((rank, self_weight if abs(self_weight) > STOCHASTIC_TOLERANCE else 0.0))
+    return MixingMatrix.from_rows(rows)

@@ -1,6 +1,6 @@
-"""Who receives from whom in one round, before there are weights: circles, grids, hypercubes, stars.
+"""Unweighted edge sets of the built-in topologies: circulants, grids, hypercubes and stars.
 
-Shape letters: N ranks; E links.
+Shape letters: N ranks; E directed edges.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Links:
-    """Links between ranks, by receiver and then sender, none twice and none to itself.
+class EdgeSet:
+    """Unique directed edges without self-loops, sorted by receiver and then by sender.
 
-    Args:
+    Attributes:
         num_ranks: N.
-        receivers_E: (E,) who receives.
-        senders_E: (E,) from whom.
+        receivers_E: (E,) receiving ranks.
+        senders_E: (E,) sending ranks.
     """
 
     num_ranks: int
@@ -35,20 +35,20 @@ class Links:
     senders_E: NDArray[np.int64]
 
     @classmethod
-    def of(cls, num_ranks: int, receivers: ArrayLike, senders: ArrayLike) -> Links:
-        """Return the links from given pairs; repeated ones count once, own ones not at all."""
+    def from_pairs(cls, num_ranks: int, receivers: ArrayLike, senders: ArrayLike) -> EdgeSet:
+        """Build an edge set from (receiver, sender) pairs, dropping duplicates and self-loops."""
         receivers_E, senders_E = np.asarray(receivers, np.int64), np.asarray(senders, np.int64)
         others = receivers_E != senders_E
-        # Sorted and thinned out by hand: np.unique hashes, many times as slowly for a million.
+        # Sort and deduplicate manually: np.unique hashes, which is much slower for 1e6 edges.
         keys = np.sort(receivers_E[others] * num_ranks + senders_E[others], kind="stable")
         keys = keys[np.diff(keys, prepend=-1) > 0]
         return cls(num_ranks, keys // num_ranks, keys % num_ranks)
 
     @classmethod
-    def both_ways(cls, num_ranks: int, ends: ArrayLike, other_ends: ArrayLike) -> Links:
-        """Return the links from given edges, each in both directions."""
+    def from_undirected(cls, num_ranks: int, ends: ArrayLike, other_ends: ArrayLike) -> EdgeSet:
+        """Build an edge set that contains each given edge in both directions."""
         ends_E, other_ends_E = np.asarray(ends, np.int64), np.asarray(other_ends, np.int64)
-        return cls.of(
+        return cls.from_pairs(
             num_ranks,
             np.concatenate([ends_E, other_ends_E]),
             np.concatenate([other_ends_E, ends_E]),
@@ -56,126 +56,124 @@ class Links:
 
     @property
     def degrees(self) -> NDArray[np.int64]:
-        """From how many each rank receives, (N,)."""
+        """The in-degree of each rank, (N,)."""
         degrees_N: NDArray[np.int64] = np.bincount(self.receivers_E, minlength=self.num_ranks)
         return degrees_N
 
     @property
     def is_symmetric(self) -> bool:
-        """Whether any rank that sends to another receives from it too."""
-        turned = Links.of(self.num_ranks, self.senders_E, self.receivers_E)
+        """Whether every edge has a reverse edge."""
+        reverse = EdgeSet.from_pairs(self.num_ranks, self.senders_E, self.receivers_E)
         return bool(
-            np.array_equal(self.receivers_E, turned.receivers_E)
-            and np.array_equal(self.senders_E, turned.senders_E)
+            np.array_equal(self.receivers_E, reverse.receivers_E)
+            and np.array_equal(self.senders_E, reverse.senders_E)
         )
 
 
-def circulant(num_ranks: int, distances: Iterable[int]) -> Links:
-    """Return the links in which every rank receives from the ranks at some distances before it.
-
-    Args:
-        num_ranks: N.
-        distances: Of any sign and size; they count modulo N.
-    """
+def build_circulant(num_ranks: int, distances: Iterable[int]) -> EdgeSet:
+    """Build a circulant graph, in which rank r receives from (r - d) mod N for each distance d."""
     distances_K = np.array(list(distances), np.int64)
     ranks = np.repeat(np.arange(num_ranks), len(distances_K))
-    return Links.of(num_ranks, ranks, (ranks - np.tile(distances_K, num_ranks)) % num_ranks)
+    return EdgeSet.from_pairs(
+        num_ranks, ranks, (ranks - np.tile(distances_K, num_ranks)) % num_ranks
+    )
 
 
-def hops(num_ranks: int) -> list[int]:
-    """Return the distances 1, 2, 4, ... below the number of ranks, ceil(log2 N) of them."""
+def get_exponential_offsets(num_ranks: int) -> list[int]:
+    """Return the ceil(log2 N) powers of two that are less than the number of ranks."""
     return [2**power for power in range((num_ranks - 1).bit_length())]
 
 
-def complete(num_ranks: int) -> Links:
-    """Return the graph in which everyone receives from all others."""
-    return circulant(num_ranks, range(1, num_ranks))
+def build_complete(num_ranks: int) -> EdgeSet:
+    """Build the complete graph, in which each rank receives from all others."""
+    return build_circulant(num_ranks, range(1, num_ranks))
 
 
-def ring(num_ranks: int) -> Links:
-    """Return the graph in which rank r receives from r - 1 and r + 1."""
-    return circulant(num_ranks, [1, -1])
+def build_ring(num_ranks: int) -> EdgeSet:
+    """Build the ring, in which rank r receives from r - 1 and r + 1."""
+    return build_circulant(num_ranks, [1, -1])
 
 
-def lattice(num_ranks: int, num_neighbours: int) -> Links:
-    """Return the graph in which rank r receives from r - i and r + i, i up to K / 2.
+def build_ring_lattice(num_ranks: int, num_neighbors: int) -> EdgeSet:
+    """Build a ring lattice, in which rank r receives from r - i and r + i for i up to K / 2.
 
-    Args:
-        num_ranks: N.
-        num_neighbours: K, even; the graph is complete from N - 1 on.
+    K is `num_neighbors` and must be even. The graph is complete if K >= N - 1.
     """
-    if num_neighbours >= num_ranks - 1:
-        return complete(num_ranks)
-    reach = num_neighbours // 2
-    return circulant(num_ranks, [*range(-reach, 0), *range(1, reach + 1)])
+    if num_neighbors >= num_ranks - 1:
+        return build_complete(num_ranks)
+    radius = num_neighbors // 2
+    return build_circulant(num_ranks, [*range(-radius, 0), *range(1, radius + 1)])
 
 
-def exponential(num_ranks: int) -> Links:
-    """Return the graph in which rank r receives from r - 1, r - 2, r - 4, ...
+def build_exponential(num_ranks: int) -> EdgeSet:
+    """Build the exponential graph, in which rank r receives from r - 1, r - 2, r - 4, ...
 
     Source: Ying et al. 2021 (arXiv 2110.13363), the static exponential graph.
     """
-    return circulant(num_ranks, hops(num_ranks))
+    return build_circulant(num_ranks, get_exponential_offsets(num_ranks))
 
 
-def exponential_both_ways(num_ranks: int) -> Links:
-    """Return the graph in which rank r receives from r - 1, r + 1, r - 2, r + 2, r - 4, ..."""
-    distances = hops(num_ranks)
-    return circulant(num_ranks, [*distances, *(-distance for distance in distances)])
+def build_symmetric_exponential(num_ranks: int) -> EdgeSet:
+    """Build the symmetric exponential graph: rank r receives from r - 2^i and r + 2^i."""
+    distances = get_exponential_offsets(num_ranks)
+    return build_circulant(num_ranks, [*distances, *(-distance for distance in distances)])
 
 
-def one_peer(num_ranks: int) -> list[Links]:
-    """Return the rounds in which rank r receives from r - 1, then from r - 2, then r - 4, ...
+def build_one_peer_exponential(num_ranks: int) -> list[EdgeSet]:
+    """Build the one-peer exponential graph: in round i, rank r receives only from r - 2^i.
 
-    A period of them is the exact mean when the ranks are a power of two.
+    One period gives the exact mean if the number of ranks is a power of two.
 
-    Source: Ying et al. 2021 (arXiv 2110.13363), the one-peer exponential graph.
+    Source: Ying et al. 2021 (arXiv 2110.13363).
     """
-    return [circulant(num_ranks, [distance]) for distance in hops(num_ranks) or [0]]
+    return [
+        build_circulant(num_ranks, [distance])
+        for distance in get_exponential_offsets(num_ranks) or [0]
+    ]
 
 
-def sides(num_ranks: int) -> tuple[int, int]:
-    """Return the two factors of N that are closest, the smaller one first."""
+def get_grid_shape(num_ranks: int) -> tuple[int, int]:
+    """Return the most nearly square (rows, columns) factorization of N, with rows <= columns."""
     short = next(side for side in range(math.isqrt(num_ranks), 0, -1) if num_ranks % side == 0)
     return short, num_ranks // short
 
 
-def torus(num_ranks: int) -> Links:
-    """Return the a x b grid whose rows and columns are closed to circles; a ring when a = 1."""
-    ranks_AB = np.arange(num_ranks).reshape(sides(num_ranks))
+def build_torus(num_ranks: int) -> EdgeSet:
+    """Build an a x b torus, a grid with wraparound. It is a ring if a = 1."""
+    ranks_AB = np.arange(num_ranks).reshape(get_grid_shape(num_ranks))
     down, right = np.roll(ranks_AB, -1, 0), np.roll(ranks_AB, -1, 1)
-    return Links.both_ways(
+    return EdgeSet.from_undirected(
         num_ranks, np.tile(ranks_AB.ravel(), 2), np.concatenate([down.ravel(), right.ravel()])
     )
 
 
-def grid(num_ranks: int) -> Links:
-    """Return the a x b grid with edges; a line when a = 1."""
-    ranks_AB = np.arange(num_ranks).reshape(sides(num_ranks))
-    return Links.both_ways(
+def build_grid(num_ranks: int) -> EdgeSet:
+    """Build an a x b grid without wraparound. It is a path if a = 1."""
+    ranks_AB = np.arange(num_ranks).reshape(get_grid_shape(num_ranks))
+    return EdgeSet.from_undirected(
         num_ranks,
         np.concatenate([ranks_AB[:-1].ravel(), ranks_AB[:, :-1].ravel()]),
         np.concatenate([ranks_AB[1:].ravel(), ranks_AB[:, 1:].ravel()]),
     )
 
 
-def hypercube(num_ranks: int) -> Links:
-    """Return the graph in which ranks that differ in one bit receive from each other.
+def build_hypercube(num_ranks: int) -> EdgeSet:
+    """Build the hypercube, which connects ranks that differ in one bit.
 
     Raises:
-        UserError: The ranks are not a power of two.
+        UserError: The number of ranks is not a power of two.
     """
     bits = num_ranks.bit_length() - 1
     if num_ranks != 2**bits:
         raise UserError(
-            f"a hypercube needs a power of two of ranks, not {num_ranks}",
-            f"take {2**bits} or {2 ** (bits + 1)} ranks, or exp_sym, which takes any number",
+            f"hypercube requires the number of ranks to be a power of two, got {num_ranks}",
+            f"use {2**bits} or {2 ** (bits + 1)} ranks, or exp_sym, which supports any number",
         )
     ranks = np.repeat(np.arange(num_ranks), bits)
-    return Links.of(num_ranks, ranks, ranks ^ np.tile(2 ** np.arange(bits), num_ranks))
+    return EdgeSet.from_pairs(num_ranks, ranks, ranks ^ np.tile(2 ** np.arange(bits), num_ranks))
 
 
-def star(num_ranks: int) -> Links:
-    """Return the graph in which rank 0 and each other rank receive from each other."""
+def build_star(num_ranks: int) -> EdgeSet:
+    """Build the star, which connects rank 0 with every other rank."""
     rim = np.arange(1, num_ranks)
-    return Links.both_ways(num_ranks, np.zeros_like(rim), rim)
+    return EdgeSet.from_undirected(num_ranks, np.zeros_like(rim), rim)

@@ -1,6 +1,6 @@
-"""One round of averaging as a sparse matrix, graphs as sequences of rounds, and their parts.
+"""Sparse mixing matrices, graphs as sequences of them, and connectivity checks.
 
-Shape letters: N ranks; E entries of the matrix that are not zero.
+Shape letters: N ranks; E nonzero matrix entries.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-TOLERANCE = 1e-12
-MOST_PARTS = 6
-"""Parts of a graph that an error names."""
+STOCHASTIC_TOLERANCE = 1e-12
+MAX_LISTED_COMPONENTS = 6
+"""Maximum number of connected components that an error message lists."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Mixing:
-    """One round: rank i takes the weighted sum of what it receives and of its own.
+class MixingMatrix:
+    """The mixing matrix of one gossip round. Row i has rank i's weights for itself and its peers.
 
-    Rows are kept one after another (CSR), the sources of a row ascending and none twice.
+    Stored in CSR format, with sorted and unique column indices in each row.
 
-    Args:
-        starts: (N + 1,) where each row begins.
-        sources_E: (E,) the ranks that are listened to, the own one among them.
-        weights_E: (E,) float64, none zero.
+    Attributes:
+        starts: (N + 1,) row offsets.
+        sources_E: (E,) column indices: the sending ranks, including the row's own rank.
+        weights_E: (E,) nonzero float64 weights.
     """
 
     starts: NDArray[np.int64]
@@ -38,10 +38,10 @@ class Mixing:
     weights_E: NDArray[np.float64]
 
     @classmethod
-    def from_rows(cls, rows: Iterable[Sequence[tuple[int, float]]]) -> Mixing:
-        """Return the round in which rank i gives `rows[i]`, pairs of a source and its weight.
+    def from_rows(cls, rows: Iterable[Sequence[tuple[int, float]]]) -> MixingMatrix:
+        """Build a mixing matrix from each rank's (source rank, weight) pairs.
 
-        Weights of a source that is named twice are added up; a weight of zero is left out.
+        Weights of a repeated source are summed, and zero weights are dropped.
         """
         starts: list[int] = [0]
         sources: list[int] = []
@@ -50,9 +50,9 @@ class Mixing:
             total: dict[int, float] = {}
             for source, weight in row:
                 total[source] = total.get(source, 0.0) + weight
-            kept = sorted((source, weight) for source, weight in total.items() if weight != 0)
-            sources += [source for source, _ in kept]
-            weights += [weight for _, weight in kept]
+            nonzero = sorted((source, weight) for source, weight in total.items() if weight != 0)
+            sources += [source for source, _ in nonzero]
+            weights += [weight for _, weight in nonzero]
             starts.append(len(sources))
         return cls(
             np.array(starts, np.int64), np.array(sources, np.int64), np.array(weights, np.float64)
@@ -65,78 +65,73 @@ class Mixing:
         rows_E: NDArray[np.int64],
         sources_E: NDArray[np.int64],
         weights_E: NDArray[np.float64],
-    ) -> Mixing:
-        """Return the round with given entries in any order, each named once, zeros left out.
+    ) -> MixingMatrix:
+        """Build a mixing matrix from unique COO entries in any order, dropping zero weights.
 
         Args:
             num_ranks: N.
-            rows_E: (E,) who listens.
-            sources_E: (E,) to whom.
-            weights_E: (E,) with what weight.
+            rows_E: (E,) receiving ranks.
+            sources_E: (E,) sending ranks.
+            weights_E: (E,) weights.
         """
-        kept = np.flatnonzero(weights_E)
-        # Stable sorting is quick on what is in order already, as most entries are.
-        keys = rows_E[kept] * num_ranks + sources_E[kept]
-        order = kept[np.argsort(keys, kind="stable")]
+        nonzero = np.flatnonzero(weights_E)
+        # A stable sort is fast on nearly sorted input, which is the usual case.
+        keys = rows_E[nonzero] * num_ranks + sources_E[nonzero]
+        order = nonzero[np.argsort(keys, kind="stable")]
         starts = np.searchsorted(rows_E[order], np.arange(num_ranks + 1))
         return cls(starts, sources_E[order], weights_E[order])
 
-    @classmethod
-    def from_dense(cls, matrix_NN: NDArray[np.float64]) -> Mixing:
-        """Return the round whose matrix is given, zeros left out."""
-        rows, sources = np.nonzero(matrix_NN)
-        starts = np.searchsorted(rows, np.arange(len(matrix_NN) + 1))
-        return cls(starts, sources, np.asarray(matrix_NN[rows, sources], np.float64))
-
     @property
     def num_ranks(self) -> int:
-        """N."""
+        """The number of ranks, N."""
         return len(self.starts) - 1
 
     @property
     def entry_rows(self) -> NDArray[np.int64]:
-        """The rank that each entry is given to, (E,)."""
+        """The row index (receiving rank) of each nonzero entry, (E,)."""
         return np.repeat(np.arange(self.num_ranks), np.diff(self.starts))
 
     def row(self, rank: int) -> list[tuple[int, float]]:
-        """Return whom a rank listens to and with what weights, itself included."""
-        own = slice(self.starts[rank], self.starts[rank + 1])
-        return list(zip(self.sources_E[own].tolist(), self.weights_E[own].tolist(), strict=True))
+        """Return a rank's (source rank, weight) pairs, including its self-weight."""
+        entries = slice(self.starts[rank], self.starts[rank + 1])
+        return list(
+            zip(self.sources_E[entries].tolist(), self.weights_E[entries].tolist(), strict=True)
+        )
 
     def received(self, rank: int) -> list[tuple[int, float]]:
-        """Return whom a rank receives from and with what weights."""
+        """Return a rank's (source rank, weight) pairs, excluding its self-weight."""
         return [(source, weight) for source, weight in self.row(rank) if source != rank]
 
     def targets(self, rank: int) -> list[int]:
-        """Return the ranks that receive from a rank, ascending."""
+        """Return the out-neighbors of a rank in ascending order."""
         rows = np.searchsorted(self.starts, np.flatnonzero(self.sources_E == rank), "right") - 1
         return [int(target) for target in rows if target != rank]
 
     def dense(self) -> NDArray[np.float64]:
-        """Return the matrix (N, N)."""
+        """Return the mixing matrix as a dense (N, N) array."""
         matrix_NN = np.zeros((self.num_ranks, self.num_ranks))
         matrix_NN[self.entry_rows, self.sources_E] = self.weights_E
         return matrix_NN
 
     @property
     def degrees(self) -> NDArray[np.int64]:
-        """How many others each rank receives from, (N,)."""
+        """The in-degree of each rank, excluding self-loops, (N,)."""
         rows = self.entry_rows
-        others: NDArray[np.int64] = np.bincount(
+        degrees_N: NDArray[np.int64] = np.bincount(
             rows[self.sources_E != rows], minlength=self.num_ranks
         )
-        return others
+        return degrees_N
 
     @property
     def is_row_stochastic(self) -> bool:
-        """Whether every rank's weights add up to 1."""
-        return bool(np.allclose(self.row_sums, 1, rtol=0, atol=TOLERANCE))
+        """Whether every row of the mixing matrix sums to 1."""
+        return bool(np.allclose(self.row_sums, 1, rtol=0, atol=STOCHASTIC_TOLERANCE))
 
     @property
     def is_column_stochastic(self) -> bool:
-        """Whether what is taken from every rank adds up to 1, so that the mean is kept."""
+        """Whether every column sums to 1, so that gossip preserves the mean."""
         sums_N = np.bincount(self.sources_E, self.weights_E, self.num_ranks)
-        return bool(np.allclose(sums_N, 1, rtol=0, atol=TOLERANCE))
+        return bool(np.allclose(sums_N, 1, rtol=0, atol=STOCHASTIC_TOLERANCE))
 
     @property
     def row_sums(self) -> NDArray[np.float64]:
@@ -145,7 +140,7 @@ class Mixing:
 
     @property
     def is_symmetric(self) -> bool:
-        """Whether any two ranks give each other the same weight."""
+        """Whether the mixing matrix equals its transpose."""
         rows = self.entry_rows
         forward = np.lexsort((self.sources_E, rows))
         backward = np.lexsort((rows, self.sources_E))
@@ -153,99 +148,99 @@ class Mixing:
             np.array_equal(rows[forward], self.sources_E[backward])
             and np.array_equal(self.sources_E[forward], rows[backward])
             and np.allclose(
-                self.weights_E[forward], self.weights_E[backward], rtol=0, atol=TOLERANCE
+                self.weights_E[forward], self.weights_E[backward], rtol=0, atol=STOCHASTIC_TOLERANCE
             )
         )
 
 
 class Graph(Protocol):
-    """A sequence of rounds for a number of ranks."""
+    """A communication topology: one mixing matrix per training step."""
 
     @property
     def name(self) -> str:
-        """As the user names it, as in "exp" or "lattice-4"."""
+        """The topology name as the user gave it, e.g. "exp" or "lattice-4"."""
 
     @property
     def num_ranks(self) -> int:
-        """N."""
+        """The number of ranks, N."""
 
     @property
     def period(self) -> int | None:
-        """Rounds after which it begins again; None when rounds are drawn for ever."""
+        """The number of rounds before the sequence repeats, or None if rounds are random."""
 
-    def at(self, step: int) -> Mixing:
-        """Return the round of a step, from 0."""
+    def at(self, step: int) -> MixingMatrix:
+        """Return the mixing matrix of a zero-based step."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Periodic:
-    """A graph that goes through a list of rounds again and again.
-
-    Args:
-        name: As the user names it.
-        rounds: At least one.
-    """
+class PeriodicGraph:
+    """A topology that cycles through a nonempty sequence of mixing matrices."""
 
     name: str
-    rounds: tuple[Mixing, ...]
+    rounds: tuple[MixingMatrix, ...]
 
     @property
     def num_ranks(self) -> int:
-        """N."""
+        """The number of ranks, N."""
         return self.rounds[0].num_ranks
 
     @property
     def period(self) -> int:
-        """Rounds after which it begins again."""
+        """The number of rounds before the sequence repeats."""
         return len(self.rounds)
 
-    def at(self, step: int) -> Mixing:
-        """Return the round of a step, from 0."""
+    def at(self, step: int) -> MixingMatrix:
+        """Return the mixing matrix of a zero-based step."""
         return self.rounds[step % len(self.rounds)]
 
 
 def check_connected(graph: Graph) -> None:
-    """Refuse a graph in which some rank's value never reaches another.
+    """Check that a graph is strongly connected over one period.
 
-    Graphs whose rounds are drawn for ever pass: every pair meets in them sooner or later.
+    Randomly sampled graphs always pass, because every pair of ranks is eventually matched.
 
     Raises:
-        UserError: It falls into parts.
+        UserError: The graph has more than one strongly connected component.
     """
     if graph.period is None:
         return
-    receivers, senders = _all_entries(graph)
+    receivers, senders = _collect_edges(graph)
     if _reaches_all(senders, receivers, graph.num_ranks) and _reaches_all(
         receivers, senders, graph.num_ranks
     ):
         return
-    parts = components(graph)
-    shown = "; ".join(ranges(part) for part in parts[:MOST_PARTS])
-    more = f"; and {len(parts) - MOST_PARTS} more" if len(parts) > MOST_PARTS else ""
+    groups = find_strong_components(graph)
+    shown = "; ".join(format_rank_ranges(group) for group in groups[:MAX_LISTED_COMPONENTS])
+    more = (
+        f"; and {len(groups) - MAX_LISTED_COMPONENTS} more"
+        if len(groups) > MAX_LISTED_COMPONENTS
+        else ""
+    )
     raise UserError(
-        f"graph {graph.name!r} falls into {len(parts)} parts: {shown}{more}",
-        "add edges until every rank can reach every other and be reached by it",
+        f"graph {graph.name!r} is not strongly connected; it has {len(groups)} components: "
+        f"{shown}{more}",
+        "add edges so that every rank has a directed path to every other rank",
     )
 
 
-def components(graph: Graph) -> list[list[int]]:
-    """Return the strongly connected parts of a graph, over all rounds of its period together.
+def find_strong_components(graph: Graph) -> list[list[int]]:
+    """Return the strongly connected components of the union of a period's rounds.
 
-    Ranks ascend, and the part of rank 0 is first.
+    Each component is sorted, and that of rank 0 comes first.
     """
-    from scipy.sparse import coo_array  # only here: it takes a while to import
+    from scipy.sparse import coo_array  # deferred: SciPy is slow to import
     from scipy.sparse.csgraph import connected_components
 
-    rows_E, sources_E = _all_entries(graph)
+    rows_E, sources_E = _collect_edges(graph)
     shape = graph.num_ranks, graph.num_ranks
-    links = coo_array((np.ones(len(rows_E)), (rows_E, sources_E)), shape=shape).tocsr()
-    _, part_N = connected_components(links, connection="strong")
-    parts = [np.flatnonzero(part_N == part).tolist() for part in np.unique(part_N)]
-    return sorted(parts)
+    adjacency = coo_array((np.ones(len(rows_E)), (rows_E, sources_E)), shape=shape).tocsr()
+    _, labels_N = connected_components(adjacency, connection="strong")
+    groups = [np.flatnonzero(labels_N == label).tolist() for label in np.unique(labels_N)]
+    return sorted(groups)
 
 
-def ranges(ranks: list[int]) -> str:
-    """Return ascending ranks in few words, as in "0-3, 7"."""
+def format_rank_ranges(ranks: list[int]) -> str:
+    """Format ascending ranks as compact ranges, e.g. "0-3, 7"."""
     runs: list[list[int]] = []
     for rank in ranks:
         if runs and rank == runs[-1][-1] + 1:
@@ -255,8 +250,8 @@ def ranges(ranks: list[int]) -> str:
     return ", ".join("-".join(map(str, run)) for run in runs)
 
 
-def _all_entries(graph: Graph) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return who receives from whom in any round of a period, (E,) each."""
+def _collect_edges(graph: Graph) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the receivers (E,) and senders (E,) of all edges in one period."""
     rounds = [graph.at(step) for step in range(graph.period or 1)]
     return (
         np.concatenate([mixing.entry_rows for mixing in rounds]),
@@ -264,11 +259,13 @@ def _all_entries(graph: Graph) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     )
 
 
-def _reaches_all(froms_E: NDArray[np.int64], tos_E: NDArray[np.int64], num_ranks: int) -> bool:
-    """Return whether links lead from rank 0 to all others."""
+def _reaches_all(
+    senders_E: NDArray[np.int64], receivers_E: NDArray[np.int64], num_ranks: int
+) -> bool:
+    """Return whether every rank is reachable from rank 0."""
     seen_N, num_seen = np.zeros(num_ranks, bool), 0
     seen_N[0] = True
     while int(seen_N.sum()) > num_seen:
         num_seen = int(seen_N.sum())
-        seen_N[tos_E[seen_N[froms_E]]] = True
+        seen_N[receivers_E[seen_N[senders_E]]] = True
     return num_seen == num_ranks

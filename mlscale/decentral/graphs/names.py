@@ -1,4 +1,4 @@
-"""The names of graphs, as a user writes them. Standard library only: `--help` imports this."""
+"""Parse topology names. Standard library only: `--help` imports this."""
 
 from __future__ import annotations
 
@@ -9,133 +9,145 @@ from typing import Literal
 
 from mlscale.core.errors import UserError, unknown_name
 
-WeightsName = Literal["default", "uniform", "metropolis"]
-FormName = Literal["plain", "lazy", "damped"]
+WeightingRuleName = Literal["default", "uniform", "metropolis"]
+MixingFormName = Literal["plain", "lazy", "damped"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Family:
-    """One kind of graph.
+class TopologyFamily:
+    """A family of built-in topologies.
 
-    Args:
-        pattern: Its name with a letter for the number, as in "lattice-K".
-        about: One line on who listens to whom.
-        weights: The rule its weights follow by default; "own" when it has weights that no rule
-            may replace.
-        least: The smallest number that may follow the dash; None when no number does.
-        example: A number that works.
+    Attributes:
+        pattern: The name, with a letter for its parameter, e.g. "lattice-K".
+        description: A one-line description of each rank's neighbors.
+        weights: The default weighting rule, or "own" if the family defines fixed weights.
+        min_parameter: The minimum of the parameter, or None if the family has no parameter.
+        example: A valid parameter value.
     """
 
     pattern: str
-    about: str
+    description: str
     weights: Literal["uniform", "metropolis", "own"] = "uniform"
-    least: int | None = None
+    min_parameter: int | None = None
     example: int = 0
 
     @property
     def stem(self) -> str:
-        """The name without its number."""
-        return self.pattern if self.least is None else self.pattern.rsplit("-", 1)[0]
+        """The family name without its parameter."""
+        return self.pattern if self.min_parameter is None else self.pattern.rsplit("-", 1)[0]
 
-    def named(self, number: int | None = None) -> str:
-        """Return a full name, with the example for a number when none is given."""
-        if self.least is None:
+    def format_name(self, number: int | None = None) -> str:
+        """Return a topology name with the given parameter, or with the example value by default."""
+        if self.min_parameter is None:
             return self.pattern
         return f"{self.stem}-{self.example if number is None else number}"
 
 
-FAMILIES = (
-    Family(pattern="complete", about="all others: one round is the exact mean"),
-    Family(pattern="ring", about="the two neighbours on a circle"),
-    Family(pattern="torus", about="four neighbours on a grid that wraps around"),
-    Family(
+TOPOLOGY_FAMILIES = (
+    TopologyFamily(
+        pattern="complete", description="all other ranks; one round gives the exact mean"
+    ),
+    TopologyFamily(pattern="ring", description="the two adjacent ranks on a ring"),
+    TopologyFamily(pattern="torus", description="four neighbors on a 2D grid with wraparound"),
+    TopologyFamily(
         pattern="grid",
-        about="up to four neighbours on a grid with edges",
+        description="up to four neighbors on a 2D grid without wraparound",
         weights="metropolis",
     ),
-    Family(pattern="exp", about="the ranks 1, 2, 4, ... before, one way"),
-    Family(pattern="exp_sym", about="the ranks 1, 2, 4, ... before and after"),
-    Family(pattern="hypercube", about="ranks that differ in one bit; a power of two of them"),
-    Family(
+    TopologyFamily(pattern="exp", description="directed exponential graph: offsets 1, 2, 4, ..."),
+    TopologyFamily(
+        pattern="exp_sym",
+        description="symmetric exponential graph: offsets 1, 2, 4, ... in both directions",
+    ),
+    TopologyFamily(
+        pattern="hypercube",
+        description="ranks that differ in one bit; needs a power-of-two world size",
+    ),
+    TopologyFamily(
         pattern="lattice-K",
-        about="the K nearest on a circle, K even; from K = ranks - 1 on complete",
-        least=2,
+        description="the K nearest ranks on a ring (K even); complete if K >= ranks - 1",
+        min_parameter=2,
         example=4,
     ),
-    Family(pattern="star", about="rank 0 and all others", weights="metropolis"),
-    Family(pattern="onepeer", about="one rank a round: 1, then 2, then 4, ... before, one way"),
-    Family(
+    TopologyFamily(
+        pattern="star", description="rank 0 is connected to all other ranks", weights="metropolis"
+    ),
+    TopologyFamily(
+        pattern="onepeer",
+        description="one-peer exponential graph: offset 1, then 2, then 4, ... (directed)",
+    ),
+    TopologyFamily(
         pattern="base-K",
-        about="up to K - 1 ranks a round, so chosen that a period is the exact mean",
+        description="up to K - 1 peers per round; one period gives the exact mean",
         weights="own",
-        least=2,
+        min_parameter=2,
         example=3,
     ),
-    Family(
+    TopologyFamily(
         pattern="equi-M",
-        about="the ranks at M random distances before, one way",
+        description="EquiStatic: peers at M random offsets (directed)",
         weights="own",
-        least=1,
+        min_parameter=1,
         example=4,
     ),
-    Family(pattern="matching", about="a random partner, drawn anew each round"),
+    TopologyFamily(pattern="matching", description="one random partner, resampled every round"),
 )
-FILE_ABOUT = 'the edges in a text file, one a line: "0 1", "0 1 0.25", "0 > 1" for one way'
+FILE_TOPOLOGY_DESCRIPTION = (
+    'edge list file with one edge per line: "0 1", "0 1 0.25" or "0 > 1" (directed)'
+)
 
 
 @dataclass(frozen=True, slots=True)
-class GraphName:
-    """What the name of a built-in graph says.
+class ParsedGraphName:
+    """A parsed name of a built-in topology.
 
-    Args:
-        family: The kind of graph.
-        number: What follows the dash; 0 where nothing does.
+    Attributes:
+        family: The topology family.
+        number: The parameter after the dash, or 0 if there is none.
     """
 
-    family: Family
+    family: TopologyFamily
     number: int = 0
 
 
-def listing(more: tuple[str, ...] = ()) -> str:
-    """Return the sentence that names all graphs, and more that a command knows."""
-    patterns = (family.pattern for family in FAMILIES)
-    return "graphs are " + ", ".join([*patterns, *more, "file:PATH"])
+def format_available_graphs(extra_names: tuple[str, ...] = ()) -> str:
+    """List the built-in topologies and any extra names, for an error hint."""
+    patterns = (family.pattern for family in TOPOLOGY_FAMILIES)
+    return "available graphs: " + ", ".join([*patterns, *extra_names, "file:PATH"])
 
 
-def parse_name(name: str, more: tuple[str, ...] = ()) -> GraphName | Path:
-    """Return what a graph's name says; the path of file:PATH.
+def parse_graph_name(name: str, extra_names: tuple[str, ...] = ()) -> ParsedGraphName | Path:
+    """Parse a topology name, returning the path for "file:PATH".
 
-    Args:
-        name: As the user wrote it.
-        more: Further names that the error for an unknown one lists.
+    `extra_names` are also listed in the hint for an unknown name.
 
     Raises:
-        UserError: No graph has that name, or its number is missing, too small or odd.
+        UserError: The name is unknown, or its parameter is missing, too small or odd.
     """
     if name.startswith("file:"):
         if name == "file:":
-            raise UserError("no file named after file:", "write file:PATH, as in file:my_edges.txt")
+            raise UserError("missing path after 'file:'", "write file:PATH, e.g. file:my_edges.txt")
         return Path(name.removeprefix("file:"))
     stem, dash, tail = name.rpartition("-")
-    for family in FAMILIES:
-        if family.least is None and name == family.pattern:
-            return GraphName(family)
-        if family.least is not None and family.stem in (name, stem):
-            return GraphName(family, _number(name, family, tail if dash else ""))
+    for family in TOPOLOGY_FAMILIES:
+        if family.min_parameter is None and name == family.pattern:
+            return ParsedGraphName(family)
+        if family.min_parameter is not None and family.stem in (name, stem):
+            return ParsedGraphName(family, _parse_parameter(name, family, tail if dash else ""))
     number = int(tail) if re.fullmatch("[0-9]{1,9}", tail) else None
-    choices = [*(family.named(number) for family in FAMILIES), *more]
-    raise unknown_name("graph", name, choices, listing=listing(more))
+    choices = [*(family.format_name(number) for family in TOPOLOGY_FAMILIES), *extra_names]
+    raise unknown_name("graph", name, choices, listing=format_available_graphs(extra_names))
 
 
-def _number(name: str, family: Family, text: str) -> int:
-    """Return the number in a name."""
-    hint = f"as in {family.named()}: {family.about}"
+def _parse_parameter(name: str, family: TopologyFamily, text: str) -> int:
+    """Parse and validate the integer parameter of a topology name."""
+    hint = f"e.g. {family.format_name()}: {family.description}"
     if not re.fullmatch("[0-9]{1,9}", text):
-        raise UserError(f"graph {name!r} needs a whole number after {family.stem}-", hint)
-    number, least = int(text), family.least or 0
-    if number < least:
-        raise UserError(f"graph {name!r} needs at least {least} after {family.stem}-", hint)
+        raise UserError(f"graph {name!r} needs an integer after {family.stem}-", hint)
+    number, minimum = int(text), family.min_parameter or 0
+    if number < minimum:
+        raise UserError(f"graph {name!r} needs an integer >= {minimum} after {family.stem}-", hint)
     if family.stem == "lattice" and number % 2:
-        near = f"{family.named(number - 1)} or {family.named(number + 1)}"
-        raise UserError(f"graph {name!r} needs an even number of neighbours", f"take {near}")
+        nearest = f"{family.format_name(number - 1)} or {family.format_name(number + 1)}"
+        raise UserError(f"graph {name!r} needs an even number of neighbors", f"use {nearest}")
     return number

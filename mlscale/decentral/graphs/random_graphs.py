@@ -1,6 +1,6 @@
-"""Graphs drawn at random: static distances on a circle, and pairs drawn anew each round.
+"""Random topologies: EquiStatic circulant graphs, and random matchings resampled every round.
 
-Shape letters: N ranks; M distances.
+Shape letters: N ranks; M offsets.
 """
 
 from __future__ import annotations
@@ -11,90 +11,80 @@ from dataclasses import dataclass
 import numpy as np
 
 from mlscale.core.seeding import generator
-from mlscale.decentral.graphs.mixing import Mixing
+from mlscale.decentral.graphs.mixing import MixingMatrix
 
 
-def equi_static(num_ranks: int, num_offsets: int, seed: int) -> Mixing:
-    """Return the round in which rank r receives from the ranks at M random distances before it.
+def build_equi_static(num_ranks: int, num_offsets: int, seed: int) -> MixingMatrix:
+    """Sample a D-EquiStatic graph, in which rank r receives from M random offsets before it.
 
-    Each distance is drawn on its own and has the weight (1 - 1/N) / M, twice that when drawn
-    twice; a rank's own weight is 1 / N. Distances that never lead to
-    some ranks are drawn again.
+    Offsets are sampled independently, and each contributes the weight (1 - 1/N) / M. The
+    self-weight is 1 / N. Offsets that would disconnect the graph are resampled.
 
-    Args:
-        num_ranks: N.
-        num_offsets: M.
-        seed: Of the draws.
-
-    Source: Song et al. 2022 (arXiv 2210.07881), D-EquiStatic.
+    Source: Song et al. 2022 (arXiv 2210.07881).
     """
     if num_ranks == 1:
-        return Mixing.from_rows([[(0, 1.0)]])
+        return MixingMatrix.from_rows([[(0, 1.0)]])
     rng = generator(seed, "equi", num_ranks, num_offsets)
     offsets_M = rng.integers(1, num_ranks, num_offsets)
     while math.gcd(num_ranks, *offsets_M.tolist()) > 1:
         offsets_M = rng.integers(1, num_ranks, num_offsets)
     distances, counts = np.unique(offsets_M, return_counts=True)
-    shares = counts * (1 - 1 / num_ranks) / num_offsets
+    weights = counts * (1 - 1 / num_ranks) / num_offsets
     ranks = np.arange(num_ranks)
     receivers = np.repeat(ranks, len(distances))
-    return Mixing.from_entries(
+    return MixingMatrix.from_entries(
         num_ranks,
         np.concatenate([receivers, ranks]),
         np.concatenate([(receivers - np.tile(distances, num_ranks)) % num_ranks, ranks]),
-        np.concatenate([np.tile(shares, num_ranks), np.full(num_ranks, 1 / num_ranks)]),
+        np.concatenate([np.tile(weights, num_ranks), np.full(num_ranks, 1 / num_ranks)]),
     )
 
 
 @dataclass(frozen=True, slots=True)
-class Matching:
-    """Perfect matchings without end; with an odd number of ranks one is idle each round.
+class RandomMatching:
+    """A random perfect matching per round. With an odd number of ranks, one rank is idle.
 
-    A round depends on the seed and the step alone, so that any step can be asked for.
+    Each round depends only on the seed and the step, so any step can be accessed directly.
 
-    Args:
-        name: As the user names it.
-        num_ranks: N.
-        seed: Of the draws.
-        share: a of the damped form (1 - a) I + a W; 1 for pairs that take their mean.
+    Attributes:
+        damping: The damping factor a in (1 - a) I + a W. With 1, each pair averages exactly.
 
-    Source: Boyd et al. 2006, randomized gossip, with all pairs of a round at once.
+    Source: Boyd et al. 2006, randomized gossip, with all pairs of a round in parallel.
     """
 
     name: str
     num_ranks: int
     seed: int = 0
-    share: float = 1.0
+    damping: float = 1.0
 
     @property
     def period(self) -> None:
-        """None: rounds are drawn for ever."""
+        """Always None, because the matching is resampled every round."""
         return
 
     @property
     def mean_square(self) -> float:
-        """By what factor a round shrinks the mean square distance to the mean, in expectation.
+        """The expected contraction of the mean squared distance to the mean in one round.
 
-        A pair's difference is left with 1 - a of itself; any two ranks are a pair with the
-        probability p = 1 / (N - 1), or 1 / N when one is idle. For a = 1 and even N that gives
-        1/2 - 1 / (2 (N - 1)).
+        A pair's difference is scaled by 1 - a. Two ranks are paired with probability p = 1 / (N -
+        1), or 1 / N if one rank is idle. For a = 1 and even N, the factor is 1/2 - 1 / (2 (N - 1)).
         """
         if self.num_ranks == 1:
             return 0.0
         probability = 1 / (self.num_ranks - 1 + self.num_ranks % 2)
-        return 1 - (1 - (1 - self.share) ** 2) * self.num_ranks * probability / 2
+        return 1 - (1 - (1 - self.damping) ** 2) * self.num_ranks * probability / 2
 
-    def at(self, step: int) -> Mixing:
-        """Return the round of a step, from 0."""
+    def at(self, step: int) -> MixingMatrix:
+        """Return the mixing matrix of a zero-based step."""
         order = generator(self.seed, "matching", step).permutation(self.num_ranks)
         half = self.num_ranks // 2
-        one, other = order[:half], order[half : 2 * half]
-        own_N = np.ones(self.num_ranks)
-        own_N[order[: 2 * half]] = 1 - self.share / 2
+        first, second = order[:half], order[half : 2 * half]
+        self_weights_N = np.ones(self.num_ranks)
+        self_weights_N[order[: 2 * half]] = 1 - self.damping / 2
         ranks = np.arange(self.num_ranks)
-        return Mixing.from_entries(
+        return MixingMatrix.from_entries(
             self.num_ranks,
-            np.concatenate([one, other, ranks]),
-            np.concatenate([other, one, ranks]),
-            np.concatenate([np.full(2 * half, self.share / 2), own_N]),
+            np.concatenate([first, second, ranks]),
+            np.concatenate([second, first, ranks]),
+            np.concatenate([np.full(2 * half, self.damping / 2), self_weights_N]),
         )

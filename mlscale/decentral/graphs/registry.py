@@ -1,45 +1,49 @@
-"""Graphs by name."""
+"""Build communication topologies by name."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
+from mlscale.decentral.graphs.base_k import build_base_k_graph
 from mlscale.decentral.graphs.edge_list import read_graph
-from mlscale.decentral.graphs.finite import base_graph
 from mlscale.decentral.graphs.links import (
-    complete,
-    exponential,
-    exponential_both_ways,
-    grid,
-    hypercube,
-    lattice,
-    one_peer,
-    ring,
-    star,
-    torus,
+    build_complete,
+    build_exponential,
+    build_grid,
+    build_hypercube,
+    build_one_peer_exponential,
+    build_ring,
+    build_ring_lattice,
+    build_star,
+    build_symmetric_exponential,
+    build_torus,
 )
-from mlscale.decentral.graphs.mixing import Graph, Periodic
-from mlscale.decentral.graphs.names import GraphName, parse_name
-from mlscale.decentral.graphs.random_graphs import Matching, equi_static
-from mlscale.decentral.graphs.weights import damped, metropolis, uniform
+from mlscale.decentral.graphs.mixing import Graph, PeriodicGraph
+from mlscale.decentral.graphs.names import ParsedGraphName, parse_graph_name
+from mlscale.decentral.graphs.random_graphs import RandomMatching, build_equi_static
+from mlscale.decentral.graphs.weights import (
+    apply_metropolis_weights,
+    apply_uniform_weights,
+    make_damped_mixing,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.decentral.graphs.links import Links
-    from mlscale.decentral.graphs.mixing import Mixing
-    from mlscale.decentral.graphs.names import FormName, WeightsName
+    from mlscale.decentral.graphs.links import EdgeSet
+    from mlscale.decentral.graphs.mixing import MixingMatrix
+    from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
-STATIC: dict[str, Callable[[int], Links]] = {
-    "complete": complete,
-    "ring": ring,
-    "torus": torus,
-    "grid": grid,
-    "exp": exponential,
-    "exp_sym": exponential_both_ways,
-    "hypercube": hypercube,
-    "star": star,
+STATIC_TOPOLOGIES: dict[str, Callable[[int], EdgeSet]] = {
+    "complete": build_complete,
+    "ring": build_ring,
+    "torus": build_torus,
+    "grid": build_grid,
+    "exp": build_exponential,
+    "exp_sym": build_symmetric_exponential,
+    "hypercube": build_hypercube,
+    "star": build_star,
 }
 
 
@@ -47,71 +51,71 @@ def make_graph(
     name: str,
     num_ranks: int,
     *,
-    weights: WeightsName = "default",
-    form: FormName = "plain",
+    weights: WeightingRuleName = "default",
+    form: MixingFormName = "plain",
     damping: float = 0.5,
     seed: int = 0,
 ) -> Graph:
-    """Return a graph.
+    """Build a communication topology from its name.
 
     Args:
-        name: As in "ring", "lattice-4", "base-3", "equi-4" or "file:PATH".
-        num_ranks: N, at least 1.
-        weights: The rule that gives links their weights; each kind of graph has its default.
-        form: The matrices W as they are, lazy, (I + W) / 2, or damped, (1 - a) I + a W.
-        damping: a, in (0, 1]; used by the damped form alone.
-        seed: Of graphs that are drawn.
+        name: The topology, e.g. "ring", "lattice-4", "base-3", "equi-4" or "file:PATH".
+        num_ranks: The number of ranks, at least 1.
+        weights: The weighting rule for the edges. Each topology family has a default.
+        form: "plain" for W, "lazy" for (I + W) / 2, or "damped" for (1 - a) I + a W.
+        damping: The factor a of the damped form, in (0, 1].
+        seed: The seed of random topologies.
 
     Raises:
-        UserError: There is no such graph, not for so many ranks, not with that rule, or its file
-            is wrong.
+        UserError: The topology is unknown or does not support this size or weighting rule, or its
+            file is invalid.
     """
     if num_ranks < 1:
         raise UserError(f"a graph needs at least one rank, not {num_ranks}")
-    share = _share(form, damping)
-    parsed = parse_name(name)
-    if isinstance(parsed, GraphName):
+    damping_factor = _get_damping_factor(form, damping)
+    parsed = parse_graph_name(name)
+    if isinstance(parsed, ParsedGraphName):
         if parsed.family.stem == "matching":
-            return Matching(name, num_ranks, seed, share)
-        rounds = _rounds(name, parsed, num_ranks, weights, seed)
+            return RandomMatching(name, num_ranks, seed, damping_factor)
+        rounds = _build_rounds(name, parsed, num_ranks, weights, seed)
     else:
         rounds = list(read_graph(parsed, num_ranks, weights).rounds)
-    if share < 1:
-        rounds = [damped(mixing, share) for mixing in rounds]
-    return Periodic(name, tuple(rounds))
+    if damping_factor < 1:
+        rounds = [make_damped_mixing(mixing, damping_factor) for mixing in rounds]
+    return PeriodicGraph(name, tuple(rounds))
 
 
-def _share(form: FormName, damping: float) -> float:
-    """Return a of (1 - a) I + a W."""
+def _get_damping_factor(form: MixingFormName, damping: float) -> float:
+    """Return the factor a in (1 - a) I + a W for a mixing matrix form."""
     if form == "plain":
         return 1.0
     if form == "lazy":
         return 0.5
     if not 0 < damping <= 1:
-        raise UserError(f"damping is {damping:g}, not above 0 and up to 1", "0.5 is the lazy form")
+        raise UserError(f"damping must be in (0, 1], got {damping:g}", "0.5 gives the lazy form")
     return damping
 
 
-def _rounds(
-    name: str, parsed: GraphName, num_ranks: int, weights: WeightsName, seed: int
-) -> list[Mixing]:
-    """Return the rounds of a named graph with a period."""
+def _build_rounds(
+    name: str, parsed: ParsedGraphName, num_ranks: int, weights: WeightingRuleName, seed: int
+) -> list[MixingMatrix]:
+    """Build the mixing matrices of a built-in periodic topology."""
     family, number = parsed.family, parsed.number
     if family.weights == "own":
         if weights != "default":
             raise UserError(
-                f"{name} has weights of its own, which the {weights} rule would spoil",
-                "leave the rule out",
+                f"{name} defines its own mixing weights and does not support --weights {weights}",
+                "omit --weights",
             )
         if family.stem == "base":
-            return base_graph(num_ranks, number - 1)
-        return [equi_static(num_ranks, number, seed)]
+            return build_base_k_graph(num_ranks, number - 1)
+        return [build_equi_static(num_ranks, number, seed)]
     if family.stem == "onepeer":
-        rounds = one_peer(num_ranks)
+        rounds = build_one_peer_exponential(num_ranks)
     elif family.stem == "lattice":
-        rounds = [lattice(num_ranks, number)]
+        rounds = [build_ring_lattice(num_ranks, number)]
     else:
-        rounds = [STATIC[family.stem](num_ranks)]
+        rounds = [STATIC_TOPOLOGIES[family.stem](num_ranks)]
     if (family.weights if weights == "default" else weights) == "metropolis":
-        return [metropolis(links, name) for links in rounds]
-    return [uniform(links) for links in rounds]
+        return [apply_metropolis_weights(links, name) for links in rounds]
+    return [apply_uniform_weights(links) for links in rounds]

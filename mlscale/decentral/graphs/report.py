@@ -1,4 +1,4 @@
-"""What graphs are like: the table of them, for page and terminal, and the page with drawings."""
+"""The topology properties table and the HTML report of `mlscale decentral graphs`."""
 
 from __future__ import annotations
 
@@ -12,35 +12,42 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
 
-COLUMNS = {
+PROPERTY_COLUMNS = {
     "graph": Column("graph", short="graph"),
     "n": Column("n", "number", 0),
     "degree": Column("degree", "number", 0, short="degree"),
-    "gap": Column("gap", "magnitude", 4, short="gap"),
-    "rounds": Column("rounds", "number", 0, short="rounds"),
-    "disagreement": Column("disagreement", "magnitude", 4, short="disagreement"),
-    "effective_neighbours": Column("effective", "magnitude", 4, short="effective"),
+    "gap": Column("spectral gap", "magnitude", 4, short="gap"),
+    "rounds": Column("rounds to consensus", "number", 0, short="rounds"),
+    "disagreement": Column(
+        "consensus distance (disagreement)", "magnitude", 4, short="disagreement"
+    ),
+    "effective_neighbours": Column("effective neighbors", "magnitude", 4, short="effective"),
     "symmetric": Column("symmetric", "yes_no", short="symmetric"),
-    "exact_after": Column("exact", "number", 0, short="exact"),
+    "exact_after": Column("exact after", "number", 0, short="exact"),
 }
 
 
-def properties(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
-    """Return the table of graphs, as `run` measures them."""
+def build_properties_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
+    """Build the table of topology properties from the result's "graphs" rows."""
     return SortableTable(
-        caption="Graphs by number of ranks.",
-        columns=tuple(COLUMNS.values()),
-        rows=tuple(tuple(row[name] for name in COLUMNS) for row in rows),
+        caption="Mixing properties of each topology, by number of ranks.",
+        columns=tuple(PROPERTY_COLUMNS.values()),
+        rows=tuple(tuple(row[name] for name in PROPERTY_COLUMNS) for row in rows),
     )
 
 
-def write_report(run: Run, result: Result, drawings: Mapping[str, str]) -> None:
-    """Write `report.html` into the run's directory."""
-    from mlscale.core.report.build import report_on, write_page  # a terminal needs no templates
-
-    graphs = Section("Graphs", (properties(result.tables["graphs"]), Facts(result.protocol)))
-    figures = tuple(
-        FigureBlock(svg=svg, caption=title, alt=title) for title, svg in drawings.items()
+def write_report(run: Run, result: Result, plots: Mapping[str, str]) -> None:
+    """Write `report.html` to the run directory."""
+    from mlscale.core.report.build import (  # deferred: terminal output needs no templates
+        report_on,
+        write_page,
     )
-    sections = (graphs, Section("Drawings", figures))
-    write_page(run, report_on(run, result, title="Graphs to average on", sections=sections))
+
+    graphs = Section(
+        "Mixing properties",
+        (build_properties_table(result.tables["graphs"]), Facts(result.protocol)),
+        "graphs",
+    )
+    figures = tuple(FigureBlock(svg=svg, caption=title, alt=title) for title, svg in plots.items())
+    sections = (graphs, Section("Topology plots", figures))
+    write_page(run, report_on(run, result, title="Communication topologies", sections=sections))

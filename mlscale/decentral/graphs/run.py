@@ -1,4 +1,4 @@
-"""`mlscale decentral graphs`: neighbors, messages, how fast a graph mixes; and drawings of it."""
+"""`mlscale decentral graphs`: compute the degree and spectral gap of topologies, and plot them."""
 
 from __future__ import annotations
 
@@ -10,51 +10,57 @@ from mlscale.core.errors import UserError
 from mlscale.core.results import Result
 from mlscale.decentral.exchange.costs import count_sends
 from mlscale.decentral.graphs.mixing import check_connected
-from mlscale.decentral.graphs.modes import ZERO, Decay, decay_of
-from mlscale.decentral.graphs.names import FAMILIES, FILE_ABOUT
+from mlscale.decentral.graphs.names import FILE_TOPOLOGY_DESCRIPTION, TOPOLOGY_FAMILIES
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.report import write_report
+from mlscale.decentral.graphs.spectral import (
+    ZERO_NORM_TOLERANCE,
+    ConsensusDecay,
+    compute_consensus_decay,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from mlscale.core.runs import Run
     from mlscale.decentral.graphs.config import GraphsConfig
-    from mlscale.decentral.graphs.mixing import Graph, Mixing
+    from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
 
-TARGET = 1e-3
-GAMMAS = (0.9, 0.99)
-PROTOCOL = {
-    "degree": "the most others that a rank receives from in a round",
-    "gap": "the share of the distance to the mean that a round takes away at least",
-    "rounds": "until a thousandth of the distance is left, - for never",
-    "disagreement": "mean square distance to the mean under unit noise, - if it grows",
-    "effective": "effective neighbours, a value keeping 0.9 of itself each round",
-    "exact": "rounds that leave exactly the mean, - if a period does not",
+CONSENSUS_TOLERANCE = 1e-3
+NOISE_DECAY_RATES = (0.9, 0.99)
+COLUMN_DEFINITIONS = {
+    "degree": "maximum in-degree of any rank in any gossip round",
+    "gap": "spectral gap: minimum fraction of the distance to the mean removed per round",
+    "rounds": "gossip rounds to shrink the distance to the mean 1,000-fold (-: never)",
+    "disagreement": "steady-state consensus distance under unit noise (-: unbounded)",
+    "effective": "effective number of neighbors at a decay rate of 0.9",
+    "exact": "rounds to reach exact consensus (-: not within one period)",
 }
-"""What the columns of the table mean; of several rounds the gap is that of the mean one."""
+"""Definitions of the table columns. A time-varying graph's gap is a per-round average."""
 
 
 def run(config: GraphsConfig, run: Run) -> Result:
-    """Return the properties of every graph at every number of ranks; draw them if there is room."""
-    graphs = list(_graphs(config, run))
+    """Compute each topology's properties at each size, and plot it if there is a run directory."""
+    graphs = list(_iter_graphs(config, run))
     rows = []
     for done, graph in enumerate(graphs):
-        run.reporter.progress(done, len(graphs), f"measuring {graph.name}, n = {graph.num_ranks}")
-        rows.append(_row(graph))
-    families = [{"graph": family.pattern, "about": family.about} for family in FAMILIES]
-    families.append({"graph": "file:PATH", "about": FILE_ABOUT})
+        run.reporter.progress(done, len(graphs), f"analyzing {graph.name}, n = {graph.num_ranks}")
+        rows.append(_build_row(graph))
+    families = [
+        {"graph": family.pattern, "about": family.description} for family in TOPOLOGY_FAMILIES
+    ]
+    families.append({"graph": "file:PATH", "about": FILE_TOPOLOGY_DESCRIPTION})
     tables = {"graphs": rows, "families": families}
-    result = Result(study=run.study, protocol=PROTOCOL, tables=tables)
+    result = Result(study=run.study, protocol=COLUMN_DEFINITIONS, tables=tables)
     if run.path is not None:
-        write_report(run, result, _draw(graphs, run))
+        write_report(run, result, _plot_graphs(graphs, run))
     return result
 
 
-def _graphs(config: GraphsConfig, run: Run) -> Iterator[Graph]:
-    """Return the graphs asked for; a family that has none of so many ranks is left out."""
+def _iter_graphs(config: GraphsConfig, run: Run) -> Iterator[Graph]:
+    """Yield the requested graphs. Unless named explicitly, unsupported sizes are skipped."""
     for num_ranks in config.n:
-        for name in config.graph or [family.named() for family in FAMILIES]:
+        for name in config.graph or [family.format_name() for family in TOPOLOGY_FAMILIES]:
             try:
                 graph = make_graph(
                     name,
@@ -67,66 +73,67 @@ def _graphs(config: GraphsConfig, run: Run) -> Iterator[Graph]:
             except UserError as error:
                 if config.graph:
                     raise
-                run.note(f"{name} left out at n = {num_ranks}: {error.message}")
+                run.note(f"skipped {name} at n = {num_ranks}: {error.message}")
                 continue
             if name in config.graph:
                 check_connected(graph)
             yield graph
 
 
-def _row(graph: Graph) -> dict[str, Any]:
-    found = measure(graph)
+def _build_row(graph: Graph) -> dict[str, Any]:
+    props = compute_graph_properties(graph)
     return {
         "n": graph.num_ranks,
         "graph": graph.name,
         "period": graph.period,
-        "degree": found.degree,
-        "sends": found.sends,
-        "rho": found.rho_round,
-        "gap": found.gap,
-        "rounds": found.rounds,
-        "lambda_min": found.lambda_min,
-        "disagreement": found.disagreement,
-        "effective_neighbours": found.effective[0.9],
-        "effective_neighbours_99": found.effective[0.99],
-        "symmetric": found.is_symmetric,
-        "keeps_mean": found.keeps_mean,
-        "exact_after": found.exact_after,
+        "degree": props.degree,
+        "sends": props.sends,
+        "rho": props.rho_round,
+        "gap": props.gap,
+        "rounds": props.rounds,
+        "lambda_min": props.lambda_min,
+        "disagreement": props.disagreement,
+        "effective_neighbours": props.effective[0.9],
+        "effective_neighbours_99": props.effective[0.99],
+        "symmetric": props.is_symmetric,
+        "keeps_mean": props.keeps_mean,
+        "exact_after": props.exact_after,
     }
 
 
-def _draw(graphs: list[Graph], run: Run) -> dict[str, str]:
-    from mlscale.decentral.graphs.drawing import draw_graph  # matplotlib, which a listing needs not
+def _plot_graphs(graphs: list[Graph], run: Run) -> dict[str, str]:
+    from mlscale.decentral.graphs.plotting import plot_graph  # deferred: imports matplotlib
 
     drawings = {}
     for done, graph in enumerate(graphs):
         title = f"{graph.name}, n = {graph.num_ranks}"
-        run.reporter.progress(done, len(graphs), f"drawing {title}")
-        drawings[title] = draw_graph(graph, run)
+        run.reporter.progress(done, len(graphs), f"plotting {title}")
+        drawings[title] = plot_graph(graph, run)
     return drawings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Properties:
-    """The properties of a graph.
+class GraphProperties:
+    """The degree, communication cost and spectral properties of a topology.
 
-    For graphs with several rounds rho is that of a whole period; for random matchings it is the
-    root of the factor by which the expected squared distance to the mean shrinks a round.
+    For a time-varying graph, rho covers one full period. For random matchings, it is the square
+    root of the per-round contraction of the expected squared distance to the mean.
 
-    Args:
-        degree: The most neighbors that a rank receives from in a round.
-        sends: Messages a rank sends a round, on average over ranks and rounds.
-        rho: || W - J ||_2: what a period leaves of the distance to the mean, at most.
-        rho_round: rho to the power of 1 / rounds of a period.
-        gap: 1 - rho_round.
-        rounds: Rounds until the distance is 1e-3 of what it was; None for never.
-        lambda_min: The smallest eigenvalue of a static symmetric matrix, None for others.
-        disagreement: Mean square distance to the mean, over ranks, when unit noise comes in before
-            every round; None if it grows for ever.
-        effective: Effective neighbors by gamma; None where the mean is not kept.
-        is_symmetric: Whether any two ranks give each other the same weight, in every round.
-        keeps_mean: Whether the mean over ranks never changes.
-        exact_after: Rounds from the first that leave exactly the mean, None if a period does not.
+    Attributes:
+        degree: Maximum in-degree of any rank in any round.
+        sends: Mean number of messages per rank and round.
+        rho: ||W - J||_2, the worst-case contraction of the distance to the mean over one period.
+        rho_round: The per-round contraction, rho ** (1 / period).
+        gap: The spectral gap, 1 - rho_round.
+        rounds: Rounds to shrink the distance to the mean by 1e-3, or None if it does not shrink.
+        lambda_min: Smallest eigenvalue of a static symmetric mixing matrix, otherwise None.
+        disagreement: Steady-state consensus distance with unit noise added before each round, or
+            None if it is unbounded.
+        effective: Effective number of neighbors by decay rate, or None if the mean is not
+            preserved.
+        is_symmetric: Whether every round's mixing matrix is symmetric.
+        keeps_mean: Whether gossip preserves the mean across ranks.
+        exact_after: Rounds from step 0 to exact consensus, or None if one period does not reach it.
     """
 
     degree: int
@@ -143,74 +150,78 @@ class Properties:
     exact_after: int | None
 
 
-def measure(graph: Graph, *, gammas: Sequence[float] = GAMMAS) -> Properties:
-    """Return the properties of a graph.
+def compute_graph_properties(
+    graph: Graph, *, gammas: Sequence[float] = NOISE_DECAY_RATES
+) -> GraphProperties:
+    """Compute the spectral properties of a periodic graph or of random matchings.
 
-    Args:
-        graph: One with a period, or random matchings.
-        gammas: For the effective neighbors, each in [0, 1).
+    `gammas` are the decay rates, each in [0, 1), for the effective number of neighbors.
     """
-    rounds = rounds_of(graph)
-    decay = decay_of(graph)
+    rounds = get_period_rounds(graph)
+    decay = compute_consensus_decay(graph)
     rho = decay.norm
     rho_round = rho ** (1 / len(rounds))
     keeps_mean = all(mixing.is_column_stochastic for mixing in rounds)
-    apart = decay.disagreement(1.0)
-    return Properties(
+    consensus_distance = decay.compute_consensus_distance(1.0)
+    return GraphProperties(
         degree=max(int(mixing.degrees.max()) for mixing in rounds),
         sends=count_sends(graph).mean,
         rho=rho,
         rho_round=rho_round,
         gap=1 - rho_round,
-        rounds=decay.exact or rounds_to(rho_round),
-        lambda_min=decay.least,
-        disagreement=apart if math.isfinite(apart) else None,
+        rounds=decay.exact_rounds or count_rounds_to_consensus(rho_round),
+        lambda_min=decay.min_eigenvalue,
+        disagreement=consensus_distance if math.isfinite(consensus_distance) else None,
         effective={
-            gamma: effective_neighbours(decay, graph.num_ranks, gamma) if keeps_mean else None
+            gamma: compute_effective_neighbors(decay, graph.num_ranks, gamma)
+            if keeps_mean
+            else None
             for gamma in gammas
         },
         is_symmetric=all(mixing.is_symmetric for mixing in rounds),
         keeps_mean=keeps_mean,
-        exact_after=decay.exact,
+        exact_after=decay.exact_rounds,
     )
 
 
-def rounds_of(graph: Graph) -> list[Mixing]:
-    """Return the rounds of a period; of a graph without one its first, which stands for all."""
+def get_period_rounds(graph: Graph) -> list[MixingMatrix]:
+    """Return the mixing matrices of one period, or only the first for a randomly sampled graph."""
     return [graph.at(step) for step in range(graph.period or 1)]
 
 
-def rounds_to(rho: float, target: float = TARGET) -> int | None:
-    """Return ceil(ln target / ln rho), the rounds that shrink a distance to a share of itself.
+def count_rounds_to_consensus(rho: float, target: float = CONSENSUS_TOLERANCE) -> int | None:
+    """Return ceil(ln target / ln rho): the rounds that shrink a distance by the factor `target`.
 
     Args:
-        rho: What a round leaves of it.
-        target: The share, in (0, 1).
+        rho: The contraction per round.
+        target: The remaining fraction of the distance, in (0, 1).
 
     Returns:
-        The rounds, at least 1; None when nothing shrinks.
+        The number of rounds, at least 1, or None if the distance does not shrink.
     """
-    if rho >= 1 - ZERO:
+    if rho >= 1 - ZERO_NORM_TOLERANCE:
         return None
     if rho <= target:
         return 1
-    # Powers that hit the target exactly must not take a round more for rounding.
+    # The epsilon keeps rounding error from adding a round when a power equals the target.
     return math.ceil(math.log(target) / math.log(rho) - 1e-9)
 
 
-def effective_neighbours(decay: Decay, num_ranks: int, gamma: float) -> float:
-    """Return with how many ranks a rank shares its noise, in effect.
+def compute_effective_neighbors(decay: ConsensusDecay, num_ranks: int, gamma: float) -> float:
+    """Compute the effective number of neighbors: the variance reduction that gossip achieves.
 
-    Of values that take unit noise and are mixed, then shrunk by sqrt(gamma), round after round,
-    this is how many times smaller the variance is than without mixing. Where rounds differ, the
-    variance is averaged over those of a period.
+    In each round, values receive unit noise, are mixed, and are scaled by sqrt(gamma). The result
+    is the steady-state variance without mixing divided by that with mixing. For a time-varying
+    graph, the variance is averaged over one period.
 
     Args:
-        decay: Of a graph that keeps the mean.
+        decay: The spectrum of a graph that preserves the mean.
         num_ranks: N.
-        gamma: By how much the variance shrinks in a round, in [0, 1).
+        gamma: The variance decay per round, in [0, 1).
 
-    Source: Vogels, Hendrikx and Jaggi 2022 (NeurIPS), the effective number of neighbors.
+    Source: Vogels, Hendrikx and Jaggi 2022 (NeurIPS).
     """
-    alone = 1 / (1 - gamma)
-    return alone / (alone / num_ranks + decay.disagreement(gamma))
+    unmixed_variance = 1 / (1 - gamma)
+    return unmixed_variance / (
+        unmixed_variance / num_ranks + decay.compute_consensus_distance(gamma)
+    )

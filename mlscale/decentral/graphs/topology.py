@@ -1,8 +1,8 @@
-"""Which graph and which round of it a training step has; and Ada, which shrinks with the epochs.
+"""Topology schedules over training, and Ada, a ring lattice whose degree decays by epoch.
 
-Source: Xie, Yin, Zhou, Oral and Wang 2025 (arXiv 2509.12213) let the graph shrink during training.
-Their formula, k0 and gamma are not published, so the rule is ours after that idea:
-k(e) = max(k0 - floor(gamma e), 2), which the lattice takes rounded down to an even number.
+Source: Xie, Yin, Zhou, Oral and Wang 2025 (arXiv 2509.12213) shrink the graph during training.
+Their formula, k0 and gamma are unpublished, so mlscale defines its own rule: k(e) = max(k0 -
+floor(gamma e), 2), rounded down to an even number for the lattice.
 """
 
 from __future__ import annotations
@@ -17,116 +17,117 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from mlscale.decentral.graphs.mixing import Graph, Mixing
+    from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
 
-FEWEST = 2
-"""A ring: with fewer neighbors ranks fall apart."""
-SMALL = 8
-"""Neighbors at first among few ranks: so few cost little."""
-ADA = "ada"
+ADA_MIN_NEIGHBORS = 2
+"""The degree of a ring. With fewer neighbors, the lattice is disconnected."""
+ADA_MIN_INITIAL_NEIGHBORS = 8
+"""Lower bound of the default k0, since this degree is cheap even with few ranks."""
+ADA_GRAPH_NAME = "ada"
 
 
-class Topology:
-    """The graphs of a training's epochs.
+class TopologySchedule:
+    """The schedule of communication graphs over the epochs of a training run.
 
     Args:
-        stages: The first epoch of each graph, beginning with 0, and the graph.
-        steps_per_epoch: Training steps of an epoch.
+        stages: (first epoch, graph) pairs in ascending order, starting at epoch 0.
+        steps_per_epoch: The number of training steps per epoch.
     """
 
     def __init__(self, stages: list[tuple[int, Graph]], steps_per_epoch: int) -> None:
         self.stages, self._steps_per_epoch = stages, steps_per_epoch
 
-    def graph_of(self, epoch: int) -> Graph:
-        """Return an epoch's graph."""
+    def get_epoch_graph(self, epoch: int) -> Graph:
+        """Return the graph of a zero-based epoch."""
         return [graph for first, graph in self.stages if first <= epoch][-1]
 
-    def at(self, step: int) -> Mixing:
-        """Return the round of a training step, from 0."""
-        return self.graph_of(step // self._steps_per_epoch).at(step)
+    def at(self, step: int) -> MixingMatrix:
+        """Return the mixing matrix of a zero-based training step."""
+        return self.get_epoch_graph(step // self._steps_per_epoch).at(step)
 
-    def prepared(self, change: Callable[[Mixing], Mixing]) -> Callable[[int], Mixing]:
-        """Return the rounds of training steps with the weights an algorithm uses instead."""
-        known = functools.lru_cache(maxsize=64)(change)
-        return lambda step: known(self.at(step))
+    def prepare_mixing(
+        self, transform: Callable[[MixingMatrix], MixingMatrix]
+    ) -> Callable[[int], MixingMatrix]:
+        """Return a function from the step to its mixing matrix, with a cached transform applied."""
+        cached_transform = functools.lru_cache(maxsize=64)(transform)
+        return lambda step: cached_transform(self.at(step))
 
 
-def neighbours_at(epoch: int, k0: int, gamma: Fraction | str) -> int:
-    """Return k(e) = max(k0 - floor(gamma e), 2), before rounding for the lattice.
+def compute_ada_degree(epoch: int, k0: int, gamma: Fraction | str) -> int:
+    """Return Ada's degree k(e) = max(k0 - floor(gamma e), 2), before rounding for the lattice.
 
     Args:
-        epoch: From 0.
-        k0: Neighbors at first.
-        gamma: Neighbors lost in an epoch, as a fraction or as text ("0.29", "1/50"). A float is
-            refused: as one, floor(0.29 * 100) is 28.
+        epoch: The zero-based epoch.
+        k0: The initial number of neighbors.
+        gamma: Neighbors dropped per epoch, as a Fraction or string ("0.29", "1/50"). Floats are
+            rejected because they are inexact: floor(0.29 * 100) is 28.
 
     Raises:
-        TypeError: Gamma is a float.
-        UserError: Gamma is no number, or negative.
+        TypeError: `gamma` is a float.
+        UserError: `gamma` is not a number, or is negative.
     """
-    return max(k0 - math.floor(exact(gamma) * epoch), FEWEST)
+    return max(k0 - math.floor(parse_ada_gamma(gamma) * epoch), ADA_MIN_NEIGHBORS)
 
 
-def exact(gamma: Fraction | str) -> Fraction:
-    """Return gamma as an exact fraction.
+def parse_ada_gamma(gamma: Fraction | str) -> Fraction:
+    """Parse Ada's gamma as an exact fraction.
 
     Raises:
-        TypeError: It is a float.
-        UserError: It is no number, or negative.
+        TypeError: `gamma` is a float.
+        UserError: `gamma` is not a number, or is negative.
     """
     if isinstance(gamma, float):
-        raise TypeError(f"gamma must be exact: give Fraction or text, not the float {gamma}")
+        raise TypeError(f"gamma must be exact: pass a Fraction or a string, not the float {gamma}")
     try:
         value = Fraction(gamma)
     except (ValueError, ZeroDivisionError):
-        raise UserError(f"gamma: {gamma!r} is not a number", "as in 0.02 or 1/50") from None
+        raise UserError(f"gamma: {gamma!r} is not a number", "e.g. 0.02 or 1/50") from None
     if value < 0:
-        raise UserError(f"gamma cannot be negative, got {gamma}", "the graph only shrinks")
+        raise UserError(
+            f"gamma cannot be negative, got {gamma}", "use gamma >= 0: Ada only removes neighbors"
+        )
     return value
 
 
-def lattice_neighbours(k: int, num_ranks: int) -> int:
-    """Return how many neighbors a lattice of so many ranks has when k are asked for.
+def round_lattice_degree(k: int, num_ranks: int) -> int:
+    """Return the actual degree of a ring lattice when k neighbors are requested.
 
-    Returns:
-        num_ranks - 1, the complete graph, where k is at least that; else k rounded down to even,
-        since a lattice has as many neighbors on the left as on the right.
+    This is num_ranks - 1 (the complete graph) if k is at least that. Otherwise k is rounded down to
+    an even number, because the lattice is symmetric.
     """
     return num_ranks - 1 if k >= num_ranks - 1 else k - k % 2
 
 
-def graph_at(epoch: int, num_ranks: int, k0: int, gamma: Fraction | str) -> str:
-    """Return the name of an epoch's graph, "complete" or as in "lattice-4"."""
-    k = lattice_neighbours(neighbours_at(epoch, k0, gamma), num_ranks)
+def get_ada_graph_name(epoch: int, num_ranks: int, k0: int, gamma: Fraction | str) -> str:
+    """Return the name of Ada's graph in an epoch, e.g. "complete" or "lattice-4"."""
+    k = round_lattice_degree(compute_ada_degree(epoch, k0, gamma), num_ranks)
     return "complete" if k == num_ranks - 1 else f"lattice-{k}"
 
 
-def stages(
+def build_ada_schedule(
     num_epochs: int, num_ranks: int, k0: int, gamma: Fraction | str
 ) -> list[tuple[int, str]]:
-    """Return the first epoch of each graph, beginning with 0, and the graph's name."""
-    found: list[tuple[int, str]] = []
+    """Return Ada's schedule as (first epoch, graph name) pairs, starting at epoch 0."""
+    schedule: list[tuple[int, str]] = []
     for epoch in range(num_epochs):
-        graph = graph_at(epoch, num_ranks, k0, gamma)
-        if not found or found[-1][1] != graph:
-            found.append((epoch, graph))
-    return found
+        graph = get_ada_graph_name(epoch, num_ranks, k0, gamma)
+        if not schedule or schedule[-1][1] != graph:
+            schedule.append((epoch, graph))
+    return schedule
 
 
-def default_k0(num_ranks: int) -> int:
-    """Return how many neighbors Ada begins with when nobody says: a quarter of the ranks.
+def get_default_ada_k0(num_ranks: int) -> int:
+    """Return Ada's default initial degree: a quarter of the ranks, but at least 8 if possible.
 
-    A lattice of a share f of many ranks has a spectral gap of 1 - sin(pi f) / (pi f), which is
-    0.1 for a quarter, however many there are. Among few ranks it is 8, or all of them. Ours.
+    A large lattice that connects a fraction f of the ranks has a spectral gap of 1 - sin(pi f) /
+    (pi f). For a quarter, this is 0.1 at any size. The default is not from the paper.
     """
-    return max(num_ranks // 4, min(SMALL, num_ranks - 1))
+    return max(num_ranks // 4, min(ADA_MIN_INITIAL_NEIGHBORS, num_ranks - 1))
 
 
-def default_gamma(k0: int, num_epochs: int) -> Fraction:
-    """Return the gamma that comes to two neighbors after three quarters of the epochs. Ours.
+def get_default_ada_gamma(k0: int, num_epochs: int) -> Fraction:
+    """Return the gamma with which Ada reaches two neighbors after 75% of the epochs.
 
-    Args:
-        k0: Neighbors at first.
-        num_epochs: Epochs of the training, at least 1.
+    This default is not from the paper.
     """
-    return Fraction(4 * max(k0 - FEWEST, 0), 3 * num_epochs)
+    return Fraction(4 * max(k0 - ADA_MIN_NEIGHBORS, 0), 3 * num_epochs)

@@ -1,6 +1,6 @@
-"""Rules that give links their weights, and forms that keep more of the own value.
+"""Weighting rules (uniform, Metropolis) and damped forms of mixing matrices.
 
-Shape letters: N ranks; E links.
+Shape letters: N ranks; E directed edges.
 """
 
 from __future__ import annotations
@@ -10,71 +10,72 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.links import Links
-from mlscale.decentral.graphs.mixing import Mixing
+from mlscale.decentral.graphs.links import EdgeSet
+from mlscale.decentral.graphs.mixing import MixingMatrix
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-def uniform(links: Links) -> Mixing:
-    """Return the round in which rank i gives all it receives, and its own, 1 / (d_i + 1).
+def apply_uniform_weights(links: EdgeSet) -> MixingMatrix:
+    """Build a mixing matrix in which rank i weights itself and each neighbor by 1 / (d_i + 1).
 
-    The mean is kept where all degrees are equal.
+    It preserves the mean if all degrees are equal.
     """
-    shares_N = 1 / (links.degrees + 1)
-    return _with_own(links, shares_N[links.receivers_E], shares_N)
+    weights_N = 1 / (links.degrees + 1)
+    return _assemble_mixing(links, weights_N[links.receivers_E], weights_N)
 
 
-def metropolis(links: Links, name: str) -> Mixing:
-    """Return the round in which two neighbors give each other 1 / (1 + the larger degree).
+def apply_metropolis_weights(links: EdgeSet, name: str) -> MixingMatrix:
+    """Build a mixing matrix with Metropolis weights, 1 / (1 + max(d_i, d_j)) on each edge.
 
-    The rest is a rank's own weight, so the matrix is symmetric and keeps the mean.
+    The self-weight completes each row, so the matrix is symmetric and preserves the mean.
 
     Raises:
-        UserError: Some links are one way.
+        UserError: The graph has directed edges.
 
-    Source: Xiao, Boyd and Lall 2005, the Metropolis weights.
+    Source: Xiao, Boyd and Lall 2005.
     """
     if not links.is_symmetric:
         raise UserError(
-            f"metropolis weights need links both ways, and {name} has some that are one way",
-            "take the uniform weights, or a graph with links both ways",
+            f"metropolis weights require an undirected graph, but {name} has directed edges",
+            "use --weights uniform, or an undirected graph",
         )
     degrees_N = links.degrees
     weights_E = 1 / (
         1 + np.maximum(degrees_N[links.receivers_E], degrees_N[links.senders_E]).astype(float)
     )
-    taken_N = np.bincount(links.receivers_E, weights_E, links.num_ranks).astype(np.float64)
-    return _with_own(links, weights_E, 1 - taken_N)
+    neighbor_weights_N = np.bincount(links.receivers_E, weights_E, links.num_ranks).astype(
+        np.float64
+    )
+    return _assemble_mixing(links, weights_E, 1 - neighbor_weights_N)
 
 
-def lazy(mixing: Mixing) -> Mixing:
-    """Return (I + W) / 2, whose eigenvalues are at least 0 when W is symmetric."""
-    return damped(mixing, 0.5)
+def make_lazy_mixing(mixing: MixingMatrix) -> MixingMatrix:
+    """Return the lazy matrix (I + W) / 2, whose eigenvalues are nonnegative if W is symmetric."""
+    return make_damped_mixing(mixing, 0.5)
 
 
-def damped(mixing: Mixing, share: float) -> Mixing:
-    """Return (1 - a) I + a W.
-
-    Args:
-        mixing: W.
-        share: a, in (0, 1].
-    """
+def make_damped_mixing(mixing: MixingMatrix, damping: float) -> MixingMatrix:
+    """Return the damped mixing matrix (1 - a) I + a W, for a = `damping` in (0, 1]."""
     rows_E = mixing.entry_rows
     others = rows_E != mixing.sources_E
-    own_N = np.zeros(mixing.num_ranks)
-    own_N[rows_E[~others]] = mixing.weights_E[~others]
-    links = Links(mixing.num_ranks, rows_E[others], mixing.sources_E[others])
-    return _with_own(links, share * mixing.weights_E[others], 1 - share + share * own_N)
+    self_weights_N = np.zeros(mixing.num_ranks)
+    self_weights_N[rows_E[~others]] = mixing.weights_E[~others]
+    links = EdgeSet(mixing.num_ranks, rows_E[others], mixing.sources_E[others])
+    return _assemble_mixing(
+        links, damping * mixing.weights_E[others], 1 - damping + damping * self_weights_N
+    )
 
 
-def _with_own(links: Links, weights_E: NDArray[np.float64], own_N: NDArray[np.float64]) -> Mixing:
-    """Return the round with given weights on links and on ranks' own values."""
+def _assemble_mixing(
+    links: EdgeSet, weights_E: NDArray[np.float64], self_weights_N: NDArray[np.float64]
+) -> MixingMatrix:
+    """Build a mixing matrix from edge weights and self-weights."""
     ranks = np.arange(links.num_ranks)
-    return Mixing.from_entries(
+    return MixingMatrix.from_entries(
         links.num_ranks,
         np.concatenate([links.receivers_E, ranks]),
         np.concatenate([links.senders_E, ranks]),
-        np.concatenate([weights_E, own_N]),
+        np.concatenate([weights_E, self_weights_N]),
     )

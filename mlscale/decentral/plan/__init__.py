@@ -1,1 +1,1 @@
-"""`mlscale decentral plan`: what a graph costs and how fast it averages, before any training."""
+"""`mlscale decentral plan`: predict the communication cost of topologies before training."""

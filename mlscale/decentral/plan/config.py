@@ -1,4 +1,4 @@
-"""Settings of `mlscale decentral plan`, with units as people write them: 25Gb/s, 10us, 25.6M.
+"""Configuration of `mlscale decentral plan`, with quantities such as 25Gb/s, 10us and 25.6M.
 
 Standard library only: `--help` imports this.
 """
@@ -11,16 +11,18 @@ from decimal import Decimal
 
 from mlscale.core.config import Seeded, check_fields, opt
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.names import parse_name
+from mlscale.decentral.graphs.names import parse_graph_name
 
-NUMBER = r"(?P<number>\d+(?:_\d+)*(?:\.\d*)?(?:[eE][+-]?\d{1,2})?)"
-COUNT = re.compile(NUMBER + r"\s*(?P<prefix>[kKMBT]?)")
-BANDWIDTH = re.compile(NUMBER + r"\s*(?P<prefix>(?:[kKMGT]i?)?)(?P<unit>bits?|bytes?|b|B)(?:/s|ps)")
-DURATION = re.compile(NUMBER + r"\s*(?P<unit>ns|us|\u00b5s|\u03bcs|ms|s)")
-COUNTS = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "T": 10**12}
-POWERS = {"": 0, "k": 1, "K": 1, "M": 2, "G": 3, "T": 4}
-BITS = ("b", "bit", "bits")
-SECONDS = {
+NUMBER_REGEX = r"(?P<number>\d+(?:_\d+)*(?:\.\d*)?(?:[eE][+-]?\d{1,2})?)"
+COUNT_PATTERN = re.compile(NUMBER_REGEX + r"\s*(?P<prefix>[kKMBT]?)")
+BANDWIDTH_PATTERN = re.compile(
+    NUMBER_REGEX + r"\s*(?P<prefix>(?:[kKMGT]i?)?)(?P<unit>bits?|bytes?|b|B)(?:/s|ps)"
+)
+DURATION_PATTERN = re.compile(NUMBER_REGEX + r"\s*(?P<unit>ns|us|\u00b5s|\u03bcs|ms|s)")
+COUNT_MULTIPLIERS = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "B": 10**9, "T": 10**12}
+PREFIX_EXPONENTS = {"": 0, "k": 1, "K": 1, "M": 2, "G": 3, "T": 4}
+BIT_UNITS = ("b", "bit", "bits")
+SECONDS_PER_UNIT = {
     "ns": Decimal("1e-9"),
     "us": Decimal("1e-6"),
     "\u00b5s": Decimal("1e-6"),
@@ -28,118 +30,138 @@ SECONDS = {
     "ms": Decimal("1e-3"),
     "s": Decimal(1),
 }
-MOST_RANKS = 4096
-"""Graphs are built whole, so there is a limit; the formulas hold beyond it."""
+MAX_PLANNED_RANKS = 4096
+"""Size limit, because graphs are built explicitly. The formulas also hold for more ranks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanConfig(Seeded):
-    """Settings of `mlscale decentral plan`."""
+    """Configuration of `mlscale decentral plan`."""
 
-    params: str = opt("25.6M", help="Parameters of the model, as in 25.6M or 7B.", metavar="COUNT")
+    params: str = opt(
+        "25.6M", help="Number of model parameters, e.g. 25.6M or 7B.", metavar="COUNT"
+    )
     n: tuple[int, ...] = opt(
-        (8, 64, 1008), help="Numbers of ranks, with commas.", ge=1, le=MOST_RANKS, metavar="N[,N]"
+        (8, 64, 1008),
+        help="Comma-separated numbers of ranks (world sizes) to plan for.",
+        ge=1,
+        le=MAX_PLANNED_RANKS,
+        metavar="N[,N]",
     )
     bandwidth: str = opt(
-        "25Gb/s", help="Of a network card: 25Gb/s is bits, 100GB/s bytes.", metavar="RATE"
+        "25Gb/s",
+        help="Bandwidth of one network interface (NIC), e.g. 25Gb/s (bits) or 100GB/s (bytes).",
+        metavar="RATE",
     )
-    latency: str = opt("10us", help="Of a message, as in 10us or 1ms.", metavar="TIME")
-    dtype_bytes: int = opt(4, help="Bytes sent of a parameter.", ge=1, le=8)
-    ranks_per_nic: int = opt(1, help="Ranks that share a network card.", ge=1)
-    compute_ms: float | None = opt(None, help="Milliseconds of computing in a step.", ge=0)
+    latency: str = opt(
+        "10us", help="Network latency per message, e.g. 10us or 1ms.", metavar="TIME"
+    )
+    dtype_bytes: int = opt(
+        4, help="Bytes transmitted per parameter, e.g. 4 for float32 or 2 for bfloat16.", ge=1, le=8
+    )
+    ranks_per_nic: int = opt(
+        1, help="Number of ranks that share one network interface (NIC).", ge=1
+    )
+    compute_ms: float | None = opt(
+        None,
+        help="Compute time per training step in milliseconds, to predict total step times.",
+        ge=0,
+    )
     graph: tuple[str, ...] = opt(
-        (), help="Only these graphs, with commas; one of every family by default.", metavar="NAMES"
+        (),
+        help="Comma-separated topologies to compare with all-reduce. Default: one of each family.",
+        metavar="NAMES",
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields, the topology names and the quantities with units."""
         check_fields(self)
-        check_ranks(self.n)
-        check_graphs(self.graph)
+        check_world_sizes(self.n)
+        check_graph_names(self.graph)
         _ = self.num_params, self.bandwidth_bytes_per_s, self.latency_s
         if self.ranks_per_nic > min(self.n):
             raise UserError(
-                f"--ranks-per-nic is {self.ranks_per_nic}, more than the {min(self.n)} ranks of --n"
+                f"--ranks-per-nic {self.ranks_per_nic} exceeds the smallest world size in --n "
+                f"({min(self.n)})"
             )
 
     @property
     def num_params(self) -> int:
-        """Parameters of the model."""
-        return read_count(self.params)
+        """The number of model parameters."""
+        return parse_parameter_count(self.params)
 
     @property
     def model_bytes(self) -> int:
-        """Bytes of the model as it is sent."""
+        """The transmitted size of the model in bytes."""
         return self.num_params * self.dtype_bytes
 
     @property
     def bandwidth_bytes_per_s(self) -> float:
         """Bandwidth in bytes per second."""
-        return read_bandwidth(self.bandwidth)
+        return parse_bandwidth(self.bandwidth)
 
     @property
     def latency_s(self) -> float:
         """Latency in seconds."""
-        return read_duration(self.latency)
+        return parse_duration(self.latency)
 
 
-def read_count(text: str) -> int:
-    """Return a number of parameters, as in 25.6M, 7B or 25_557_032.
+def parse_parameter_count(text: str) -> int:
+    """Parse a parameter count such as 25.6M, 7B or 25_557_032.
 
     Raises:
-        UserError: It is no whole number above zero.
+        UserError: The value is not a positive integer.
     """
-    found = COUNT.fullmatch(text.strip())
-    value = Decimal(found["number"]) * COUNTS[found["prefix"]] if found else Decimal(0)
+    match = COUNT_PATTERN.fullmatch(text.strip())
+    value = Decimal(match["number"]) * COUNT_MULTIPLIERS[match["prefix"]] if match else Decimal(0)
     if value < 1 or value != value.to_integral_value():
         raise UserError(
-            f"{text!r} is not a number of parameters", "a whole number, as in 25557032, 25.6M or 7B"
+            f"invalid parameter count {text!r}",
+            "use a positive integer, e.g. 25557032, 25.6M or 7B",
         )
     return int(value)
 
 
-def read_bandwidth(text: str) -> float:
-    """Return a bandwidth in bytes per second, as in 25Gb/s (bits) or 100GB/s (bytes).
+def parse_bandwidth(text: str) -> float:
+    """Parse a bandwidth such as 25Gb/s (bits) or 100GB/s (bytes) to bytes per second.
 
-    Prefixes are decimal, save Ki, Mi, Gi and Ti.
+    Prefixes are decimal, except Ki, Mi, Gi and Ti.
 
     Raises:
-        UserError: It is no bandwidth, or zero.
+        UserError: The value is malformed or zero.
     """
-    found = BANDWIDTH.fullmatch(text.strip())
-    if not found:
+    match = BANDWIDTH_PATTERN.fullmatch(text.strip())
+    if not match:
         raise UserError(
-            f"{text!r} is not a bandwidth", "a small b is bits, a large B bytes: 25Gb/s or 100GB/s"
+            f"invalid bandwidth {text!r}", "use b for bits and B for bytes, e.g. 25Gb/s or 100GB/s"
         )
-    prefix = found["prefix"]
+    prefix = match["prefix"]
     base = 1024 if prefix.endswith("i") else 1000
-    value = Decimal(found["number"]) * base ** POWERS[prefix.removesuffix("i")]
+    value = Decimal(match["number"]) * base ** PREFIX_EXPONENTS[prefix.removesuffix("i")]
     if value == 0:
-        raise UserError(f"a bandwidth of {text} sends nothing", "as in 25Gb/s or 100GB/s")
-    return float(value / 8 if found["unit"] in BITS else value)
+        raise UserError(f"bandwidth must be positive, got {text}", "e.g. 25Gb/s or 100GB/s")
+    return float(value / 8 if match["unit"] in BIT_UNITS else value)
 
 
-def read_duration(text: str) -> float:
-    """Return a duration in seconds, as in 10us, 1ms or 0s.
-
-    Raises:
-        UserError: It is no duration.
-    """
-    found = DURATION.fullmatch(text.strip())
-    if not found:
-        raise UserError(f"{text!r} is not a duration", "with ns, us, ms or s: 10us or 1.5ms")
-    return float(Decimal(found["number"]) * SECONDS[found["unit"]])
+def parse_duration(text: str) -> float:
+    """Parse a duration such as 10us, 1ms or 0s to seconds, or raise `UserError`."""
+    match = DURATION_PATTERN.fullmatch(text.strip())
+    if not match:
+        raise UserError(f"invalid duration {text!r}", "use ns, us, ms or s, e.g. 10us or 1.5ms")
+    return float(Decimal(match["number"]) * SECONDS_PER_UNIT[match["unit"]])
 
 
-def check_ranks(n: tuple[int, ...]) -> None:
-    """Refuse no numbers of ranks, or one named twice."""
+def check_world_sizes(n: tuple[int, ...]) -> None:
+    """Raise `UserError` if the list of world sizes is empty or has duplicates."""
     if not n or len(set(n)) != len(n):
-        raise UserError("--n must name one number of ranks or more, each once", "as in 8,64")
+        raise UserError(
+            "--n must list at least one world size, without duplicates", "e.g. --n 8,64"
+        )
 
 
-def check_graphs(names: tuple[str, ...]) -> None:
-    """Refuse graphs that there are not, or one named twice."""
+def check_graph_names(names: tuple[str, ...]) -> None:
+    """Raise `UserError` if a topology name is unknown or duplicated."""
     for name in names:
-        parse_name(name)
+        parse_graph_name(name)
     if len(set(names)) != len(names):
-        raise UserError("the same graph is named twice", "name each once")
+        raise UserError(f"duplicate graph names in {','.join(names)}", "list each graph once")

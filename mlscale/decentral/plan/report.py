@@ -1,4 +1,4 @@
-"""What a step costs on each graph: the table of it, for page and terminal, and the page."""
+"""The communication cost table and the HTML report of `mlscale decentral plan`."""
 
 from __future__ import annotations
 
@@ -12,43 +12,58 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
 
-COLUMNS = {
+COST_COLUMNS = {
     "graph": Column("graph", short="graph"),
-    "sends": Column("models", "magnitude", 3, "sent by a rank in a step, in the mean", "models"),
-    "megabytes": Column("MB", "magnitude", 4, "sent by a rank in a step, in the mean", "MB"),
-    "share": Column("of all-reduce, %", "percent", 0, "of its bytes", "share, %"),
-    "ms": Column("ms", "magnitude", 4, "of sending, for the busiest rank", "ms"),
-    "faster_from_us": Column(
-        "faster from, us", "magnitude", 4, "latency from which it beats all-reduce", "from, us"
+    "sends": Column(
+        "model copies", "magnitude", 3, "Mean model copies sent per rank and step", "copies"
     ),
-    "step_ms": Column("step, ms", "magnitude", 4, "computing, then sending", "step, ms"),
-    "overlapped_ms": Column("overlapped, ms", "magnitude", 4, "the longer of both", "overlapped"),
+    "megabytes": Column("MB per step", "magnitude", 4, "Mean data sent per rank and step", "MB"),
+    "share": Column(
+        "% of all-reduce", "percent", 0, "Bytes sent, relative to all-reduce", "% all-reduce"
+    ),
+    "ms": Column(
+        "communication (ms)", "magnitude", 4, "Communication time of the busiest rank", "comm ms"
+    ),
+    "faster_from_us": Column(
+        "break-even latency (us)",
+        "magnitude",
+        4,
+        "Latency above which the topology is faster than all-reduce",
+        "break-even us",
+    ),
+    "step_ms": Column("step (ms)", "magnitude", 4, "Compute plus communication", "step ms"),
+    "overlapped_ms": Column(
+        "overlapped step (ms)", "magnitude", 4, "Maximum of compute and communication", "overlap ms"
+    ),
 }
 
 
-def costs(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
-    """Return the table of a number of ranks from its rows in the result."""
+def build_cost_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
+    """Build the communication cost table from the result rows of one world size."""
     rows = [{**row, "megabytes": row["bytes"] / 1e6} for row in rows]
-    known = [name for name in COLUMNS if any(row[name] is not None for row in rows)]
+    present = [name for name in COST_COLUMNS if any(row[name] is not None for row in rows)]
     return SortableTable(
-        caption="A step on each graph and by all-reduce, the fastest first.",
-        columns=tuple(COLUMNS[name] for name in known),
-        rows=tuple(tuple(row[name] for name in known) for row in rows),
+        caption="Predicted cost per step of each topology and of all-reduce, fastest first.",
+        columns=tuple(COST_COLUMNS[name] for name in present),
+        rows=tuple(tuple(row[name] for name in present) for row in rows),
     )
 
 
 def write_report(run: Run, result: Result) -> None:
-    """Write `report.html` into the run's directory."""
-    from mlscale.core.report.build import report_on, write_page  # a terminal needs no templates
+    """Write `report.html` to the run directory."""
+    from mlscale.core.report.build import (  # deferred: terminal output needs no templates
+        report_on,
+        write_page,
+    )
 
     sections = tuple(
         Section(
             f"n = {entry['n']}",
             (
-                Facts({"found": " ".join(entry["sentences"])}),
-                costs([row for row in result.tables["plan"] if row["n"] == entry["n"]]),
+                Facts({"Summary": " ".join(entry["sentences"])}),
+                build_cost_table([row for row in result.tables["plan"] if row["n"] == entry["n"]]),
             ),
         )
         for entry in result.tables["verdict"]
     )
-    write_page(run, report_on(run, result, title="Bytes and time of a step", sections=sections))
+    write_page(run, report_on(run, result, title="Communication cost per step", sections=sections))

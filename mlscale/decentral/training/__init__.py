@@ -1,1 +1,1 @@
-"""`mlscale decentral train`: from settings to trained replicas."""
+"""`mlscale decentral train`: decentralized data-parallel training with gossip averaging."""

@@ -1,4 +1,4 @@
-"""Settings of `mlscale decentral train`. Standard library only: `--help` imports this."""
+"""Configuration of `mlscale decentral train`. Standard library only: `--help` imports this."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Literal
 
 from mlscale.core.config import BadValue, Seeded, check_fields, opt
 from mlscale.core.devices import check_device_name
-from mlscale.core.torchrun import torchrun_size
-from mlscale.decentral.graphs.names import FormName, WeightsName
+from mlscale.core.torchrun import get_torchrun_world_size
+from mlscale.decentral.graphs.names import MixingFormName, WeightingRuleName
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-LrRule = Literal["none", "sqrt", "linear"]
+LrScalingRule = Literal["none", "sqrt", "linear"]
 EngineName = Literal["processes", "simulate"]
 AlgorithmName = Literal[
     "atc",
@@ -30,103 +30,178 @@ AlgorithmName = Literal[
     "diloco",
     "allreduce",
 ]
-REPLICA_MODULES = ("mlscale.decentral.training.engines.processes", "PIL.Image")
-"""What a replica's process imports: its work and the reader of images."""
+REPLICA_PRELOAD_MODULES = ("mlscale.decentral.training.engines.processes", "PIL.Image")
+"""Modules that replica processes preload: the worker and the image decoder."""
 CodecName = Literal["top-k", "sign", "quantise"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recipe(Seeded):
-    """What is learned and how, whatever the graph."""
+class TrainingRecipe(Seeded):
+    """Task and optimizer options that `decentral train` and `decentral bench` share."""
 
-    task: str = opt("digits", help="What is learned: digits, fashion_mnist, text-gpt, ...")
-    data_dir: Path | None = opt(None, help="Folder with the task's data.")
-    max_train: int | None = opt(None, help="Training examples kept.", ge=1)
-    k0: int | None = opt(None, help="Ada's neighbours at first.", ge=1, flag=False)
+    task: str = opt(
+        "digits", help="Training task, e.g. digits, fashion_mnist or text-gpt.", section="Data"
+    )
+    data_dir: Path | None = opt(None, help="Directory with the task's dataset.", section="Data")
+    max_train: int | None = opt(
+        None,
+        help="Maximum number of training examples. Default: all.",
+        ge=1,
+        cli_name="max-train-samples",
+        section="Data",
+    )
+    k0: int | None = opt(
+        None, help="Initial number of neighbors in the adaptive Ada topology.", ge=1, flag=False
+    )
     gamma: str | None = opt(
-        None, help="Neighbours Ada loses in an epoch, as in 0.5 or 1/3.", flag=False
+        None, help="Neighbors that the Ada topology drops per epoch, e.g. 0.5 or 1/3.", flag=False
     )
-    codec: CodecName = opt("top-k", help="What choco sends.", flag=False)
+    codec: CodecName = opt("top-k", help="Compression operator used by CHOCO-SGD.", flag=False)
     inner_steps: int | None = opt(
-        None, help="Steps between means of all; 16, of diloco 32.", ge=1, flag=False
+        None,
+        help=(
+            "Steps between global averages in local, pga and diloco. Default: 16, or 32 for diloco."
+        ),
+        ge=1,
+        flag=False,
     )
-    outer_lr: float = opt(0.7, help="Learning rate of diloco's outer steps.", gt=0, flag=False)
+    outer_lr: float = opt(0.7, help="Learning rate of DiLoCo's outer optimizer.", gt=0, flag=False)
     outer_momentum: float = opt(
-        0.9, help="Momentum of diloco's outer steps.", ge=0, le=1, flag=False
+        0.9, help="Nesterov momentum of DiLoCo's outer optimizer.", ge=0, le=1, flag=False
     )
-    epochs: int = opt(30, help="Passes over the data.", ge=1)
-    batch: int = opt(16, help="Examples of a replica's batch.", ge=1)
-    optimizer: Literal["sgd", "adam", "adamw"] = opt("sgd", help="Of each replica.")
-    lr: float = opt(0.05, help="Learning rate of one replica.", gt=0)
+    epochs: int = opt(30, help="Number of training epochs.", ge=1, section="Optimization")
+    batch: int = opt(
+        16, help="Batch size per replica.", ge=1, cli_name="batch-size", section="Optimization"
+    )
+    optimizer: Literal["sgd", "adam", "adamw"] = opt(
+        "sgd", help="Optimizer used by each replica.", section="Optimization"
+    )
+    lr: float = opt(
+        0.05, help="Base learning rate, before --lr-scaling.", gt=0, section="Optimization"
+    )
     momentum: float = opt(
-        0.9, help="Of sgd, where the algorithm has none of its own.", ge=0, le=1, flag=False
+        0.9,
+        help="SGD momentum. Ignored by algorithms with built-in momentum (qg-dsgdm, decentlam).",
+        ge=0,
+        le=1,
+        flag=False,
     )
-    weight_decay: float = opt(1e-4, help="Of the optimizer.", ge=0, flag=False)
-    lr_scaling: LrRule = opt("none", help="How the rate grows with replicas.")
+    weight_decay: float = opt(1e-4, help="Weight decay of the optimizer.", ge=0, flag=False)
+    lr_scaling: LrScalingRule = opt(
+        "none",
+        help="Rule for scaling the learning rate with the number of replicas.",
+        section="Optimization",
+    )
     warmup_epochs: float = opt(
-        0.0, help="Epochs until the learning rate is full.", ge=0, flag=False
+        0.0,
+        help="Epochs of linear warmup from the base to the scaled learning rate.",
+        ge=0,
+        flag=False,
     )
     schedule: Literal["cosine", "constant"] = opt(
-        "cosine", help="How the learning rate falls after that.", flag=False
+        "cosine", help="Learning rate schedule after the warmup.", flag=False
     )
     max_grad_norm: float | None = opt(
-        None, help="Norm that gradients are scaled down to.", gt=0, flag=False
+        None, help="Maximum L2 norm for gradient clipping. Default: no clipping.", gt=0, flag=False
     )
-    split: Literal["iid", "dirichlet"] = opt("iid", help="How examples are divided.")
-    alpha: float = opt(0.5, help="Concentration of the dirichlet split.", gt=0)
+    split: Literal["iid", "dirichlet"] = opt(
+        "iid",
+        help="Partition of the training data across replicas: IID, or Dirichlet label skew.",
+        section="Data",
+    )
+    alpha: float = opt(
+        0.5,
+        help="Concentration of --split dirichlet. Lower values give more label skew.",
+        gt=0,
+        section="Data",
+    )
     silence_limit_s: float = opt(
         600.0,
-        help="Seconds without a sign of life after which a process is given up.",
+        help="Heartbeat timeout in seconds, after which a process counts as failed.",
         gt=0,
         flag=False,
         may_change=True,
     )
-    device: str = opt("auto", help="auto, cpu or cuda.", may_change=True)
+    device: str = opt(
+        "auto", help="Compute device: auto, cpu or cuda.", may_change=True, section="Execution"
+    )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields and the device name."""
         check_fields(self)
         check_device_name(self.device)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TrainConfig(Recipe):
-    """Settings of `mlscale decentral train`."""
+class TrainConfig(TrainingRecipe):
+    """Configuration of `mlscale decentral train`."""
 
-    graph: str = opt("exp", help="exp, ring, torus, onepeer, lattice-4, ada, file:PATH, ...")
-    weights: WeightsName = opt("default", help="Rule of the graph's weights.")
-    form: FormName = opt("plain", help="Matrices W, or lazy: (I + W) / 2.")
+    graph: str = opt(
+        "exp",
+        help="Communication topology, e.g. exp, ring, torus, onepeer, lattice-4, ada or file:PATH.",
+        section="Gossip",
+    )
+    weights: WeightingRuleName = opt(
+        "default",
+        help="Weighting rule of the mixing matrix. Each topology has a default.",
+        section="Gossip",
+    )
+    form: MixingFormName = opt(
+        "plain", help="Form of the mixing matrix: plain W, or lazy (I + W) / 2.", section="Gossip"
+    )
     algorithm: AlgorithmName = opt(
         "atc",
-        help="atc, awc, sgp, qg-dsgdm, decentlam, tracking, d2, choco, pga, local, diloco or "
-        "allreduce.",
+        help=(
+            "Decentralized optimization algorithm: atc, awc, sgp, qg-dsgdm, decentlam, tracking, "
+            "d2, choco, pga, local, diloco or allreduce."
+        ),
         metavar="NAME",
+        section="Gossip",
     )
     gpus: int = opt(
-        8, help="Replicas: one per GPU; CPU processes without any.", ge=1, found=torchrun_size
+        8,
+        help="Number of replicas: one per GPU, or CPU processes if there are too few GPUs.",
+        ge=1,
+        found=get_torchrun_world_size,
+        section="Execution",
     )
-    engine: EngineName = opt("processes", help="Processes, or all replicas in this one.")
+    engine: EngineName = opt(
+        "processes",
+        help="Run one process per replica, or simulate all replicas in a single process.",
+        section="Execution",
+    )
     on_failure: Literal["stop", "continue"] = opt(
-        "stop", help="When a replica's process ends: stop, or go on without it.", may_change=True
+        "stop",
+        help="Whether training stops or continues when a replica's process fails.",
+        may_change=True,
+        section="Execution",
     )
     judged: int = opt(
-        64, help="Replicas whose own accuracy is measured, chosen evenly.", ge=1, flag=False
+        64,
+        help="Maximum number of evenly spaced replicas that are evaluated individually.",
+        ge=1,
+        flag=False,
     )
     judged_every_epochs: int = opt(
-        1, help="Epochs between those measurements; the last always has one.", ge=1, flag=False
+        1,
+        help=(
+            "Epochs between evaluations of individual replicas. The last epoch is always evaluated."
+        ),
+        ge=1,
+        flag=False,
     )
 
     def __post_init__(self) -> None:
-        """Check the settings."""
+        """Validate the fields, the device name and the failure policy."""
         check_fields(self)
         check_device_name(self.device)
         if self.on_failure == "continue" and self.engine == "simulate":
-            raise BadValue(("on_failure",), "is for processes: a simulation has one", has_flag=True)
+            raise BadValue(("on_failure",), "continue requires --engine processes", has_flag=True)
 
 
-def tiny() -> TrainConfig:
-    """Return a training that ends in seconds."""
+def make_tiny_config() -> TrainConfig:
+    """Return a two-replica preset that trains in seconds."""
     return TrainConfig(gpus=2, epochs=2, batch=64)
 
 
-TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": tiny}
+TRAIN_PRESETS: dict[str, Callable[[], TrainConfig]] = {"tiny": make_tiny_config}

@@ -1,4 +1,4 @@
-"""What is measured of all replicas at the end of an epoch, and the model of their mean parameters.
+"""Per-epoch evaluation and logging of the replicas and of their parameter average (mean model).
 
 Shape letters: N replicas; P parameters; K parameter tensors.
 """
@@ -15,9 +15,9 @@ from torch import nn
 from mlscale.core.checkpoints import checkpoint_steps, load_arrays
 from mlscale.core.seeding import generator
 from mlscale.core.tasks.base import evaluate
-from mlscale.decentral.algorithms.fits import MANY_ROUNDS
-from mlscale.decentral.exchange.flat import Layout
-from mlscale.decentral.training.dispersion import MEASURES
+from mlscale.decentral.algorithms.compatibility import NUM_RANDOM_ROUNDS_CHECKED
+from mlscale.decentral.exchange.flat import ParameterLayout
+from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -28,23 +28,22 @@ if TYPE_CHECKING:
 
     from mlscale.core.runs import Run
     from mlscale.core.tasks.base import Task
-    from mlscale.decentral.training.setup import Setup
+    from mlscale.decentral.training.setup import TrainingSetup
 
-STATISTICS_EXAMPLES = 2_000
-STATISTICS_BATCH = 200
+BATCH_NORM_CALIBRATION_EXAMPLES = 2_000
+BATCH_NORM_CALIBRATION_BATCH_SIZE = 200
 
 
 @dataclass(frozen=True, slots=True)
-class RankReport:
-    """What one replica says at the end of an epoch.
+class ReplicaEpochReport:
+    """One replica's statistics for an epoch.
 
-    Args:
-        rank: Which.
-        loss: Mean loss of its batches.
-        accuracy: Share of the test targets that it gets right; None where it was not measured.
-        sent_bytes: Bytes it has sent in the epoch.
-        waited_s: Seconds it waited for others.
-        seconds: Seconds the epoch took, evaluation apart.
+    Attributes:
+        loss: Mean training loss.
+        accuracy: Test accuracy as a fraction, or None if the replica was not evaluated.
+        sent_bytes: Bytes sent during the epoch.
+        waited_s: Seconds spent waiting for other ranks.
+        seconds: Duration of the epoch, excluding evaluation.
     """
 
     rank: int
@@ -55,48 +54,47 @@ class RankReport:
     seconds: float
 
 
-class Observer:
-    """Logs one record for each epoch.
+class EpochEvaluator:
+    """Evaluates the replicas after each epoch and logs one record.
 
     Attributes:
-        mean_model: The model of the mean parameters, as of the last epoch.
-        has_measured: Whether any epoch was taken.
+        mean_model: The model with the averaged parameters of the last logged epoch.
+        has_measured: Whether this process has logged any epoch.
     """
 
-    def __init__(self, setup: Setup, run: Run, device: str = "cpu") -> None:
+    def __init__(self, setup: TrainingSetup, run: Run, device: str = "cpu") -> None:
         self._setup, self._run = setup, run
         self.mean_model = MeanModel(setup.task, setup.config.seed, device)
-        self.has_measured = False
+        self.has_logged = False
 
-    def take(
+    def log_epoch(
         self,
         epoch: int,
-        reports: Sequence[RankReport],
+        reports: Sequence[ReplicaEpochReport],
         x_NP: NDArray[np.float32],
         norms_NK: NDArray[np.float32],
     ) -> dict[str, Any]:
-        """Measure and log an epoch.
+        """Evaluate the mean model, then log and return the epoch's record.
 
         Args:
-            epoch: From 0.
-            reports: Of the replicas that are left.
-            x_NP: (N, P) their parameters after the last mixing.
-            norms_NK: (N, K) norms of their tensors before it.
-
-        Returns:
-            The record.
+            epoch: The zero-based epoch.
+            reports: The reports of the surviving replicas.
+            x_NP: (N, P) parameters after the last gossip round.
+            norms_NK: (N, K) tensor norms before the last gossip round.
         """
         setup = self._setup
-        self.has_measured = True
-        # The mean model on the test examples, and the replicas by themselves.
+        self.has_logged = True
+        # Test metrics of the mean model and of the individual replicas.
         mean_P = x_NP.mean(axis=0, dtype=np.float64).astype(np.float32)
         loss, accuracy = self.mean_model.evaluate(mean_P)
         accuracies = [report.accuracy for report in reports if report.accuracy is not None]
-        # From how many others each replica received.
+        # Maximum in-degree of each gossip round.
         steps = setup.steps_per_epoch
-        round_at, first = setup.round_at, epoch * steps
-        num_rounds = min(steps, setup.topology.graph_of(epoch).period or MANY_ROUNDS)
-        degrees = [round_at(first + k).degrees.max() for k in range(num_rounds)]
+        round_at, first_step = setup.get_mixing, epoch * steps
+        num_rounds = min(
+            steps, setup.topology.get_epoch_graph(epoch).period or NUM_RANDOM_ROUNDS_CHECKED
+        )
+        degrees = [round_at(first_step + k).degrees.max() for k in range(num_rounds)]
         record = {
             "epoch": epoch + 1,
             "step": (epoch + 1) * steps,
@@ -107,7 +105,7 @@ class Observer:
             "local_accuracy": float(np.mean(accuracies)) if accuracies else None,
             "local_accuracy_min": min(accuracies, default=None),
             "local_accuracy_max": max(accuracies, default=None),
-            **self._apart(x_NP, norms_NK),
+            **self._compute_dispersion(x_NP, norms_NK),
             "neighbours": float(np.mean(degrees)),
             "replicas": len(reports),
             "sent_bytes_per_step": float(np.mean([r.sent_bytes for r in reports])) / steps,
@@ -116,58 +114,63 @@ class Observer:
         }
         record |= setup.task.derived(loss)
         self._run.log(record)
-        self._show(record)
+        self._show_progress(record)
         return record
 
-    def _apart(self, x_NP: NDArray[np.float32], norms_NK: NDArray[np.float32]) -> dict[str, float]:
-        """Return how far apart replicas are."""
+    def _compute_dispersion(
+        self, x_NP: NDArray[np.float32], norms_NK: NDArray[np.float32]
+    ) -> dict[str, float]:
+        """Compute the consensus distance and the dispersion of tensor norms across replicas."""
         norms = norms_NK.astype(np.float64)
-        with np.errstate(invalid="ignore", over="ignore"):  # of replicas about to diverge
+        with np.errstate(invalid="ignore", over="ignore"):  # replicas may be about to diverge
             return {
-                "disagreement": disagreement(x_NP),
-                **{name: float(np.mean(measure(norms))) for name, measure in MEASURES.items()},
-                **self.by_tensor(norms),
+                "disagreement": compute_consensus_distance(x_NP),
+                **{
+                    name: float(np.mean(metric(norms)))
+                    for name, metric in DISPERSION_METRICS.items()
+                },
+                **self.compute_tensor_metrics(norms),
             }
 
-    def by_tensor(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
-        """Return measures of single tensors for the record of an epoch: none."""
+    def compute_tensor_metrics(self, norms_NK: NDArray[np.float64]) -> dict[str, float]:
+        """Return per-tensor metrics for the epoch's record. The default is empty."""
         return {}
 
-    def _show(self, record: dict[str, Any]) -> None:
+    def _show_progress(self, record: dict[str, Any]) -> None:
         local = record["local_accuracy"]
         replicas = "" if local is None else f" (replicas {100 * local:.1f})"
         text = (
-            f"loss {record['train_loss']:.3g}, accuracy {100 * record['accuracy']:.1f} %"
-            f"{replicas}, disagreement {record['disagreement']:.2g}"
+            f"loss {record['train_loss']:.3g}, accuracy {100 * record['accuracy']:.1f}%"
+            f"{replicas}, consensus distance {record['disagreement']:.2g}"
         )
         self._run.reporter.progress(record["epoch"], self._setup.config.epochs, text)
 
 
-def disagreement(x_NP: NDArray[np.float32]) -> float:
-    """Return the mean squared distance of replicas from their mean, (1/N) sum |x_i - mean|^2."""
-    centred_NP = x_NP - x_NP.mean(axis=0, keepdims=True)
-    return float(np.square(centred_NP, dtype=np.float64).sum() / len(x_NP))
+def compute_consensus_distance(x_NP: NDArray[np.float32]) -> float:
+    """Compute the consensus distance, (1/N) sum_i ||x_i - mean||^2."""
+    centered_NP = x_NP - x_NP.mean(axis=0, keepdims=True)
+    return float(np.square(centered_NP, dtype=np.float64).sum() / len(x_NP))
 
 
 class MeanModel:
-    """Evaluates mean parameters and exports them.
+    """The model with the replicas' averaged parameters, for evaluation and export.
 
-    Running statistics of batch norm are those of no replica: they are computed anew from training
-    examples that go through the mean model.
+    Batch norm statistics are recomputed by passing training examples through the averaged model,
+    because no replica's statistics match it.
     """
 
     def __init__(self, task: Task, seed: int, device: str = "cpu") -> None:
         self._task, self._device, self._seed = task, device, seed
         self._model = task.make_model(seed).to(device)
-        self.layout = Layout.of(self._model)
+        self.layout = ParameterLayout.from_model(self._model)
         self._norms = [
-            part
-            for part in self._model.modules()
-            if isinstance(part, nn.modules.batchnorm._BatchNorm)
+            module
+            for module in self._model.modules()
+            if isinstance(module, nn.modules.batchnorm._BatchNorm)
         ]
 
     def load(self, mean_P: NDArray[np.float32]) -> None:
-        """Take mean parameters."""
+        """Load averaged parameters, and recompute the batch norm statistics."""
         parameters = dict(self._model.named_parameters())
         with torch.no_grad():
             for name, view in self.layout.named(torch.from_numpy(mean_P)).items():
@@ -176,7 +179,7 @@ class MeanModel:
             self._recompute_statistics()
 
     def evaluate(self, mean_P: NDArray[np.float32]) -> tuple[float, float]:
-        """Return loss and share of right targets on the test examples."""
+        """Load averaged parameters, and return their test loss and accuracy."""
         self.load(mean_P)
         self._model.eval()
 
@@ -187,53 +190,53 @@ class MeanModel:
         losses, accuracies = evaluate(self._task, self._task.test, outputs, 1, self._device)
         return losses[0], accuracies[0]
 
-    def exported(self) -> bytes:
-        """Return the model's state as a safetensors file."""
+    def to_safetensors(self) -> bytes:
+        """Serialize the model's state dict in safetensors format."""
         from safetensors.torch import save
 
         state = self._model.state_dict()
         seen: set[int] = set()
-        own = {}
-        for name, tensor in state.items():  # shared tensors once, as safetensors wants it
+        tensors = {}
+        for name, tensor in state.items():  # safetensors rejects duplicate tied tensors
             if tensor.data_ptr() in seen and tensor.numel():
                 continue
             seen.add(tensor.data_ptr())
-            own[name] = tensor.cpu().contiguous()
-        return save(own, metadata={"format": "pt"})
+            tensors[name] = tensor.cpu().contiguous()
+        return save(tensors, metadata={"format": "pt"})
 
     def _recompute_statistics(self) -> None:
-        import numpy as np
-
         momenta = [norm.momentum for norm in self._norms]
         for norm in self._norms:
             norm.reset_running_stats()
-            norm.momentum = None  # a plain mean over the batches
+            norm.momentum = None  # cumulative average over the batches
         self._model.train()
-        count = min(STATISTICS_EXAMPLES, len(self._task.train))
-        chosen = np.linspace(0, len(self._task.train) - 1, count).astype(np.int64)
-        # In no order: folders of images come class by class, and a batch is to have all of them.
-        chosen = generator(self._seed, "statistics").permutation(chosen)
+        count = min(BATCH_NORM_CALIBRATION_EXAMPLES, len(self._task.train))
+        indices = np.linspace(0, len(self._task.train) - 1, count).astype(np.int64)
+        # Shuffle: image directories are sorted by class, and each batch should cover all classes.
+        indices = generator(self._seed, "statistics").permutation(indices)
         with torch.no_grad():
-            for first in range(0, count, STATISTICS_BATCH):
-                x_B, _ = self._task.train.take(chosen[first : first + STATISTICS_BATCH])
+            for start in range(0, count, BATCH_NORM_CALIBRATION_BATCH_SIZE):
+                x_B, _ = self._task.train.take(
+                    indices[start : start + BATCH_NORM_CALIBRATION_BATCH_SIZE]
+                )
                 self._model(x_B.to(self._device))
         for norm, momentum in zip(self._norms, momenta, strict=True):
             norm.momentum = momentum
 
 
-def kept_mean(folder: Path) -> NDArray[np.float32]:
-    """Return the mean (P,) over the replicas whose newest checkpoint is the newest of all.
+def load_mean_parameters(directory: Path) -> NDArray[np.float32]:
+    """Load and average the parameters (P,) of the replicas that have the newest checkpoint.
 
     Args:
-        folder: With a checkpoint of all replicas, or with a folder of them for each.
+        directory: Contains either checkpoints of all replicas or one subdirectory per replica.
 
     Raises:
-        UserError: There is none, or it is damaged.
+        UserError: The checkpoint is missing or corrupt.
     """
-    folders = sorted(folder.glob("rank-*")) or [folder]
-    newest = {one: max(checkpoint_steps(one), default=0) for one in folders}
+    directories = sorted(directory.glob("rank-*")) or [directory]
+    newest = {path: max(checkpoint_steps(path), default=0) for path in directories}
     last = max(newest.values())
-    rows = [load_arrays(one, last, "x")[""] for one in folders if newest[one] == last]
+    rows = [load_arrays(path, last, "x")[""] for path in directories if newest[path] == last]
     x_NP = np.concatenate([np.atleast_2d(row) for row in rows])
     mean_P: NDArray[np.float32] = x_NP.mean(axis=0, dtype=np.float64).astype(np.float32)
     return mean_P

@@ -1,4 +1,4 @@
-"""Which examples each rank learns from, and in which order.
+"""Partition the training set across ranks, and order each rank's batches.
 
 Shape letters: N examples; R ranks; C classes.
 """
@@ -18,25 +18,22 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-def iid(num_examples: int, num_ranks: int, rng: np.random.Generator) -> list[NDArray[np.int64]]:
-    """Return parts drawn uniformly; their sizes differ by at most one.
-
-    Args:
-        num_examples: N.
-        num_ranks: R.
-        rng: Draws them.
+def partition_iid(
+    num_examples: int, num_ranks: int, rng: np.random.Generator
+) -> list[NDArray[np.int64]]:
+    """Partition the examples uniformly at random into shards whose sizes differ by at most one.
 
     Returns:
-        R arrays of example numbers, ascending, every example in exactly one.
+        R disjoint arrays of ascending example indices that cover all examples.
 
     Raises:
         UserError: There are fewer examples than ranks.
     """
-    _refuse_too_few(num_examples, num_ranks, 1)
+    _check_enough_examples(num_examples, num_ranks, 1)
     return [np.sort(part) for part in np.array_split(rng.permutation(num_examples), num_ranks)]
 
 
-def dirichlet(
+def partition_dirichlet(
     labels_N: NDArray[np.int64],
     num_ranks: int,
     alpha: float,
@@ -44,67 +41,67 @@ def dirichlet(
     *,
     min_examples: int = 1,
 ) -> list[NDArray[np.int64]]:
-    """Return parts skewed by label; their sizes differ by at most one.
+    """Partition the examples with Dirichlet label skew into shards of equal size (within one).
 
-    A rank's classes come from a mixture drawn from Dirichlet(alpha * p), p being the classes'
-    shares in all examples, without replacement: what is used up is left out of the mixture. Ranks
-    draw one after another, in random order, so the last take what the others left and are not
-    skewed the way they drew. A large alpha is uniform; a small one leaves a rank few classes.
+    Each rank samples without replacement from a class mixture drawn from Dirichlet(alpha * p),
+    where p is the global class distribution. Exhausted classes are removed from the mixture. Ranks
+    sample in random order, so the last ones get the remaining examples regardless of their mixture.
 
     Args:
-        labels_N: (N,) classes.
+        labels_N: (N,) class labels.
         num_ranks: R.
-        alpha: Concentration, above 0.
-        rng: Draws everything.
-        min_examples: Examples that every rank must get at least.
+        alpha: Positive concentration. Large values approach IID, and small values give each rank
+            few classes.
+        rng: The random generator.
+        min_examples: Minimum number of examples per rank.
 
     Returns:
-        R arrays of example numbers, ascending, every example in exactly one.
+        R disjoint arrays of ascending example indices that cover all examples.
 
     Raises:
-        UserError: There are fewer examples than the ranks need, or alpha is not above 0.
+        UserError: There are too few examples, or alpha is not positive.
 
-    Source: after Hsu, Qi and Brown 2019 (arXiv 1909.06335); equal sizes and random order are ours.
+    Source: Hsu, Qi and Brown 2019 (arXiv 1909.06335), modified for equal sizes and random order.
     """
     if not 0 < alpha < np.inf:
         raise UserError(f"alpha must be a positive number, not {alpha:g}")
-    _refuse_too_few(len(labels_N), num_ranks, min_examples)
-    _, classes_N, left_C = np.unique(labels_N, return_inverse=True, return_counts=True)
-    prior_C = left_C / len(labels_N)
-    by_class = [rng.permutation(np.flatnonzero(classes_N == c)) for c in range(len(left_C))]
+    _check_enough_examples(len(labels_N), num_ranks, min_examples)
+    _, classes_N, remaining_C = np.unique(labels_N, return_inverse=True, return_counts=True)
+    prior_C = remaining_C / len(labels_N)
+    by_class = [rng.permutation(np.flatnonzero(classes_N == c)) for c in range(len(remaining_C))]
     sizes = [len(part) for part in np.array_split(np.empty(len(labels_N)), num_ranks)]
     parts: list[NDArray[np.int64]] = [np.empty(0, np.int64)] * num_ranks
     for rank in rng.permutation(num_ranks).tolist():
-        counts_C = _draw_counts(sizes[rank], alpha * prior_C, left_C, rng)
-        # A class is handed out from its back, so `left_C` is where the next rank goes on.
+        counts_C = _sample_class_counts(sizes[rank], alpha * prior_C, remaining_C, rng)
+        # Examples are taken from the end of each class, so `remaining_C` is the next rank's end.
         taken = [
-            examples[left - count : left]
-            for examples, left, count in zip(by_class, left_C, counts_C, strict=True)
+            examples[remaining - count : remaining]
+            for examples, remaining, count in zip(by_class, remaining_C, counts_C, strict=True)
         ]
-        left_C = left_C - counts_C
+        remaining_C = remaining_C - counts_C
         parts[rank] = np.sort(np.concatenate(taken))
     return parts
 
 
-def _draw_counts(
+def _sample_class_counts(
     size: int,
     concentration_C: NDArray[np.float64],
-    left_C: NDArray[np.int64],
+    remaining_C: NDArray[np.int64],
     rng: np.random.Generator,
 ) -> NDArray[np.int64]:
-    """Return how many of each class a rank gets, `size` in all and no more than are left."""
+    """Sample a rank's per-class counts, which sum to `size` and do not exceed what remains."""
     mixture_C = rng.dirichlet(concentration_C)
-    counts_C = np.zeros_like(left_C)
+    counts_C = np.zeros_like(remaining_C)
     while (missing := size - int(counts_C.sum())) > 0:
-        share_C = np.where(counts_C < left_C, mixture_C, 0)
-        if share_C.sum() == 0:  # small alphas give most classes a share that is exactly 0
-            share_C = (left_C - counts_C).astype(np.float64)
-        drawn_C = rng.multinomial(missing, share_C / share_C.sum())
-        counts_C = np.minimum(counts_C + drawn_C, left_C)
+        probs_C = np.where(counts_C < remaining_C, mixture_C, 0)
+        if probs_C.sum() == 0:  # with a small alpha, most probabilities are exactly 0
+            probs_C = (remaining_C - counts_C).astype(np.float64)
+        sampled_C = rng.multinomial(missing, probs_C / probs_C.sum())
+        counts_C = np.minimum(counts_C + sampled_C, remaining_C)
     return counts_C
 
 
-def _refuse_too_few(num_examples: int, num_ranks: int, min_examples: int) -> None:
+def _check_enough_examples(num_examples: int, num_ranks: int, min_examples: int) -> None:
     if num_ranks < 1:
         raise UserError(f"there must be at least one rank, not {num_ranks}")
     if num_examples < num_ranks * min_examples:
@@ -115,42 +112,35 @@ def _refuse_too_few(num_examples: int, num_ranks: int, min_examples: int) -> Non
         )
 
 
-def batch_indices(
-    part: NDArray[np.int64], epoch: int, seed: int, rank: int, batch: int
+def make_batch_indices(
+    shard: NDArray[np.int64], epoch: int, seed: int, rank: int, batch_size: int
 ) -> NDArray[np.int64]:
-    """Return the batches of one epoch of one rank.
+    """Return one rank's shuffled batches of example indices for an epoch.
 
-    A function of its arguments alone, so that a run can be resumed in any epoch.
-
-    Args:
-        part: The rank's examples, at least one.
-        epoch: From 0; each has an order of its own.
-        seed: The run's.
-        rank: Whose.
-        batch: Examples of a batch.
+    The result depends only on the arguments, so a run can resume at any epoch.
 
     Returns:
-        (num_batches, batch) example numbers. What does not fill a last batch is left out; a part
-        smaller than one batch is one batch by itself, (1, len(part)).
+        (num_batches, batch size) indices. An incomplete last batch is dropped. A shard smaller than
+        one batch forms a single batch of shape (1, len(shard)).
 
     Raises:
-        ValueError: The part is empty or the batch is.
+        ValueError: The shard is empty, or the batch size is not positive.
     """
-    if not len(part) or batch < 1:
-        raise ValueError(f"no batches of {batch} from {len(part)} examples")
-    shuffled = generator(seed, "batches", rank, epoch).permutation(part)
-    width = min(batch, len(part))
-    num_batches = len(part) // width
+    if not len(shard) or batch_size < 1:
+        raise ValueError(f"cannot form batches of size {batch_size} from {len(shard)} examples")
+    shuffled = generator(seed, "batches", rank, epoch).permutation(shard)
+    width = min(batch_size, len(shard))
+    num_batches = len(shard) // width
     return shuffled[: num_batches * width].reshape(num_batches, width)
 
 
-def common_steps(parts: Sequence[NDArray[np.int64]], batch: int) -> tuple[int, int]:
-    """Return a batch that every rank can fill, and how many of them every rank has.
+def compute_batch_size_and_steps(
+    shards: Sequence[NDArray[np.int64]], batch_size: int
+) -> tuple[int, int]:
+    """Return the batch size and the steps per epoch that all ranks' shards support.
 
-    Args:
-        parts: The ranks' examples.
-        batch: Examples of a batch as asked for; the smallest part where that is less.
+    The batch size is capped at the size of the smallest shard.
     """
-    smallest = min(map(len, parts))
-    batch = min(batch, smallest)
-    return batch, smallest // batch
+    smallest = min(map(len, shards))
+    batch_size = min(batch_size, smallest)
+    return batch_size, smallest // batch_size

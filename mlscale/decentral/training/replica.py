@@ -1,6 +1,6 @@
-"""One replica in a process of its own: parameters in a flat tensor, and its epochs.
+"""A replica that runs in its own process, with flattened parameters, and its epoch loop.
 
-Shape letters: P parameters; K parameter tensors; B examples of a batch; C classes.
+Shape letters: P parameters; K parameter tensors; B batch size; C classes.
 """
 
 from __future__ import annotations
@@ -11,35 +11,31 @@ import torch
 
 from mlscale.core.tasks.base import evaluate
 from mlscale.decentral.exchange.flat import FlatModel
-from mlscale.decentral.training.observer import RankReport
+from mlscale.decentral.training.observer import ReplicaEpochReport
 from mlscale.decentral.training.trainer import train_epoch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Generator, Iterator
 
     from torch import Tensor, nn
 
-    Loss = Callable[[Tensor, Tensor], Tensor]
-    from collections.abc import Generator
-
-    from torch import Tensor
-
     from mlscale.decentral.exchange.processes import ProcessMixer
-    from mlscale.decentral.training.setup import Setup
+    from mlscale.decentral.training.setup import TrainingSetup
     from mlscale.decentral.training.trainer import Trainer
+
+    Loss = Callable[[Tensor, Tensor], Tensor]
 
 
 class Replica(FlatModel):
     """A model whose parameters and gradients are views of flat tensors.
 
     Args:
-        model: Moved to the device; its parameters are made views.
-        loss: From outputs and targets to a scalar.
-        device: Where it computes.
+        model: It is moved to `device`, and its parameters become views.
+        loss: Maps outputs and targets to a scalar.
+        device: The compute device.
 
     Attributes:
-        model: As given.
-        g: (P,) gradients; a parameter that the loss does not use has zeros.
+        g: (P,) gradients. Parameters that the loss does not use have zero gradients.
     """
 
     def __init__(self, model: nn.Module, loss: Loss, device: str = "cpu") -> None:
@@ -49,8 +45,8 @@ class Replica(FlatModel):
         for parameter, view in zip(self.parameters, self.layout.views(self.g), strict=True):
             parameter.grad = view
 
-    def compute(self, x_B: Tensor, y_B: Tensor) -> Tensor:
-        """Fill `g` with the gradient of a batch's loss, and return the loss (1,)."""
+    def forward_backward(self, x_B: Tensor, y_B: Tensor) -> Tensor:
+        """Write the batch gradient to `g`, and return the loss (1,)."""
         self.model.train()
         self.g.zero_()
         loss = self._loss(self.model(x_B), y_B)
@@ -58,59 +54,58 @@ class Replica(FlatModel):
         return loss.detach().reshape(1)
 
     def outputs(self, x_B: Tensor) -> Iterator[Tensor]:
-        """Yield the outputs (B, C) of the one replica, as in evaluation."""
+        """Yield this replica's eval-mode outputs (B, C)."""
         self.model.eval()
         with torch.no_grad():
             yield self.model(x_B)
 
     def buffers(self) -> dict[str, Tensor]:
-        """Return what the model keeps besides parameters, such as running statistics."""
+        """Return the model's buffers, such as batch norm statistics."""
         return dict(self.model.named_buffers())
 
 
 class FinishedEpoch(NamedTuple):
-    """An epoch that a replica has trained and not yet saved.
+    """An epoch that a replica has trained but not yet saved.
 
     Attributes:
-        epoch: From 0.
-        report: What the replica says.
-        norms_K: (K,) norms of its tensors before the last mixing.
+        epoch: The zero-based epoch.
+        report: The replica's statistics.
+        norms_K: (K,) tensor norms before the last gossip round.
     """
 
     epoch: int
-    report: RankReport
+    report: ReplicaEpochReport
     norms_K: Tensor
 
 
-def replica_epochs(
-    setup: Setup, rank: int, replica: Replica, trainer: Trainer, mixer: ProcessMixer, first: int
+def train_replica_epochs(
+    setup: TrainingSetup,
+    rank: int,
+    replica: Replica,
+    trainer: Trainer,
+    mixer: ProcessMixer,
+    start_epoch: int,
 ) -> Generator[int | FinishedEpoch]:
-    """Train the epochs that are left; yield after each step its number, and every epoch.
-
-    Args:
-        setup: Of the training.
-        rank: The replica's.
-        replica: What is trained.
-        trainer: Takes its steps.
-        mixer: Counts what it sends.
-        first: Epochs done.
+    """Train a replica's remaining epochs, yielding each step count and each `FinishedEpoch`.
 
     Raises:
-        Diverged: A loss is NaN or infinite.
-        MissingRankError: Another replica is gone or late.
+        DivergenceError: The loss is NaN or infinite.
+        MissingRankError: Another replica exited or timed out.
     """
     task = setup.task
-    for epoch in range(first, setup.config.epochs):
+    for epoch in range(start_epoch, setup.config.epochs):
         batches = setup.batches(rank, epoch)
-        trained = yield from train_epoch(trainer, setup.steps_per_epoch, batches.take, setup.lr)
-        is_judged = rank in setup.judged(epoch)
-        _, accuracies = evaluate(
-            task, task.test, replica.outputs, int(is_judged), str(replica.x.device)
+        trained = yield from train_epoch(
+            trainer, setup.steps_per_epoch, batches.get_batch, setup.lr
         )
-        report = RankReport(
+        is_evaluated = rank in setup.get_evaluated_ranks(epoch)
+        _, accuracies = evaluate(
+            task, task.test, replica.outputs, int(is_evaluated), str(replica.x.device)
+        )
+        report = ReplicaEpochReport(
             rank,
             float(trained.loss),
-            accuracies[0] if is_judged else None,
+            accuracies[0] if is_evaluated else None,
             mixer.traffic.sent_bytes,
             mixer.traffic.waited_s,
             trained.seconds,

@@ -1,6 +1,6 @@
-"""Steps and epochs of one replica, or of all replicas of a simulation: the same code.
+"""The training step and epoch loop, shared by per-process replicas and the simulation.
 
-Shape letters: N replicas; P parameters; K parameter tensors; B examples of a batch; C classes.
+Shape letters: N replicas; P parameters; K parameter tensors; B batch size; C classes.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
 
-from mlscale.core.errors import WorkFailed
-from mlscale.decentral.exchange.flat import limit_norm
+from mlscale.core.errors import DivergenceError
+from mlscale.decentral.exchange.flat import clip_flat_grad_norm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
@@ -19,47 +19,43 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.decentral.algorithms.base import Algorithm
-    from mlscale.decentral.exchange.flat import Layout
+    from mlscale.decentral.exchange.flat import ParameterLayout
 
 
 class Replicas(Protocol):
-    """One replica, or all of them.
+    """A single replica, or all replicas of a simulation.
 
     Attributes:
-        layout: Where each parameter lies.
+        layout: The position of each parameter tensor in the flat vector.
         x: (P,) or (N, P) parameters.
         g: (P,) or (N, P) gradients.
-        parameters: What an optimizer is given.
+        parameters: The tensors to pass to the optimizer.
     """
 
-    layout: Layout
+    layout: ParameterLayout
     x: Tensor
     g: Tensor
     parameters: list[Tensor]
 
-    def compute(self, x_B: Tensor, y_B: Tensor) -> Tensor:
-        """Fill `g` with the gradients of a batch's loss and return the losses, (1,) or (N,)."""
+    def forward_backward(self, x_B: Tensor, y_B: Tensor) -> Tensor:
+        """Write the batch gradients to `g`, and return the losses, (1,) or (N,)."""
 
     def outputs(self, x_B: Tensor) -> Iterator[Tensor]:
-        """Yield each replica's outputs (B, C) for the same examples, as in evaluation."""
+        """Yield each replica's eval-mode outputs (B, C) for the same inputs."""
 
     def buffers(self) -> dict[str, Tensor]:
-        """Return what the models keep besides parameters."""
-
-
-class Diverged(WorkFailed):
-    """A loss is NaN or infinite."""
+        """Return the model buffers, such as batch norm statistics."""
 
 
 class Trainer:
-    """Takes steps.
+    """Runs training steps: forward and backward pass, optimizer step and gossip.
 
     Args:
-        replicas: The parameters, changed in place.
-        algorithm: Mixes them.
-        optimizer: Changes `replicas.parameters`; its learning rate is set before every step.
-        max_grad_norm: Norm that gradients are scaled down to, each replica's own or, where the
-            optimizer is given the mean of all, that; None to leave them.
+        replicas: Their parameters are updated in place.
+        algorithm: The decentralized algorithm that mixes the parameters.
+        optimizer: Updates `replicas.parameters`. Its learning rate is set before each step.
+        max_grad_norm: Clipping threshold for each replica's gradient, or for the averaged gradient
+            with all-reduce. None disables clipping.
     """
 
     def __init__(
@@ -74,51 +70,55 @@ class Trainer:
 
     @property
     def step_number(self) -> int:
-        """Steps taken so far."""
+        """The number of training steps taken so far."""
         return self.algorithm.step
 
-    def step(self, x_B: Tensor, y_B: Tensor, lr: float, *, measure: bool = False) -> Measured:
-        """Take one step.
+    def step(
+        self, x_B: Tensor, y_B: Tensor, lr: float, *, compute_norms: bool = False
+    ) -> StepOutput:
+        """Run one training step.
 
         Args:
-            x_B: (B, ...) inputs; (N, B, ...) for a simulation.
-            y_B: (B, ...) targets; (N, B, ...) for a simulation.
+            x_B: (B, ...) inputs, or (N, B, ...) in a simulation.
+            y_B: (B, ...) targets, or (N, B, ...) in a simulation.
             lr: The learning rate.
-            measure: Whether the norms before mixing are measured.
+            compute_norms: Whether to compute the tensor norms before gossip.
 
         Raises:
-            Diverged: A loss is NaN or infinite; the parameters are as before the step.
+            DivergenceError: A loss is NaN or infinite. The parameters are unchanged.
         """
         replicas, algorithm = self.replicas, self.algorithm
-        algorithm.before()
+        algorithm.before_forward()
         device = replicas.x.device
-        loss = replicas.compute(x_B.to(device), y_B.to(device))
+        loss = replicas.forward_backward(x_B.to(device), y_B.to(device))
         if not torch.isfinite(loss).all():
-            raise Diverged(
+            raise DivergenceError(
                 f"training diverged: the loss became {float(loss.max())} in step "
                 f"{algorithm.step:,}",
                 "try a lower --lr",
             )
-        largest, of_mean = self._max_grad_norm, algorithm.averages_gradients
+        max_norm, clips_average = self._max_grad_norm, algorithm.averages_gradients
         with torch.no_grad():
-            if largest is not None and not of_mean:
-                limit_norm(replicas.g, largest)
-            algorithm.gradient(replicas.g)
-            if largest is not None and of_mean:
-                limit_norm(replicas.g, largest)
-            algorithm.settle()
+            if max_norm is not None and not clips_average:
+                clip_flat_grad_norm(replicas.g, max_norm)
+            algorithm.transform_gradient(replicas.g)
+            if max_norm is not None and clips_average:
+                clip_flat_grad_norm(replicas.g, max_norm)
+            algorithm.before_step()
             for group in self._optimizer.param_groups:
                 group["lr"] = lr
             self._optimizer.step()
-            norms = replicas.layout.norms(replicas.x.detach()) if measure else None
-            algorithm.after(lr)
-        return Measured(loss, norms)
+            norms = replicas.layout.norms(replicas.x.detach()) if compute_norms else None
+            algorithm.after_step(lr)
+        return StepOutput(loss, norms)
 
-    def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return tensors and plain values that `load` needs, for a checkpoint."""
+    def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the tensors and JSON state of a checkpoint, for `load_state_dict`."""
         tensors = {"x": self.replicas.x.detach()}
-        tensors |= {f"algorithm/{name}": one for name, one in self.algorithm.tensors().items()}
-        tensors |= {f"buffers/{name}": one for name, one in self.replicas.buffers().items()}
+        tensors |= {
+            f"algorithm/{name}": tensor for name, tensor in self.algorithm.state_dict().items()
+        }
+        tensors |= {f"buffers/{name}": tensor for name, tensor in self.replicas.buffers().items()}
         scalars: dict[str, Any] = {}
         for index, state in self._optimizer.state_dict()["state"].items():
             for name, value in state.items():
@@ -128,47 +128,52 @@ class Trainer:
                     scalars[f"{index}/{name}"] = value
         return tensors, {"step": self.step_number, "optimizer": scalars}
 
-    def load(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
-        """Put back what `saved` gave."""
+    def load_state_dict(self, tensors: dict[str, Tensor], state: dict[str, Any]) -> None:
+        """Restore the replicas, algorithm and optimizer from the result of `state_dict`."""
         with torch.no_grad():
             self.replicas.x.copy_(tensors["x"])
-            for name, one in self.replicas.buffers().items():
-                one.copy_(tensors[f"buffers/{name}"])
-            own = _below("algorithm/", tensors)
-            self.algorithm.load(own, int(state["step"]))
-        document = self._optimizer.state_dict()
-        document["state"] = {}
-        for key, value in {**_below("optimizer/", tensors), **state["optimizer"]}.items():
+            for name, buffer in self.replicas.buffers().items():
+                buffer.copy_(tensors[f"buffers/{name}"])
+            algorithm_state = _select_by_prefix("algorithm/", tensors)
+            self.algorithm.load_state_dict(algorithm_state, int(state["step"]))
+        optimizer_state = self._optimizer.state_dict()
+        optimizer_state["state"] = {}
+        for key, value in {
+            **_select_by_prefix("optimizer/", tensors),
+            **state["optimizer"],
+        }.items():
             index, name = key.split("/", 1)
-            document["state"].setdefault(int(index), {})[name] = value
-        self._optimizer.load_state_dict(document)
+            optimizer_state["state"].setdefault(int(index), {})[name] = value
+        self._optimizer.load_state_dict(optimizer_state)
 
 
-class Measured(NamedTuple):
-    """What came of one step.
+class StepOutput(NamedTuple):
+    """The output of one training step.
 
     Attributes:
-        loss: (1,) or (N,) of the batch, before the step.
-        norms: (..., K) norms of each tensor between the optimizer's step and mixing, if measured.
+        loss: (1,) or (N,) batch loss before the update.
+        norms: (..., K) tensor norms between the optimizer step and gossip, if requested.
     """
 
     loss: Tensor
     norms: Tensor | None
 
 
-def _below(prefix: str, tensors: dict[str, Tensor]) -> dict[str, Any]:
+def _select_by_prefix(prefix: str, tensors: dict[str, Tensor]) -> dict[str, Any]:
     return {
-        name.removeprefix(prefix): one for name, one in tensors.items() if name.startswith(prefix)
+        name.removeprefix(prefix): tensor
+        for name, tensor in tensors.items()
+        if name.startswith(prefix)
     }
 
 
-class Epoch(NamedTuple):
-    """What came of an epoch.
+class EpochOutput(NamedTuple):
+    """The output of one training epoch.
 
     Attributes:
-        loss: (1,) or (N,) mean losses of the batches.
-        norms: (K,) or (N, K) norms of each tensor before the last mixing.
-        seconds: How long it took, evaluation apart.
+        loss: (1,) or (N,) mean batch loss.
+        norms: (K,) or (N, K) tensor norms before the last gossip round.
+        seconds: Duration, excluding evaluation.
     """
 
     loss: Tensor
@@ -179,32 +184,27 @@ class Epoch(NamedTuple):
 def train_epoch(
     trainer: Trainer,
     steps: int,
-    take: Callable[[int], tuple[Tensor, Tensor]],
+    get_batch: Callable[[int], tuple[Tensor, Tensor]],
     lr: Callable[[int], float],
-) -> Generator[int, None, Epoch]:
-    """Take the steps of an epoch, and yield after each how many there were in the training.
+) -> Generator[int, None, EpochOutput]:
+    """Train one epoch, yielding the global step count after each step.
 
     Args:
-        trainer: Takes them.
-        steps: How many.
-        take: The inputs and targets of a step of the epoch.
-        lr: The learning rate of a step of the training.
-
-    Returns:
-        What came of it.
+        trainer: Runs the steps.
+        steps: The number of steps.
+        get_batch: Returns the inputs and targets for a step within the epoch.
+        lr: Returns the learning rate for a global step.
 
     Raises:
-        Diverged: A loss is NaN or infinite.
+        DivergenceError: A loss is NaN or infinite.
     """
-    import torch
-
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     losses: list[Tensor] = []
     for step in range(steps):
-        x_B, y_B = take(step)
-        measured = trainer.step(x_B, y_B, lr(trainer.step_number), measure=step == steps - 1)
-        losses.append(measured.loss)
+        x_B, y_B = get_batch(step)
+        output = trainer.step(x_B, y_B, lr(trainer.step_number), compute_norms=step == steps - 1)
+        losses.append(output.loss)
         yield trainer.step_number
-    norms = measured.norms
-    assert norms is not None  # noqa: S101 - the last step measures
-    return Epoch(torch.stack(losses).mean(dim=0), norms, time.monotonic() - began_s)
+    norms = output.norms
+    assert norms is not None  # noqa: S101 - the last step computes them
+    return EpochOutput(torch.stack(losses).mean(dim=0), norms, time.monotonic() - start_s)

@@ -1,1 +1,1 @@
-"""`mlscale interlock plan`: how fast stages of a pipeline turn, before any training."""
+"""`mlscale interlock plan`: predict pipeline throughput before training."""

@@ -1,4 +1,4 @@
-"""`mlscale interlock plan`: the rhythm of every strategy, and what an ordinary pipeline needs."""
+"""`mlscale interlock plan`: simulate each strategy's throughput and its 1F1B break-even point."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.report.blocks import Column, Facts, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.results import Result
-from mlscale.interlock.config import name_of
-from mlscale.interlock.plan.simulation import one_f_one_b_from, simulate
+from mlscale.interlock.config import get_strategy_name
+from mlscale.interlock.plan.simulation import compute_1f1b_break_even, simulate
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -16,28 +16,28 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.interlock.config import PlanConfig
 
-WIDEST = 4
-"""Strategies between local and end to end that are listed."""
+MAX_PLANNED_REACH = 4
+"""The largest n of the n-wise strategies that are listed besides end-to-end."""
 
 
 def run(config: PlanConfig, run: Run) -> Result:
-    """Play batches through a pipeline for every strategy and number of micro-batches."""
+    """Simulate the pipeline for each strategy, stage count and number of micro-batches."""
     rows = []
     for stages in config.stages:
-        for reach in [*range(1, min(WIDEST, stages - 1) + 1), stages]:
-            for parts in config.micro_batches:
+        for reach in [*range(1, min(MAX_PLANNED_REACH, stages - 1) + 1), stages]:
+            for num_micro_batches in config.micro_batches:
                 timeline = simulate(
-                    stages, reach, num_parts=parts, head=config.head, hop=config.hop
+                    stages, reach, num_parts=num_micro_batches, head=config.head, hop=config.hop
                 )
                 rows.append(
                     {
                         "stages": stages,
-                        "strategy": name_of(reach, stages),
-                        "micro_batches": parts,
+                        "strategy": get_strategy_name(reach, stages),
+                        "micro_batches": num_micro_batches,
                         "period": timeline.period,
                         "speedup": 3 * stages / timeline.period,
                         "busy": sum(timeline.busy) / stages,
-                        "one_f_one_b_from": one_f_one_b_from(stages, reach, config.head)
+                        "one_f_one_b_from": compute_1f1b_break_even(stages, reach, config.head)
                         if 1 < reach < stages
                         else None,
                     }
@@ -45,35 +45,39 @@ def run(config: PlanConfig, run: Run) -> Result:
     result = Result(
         study=run.study,
         protocol={
-            "unit": "forward passes of a whole batch through a stage",
+            "unit": "one stage's forward pass of a full batch",
             "head": config.head,
             "hop": config.hop,
-            "speed-up": "over one worker that trains end to end, without a pipeline",
+            "speed-up": "relative to end-to-end training on one worker, without pipelining",
         },
         tables={"strategies": rows},
     )
     if run.path is not None:
         sections = (
-            Section("Strategies", (strategies_table(rows),)),
-            Section("Conditions", (Facts.of(result.protocol),)),
+            Section("Strategies", (build_plan_table(rows),)),
+            Section("Protocol", (Facts.of(result.protocol),)),
         )
-        write_page(run, report_on(run, result, title="Stages of a pipeline", sections=sections))
+        write_page(
+            run, report_on(run, result, title="Predicted pipeline throughput", sections=sections)
+        )
     return result
 
 
-def strategies_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
-    """Return a line for each strategy and number of micro-batches."""
+def build_plan_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
+    """Build the table with one row per strategy, stage count and number of micro-batches."""
     return SortableTable(
-        caption="Time for a batch, in forward passes of it through one stage. 1F1B, an ordinary "
-        "pipeline, is as fast from the last column's number of micro-batches on.",
+        caption=(
+            "Time per batch, in units of one stage's forward pass. The 1F1B break-even is the "
+            "number of micro-batches from which a standard 1F1B pipeline is at least as fast."
+        ),
         columns=(
             Column("stages", "number", 0, short="stages"),
             Column("strategy", short="strategy"),
             Column("micro-batches", "number", 0, short="micro-batches"),
-            Column("time", "number", 2, short="time"),
-            Column("speed-up", "number", 2, short="speed-up"),
-            Column("busy, %", "percent", 0, short="busy, %"),
-            Column("1F1B from", "number", 1, short="1F1B from"),
+            Column("time per batch", "number", 2, short="time"),
+            Column("speedup", "number", 2, short="speedup"),
+            Column("utilization (%)", "percent", 0, short="util. %"),
+            Column("1F1B break-even", "number", 1, short="1F1B break-even"),
         ),
         rows=tuple(tuple(row.values()) for row in rows),
     )

@@ -1,7 +1,7 @@
-"""A pipeline played through, event by event: who computes what when.
+"""A discrete-event simulation of a training pipeline.
 
-Time is counted in forward passes of a whole batch through one stage. A backward pass through a
-stage takes twice that, and a gradient that is only passed on half as long as that.
+The time unit is one stage's forward pass of a full batch. A backward pass with weight gradients
+takes two units, and one that only relays the input gradient takes one.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ import itertools
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from mlscale.interlock.routing import routes
-from mlscale.interlock.schedule import Task, Worker, first_task, follow_ups
+from mlscale.interlock.routing import compute_gradient_routes
+from mlscale.interlock.schedule import StageQueue, Task, first_task, iter_enabled_tasks
 
-FORWARD, PASSING, WHOLE = 1.0, 1.0, 2.0
-SAME = 1e-9
-"""Moments so close are one."""
-WARM_UP = 4
-"""Batches until the rhythm is steady."""
+FORWARD_TIME, INPUT_GRAD_TIME, FULL_BACKWARD_TIME = 1.0, 1.0, 2.0
+EVENT_TIME_TOLERANCE = 1e-9
+"""Events that are closer than this are simultaneous."""
+NUM_WARMUP_BATCHES = 4
+"""Number of batches until the pipeline reaches its steady state."""
 
 
-class Done(NamedTuple):
-    """A task that a stage has computed."""
+class ScheduledTask(NamedTuple):
+    """A task with its stage and its simulated start and end times."""
 
     stage: int
     begin: float
@@ -31,16 +31,16 @@ class Done(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Timeline:
-    """What was computed.
+class PipelineTimeline:
+    """The result of a pipeline simulation.
 
     Attributes:
-        done: In the order of their ends.
-        period: Time for a batch, once the rhythm is steady.
-        busy: Share of that time that each stage computes.
+        done: The executed tasks, sorted by end time.
+        period: The steady-state time per batch.
+        busy: Each stage's utilization, as a fraction of the period.
     """
 
-    done: tuple[Done, ...]
+    done: tuple[ScheduledTask, ...]
     period: float
     busy: tuple[float, ...]
 
@@ -53,103 +53,111 @@ def simulate(
     head: float = 0.3,
     hop: float = 0.0,
     num_batches: int = 12,
-) -> Timeline:
-    """Play some batches through a pipeline whose stages take what is ready.
+) -> PipelineTimeline:
+    """Simulate n-wise training in a pipeline whose stages run ready tasks by priority.
 
     Args:
         num_stages: K.
         reach: n.
-        num_parts: M.
-        head: Time that a head takes for a batch, forwards and backwards.
-        hop: Time from one stage to the next, for what one micro-batch sends.
-        num_batches: Of which the first ones are a warm-up.
+        num_parts: The number of micro-batches M.
+        head: The forward and backward time of an auxiliary head for a full batch.
+        hop: The transfer time of one micro-batch between adjacent stages.
+        num_batches: The number of simulated batches, including the warmup.
     """
-    pipeline = Pipeline(num_stages, reach, num_parts, head, hop)
+    pipeline = PipelineSimulator(num_stages, reach, num_parts, head, hop)
     for batch in range(num_batches):
         for part in range(num_parts):
-            pipeline.workers[0].offer(first_task(batch, part))
-    while pipeline.begin():
-        pipeline.go_on()
-    return _timeline(pipeline.done, num_stages, num_batches)
+            pipeline.workers[0].enqueue(first_task(batch, part))
+    while pipeline.start_ready_tasks():
+        pipeline.advance()
+    return _build_timeline(pipeline.done, num_stages, num_batches)
 
 
-class Pipeline:
-    """Stages, and what is under way; arguments are those of `simulate`.
+class PipelineSimulator:
+    """The stages and event queue of a pipeline simulation. See `simulate` for the arguments.
 
     Attributes:
-        done: What was begun so far.
+        done: The tasks that have been started.
     """
 
     def __init__(
         self, num_stages: int, reach: int, num_parts: int, head: float, hop: float
     ) -> None:
-        self._table = routes(num_stages, reach)
-        self.workers = [Worker(route) for route in self._table]
-        self._num_parts, self._hop = num_parts, hop
-        self._lengths = {"forward": FORWARD, "head": head, "pass": PASSING, "weights": WHOLE}
+        self._routes = compute_gradient_routes(num_stages, reach)
+        self.workers = [StageQueue(route) for route in self._routes]
+        self._num_micro_batches, self._transfer_time = num_parts, hop
+        self._durations = {
+            "forward": FORWARD_TIME,
+            "head": head,
+            "pass": INPUT_GRAD_TIME,
+            "weights": FULL_BACKWARD_TIME,
+        }
         self._now = 0.0
-        self._numbers = itertools.count()
+        self._sequence = itertools.count()
         self._events: list[tuple[float, int, int, Task, bool]] = []
-        """Time, order, stage, task, and whether it is over there or arrives."""
-        self.done: list[Done] = []
+        """Time, sequence number, stage, task, and whether the task finishes (True) or arrives."""
+        self.done: list[ScheduledTask] = []
 
-    def begin(self) -> bool:
-        """Let every free stage begin what is ready; return whether anything is under way."""
+    def start_ready_tasks(self) -> bool:
+        """Start a ready task on each idle stage, and return whether any event is pending."""
         for stage, worker in enumerate(self.workers):
             if worker.ready and not worker.is_busy:
                 task = heapq.heappop(worker.ready)
-                end = self._now + self._lengths[task.kind] / self._num_parts
+                end = self._now + self._durations[task.kind] / self._num_micro_batches
                 worker.is_busy = True
-                self.done.append(Done(stage, self._now, end, task))
+                self.done.append(ScheduledTask(stage, self._now, end, task))
                 self._push(end, stage, task, is_over=True)
         return bool(self._events)
 
     def _push(self, time: float, stage: int, task: Task, *, is_over: bool) -> None:
-        heapq.heappush(self._events, (time, next(self._numbers), stage, task, is_over))
+        heapq.heappush(self._events, (time, next(self._sequence), stage, task, is_over))
 
-    def go_on(self) -> None:
-        """Let all happen that does at the next moment."""
+    def advance(self) -> None:
+        """Advance to the next event time, and process all events at that time."""
         self._now = self._events[0][0]
-        while self._events and self._events[0][0] <= self._now + SAME:
+        while self._events and self._events[0][0] <= self._now + EVENT_TIME_TOLERANCE:
             _, _, stage, task, is_over = heapq.heappop(self._events)
             if is_over:
-                self._end(stage, task)
+                self._finish_task(stage, task)
             else:
-                self.workers[stage].offer(task)
+                self.workers[stage].enqueue(task)
 
-    def _end(self, stage: int, task: Task) -> None:
+    def _finish_task(self, stage: int, task: Task) -> None:
         worker = self.workers[stage]
         worker.is_busy = False
-        for other, follow_up in follow_ups(task, stage, self._table):
+        for other, follow_up in iter_enabled_tasks(task, stage, self._routes):
             if other == stage:
-                worker.offer(follow_up)
+                worker.enqueue(follow_up)
             else:
-                self._push(self._now + self._hop, other, follow_up, is_over=False)
-        if task.kind != "head" and task.loss == worker.route.follows:
-            worker.end_part(self._num_parts)
+                self._push(self._now + self._transfer_time, other, follow_up, is_over=False)
+        if task.kind != "head" and task.loss == worker.route.training_loss:
+            worker.finish_micro_batch(self._num_micro_batches)
 
 
-def _timeline(done: list[Done], num_stages: int, num_batches: int) -> Timeline:
+def _build_timeline(
+    done: list[ScheduledTask], num_stages: int, num_batches: int
+) -> PipelineTimeline:
     ends = [0.0] * num_batches
-    for one in done:
-        ends[one.task.batch] = max(ends[one.task.batch], one.end)
-    first = min(WARM_UP, num_batches - 2)
-    period = (ends[-1] - ends[first]) / (num_batches - 1 - first)
-    computed = [0.0] * num_stages
-    for one in done:
-        computed[one.stage] += (one.end - one.begin) / num_batches
-    done.sort(key=lambda one: one.end)
-    return Timeline(tuple(done), period, tuple(time / period for time in computed))
+    for entry in done:
+        ends[entry.task.batch] = max(ends[entry.task.batch], entry.end)
+    warmup = min(NUM_WARMUP_BATCHES, num_batches - 2)
+    period = (ends[-1] - ends[warmup]) / (num_batches - 1 - warmup)
+    busy_times = [0.0] * num_stages
+    for entry in done:
+        busy_times[entry.stage] += (entry.end - entry.begin) / num_batches
+    done.sort(key=lambda entry: entry.end)
+    return PipelineTimeline(tuple(done), period, tuple(time / period for time in busy_times))
 
 
-def one_f_one_b_from(num_stages: int, reach: int, head: float) -> float:
-    """Return from how many micro-batches on an ordinary 1F1B pipeline is as fast.
+def compute_1f1b_break_even(num_stages: int, reach: int, head: float) -> float:
+    """Return the number of micro-batches from which a 1F1B pipeline is at least as fast.
 
-    3 (K - 1) / (n - 1 + A): where its period of 3 (M + K - 1) / M falls below n + 2 + A.
+    With head time A, the 1F1B period 3 (M + K - 1) / M falls below n + 2 + A at M = 3 (K - 1) / (n
+    - 1 + A).
     """
     return 3 * (num_stages - 1) / (reach - 1 + head)
 
 
 def pipeline_period(num_stages: int, num_parts: int) -> float:
-    """Return the period of GPipe and 1F1B."""
+    """Return the time per batch of GPipe and 1F1B, 3 (M + K - 1) / M."""
     return 3 * (num_parts + num_stages - 1) / num_parts

@@ -1,1 +1,1 @@
-"""`mlscale interlock train`: a core task learned by the stages of a pipeline."""
+"""`mlscale interlock train`: pipeline-parallel training with interlocking backpropagation."""

@@ -1,4 +1,4 @@
-"""GPipe and 1F1B as torch has them: ordinary pipelines, which wait for the last loss."""
+"""The GPipe and 1F1B baselines from torch.distributed.pipelining (end-to-end backpropagation)."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
 
     from mlscale.interlock.training.learner import Learner, Pipeline
 
-SCHEDULES = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}
+BASELINE_SCHEDULES = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}
 
 
-class OrdinaryPipeline:
-    """A stage of an ordinary pipeline.
+class BaselinePipelineStage:
+    """Trains one stage with PyTorch's GPipe or 1F1B schedule.
 
     Args:
-        pipeline: What all stages have in common.
-        learner: The own stage.
-        examples: Of a micro-batch's inputs and outputs. Left to find out their shapes, torch would
-            take a forward pass more, which the statistics of batch norm count.
+        pipeline: The task and the split points.
+        learner: This process's stage.
+        examples: Example input and output of the stage for one micro-batch. Without them, PyTorch
+            infers the shapes with an extra forward pass, which updates batch norm statistics.
     """
 
     def __init__(
@@ -37,8 +37,8 @@ class OrdinaryPipeline:
     ) -> None:
         config, stage = pipeline.config, learner.stage
         self._pipeline, self._learner = pipeline, learner
-        inputs, outputs = (one.detach().clone() for one in examples)
-        part = PipelineStage(
+        inputs, outputs = (example.detach().clone() for example in examples)
+        pipeline_stage = PipelineStage(
             stage.body,
             stage.number,
             config.stages,
@@ -46,17 +46,17 @@ class OrdinaryPipeline:
             input_args=inputs.requires_grad_(stage.number > 0),
             output_args=outputs.requires_grad_(),
         )
-        self._schedule = SCHEDULES[config.strategy](
-            part, n_microbatches=config.micro_batches, loss_fn=pipeline.task.loss
+        self._schedule = BASELINE_SCHEDULES[config.strategy](
+            pipeline_stage, n_microbatches=config.micro_batches, loss_fn=pipeline.task.loss
         )
 
     def train(self, epoch: int) -> Iterator[dict[str, Any] | None]:
-        """Train for an epoch; yield None after each batch, and a report at the end."""
-        began_s, own = time.perf_counter(), []
+        """Train one epoch, yielding None after each batch and a report at the end."""
+        start_s, batch_losses = time.perf_counter(), []
         stage = self._learner.stage
         for batch in range(self._pipeline.num_batches):
             losses: list[Tensor] = []
-            inputs, targets = self._batch(epoch, batch)
+            inputs, targets = self._get_batch(epoch, batch)
             if stage.number == 0:
                 self._schedule.step(inputs)
             elif stage.route.is_last:
@@ -64,19 +64,19 @@ class OrdinaryPipeline:
             else:
                 self._schedule.step()
             stage.losses = [loss.detach() for loss in losses]
-            own.append(self._learner.step(epoch, batch))
+            batch_losses.append(self._learner.step(epoch, batch))
             yield None
         yield {
-            "loss": sum(own) / len(own) if stage.route.is_last else None,
-            "seconds": time.perf_counter() - began_s,
+            "loss": sum(batch_losses) / len(batch_losses) if stage.route.is_last else None,
+            "seconds": time.perf_counter() - start_s,
             "busy": None,
             "bytes_sent": None,
         }
 
-    def _batch(self, epoch: int, batch: int) -> tuple[Tensor, Tensor]:
-        parts = [
-            self._learner.examples(epoch, batch, part)
-            for part in range(self._pipeline.config.micro_batches)
+    def _get_batch(self, epoch: int, batch: int) -> tuple[Tensor, Tensor]:
+        micro_batches = [
+            self._learner.examples(epoch, batch, index)
+            for index in range(self._pipeline.config.micro_batches)
         ]
-        inputs, targets = zip(*parts, strict=True)
+        inputs, targets = zip(*micro_batches, strict=True)
         return torch.cat(inputs), torch.cat(targets)

@@ -1,11 +1,14 @@
-"""A stage in training: its data, its learning rate and its checkpoints, whoever drives it."""
+"""The data, learning rate schedule and checkpoints of a pipeline stage, for all engines."""
 
 from __future__ import annotations
 
 import math
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
+import numpy as np
+import torch
+
+from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.seeding import derive_seed
 from mlscale.core.tasks.registry import make_task
@@ -13,8 +16,13 @@ from mlscale.core.training.optimizers import restore, stored
 from mlscale.core.training.order import Order
 from mlscale.core.training.schedules import rise_and_fall
 from mlscale.interlock.config import reach_of
-from mlscale.interlock.cut import cut, layers_of, make_head, stages_of
-from mlscale.interlock.routing import routes
+from mlscale.interlock.partition import (
+    build_auxiliary_head,
+    choose_split_points,
+    get_sequential_layers,
+    split_into_stages,
+)
+from mlscale.interlock.routing import compute_gradient_routes
 from mlscale.interlock.stage import Stage
 
 if TYPE_CHECKING:
@@ -26,159 +34,164 @@ if TYPE_CHECKING:
 
     from mlscale.core.tasks.base import Task
     from mlscale.interlock.config import TrainConfig
-    from mlscale.interlock.routing import Route
+    from mlscale.interlock.routing import GradientRoute
 
-BUFFER = "buffer"
+BUFFER_KEY_PREFIX = "buffer"
+STAGE_DIR_PREFIX = "stage-"
 
 
 class Pipeline(NamedTuple):
-    """What all stages have in common.
+    """The configuration, task and split points that all pipeline stages share.
 
     Attributes:
-        config: The settings.
-        task: What is learned.
-        places: After how many layers each stage but the last ends.
+        split_points: For each stage but the last, the number of layers up to its end.
     """
 
     config: TrainConfig
     task: Task
-    places: tuple[int, ...]
+    split_points: tuple[int, ...]
 
     @property
     def num_batches(self) -> int:
-        """Of an epoch; what is left at its end is dropped."""
+        """The number of batches per epoch. An incomplete last batch is dropped."""
         return len(self.task.train) // self.config.batch
 
-    def table(self, epoch: int) -> tuple[Route, ...]:
-        """Return what each stage does in an epoch."""
+    def get_routes(self, epoch: int) -> tuple[GradientRoute, ...]:
+        """Return each stage's gradient route for the strategy of an epoch."""
         config = self.config
-        is_late = config.finish is not None and epoch >= config.finish_at * config.epochs
-        strategy = config.finish if is_late and config.finish else config.strategy
-        return routes(config.stages, reach_of(strategy, config.stages))
+        is_finishing = config.finish is not None and epoch >= config.finish_at * config.epochs
+        strategy = config.finish if is_finishing and config.finish else config.strategy
+        return compute_gradient_routes(config.stages, reach_of(strategy, config.stages))
 
-    def network(self) -> tuple[nn.Module, list[nn.Module]]:
-        """Return the network with its first weights, and the parts of it that stages have."""
+    def build_network(self) -> tuple[nn.Module, list[nn.Module]]:
+        """Build the initialized network, and return it with each stage's slice of it."""
         model = self.task.make_model(self.config.seed)
-        return model, stages_of(layers_of(model), self.places)
+        return model, split_into_stages(get_sequential_layers(model), self.split_points)
 
 
-def make_pipeline(config: TrainConfig, places: Sequence[int] = ()) -> Pipeline:
-    """Return what all stages have in common.
+def make_pipeline(config: TrainConfig, split_points: Sequence[int] = ()) -> Pipeline:
+    """Load the task and choose the split points of the pipeline.
 
     Args:
-        config: The settings.
-        places: Where an earlier process has cut; timing might cut elsewhere now.
+        config: The training configuration.
+        split_points: Split points of an earlier process. They are reused because balancing by time
+            is not
+            deterministic.
 
     Raises:
-        UserError: The task's data cannot be had, or its network not be cut so.
+        UserError: The data is unavailable, or the network cannot be split as requested.
     """
-    import numpy as np
-
     task = make_task(
         config.task, data_dir=config.data_dir, max_train=config.max_train, seed=config.seed
     )
     if len(task.train) < config.batch:
         raise UserError(
-            f"{config.task} has {len(task.train)} training examples, fewer than a batch",
-            f"use --batch {len(task.train)} or smaller",
+            f"{config.task} has {len(task.train)} training examples, fewer than the batch size",
+            f"use --batch-size {len(task.train)} or smaller",
         )
-    layers = layers_of(task.make_model(config.seed))
+    layers = get_sequential_layers(task.make_model(config.seed))
     example, _ = task.train.take(np.arange(config.batch // config.micro_batches))
-    chosen = cut(layers, config.stages, example, places or config.cut, config.balance)
-    return Pipeline(config, task, chosen)
+    chosen_points = choose_split_points(
+        layers, config.stages, example, split_points or config.cut, config.balance
+    )
+    return Pipeline(config, task, chosen_points)
 
 
 class Learner:
-    """A stage that learns.
+    """Owns one pipeline stage with its optimizer, data order and checkpoints.
 
     Args:
-        pipeline: What all stages have in common.
-        number: Of the stage, from 0.
-        folder: For its checkpoints; None for none.
-        device: Where it computes.
+        pipeline: The task and the split points.
+        number: The zero-based stage index.
+        folder: The stage's checkpoint directory, or None to disable checkpoints.
+        device: The compute device.
     """
 
     def __init__(
-        self, pipeline: Pipeline, number: int, folder: Path | None, device: str = "cpu"
+        self, pipeline: Pipeline, stage_index: int, checkpoint_dir: Path | None, device: str = "cpu"
     ) -> None:
-        import torch
-
         config, task = pipeline.config, pipeline.task
-        self._pipeline, self._folder, self.device = pipeline, folder, device
+        self._pipeline, self._checkpoint_dir, self.device = pipeline, checkpoint_dir, device
         self._order = Order(len(task.train), config.seed)
-        _, bodies = pipeline.network()
-        # Heads of both strategies, if there are two
-        tables = [pipeline.table(epoch)[number] for epoch in (0, config.epochs - 1)]
+        _, bodies = pipeline.build_network()
+        # With --finish, the stage needs an auxiliary head if either strategy uses one.
+        stage_routes = [pipeline.get_routes(epoch)[stage_index] for epoch in (0, config.epochs - 1)]
         head = None
-        if any(route.has_head for route in tables):
+        if any(route.has_head for route in stage_routes):
             hidden, _ = task.train.take(self._order.take(0, 2))
             with torch.no_grad(), torch.random.fork_rng(devices=[]):
-                torch.manual_seed(derive_seed(config.seed, "head", number))
-                for body in bodies[: number + 1]:
+                torch.manual_seed(derive_seed(config.seed, "head", stage_index))
+                for body in bodies[: stage_index + 1]:
                     hidden = body.eval()(hidden)
-                head = make_head(hidden, task.num_classes, config.head_layers).to(device)
-        body = bodies[number].train().to(device)
+                head = build_auxiliary_head(hidden, task.num_classes, config.head_layers).to(device)
+        body = bodies[stage_index].train().to(device)
         self._modules = {"body": body} | ({} if head is None else {"head": head})
         self.parameters = {
-            f"{part}.{name}": one
-            for part, module in self._modules.items()
-            for name, one in module.named_parameters()
+            f"{prefix}.{name}": param
+            for prefix, module in self._modules.items()
+            for name, param in module.named_parameters()
         }
         self._optimizer = _make_optimizer(config, list(self.parameters.values()))
         self.stage = Stage(
-            number, tables[0], body, head, task.loss, config.micro_batches, self._optimizer
+            stage_index,
+            stage_routes[0],
+            body,
+            head,
+            task.loss,
+            config.micro_batches,
+            self._optimizer,
         )
 
     def begin_epoch(self, epoch: int) -> None:
-        """Follow the strategy of an epoch."""
-        self.stage.route = self._pipeline.table(epoch)[self.stage.number]
+        """Switch the stage to the gradient route of an epoch."""
+        self.stage.route = self._pipeline.get_routes(epoch)[self.stage.number]
 
-    def examples(self, epoch: int, batch: int, part: int) -> tuple[Tensor, Tensor]:
-        """Return a micro-batch, the same in every stage."""
-        import torch
-
+    def examples(self, epoch: int, batch: int, micro_batch: int) -> tuple[Tensor, Tensor]:
+        """Return the inputs and targets of a micro-batch, which are identical on all stages."""
         config, task = self._pipeline.config, self._pipeline.task
         size = config.batch // config.micro_batches
-        begin = epoch * len(task.train) + batch * config.batch + part * size
-        x_B, y_B = task.train.take(self._order.take(begin, size))
-        rng = torch.Generator().manual_seed(derive_seed(config.seed, "augment", begin))
+        offset = epoch * len(task.train) + batch * config.batch + micro_batch * size
+        x_B, y_B = task.train.take(self._order.take(offset, size))
+        rng = torch.Generator().manual_seed(derive_seed(config.seed, "augment", offset))
         return task.augment(x_B, rng).to(self.device), y_B.to(self.device)
 
     def step(self, epoch: int, batch: int) -> float:
-        """Change the weights at the schedule's learning rate, and return the own mean loss.
+        """Take an optimizer step at the scheduled learning rate, and return the stage's mean loss.
 
         Raises:
-            WorkFailed: That loss is no finite number.
+            WorkFailed: The loss is NaN or infinite.
         """
-        config, num = self._pipeline.config, self._pipeline.num_batches
-        share = (epoch * num + batch + 0.5) / (config.epochs * num)
-        lr = config.lr * rise_and_fall(share, warmup=config.warmup, fall=config.schedule)
+        config, num_batches = self._pipeline.config, self._pipeline.num_batches
+        progress = (epoch * num_batches + batch + 0.5) / (config.epochs * num_batches)
+        lr = config.lr * rise_and_fall(progress, warmup=config.warmup, fall=config.schedule)
         for group in self._optimizer.param_groups:
             group["lr"] = lr
         loss = self.stage.step()
         if self.stage.route.has_loss and not math.isfinite(loss):
-            raise WorkFailed("its loss is no finite number any more", "try a lower --lr")
+            raise WorkFailed("training diverged: the loss is NaN or infinite", "try a lower --lr")
         return loss
 
     def save(self, epochs: int) -> None:
-        """Write a checkpoint after so many epochs."""
-        if self._folder is not None:
+        """Save the stage's checkpoint after the given number of epochs."""
+        if self._checkpoint_dir is not None:
             tensors = stored(self.parameters, self._optimizer)
-            save_checkpoint(self._folder, epochs, tensors | self._buffers(), {"epochs": epochs})
+            save_checkpoint(
+                self._checkpoint_dir, epochs, tensors | self._named_buffers(), {"epochs": epochs}
+            )
 
     def load(self, epochs: int) -> None:
-        """Put back the checkpoint after so many epochs."""
-        if self._folder is not None:
-            tensors, _ = load_checkpoint(self._folder, epochs)
+        """Load the stage's checkpoint after the given number of epochs."""
+        if self._checkpoint_dir is not None:
+            tensors, _ = load_checkpoint(self._checkpoint_dir, epochs)
             restore(self.parameters, self._optimizer, tensors)
-            for name, one in self._buffers().items():
-                one.copy_(tensors[name])
+            for name, buffer in self._named_buffers().items():
+                buffer.copy_(tensors[name])
 
-    def _buffers(self) -> dict[str, Any]:
+    def _named_buffers(self) -> dict[str, Any]:
         return {
-            f"{BUFFER}/{part}.{name}": one
-            for part, module in self._modules.items()
-            for name, one in module.named_buffers()
+            f"{BUFFER_KEY_PREFIX}/{prefix}.{name}": buffer
+            for prefix, module in self._modules.items()
+            for name, buffer in module.named_buffers()
         }
 
 
@@ -190,14 +203,6 @@ def _make_optimizer(config: TrainConfig, parameters: list[Any]) -> Optimizer:
     return eager.SGD(parameters, lr=config.lr, momentum=0.9, weight_decay=config.weight_decay)
 
 
-def stage_folder(checkpoints: Path, number: int) -> Path:
-    """Return where a stage's checkpoints are."""
-    return checkpoints / f"stage-{number}"
-
-
-def last_common(checkpoints: Path, num_stages: int, logged: int) -> int:
-    """Return after how many epochs there is a checkpoint of every stage, at most those logged."""
-    common = set(range(1, logged + 1))
-    for number in range(num_stages):
-        common &= set(checkpoint_steps(stage_folder(checkpoints, number)))
-    return max(common, default=0)
+def get_stage_checkpoint_dir(checkpoints: Path, stage_index: int) -> Path:
+    """Return the checkpoint directory of a pipeline stage."""
+    return checkpoints / f"{STAGE_DIR_PREFIX}{stage_index}"

@@ -1,4 +1,4 @@
-"""The page of a training run: its curves, and who computed what when."""
+"""The HTML report of `interlock train`: learning curves and the pipeline timeline."""
 
 from __future__ import annotations
 
@@ -20,79 +20,82 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
 
-KINDS = {
-    "forward": "forward pass",
-    "head": "own head",
-    "pass": "gradient passed on",
-    "weights": "backward pass",
+TASK_LABELS = {
+    "forward": "Forward pass",
+    "head": "Auxiliary head",
+    "pass": "Backward pass (input gradient only)",
+    "weights": "Backward pass (weight gradients)",
 }
-FIRST = ("accuracy", "test_loss", "loss", "busy")
+LEADING_CURVES = ("accuracy", "test_loss", "loss", "busy")
 
-Span = tuple[str, float, float]
-"""Kind of task, begin and end in seconds."""
+TraceSpan = tuple[str, float, float]
+"""Task kind, start time and end time in seconds."""
 
 
 def write_report(run: Run, result: Result, traces: Path) -> None:
-    """Write `report.html` into the run's directory.
+    """Write `report.html` to the run directory.
 
-    Args:
-        run: Has the records.
-        result: Of the run.
-        traces: Folder with what each stage computed last; empty where all trained in one process.
+    `traces` is the directory of the stages' timeline traces. It is empty with `--engine one`.
     """
     if run.path is None:
         return
     sections = []
-    curves = curves_of(run.records, "epoch", first=FIRST)
+    curves = curves_of(run.records, "epoch", first=LEADING_CURVES)
     if curves:
-        sections.append(Section("Curves", (curves_block(run, curves, "epoch"),)))
+        sections.append(Section("Learning curves", (curves_block(run, curves, "epoch"),)))
     stages = read_traces(traces)
-    if any(stages):  # torch's own pipelines do not say
+    if any(stages):  # GPipe and 1F1B record no traces
         svg = draw(
             run,
             "timeline",
-            lambda figure: paint(figure, stages),
+            lambda figure: plot_timeline(figure, stages),
             height_in=0.9 + 0.35 * len(stages),
         )
-        caption = "The last batches of the last epoch, as measured."
-        block = FigureBlock(svg=svg, caption=caption, alt="What each stage computed when")
-        sections.append(Section("Who computed what when", (block,)))
-    sections.append(Section("Conditions", (Facts.of(result.protocol),)))
+        caption = "Measured task times of each stage in the last batches of the last epoch."
+        block = FigureBlock(
+            svg=svg,
+            caption=caption,
+            alt="Timeline of forward and backward passes by pipeline stage",
+        )
+        sections.append(Section("Pipeline timeline", (block,)))
+    sections.append(Section("Protocol", (Facts.of(result.protocol),)))
     cards = tuple(
         Card(name=name.replace("_", " "), value=headline(metric.value), unit=metric.unit)
         for name, metric in result.metrics.items()
     )
-    title = f"{result.protocol['task']} in {len(result.protocol['layers_in_stages'])} stages"
+    title = (
+        f"{result.protocol['task']} with {len(result.protocol['layers_in_stages'])} pipeline stages"
+    )
     write_page(run, report_on(run, result, title=title, cards=cards, sections=tuple(sections)))
 
 
-def read_traces(folder: Path) -> list[list[Span]]:
-    """Return what each stage computed last, in the order of stages."""
-    files = sorted(folder.glob("*.json"), key=lambda file: int(file.stem))
+def read_traces(directory: Path) -> list[list[TraceSpan]]:
+    """Read the stages' timeline traces, in stage order."""
+    files = sorted(directory.glob("*.json"), key=lambda file: int(file.stem))
     return [[tuple(span) for span in json.loads(file.read_text("utf-8"))] for file in files]
 
 
-def paint(figure: Figure, stages: Sequence[Sequence[Span]]) -> None:
-    """Paint a row for each stage, a bar for each task."""
+def plot_timeline(figure: Figure, stages: Sequence[Sequence[TraceSpan]]) -> None:
+    """Plot the pipeline timeline with one row per stage and one bar per task."""
     axes = figure.add_subplot()
-    begin = min(span[1] for stage in stages for span in stage)
-    colors: Mapping[str, Any] = dict(zip(KINDS, PALETTE, strict=False))
+    origin_s = min(span[1] for stage in stages for span in stage)
+    colors: Mapping[str, Any] = dict(zip(TASK_LABELS, PALETTE, strict=False))
     handles: dict[str, Any] = {}
     for row, stage in enumerate(stages):
         for kind, color in colors.items():
-            spans = [(span[1] - begin, span[2] - span[1]) for span in stage if span[0] == kind]
+            spans = [(span[1] - origin_s, span[2] - span[1]) for span in stage if span[0] == kind]
             bars = axes.broken_barh(
                 [(1e3 * start, 1e3 * length) for start, length in spans],
                 (row - 0.4, 0.8),
                 facecolors=color,
                 edgecolors="white",
                 linewidth=0.4,
-                label=KINDS[kind],
+                label=TASK_LABELS[kind],
             )
             if spans:
                 handles.setdefault(kind, bars)
-    axes.set_yticks(range(len(stages)), [f"stage {row + 1}" for row in range(len(stages))])
+    axes.set_yticks(range(len(stages)), [f"Stage {row + 1}" for row in range(len(stages))])
     axes.invert_yaxis()
     axes.grid(visible=False, axis="y")
-    axes.set_xlabel("milliseconds")
+    axes.set_xlabel("Time (ms)")
     add_legend(figure, list(handles.values()))

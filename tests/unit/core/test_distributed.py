@@ -13,11 +13,11 @@ from mlscale.core.distributed import (
     LateRankError,
     LostRankError,
     RankMonitor,
-    backend_for,
+    get_backend,
     join_world,
 )
 from mlscale.core.distributed import monitor as distributed
-from mlscale.core.distributed.monitor import KEY
+from mlscale.core.distributed.monitor import REPORT_KEY_PREFIX
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World
 
@@ -30,10 +30,10 @@ WAITED = {"begun": 7, "has_waited": True}
 @pytest.fixture
 def store(monkeypatch: pytest.MonkeyPatch) -> dist.HashStore:
     made = dist.HashStore()
-    monkeypatch.setattr(distributed, "_store", lambda: made)
-    monkeypatch.setattr(distributed, "_report_prefix", KEY)
-    monkeypatch.setattr(distributed, "GRACE_S", 0.0)
-    monkeypatch.setattr(distributed, "CLOSED_GRACE_S", 0.0)
+    monkeypatch.setattr(distributed, "_get_default_store", lambda: made)
+    monkeypatch.setattr(distributed, "_report_prefix", REPORT_KEY_PREFIX)
+    monkeypatch.setattr(distributed, "REPORT_GRACE_S", 0.0)
+    monkeypatch.setattr(distributed, "CLOSED_CONNECTION_GRACE_S", 0.0)
     return made
 
 
@@ -60,13 +60,13 @@ def test_who_is_missing(
     store: dist.HashStore,
 ) -> None:
     for rank, word in words.items():
-        store.set(f"{KEY}/{rank}", json.dumps(word))
+        store.set(f"{REPORT_KEY_PREFIX}/{rank}", json.dumps(word))
     monitor = RankMonitor(0, 4)
-    monitor.begun, monitor.late_hint = 7, "wait longer"
+    monitor.begun, monitor.timeout_hint = 7, "wait longer"
     found = monitor.missing(error, peer)
     assert (type(found), found.rank) == expected  # type: ignore[attr-defined]
     assert found.hint == ("wait longer" if expected[0] is LATE else None)
-    assert store.check([f"{KEY}/0"])  # for who misses this one next
+    assert store.check([f"{REPORT_KEY_PREFIX}/0"])  # for who misses this one next
 
 
 def test_without_a_store_a_timeout_is_still_no_loss() -> None:
@@ -102,5 +102,5 @@ def test_a_port_in_use_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_backend_for_each_device() -> None:
-    assert backend_for("cpu") == "gloo"
-    assert backend_for("cuda:1") == "cpu:gloo,cuda:nccl"
+    assert get_backend("cpu") == "gloo"
+    assert get_backend("cuda:1") == "cpu:gloo,cuda:nccl"

@@ -11,9 +11,9 @@ from mlscale.core.config import Seeded
 from mlscale.core.distributed import LostRankError, Session, launch, network, session
 from mlscale.core.distributed.agreement import check_launches, describe_launch
 from mlscale.core.distributed.store import BoundedStore, StoreUnreachableError
+from mlscale.core.distributed.training import explain_failures, find_shared_checkpoint_dir
 from mlscale.core.errors import Interrupted, MlscaleError, UserError, WorkFailed
 from mlscale.core.runs import Run
-from mlscale.core.shared_run import explain_failures, shared_checkpoints
 from mlscale.core.torchrun import World
 
 
@@ -131,7 +131,9 @@ def test_shared_checkpoints_need_the_token(tmp_path, monkeypatch):
     runs = [Run("study", Seeded(), tmp_path), Run("study", Seeded())]
 
     def find(*, resumes):
-        return run_ranks(lambda own, rank: shared_checkpoints(runs[rank], own, resumes=resumes))
+        return run_ranks(
+            lambda own, rank: find_shared_checkpoint_dir(runs[rank], own, resumes=resumes)
+        )
 
     assert find(resumes=True) == [tmp_path.resolve() / "checkpoints"] * 2
     visible = iter([True, False] * 2)

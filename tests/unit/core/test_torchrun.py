@@ -2,7 +2,7 @@
 
 import pytest
 
-from mlscale.core.torchrun import World, follows, torchrun_size, torchrun_world
+from mlscale.core.torchrun import World, follows, get_torchrun_world_size, torchrun_world
 
 VARIABLES = {
     "TORCHELASTIC_RUN_ID": "none",
@@ -17,7 +17,7 @@ def test_a_process_of_torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in VARIABLES.items():
         monkeypatch.setenv(name, value)
     assert torchrun_world() == World(rank=5, size=8, local_rank=1, local_size=4)
-    assert torchrun_size() == 8
+    assert get_torchrun_world_size() == 8
     assert follows() == 5
 
 
@@ -26,5 +26,5 @@ def test_a_process_on_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, value)
     monkeypatch.delenv("TORCHELASTIC_RUN_ID")  # clusters set the others by themselves
     assert torchrun_world() is None
-    assert torchrun_size() is None
+    assert get_torchrun_world_size() is None
     assert follows() == 0

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.overlap import Bucket, OverlappedGossip, buckets_of
+from mlscale.decentral.overlap import OverlappedGossip, ParameterBucket, assign_buckets
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -43,17 +43,17 @@ class Model(nn.Module):
 
 
 def test_buckets_run_from_the_last_tensor_to_the_first() -> None:
-    assert buckets_of([4, 2, 3, 1], 4) == [
-        Bucket(range(2, 4), slice(6, 10)),
-        Bucket(range(1, 2), slice(4, 6)),
-        Bucket(range(1), slice(0, 4)),
+    assert assign_buckets([4, 2, 3, 1], 4) == [
+        ParameterBucket(range(2, 4), slice(6, 10)),
+        ParameterBucket(range(1, 2), slice(4, 6)),
+        ParameterBucket(range(1), slice(0, 4)),
     ]
-    assert buckets_of([4, 2, 9], 4) == [  # one that is too large is alone
-        Bucket(range(2, 3), slice(6, 15)),
-        Bucket(range(1, 2), slice(4, 6)),
-        Bucket(range(1), slice(0, 4)),
+    assert assign_buckets([4, 2, 9], 4) == [  # one that is too large is alone
+        ParameterBucket(range(2, 3), slice(6, 15)),
+        ParameterBucket(range(1, 2), slice(4, 6)),
+        ParameterBucket(range(1), slice(0, 4)),
     ]
-    assert buckets_of([4, 2], 100) == [Bucket(range(2), slice(0, 6))]
+    assert assign_buckets([4, 2], 100) == [ParameterBucket(range(2), slice(0, 6))]
 
 
 @pytest.mark.parametrize("bucket_bytes", [1, 64, 10**6])

@@ -6,7 +6,7 @@ from torch import nn
 
 from mlscale.interlock.bench.costs import Kept, Recomputed, one_f_one_b, play
 from mlscale.interlock.plan.simulation import simulate
-from mlscale.interlock.routing import routes
+from mlscale.interlock.routing import compute_gradient_routes
 from mlscale.interlock.stage import Stage
 
 FLOAT = 4
@@ -29,7 +29,7 @@ def make_stages(reach: int, width: int = 6) -> list[Stage]:
 
     return [
         Stage(k, route, nn.Sequential(nn.Linear(width, width), nn.Sigmoid()), None, loss, 4)
-        for k, route in enumerate(routes(4, reach))
+        for k, route in enumerate(compute_gradient_routes(4, reach))
     ]
 
 

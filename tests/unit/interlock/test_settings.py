@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.interlock.config import TrainConfig, tiny
+from mlscale.interlock.config import TrainConfig, make_tiny_config
 from mlscale.interlock.training.learner import make_pipeline
 
 
@@ -29,11 +29,11 @@ from mlscale.interlock.training.learner import make_pipeline
 )
 def test_mistakes_are_named(settings: dict[str, Any], named: str) -> None:
     with pytest.raises(UserError, match=named):
-        make_pipeline(dataclasses.replace(tiny(), **settings))
+        make_pipeline(dataclasses.replace(make_tiny_config(), **settings))
 
 
 def test_the_same_seed_cuts_and_begins_the_same() -> None:
     first, second = (make_pipeline(TrainConfig(max_train=100)) for _ in range(2))
-    assert first.places == second.places
-    weights = [next(one.network()[0].parameters()).sum().item() for one in (first, second)]
+    assert first.split_points == second.split_points
+    weights = [next(one.build_network()[0].parameters()).sum().item() for one in (first, second)]
     assert weights[0] == weights[1]

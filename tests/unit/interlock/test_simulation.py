@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from mlscale.interlock.plan.simulation import one_f_one_b_from, pipeline_period, simulate
+from mlscale.interlock.plan.simulation import compute_1f1b_break_even, pipeline_period, simulate
 
 PERIODS = {  # of 8 stages, a head taking 0.3: by reach, for 1, 2, 4 and 8 micro-batches
     1: (3.3, 3.3, 3.3, 3.3),
@@ -38,7 +38,7 @@ def test_end_to_end_is_an_ordinary_pipeline() -> None:
         assert simulate(4, 4, num_parts=parts).period == pytest.approx(pipeline_period(4, parts))
     # 3 K over the period is K M / (M + K - 1)
     assert 3 * 4 / pipeline_period(4, 8) == pytest.approx(2.91, abs=0.01)
-    assert one_f_one_b_from(4, 2, 0.3) == pytest.approx(6.9, abs=0.05)
+    assert compute_1f1b_break_even(4, 2, 0.3) == pytest.approx(6.9, abs=0.05)
 
 
 def test_stages_compute_one_thing_at_a_time_and_what_is_there() -> None:

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.interlock.routing import routes
+from mlscale.interlock.routing import compute_gradient_routes
 from mlscale.interlock.stage import Stage, take_gradients
 
 
@@ -41,7 +41,7 @@ def test_four_numbers_by_hand(reach: int, expected: tuple[float, ...]) -> None:
     stages = [
         Stage(k, route, Times(weight), head if route.has_head else None, half_square, 1)
         for k, (route, weight, head) in enumerate(
-            zip(routes(4, reach), (2.0, -1.0, 0.5, 3.0), heads, strict=True)
+            zip(compute_gradient_routes(4, reach), (2.0, -1.0, 0.5, 3.0), heads, strict=True)
         )
     ]
     take_gradients(stages, [(torch.ones(1), torch.ones(1))])
@@ -53,19 +53,19 @@ def test_four_numbers_by_hand(reach: int, expected: tuple[float, ...]) -> None:
 
 
 def test_routes_of_five_stages() -> None:
-    pairwise = routes(5, 2)
-    assert [one.follows for one in pairwise] == [1, 2, 3, 4, 4]
-    assert [one.passes for one in pairwise] == [(), (1,), (2,), (3,), (4,)]
+    pairwise = compute_gradient_routes(5, 2)
+    assert [one.training_loss for one in pairwise] == [1, 2, 3, 4, 4]
+    assert [one.relayed_losses for one in pairwise] == [(), (1,), (2,), (3,), (4,)]
     assert [one.has_head for one in pairwise] == [False, True, True, True, False]
-    assert [one.passes for one in routes(4, 3)] == [(), (2,), (2, 3), (3,)]
-    assert all(not one.has_head and one.follows == 4 for one in routes(5, 5))
-    assert all(not one.passes for one in routes(5, 1))
+    assert [one.relayed_losses for one in compute_gradient_routes(4, 3)] == [(), (2,), (2, 3), (3,)]
+    assert all(not one.has_head and one.training_loss == 4 for one in compute_gradient_routes(5, 5))
+    assert all(not one.relayed_losses for one in compute_gradient_routes(5, 1))
 
 
 @pytest.mark.parametrize(("stages", "reach"), [(1, 1), (4, 5), (4, 0)])
 def test_routes_that_do_not_exist(stages: int, reach: int) -> None:
     with pytest.raises(UserError):
-        routes(stages, reach)
+        compute_gradient_routes(stages, reach)
 
 
 def network() -> list[nn.Module]:
@@ -76,7 +76,7 @@ def network() -> list[nn.Module]:
 def make_stages(parts: int, reach: int, bodies: list[nn.Module]) -> list[Stage]:
     torch.manual_seed(1)
     found = []
-    for k, (route, body) in enumerate(zip(routes(4, reach), bodies, strict=True)):
+    for k, (route, body) in enumerate(zip(compute_gradient_routes(4, reach), bodies, strict=True)):
         head = nn.Linear(6, 6) if route.has_head else None
         found.append(Stage(k, route, body, head, half_square, parts))
     return found

@@ -1,1 +1,1 @@
-"""Where replicas train: in one process, in several, or under torchrun."""
+"""Training engines: a single-process simulation, local processes, or torchrun."""

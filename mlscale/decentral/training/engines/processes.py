@@ -1,325 +1,255 @@
-"""`--engine processes`: a process on this machine for each replica.
+"""`--engine processes`: train each replica in its own local process.
 
 Shape letters: N replicas; P parameters; K parameter tensors.
 """
 
 from __future__ import annotations
 
-import contextlib
 import tempfile
 import time
 from dataclasses import asdict
-from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-import torch.distributed as dist
 
 from mlscale.core.allocator import keep_freed_memory
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.config import from_dict, to_dict
-from mlscale.core.distributed import MissingRankError, backend_for
-from mlscale.core.engine.jobs import Failed, Job, Progress, Progressed, Recorded
-from mlscale.core.engine.local import LocalEngine
-from mlscale.core.errors import WorkFailed
-from mlscale.core.native_output import discard_native_stdout
+from mlscale.core.distributed.local import (
+    EpochCollector,
+    EpochCounter,
+    init_local_process_group,
+    launch_local_ranks,
+)
+from mlscale.core.engine.jobs import Progress
+from mlscale.core.errors import DivergenceError
 from mlscale.core.safe_text import command_line
 from mlscale.decentral.exchange.group import make_mixer
 from mlscale.decentral.exchange.processes import ProcessMixer
-from mlscale.decentral.training.config import REPLICA_MODULES, TrainConfig
-from mlscale.decentral.training.observer import RankReport
-from mlscale.decentral.training.replica import Replica, replica_epochs
-from mlscale.decentral.training.setup import make_setup
-from mlscale.decentral.training.trainer import Diverged
+from mlscale.decentral.training.config import REPLICA_PRELOAD_MODULES, TrainConfig
+from mlscale.decentral.training.observer import ReplicaEpochReport
+from mlscale.decentral.training.replica import Replica, train_replica_epochs
+from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Mapping, Sequence
 
     from numpy.typing import NDArray
 
-    from mlscale.core.engine.jobs import Event, Record
+    from mlscale.core.engine.jobs import Failed, Record
+    from mlscale.core.errors import WorkFailed
     from mlscale.core.runs import Run
-    from mlscale.decentral.training.observer import Observer
-    from mlscale.decentral.training.setup import Setup
+    from mlscale.decentral.training.observer import EpochEvaluator
+    from mlscale.decentral.training.setup import TrainingSetup
 
-SIGN_EVERY_S = 0.5
-PAUSE_S = 0.01
-GIVES_UP_AHEAD_S = 5.0
-"""Enough to find out who is late."""
-WORK = "mlscale.decentral.training.engines.processes:train_rank"
+HEARTBEAT_INTERVAL_S = 0.5
+WORKER_ENTRY_POINT = "mlscale.decentral.training.engines.processes:train_rank"
 
 
-def train_in_processes(setup: Setup, run: Run, observer: Observer) -> None:
-    """Train a process for each replica, from the last checkpoint that all have.
+def train_in_processes(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> None:
+    """Train each replica in its own process, resuming from the last common checkpoint.
 
     Raises:
-        WorkFailed: A replica failed or is gone; the checkpoints are kept.
+        WorkFailed: A replica failed, exited or timed out. The checkpoints are kept.
     """
-    # Resume from the last checkpoint that all replicas have.
     config = setup.config
-    first, loads = starting_point(run, config)
-    run.rewind(first)
-    with tempfile.TemporaryDirectory(prefix="mlscale-") as folder:
-        layout = observer.mean_model.layout
-        shared = SharedRows(
-            Path(folder, "shared"), config.gpus, layout.num_parameters, len(layout.names)
+    start_epoch, source_ranks = find_resume_point(run, config)
+    run.rewind(start_epoch)
+    with tempfile.TemporaryDirectory(prefix="mlscale-") as directory:
+        layout, shared_file = observer.mean_model.layout, Path(directory, "parameters")
+        shared = SharedParameters(
+            shared_file, config.gpus, layout.num_parameters, len(layout.names)
         )
-        shared.num_logged = first
-
-        # A job for each replica; the processes meet by a file.
-        jobs = [
-            Job(
-                f"rank-{rank}",
-                {
-                    "config": to_dict(config),
-                    "rank": rank,
-                    "meeting": str(Path(folder, "meeting")),
-                    "shared": str(Path(folder, "shared")),
-                    "device": "cpu" if run.device == "cpu" else f"cuda:{rank}",
-                    "first": first,
-                    "loads": loads[rank],
-                    "checkpoints": None if run.path is None else str(run.path / "checkpoints"),
-                },
-            )
-            for rank in range(config.gpus)
+        payloads = [
+            {
+                "config": to_dict(config),
+                "shared_parameters": str(shared_file),
+                "device": "cpu" if run.device == "cpu" else f"cuda:{rank}",
+                "start_epoch": start_epoch,
+                "source_rank": source_rank,
+                "checkpoints": None if run.path is None else str(run.path / "checkpoints"),
+            }
+            for rank, source_rank in enumerate(source_ranks)
         ]
-        engine = LocalEngine(
-            num_workers=config.gpus,
-            max_attempts=1,
-            silence_limit_s=config.silence_limit_s,
-            preload=REPLICA_MODULES,
+        launch_local_ranks(
+            WORKER_ENTRY_POINT,
+            payloads,
+            ReplicaCollector(setup, run, observer, shared, Path(directory), start_epoch),
+            timeout_s=config.silence_limit_s,
+            preload=REPLICA_PRELOAD_MODULES,
         )
 
-        # Measure and log each epoch that all have reported.
-        with contextlib.closing(engine.run(WORK, jobs, {})) as events:
-            _Collector(setup, run, observer, shared, first).follow(events)
 
+def find_resume_point(run: Run, config: TrainConfig) -> tuple[int, list[int]]:
+    """Return the number of finished epochs, and for each replica the rank whose state it loads.
 
-def starting_point(run: Run, config: TrainConfig) -> tuple[int, list[int]]:
-    """Return how many epochs are done, and whose checkpoint each replica resumes from.
-
-    A checkpoint counts when its epoch was logged and all replicas have it. A replica that the run
-    had continued without has none so late, and starts again as a copy of another.
+    A checkpoint is usable if its epoch was logged and all replicas have it. A replica that was
+    dropped by `--on-failure continue` has no recent checkpoint, so it resumes as a copy of another.
     """
     ranks = list(range(config.gpus))
     if run.path is None or not run.records:
         return 0, ranks
-    folder = run.path / "checkpoints"
-    logged = range(1, len(run.records) + 1)
-    kept = [set(logged).intersection(checkpoint_steps(folder / f"rank-{rank}")) for rank in ranks]
-    usable = set.intersection(*kept) or set.union(*kept)
+    directory = run.path / "checkpoints"
+    logged = set(range(1, len(run.records) + 1))
+    saved = [logged.intersection(checkpoint_steps(directory / f"rank-{rank}")) for rank in ranks]
+    usable = set.intersection(*saved) or set.union(*saved)
     if not usable:
-        run.note("starts again: there is no checkpoint")
+        run.note("restarting from scratch: there is no checkpoint")
         return 0, ranks
-    first = max(usable)
-    run.note(f"resumes from the checkpoint of epoch {first:,}")
-    owners = [rank for rank in ranks if first in kept[rank]]
+    start_epoch = max(usable)
+    run.note(f"resuming from the checkpoint of epoch {start_epoch:,}")
+    owners = [rank for rank in ranks if start_epoch in saved[rank]]
     for rank in set(ranks).difference(owners):
         run.note(f"rank {rank} was lost and resumes as a copy of rank {owners[0]}")
-    return first, [rank if rank in owners else owners[0] for rank in ranks]
+    return start_epoch, [rank if rank in owners else owners[0] for rank in ranks]
 
 
-class _Collector:
-    """Takes in what replicas report, and has an epoch measured when all have."""
+class ReplicaCollector(EpochCollector):
+    """Collects the replicas' epoch reports, and implements `--on-failure continue`."""
 
     def __init__(
-        self, setup: Setup, run: Run, observer: Observer, shared: SharedRows, first: int
+        self,
+        setup: TrainingSetup,
+        run: Run,
+        observer: EpochEvaluator,
+        shared: SharedParameters,
+        directory: Path,
+        start_epoch: int,
     ) -> None:
+        super().__init__(directory, setup.config.gpus, start_epoch)
         self._setup, self._run, self._observer, self._shared = setup, run, observer, shared
-        self._epoch = first
-        self._alive = set(range(setup.config.gpus))
-        self._expected = set(self._alive)  # until each has met the others
-        self._reports: dict[int, dict[int, RankReport]] = {}
-        self._noticed: WorkFailed | None = None
 
-    def follow(self, events: Iterator[Event]) -> None:
-        """Take in everything to the end.
+    def show_progress(self, values: Mapping[str, Any]) -> None:
+        """Update the progress display with the current training step."""
+        done = values["step"] / self._setup.steps_per_epoch
+        self._run.reporter.progress(done, self._setup.config.epochs, f"step {values['step']:,}")
 
-        Raises:
-            WorkFailed: A replica failed or is gone, and the others do not continue without it.
-        """
-        for event in events:
-            rank = int(event.job.key.removeprefix("rank-"))
-            if isinstance(event, Recorded):
-                values: dict[str, Any] = dict(event.record)
-                epoch = values.pop("epoch")
-                self._reports.setdefault(epoch, {})[rank] = RankReport(**values)
-                self._measure()
-            elif isinstance(event, Progressed):
-                self._expected.discard(rank)
-                if rank == min(self._alive):
-                    self._show(event.values["step"])
-            elif isinstance(event, Failed):
-                self._lose(rank, event)
-        if self._noticed is not None:
-            raise self._noticed
+    def log_epoch(self, epoch: int, reports: Mapping[int, dict[str, Any]]) -> None:
+        """Evaluate and log an epoch from the surviving replicas' reports and parameters."""
+        x_NP, norms_NK = self._shared.read(list(reports))
+        rank_reports = [ReplicaEpochReport(**report) for report in reports.values()]
+        self._observer.log_epoch(epoch, rank_reports, x_NP, norms_NK)
 
-    def _show(self, step: Any) -> None:
-        done = step / self._setup.steps_per_epoch
-        self._run.reporter.progress(done, self._setup.config.epochs, f"step {step:,}")
-
-    def _measure(self) -> None:
-        """Have the epochs measured that all replicas left have reported."""
-        while self._alive <= self._reports.get(self._epoch, {}).keys():
-            reports = self._reports.pop(self._epoch)
-            ranks = sorted(self._alive)
-            x_NP, norms_NK = self._shared.read(ranks)
-            self._observer.take(self._epoch, [reports[rank] for rank in ranks], x_NP, norms_NK)
-            self._epoch += 1
-            self._shared.num_logged = self._epoch
-
-    def _lose(self, rank: int, event: Failed) -> None:
-        """Continue without a replica, or raise why it failed."""
-        if isinstance(event.error, MissingRankError):  # the end of the lost one itself says why
-            self._noticed = self._noticed or self._failure(rank, event)
-            return
-        others = self._alive - {rank}
-        may_continue = self._setup.config.on_failure == "continue" and not self._expected
-        if not may_continue or not others or isinstance(event.error, Diverged):
-            raise self._failure(rank, event)
-        self._alive = others
+    def continue_without(self, rank: int, event: Failed) -> bool:
+        """Return whether training continues without a failed replica, and add a note if so."""
+        survivors = self.alive - {rank}
+        may_continue = self._setup.config.on_failure == "continue" and not self.starting
+        if not may_continue or not survivors or isinstance(event.error, DivergenceError):
+            return False
         self._run.note(
-            f"rank {rank} is gone in epoch {self._epoch + 1}: {event.error.message}; its "
-            f"neighbours give its weight to their own, and {len(others)} replicas continue"
+            f"rank {rank} failed in epoch {self.logged_epochs.count + 1}: {event.error.message}; "
+            f"its neighbors add its mixing weight to their self-weights, and {len(survivors)} "
+            "replicas continue"
         )
-        self._measure()
+        return True
 
-    def _failure(self, rank: int, event: Failed) -> WorkFailed:
-        kept, hint = "no epoch was finished", event.error.hint
-        if self._epoch and self._run.path is not None:
-            kept = f"the checkpoint of epoch {self._epoch:,} is kept"
+    def build_error(self, event: Failed) -> WorkFailed:
+        """Build the error that ends the run, and add which checkpoint can be resumed."""
+        error, num_epochs = super().build_error(event), self.logged_epochs.count
+        status = "no epoch was finished"
+        if num_epochs and self._run.path is not None:
+            status = f"the checkpoint of epoch {num_epochs:,} is kept"
             resume = command_line(["mlscale", "runs", "resume", self._run.path])
-            hint = hint or f"resume with: {resume}"
-        who = "" if isinstance(event.error, MissingRankError) else f"rank {rank}: "
-        error = WorkFailed(f"{who}{event.error.message}; {kept}", hint)
-        error.worker_traceback = event.traceback
+            error.hint = error.hint or f"resume with: {resume}"
+        error.message += f"; {status}"
+        error.args = (error.message,)
         return error
 
 
 def train_rank(
     payload: Mapping[str, Any], finished: Sequence[Record]
 ) -> Iterator[Record | Progress]:
-    """Train one replica and yield a report for each epoch, and between them how far it is.
+    """Train one replica in a worker process, yielding epoch reports and heartbeats.
 
     Args:
-        payload: config, rank, meeting (the file that processes meet by), shared, device, first
-            (the epoch to begin with), loads (whose checkpoint of it) and checkpoints (the run's
-            folder of them, or None).
-        finished: Not used: `first` says where to begin.
+        payload: The arguments from `train_in_processes` and `launch_local_ranks`.
+        finished: Unused. The payload's "start_epoch" determines where training resumes.
 
     Raises:
-        Diverged: A loss is NaN or infinite.
-        MissingRankError: Another replica is gone or late.
+        DivergenceError: The loss is NaN or infinite.
+        MissingRankError: Another replica exited or timed out.
     """
     config = from_dict(TrainConfig, dict(payload["config"]), where="config")
     rank, num_ranks = int(payload["rank"]), config.gpus
-    setup = make_setup(config)
+    setup = build_training_setup(config)
     keep_freed_memory()
     device = torch.device(payload["device"])
     if device.type == "cuda":
         torch.cuda.set_device(device)
 
-    # Meet the others. Who waits for a silent rank gives up before it is itself taken for silent.
-    ahead_s = 0.0
-    if config.on_failure == "stop":
-        ahead_s = min(GIVES_UP_AHEAD_S, config.silence_limit_s / 2)
-    with discard_native_stdout():
-        dist.init_process_group(
-            backend_for(device.type),
-            init_method=f"file://{payload['meeting']}",
-            rank=rank,
-            world_size=num_ranks,
-            timeout=timedelta(seconds=config.silence_limit_s - ahead_s),
-        )
-    if config.on_failure == "continue":
-        mixer = ProcessMixer(rank, num_ranks, setup.round_at, config.seed, goes_on=True)
+    should_stop = config.on_failure == "stop"
+    init_local_process_group(
+        payload, device.type, config.silence_limit_s, time_out_early=should_stop
+    )
+    if should_stop:
+        mixer = make_mixer(device, rank, num_ranks, setup.get_mixing, seed=config.seed)
     else:
-        mixer = make_mixer(device, rank, num_ranks, setup.round_at, seed=config.seed)
+        mixer = ProcessMixer(rank, num_ranks, setup.get_mixing, config.seed, tolerate_failures=True)
 
-    # Train, with a report for each epoch and a sign of life now and then.
-    said_s = -SIGN_EVERY_S
-    for said in _train(setup, mixer, payload):
-        if isinstance(said, dict):
-            yield said
-        elif time.monotonic() >= said_s + SIGN_EVERY_S:
-            said_s = time.monotonic()
-            yield Progress({"step": said})
+    last_heartbeat_s = -HEARTBEAT_INTERVAL_S
+    for event in _train(setup, mixer, payload):
+        if isinstance(event, dict):
+            yield event
+        elif time.monotonic() >= last_heartbeat_s + HEARTBEAT_INTERVAL_S:
+            last_heartbeat_s = time.monotonic()
+            yield Progress({"step": event})
 
 
 def _train(
-    setup: Setup, mixer: ProcessMixer, payload: Mapping[str, Any]
+    setup: TrainingSetup, mixer: ProcessMixer, payload: Mapping[str, Any]
 ) -> Generator[Record | int]:
-    """Yield reports, and between them the steps taken so far as often as there is time to."""
+    """Train a replica, yielding each epoch's report and, in between, the current step."""
     config, task, rank = setup.config, setup.task, int(payload["rank"])
     device = str(payload["device"])
     replica = Replica(task.make_model(config.seed), task.loss, device)
     trainer = setup.trainer(replica, mixer)
     layout = replica.layout
-    shared = SharedRows(
-        Path(payload["shared"]), config.gpus, layout.num_parameters, len(layout.names)
+    shared = SharedParameters(
+        Path(payload["shared_parameters"]), config.gpus, layout.num_parameters, len(layout.names)
     )
-    folder = Path(payload["checkpoints"]) if payload["checkpoints"] else None
-    first = int(payload["first"])
-    if folder and first:
-        trainer.load(*load_checkpoint(folder / f"rank-{payload['loads']}", first))
+    logged_epochs = EpochCounter(Path(payload["epoch_counter"]))
+    directory = Path(payload["checkpoints"]) if payload["checkpoints"] else None
+    start_epoch = int(payload["start_epoch"])
+    if directory and start_epoch:
+        trainer.load_state_dict(
+            *load_checkpoint(directory / f"rank-{payload['source_rank']}", start_epoch)
+        )
     yield trainer.step_number
-    for said in replica_epochs(setup, rank, replica, trainer, mixer, first):
-        if isinstance(said, int):
-            yield said
+    for event in train_replica_epochs(setup, rank, replica, trainer, mixer, start_epoch):
+        if isinstance(event, int):
+            yield event
             continue
-        yield from _until_logged(shared, said.epoch, trainer.step_number)
-        if folder:
-            save_checkpoint(folder / f"rank-{rank}", said.epoch + 1, *trainer.saved())
-        shared.write(rank, replica.x.detach().cpu().numpy(), said.norms_K.cpu().numpy())
-        yield {"epoch": said.epoch, **asdict(said.report)}
-    # Others may still have to read what this one sent.
-    yield from _until_logged(shared, config.epochs, trainer.step_number)
+        for _ in logged_epochs.wait_for(event.epoch):
+            yield trainer.step_number
+        if directory:
+            save_checkpoint(directory / f"rank-{rank}", event.epoch + 1, *trainer.state_dict())
+        shared.write(rank, replica.x.detach().cpu().numpy(), event.norms_K.cpu().numpy())
+        yield {"epoch": event.epoch, **asdict(event.report)}
+    # Do not exit while other ranks may still be receiving from this one.
+    for _ in logged_epochs.wait_for(config.epochs):
+        yield trainer.step_number
 
 
-def _until_logged(shared: SharedRows, epochs: int, step: int) -> Iterator[int]:
-    """Wait until the caller has logged so many epochs, with signs of life."""
-    while shared.num_logged < epochs:
-        yield step
-        time.sleep(PAUSE_S)
+class SharedParameters:
+    """All replicas' parameters and tensor norms at the end of an epoch, in a memory-mapped file.
 
-
-class SharedRows:
-    """Parameters of all replicas at the end of an epoch, in a file that all processes map.
-
-    A replica writes an epoch when all before it were read and logged, so none is ever more than
-    one epoch ahead of the log.
-
-    Args:
-        path: Of the file; made when it is not there.
-        num_ranks: N.
-        num_parameters: P.
-        num_tensors: K.
+    A replica writes an epoch only after the parent has read and logged the previous one. The file
+    is created if it does not exist.
     """
 
     def __init__(self, path: Path, num_ranks: int, num_parameters: int, num_tensors: int) -> None:
-        mode: Any = "r+" if path.exists() else "w+"
         self._num_parameters = num_parameters
-        self._logged_1 = np.memmap(path.with_suffix(".logged"), np.int64, mode, shape=(1,))
         shape = (num_ranks, num_parameters + num_tensors)
-        self._rows = np.memmap(path, np.float32, mode, shape=shape)
-
-    @property
-    def num_logged(self) -> int:
-        """Epochs that the caller has read and logged."""
-        return int(self._logged_1[0])
-
-    @num_logged.setter
-    def num_logged(self, epochs: int) -> None:
-        self._logged_1[0] = epochs
+        self._rows = np.memmap(path, np.float32, "r+" if path.exists() else "w+", shape=shape)
 
     def write(self, rank: int, x_P: NDArray[np.float32], norms_K: NDArray[np.float32]) -> None:
-        """Write a replica's parameters and norms at the end of an epoch."""
+        """Write a replica's parameters and tensor norms at the end of an epoch."""
         self._rows[rank, : self._num_parameters] = x_P
         self._rows[rank, self._num_parameters :] = norms_K
 
     def read(self, ranks: Sequence[int]) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-        """Return the parameters (N, P) and norms (N, K) that some replicas have written."""
+        """Return the parameters (N, P) and tensor norms (N, K) of the given ranks."""
         rows = np.array(self._rows[list(ranks)])
         return rows[:, : self._num_parameters], rows[:, self._num_parameters :]

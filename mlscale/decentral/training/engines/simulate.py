@@ -1,6 +1,6 @@
-"""`--engine simulate`: all replicas in this process, the parameters of replica i in row i.
+"""`--engine simulate`: train all replicas in one process, with replica i's parameters in row i.
 
-Shape letters: N replicas; P parameters; B examples of a batch; C classes.
+Shape letters: N replicas; P parameters; B batch size; C classes.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from torch.func import functional_call, grad_and_value, vmap
 from mlscale.core.checkpoints import checkpoint_steps, load_checkpoint, save_checkpoint
 from mlscale.core.interrupts import deferred_interrupts
 from mlscale.core.tasks.base import evaluate
-from mlscale.decentral.exchange.flat import Layout
+from mlscale.decentral.exchange.flat import ParameterLayout
 from mlscale.decentral.exchange.simulated import SimulatedMixer
-from mlscale.decentral.training.observer import RankReport
-from mlscale.decentral.training.setup import stacked
+from mlscale.decentral.training.observer import ReplicaEpochReport
+from mlscale.decentral.training.setup import stack_replica_batches
 from mlscale.decentral.training.trainer import train_epoch
 
 if TYPE_CHECKING:
@@ -30,82 +30,80 @@ if TYPE_CHECKING:
     from collections.abc import Generator
 
     from mlscale.core.runs import Run
-    from mlscale.decentral.training.observer import Observer
-    from mlscale.decentral.training.setup import Setup
+    from mlscale.decentral.training.observer import EpochEvaluator
+    from mlscale.decentral.training.setup import TrainingSetup
 
-CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+CONVOLUTION_TYPES = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
 
-def simulate(setup: Setup, run: Run, observer: Observer) -> None:
-    """Train all replicas, from the last checkpoint where there is one.
+def train_simulated(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> None:
+    """Train all replicas in this process, resuming from the last checkpoint if there is one.
 
     Raises:
-        Diverged: A loss became NaN or infinite; the checkpoints before it are kept.
-        KeyboardInterrupt: Ctrl-C or SIGTERM; the epochs before it were saved.
+        DivergenceError: A loss became NaN or infinite. Earlier checkpoints are kept.
+        KeyboardInterrupt: Ctrl-C or SIGTERM. All finished epochs were saved.
     """
     for step in _train(setup, run, observer):
         done = step / setup.steps_per_epoch
         run.reporter.progress(done, setup.config.epochs, f"step {step:,}")
 
 
-def _train(setup: Setup, run: Run, observer: Observer) -> Generator[int]:
-    """Yield after every step how many were taken."""
-    # All replicas, from the last checkpoint where there is one.
+def _train(setup: TrainingSetup, run: Run, observer: EpochEvaluator) -> Generator[int]:
+    """Train all replicas, yielding the global step count after each step."""
     config, task = setup.config, setup.task
     num_replicas = config.gpus
-    stack = Stack(
+    stack = StackedReplicas(
         task.make_model(config.seed), num_replicas, task.loss, run.device, vmap_safe=task.vmap_safe
     )
-    mixer = SimulatedMixer(setup.round_at, config.seed)
+    mixer = SimulatedMixer(setup.get_mixing, config.seed)
     trainer = setup.trainer(stack, mixer)
-    folder = None if run.path is None else run.path / "checkpoints"
-    first = max(checkpoint_steps(folder), default=0) if folder else 0
-    if folder and first:
-        trainer.load(*load_checkpoint(folder, first))
-        run.note(f"resumes from the checkpoint of epoch {first:,}")
-    run.rewind(first)
+    directory = None if run.path is None else run.path / "checkpoints"
+    start_epoch = max(checkpoint_steps(directory), default=0) if directory else 0
+    if directory and start_epoch:
+        trainer.load_state_dict(*load_checkpoint(directory, start_epoch))
+        run.note(f"resuming from the checkpoint of epoch {start_epoch:,}")
+    run.rewind(start_epoch)
 
-    # Train an epoch, measure replicas by themselves, then log and save it.
-    for epoch in range(first, config.epochs):
+    # Train each epoch, evaluate the individual replicas, then log and save.
+    for epoch in range(start_epoch, config.epochs):
         batches = [setup.batches(rank, epoch) for rank in range(num_replicas)]
-        take = functools.partial(stacked, batches)
-        trained = yield from train_epoch(trainer, setup.steps_per_epoch, take, setup.lr)
-        judged = setup.judged(epoch)
-        outputs = functools.partial(stack.outputs, ranks=judged)
-        _, right = evaluate(task, task.test, outputs, len(judged), run.device)
-        accuracies = dict(zip(judged, right, strict=True))
+        get_batch = functools.partial(stack_replica_batches, batches)
+        trained = yield from train_epoch(trainer, setup.steps_per_epoch, get_batch, setup.lr)
+        eval_ranks = setup.get_evaluated_ranks(epoch)
+        outputs = functools.partial(stack.outputs, ranks=eval_ranks)
+        _, rank_accuracies = evaluate(task, task.test, outputs, len(eval_ranks), run.device)
+        accuracies = dict(zip(eval_ranks, rank_accuracies, strict=True))
         sent_bytes, mixer.traffic.sent_bytes = mixer.traffic.sent_bytes, 0.0
         reports = [
-            RankReport(rank, loss, accuracies.get(rank), sent_bytes, 0.0, trained.seconds)
+            ReplicaEpochReport(rank, loss, accuracies.get(rank), sent_bytes, 0.0, trained.seconds)
             for rank, loss in enumerate(trained.loss.tolist())
         ]
         x_NP, norms_NK = stack.x.detach().cpu().numpy(), trained.norms.cpu().numpy()
-        with deferred_interrupts():  # an epoch that is logged is saved
-            observer.take(epoch, reports, x_NP, norms_NK)
-            if folder:
-                save_checkpoint(folder, epoch + 1, *trainer.saved())
+        with deferred_interrupts():  # every logged epoch must also be saved
+            observer.log_epoch(epoch, reports, x_NP, norms_NK)
+            if directory:
+                save_checkpoint(directory, epoch + 1, *trainer.state_dict())
 
 
-class Stack:
-    """N replicas of a model in one process, all beginning with its weights.
+class StackedReplicas:
+    """N replicas of a model in one process, all initialized with the model's weights.
 
-    Dense models compute side by side by vmap. Convolutions with weights of their own for every
-    replica become grouped ones, which are slower than one after another.
+    Dense models are vectorized with vmap. Convolutional models run one replica at a time, because
+    vmap turns per-replica convolutions into grouped convolutions, which are slower.
 
     Args:
-        model: Lends its code; moved to the device.
+        model: Provides the forward pass. It is moved to `device`.
         num_replicas: N.
-        loss: From outputs and targets to a scalar.
-        device: Where it computes.
-        vmap_safe: Whether vmap can run the model.
+        loss: Maps outputs and targets to a scalar.
+        device: The compute device.
+        vmap_safe: Whether the model supports vmap.
 
     Attributes:
-        model: As given.
-        layout: Where each parameter lies in a row.
+        layout: The position of each parameter tensor in a row.
         x: (N, P) parameters.
         g: (N, P) gradients.
-        parameters: What an optimizer is given: (N, *shape) each. It must treat every number by
-            itself, as SGD and Adam do, to do the same as N optimizers.
+        parameters: Views of shape (N, *shape) for the optimizer. One optimizer equals N separate
+            ones only if it is elementwise, like SGD and Adam.
     """
 
     def __init__(
@@ -118,7 +116,7 @@ class Stack:
         vmap_safe: bool = False,
     ) -> None:
         self.model, self._loss = model.to(device), loss
-        self.layout = Layout.of(self.model)
+        self.layout = ParameterLayout.from_model(self.model)
         self.x = self.layout.flatten(self.model).expand(num_replicas, -1).clone()
         self.g = torch.zeros_like(self.x)
         self.parameters = [view.requires_grad_() for view in self.layout.views(self.x)]
@@ -128,55 +126,65 @@ class Stack:
             name: buffer.expand(num_replicas, *buffer.shape).clone()
             for name, buffer in self.model.named_buffers()
         }
-        has_convolutions = any(isinstance(part, CONVOLUTIONS) for part in self.model.modules())
-        self._compute = self._by_vmap if vmap_safe and not has_convolutions else self._one_by_one
-        self._side_by_side = vmap(grad_and_value(self._loss_of), randomness="different")
+        has_convolutions = any(
+            isinstance(module, CONVOLUTION_TYPES) for module in self.model.modules()
+        )
+        self._forward_backward = (
+            self._forward_backward_vmap
+            if vmap_safe and not has_convolutions
+            else self._forward_backward_loop
+        )
+        self._vmapped_grad = vmap(grad_and_value(self._compute_loss), randomness="different")
 
-    def _loss_of(self, parameters: dict[str, Tensor], x_B: Tensor, y_B: Tensor) -> Tensor:
+    def _compute_loss(self, parameters: dict[str, Tensor], x_B: Tensor, y_B: Tensor) -> Tensor:
         loss: Tensor = self._loss(functional_call(self.model, parameters, (x_B,)), y_B)
         return loss
 
-    def compute(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
-        """Fill `g` with the gradients of each replica's batch, and return the losses (N,)."""
+    def forward_backward(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
+        """Write each replica's batch gradient to `g`, and return the losses (N,)."""
         self.model.train()
-        return self._compute(x_NB, y_NB)
+        return self._forward_backward(x_NB, y_NB)
 
-    def _by_vmap(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
+    def _forward_backward_vmap(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
         parameters = self.layout.named(self.x.detach())
-        gradients, loss_N = self._side_by_side(parameters, x_NB, y_NB)
+        gradients, loss_N = self._vmapped_grad(parameters, x_NB, y_NB)
         for name, view in self.layout.named(self.g).items():
             view.copy_(gradients[name])
         losses_N: Tensor = loss_N.detach()
         return losses_N
 
-    def _one_by_one(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
+    def _forward_backward_loop(self, x_NB: Tensor, y_NB: Tensor) -> Tensor:
         losses = []
         for replica, (x_B, y_B) in enumerate(zip(x_NB, y_NB, strict=True)):
-            leaves = [one.detach().requires_grad_() for one in self.layout.views(self.x[replica])]
-            state = dict(zip(self.layout.names, leaves, strict=True)) | self._own(replica)
+            leaves = [view.detach().requires_grad_() for view in self.layout.views(self.x[replica])]
+            state = dict(zip(self.layout.names, leaves, strict=True)) | self._get_replica_buffers(
+                replica
+            )
             loss = self._loss(functional_call(self.model, state, (x_B,)), y_B)
-            found = torch.autograd.grad(loss, leaves, allow_unused=True)
-            for view, gradient in zip(self.layout.views(self.g[replica]), found, strict=True):
+            gradients = torch.autograd.grad(loss, leaves, allow_unused=True)
+            for view, gradient in zip(self.layout.views(self.g[replica]), gradients, strict=True):
                 view.zero_() if gradient is None else view.copy_(gradient)
             losses.append(loss.detach())
         return torch.stack(losses)
 
     def outputs(self, x_B: Tensor, ranks: Sequence[int] | None = None) -> Iterator[Tensor]:
-        """Yield the outputs (B, C) of each replica for the same examples, as in evaluation.
+        """Yield each replica's eval-mode outputs (B, C) for the same inputs.
 
         Args:
             x_B: (B, ...) inputs.
-            ranks: Of these replicas only; of all when None.
+            ranks: The replicas to evaluate. Default: all.
         """
         self.model.eval()
         with torch.no_grad():
             for replica in range(len(self.x)) if ranks is None else ranks:
-                state = self.layout.named(self.x[replica].detach()) | self._own(replica)
+                state = self.layout.named(self.x[replica].detach()) | self._get_replica_buffers(
+                    replica
+                )
                 yield functional_call(self.model, state, (x_B,))
 
     def buffers(self) -> dict[str, Tensor]:
-        """Return what the models keep besides parameters, (N, ...) each."""
+        """Return the model buffers of all replicas, each of shape (N, ...)."""
         return dict(self._buffers)
 
-    def _own(self, replica: int) -> dict[str, Tensor]:
+    def _get_replica_buffers(self, replica: int) -> dict[str, Tensor]:
         return {name: buffer[replica] for name, buffer in self._buffers.items()}

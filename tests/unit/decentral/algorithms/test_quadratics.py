@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 import torch
+from mixing_matrices import mixing_from_dense
 
 from mlscale.decentral.algorithms.registry import ALGORITHMS, make_algorithm
 from mlscale.decentral.exchange.simulated import SimulatedMixer
-from mlscale.decentral.graphs.mixing import Mixing
+from mlscale.decentral.graphs.mixing import MixingMatrix
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,29 +21,29 @@ if TYPE_CHECKING:
 MEAN = 3.5
 
 
-def circulant(num_ranks: int, offsets: list[int]) -> Mixing:
+def circulant(num_ranks: int, offsets: list[int]) -> MixingMatrix:
     """Return equal weights for the own value and those some ranks off."""
     weight = 1 / (len(offsets) + 1)
-    return Mixing.from_rows(
+    return MixingMatrix.from_rows(
         [(rank, weight), *(((rank + offset) % num_ranks, weight) for offset in offsets)]
         for rank in range(num_ranks)
     )
 
 
-def torus(rows: int, columns: int) -> Mixing:
+def torus(rows: int, columns: int) -> MixingMatrix:
     def neighbours(rank: int) -> set[int]:
         row, column = divmod(rank, columns)
         near = {((row + d) % rows) * columns + column for d in (-1, 1)}
         return near | {row * columns + (column + d) % columns for d in (-1, 1)}
 
-    return Mixing.from_rows(
+    return MixingMatrix.from_rows(
         [(other, 1 / (len(neighbours(rank)) + 1)) for other in {rank, *neighbours(rank)}]
         for rank in range(rows * columns)
     )
 
 
-def lazy(mixing: Mixing) -> Mixing:
-    return Mixing.from_dense((np.eye(mixing.num_ranks) + mixing.dense()) / 2)
+def lazy(mixing: MixingMatrix) -> MixingMatrix:
+    return mixing_from_dense((np.eye(mixing.num_ranks) + mixing.dense()) / 2)
 
 
 RING = circulant(8, [-1, 1])
@@ -54,7 +55,7 @@ TORUS = torus(2, 4)
 
 def descend(
     name: str,
-    mixing: Mixing,
+    mixing: MixingMatrix,
     steps: int,
     lr: float = 0.1,
     optimizer: Callable[[list[torch.Tensor]], torch.optim.Optimizer] | None = None,
@@ -64,18 +65,18 @@ def descend(
     num_ranks = mixing.num_ranks
     x = torch.zeros(num_ranks, 1, dtype=torch.float64)
     target = torch.arange(num_ranks, dtype=torch.float64).unsqueeze(1)
-    prepared = ALGORITHMS[name].prepared(mixing)
+    prepared = ALGORITHMS[name].prepare_mixing(mixing)
     mixer = SimulatedMixer(lambda step: prepared)
     algorithm = make_algorithm(name, x, mixer, codec="quantise", **settings)
     sgd = optimizer([x]) if optimizer else torch.optim.SGD([x], lr=lr)
     x.grad = torch.zeros_like(x)
     for _ in range(steps):
-        algorithm.before()
+        algorithm.before_forward()
         x.grad.copy_(x - target)
-        algorithm.gradient(x.grad)
-        algorithm.settle()
+        algorithm.transform_gradient(x.grad)
+        algorithm.before_step()
         sgd.step()
-        algorithm.after(lr)
+        algorithm.after_step(lr)
     return x, algorithm
 
 
@@ -92,7 +93,7 @@ def xi2(x: torch.Tensor) -> float:
         (RING, 0.2933326214, 0.4136809985),
     ],
 )
-def test_fixed_points_of_both_orders(mixing: Mixing, atc: float, awc: float) -> None:
+def test_fixed_points_of_both_orders(mixing: MixingMatrix, atc: float, awc: float) -> None:
     for name, expected in (("atc", atc), ("awc", awc)):
         x, _ = descend(name, mixing, 300)
         assert xi2(x) == pytest.approx(expected, rel=1e-9, abs=1e-12)
@@ -100,7 +101,9 @@ def test_fixed_points_of_both_orders(mixing: Mixing, atc: float, awc: float) -> 
 
 
 @pytest.mark.parametrize(("mixing", "expected"), [(RING, 0.2933326214), (EXP, 0.01266923496)])
-def test_local_momentum_ends_where_ten_times_the_rate_does(mixing: Mixing, expected: float) -> None:
+def test_local_momentum_ends_where_ten_times_the_rate_does(
+    mixing: MixingMatrix, expected: float
+) -> None:
     x, _ = descend("atc", mixing, 800, 0.01, lambda x: torch.optim.SGD(x, lr=0.01, momentum=0.9))
     assert xi2(x) == pytest.approx(expected, rel=1e-8)
 
@@ -109,27 +112,27 @@ def test_local_momentum_ends_where_ten_times_the_rate_does(mixing: Mixing, expec
     ("mixing", "expected"),
     [(RING, 0.005376328110), (TORUS, 4.901480e-04), (EXP_SYM, 4.059884e-05)],
 )
-def test_decentlam_has_less_bias(mixing: Mixing, expected: float) -> None:
+def test_decentlam_has_less_bias(mixing: MixingMatrix, expected: float) -> None:
     x, _ = descend("decentlam", mixing, 2_000, 0.01)
     assert xi2(x) == pytest.approx(expected, rel=1e-6)
     assert float(x.mean()) == pytest.approx(MEAN)
 
 
 @pytest.mark.parametrize("mixing", [EXP, lazy(EXP)])
-def test_decentlam_diverges_on_directed_graphs(mixing: Mixing) -> None:
+def test_decentlam_diverges_on_directed_graphs(mixing: MixingMatrix) -> None:
     x, _ = descend("decentlam", mixing, 3_000, 0.01)
     assert not float(x.abs().max()) < 1e6
 
 
 @pytest.mark.parametrize(("mixing", "expected"), [(RING, 0.2933326), (EXP, 0.0126692)])
-def test_quasi_global_momentum_ends_where_sgd_does(mixing: Mixing, expected: float) -> None:
+def test_quasi_global_momentum_ends_where_sgd_does(mixing: MixingMatrix, expected: float) -> None:
     x, _ = descend("qg-dsgdm", mixing, 600)
     assert xi2(x) == pytest.approx(expected, rel=1e-5)
     assert float(x.mean()) == pytest.approx(MEAN)
 
 
 @pytest.mark.parametrize("mixing", [RING, EXP])
-def test_gradient_tracking_ends_at_the_optimum(mixing: Mixing) -> None:
+def test_gradient_tracking_ends_at_the_optimum(mixing: MixingMatrix) -> None:
     x, _ = descend("tracking", mixing, 600)
     assert float((x - MEAN).abs().max()) < 1e-9
 
@@ -157,13 +160,13 @@ def test_push_sum_averages_over_a_directed_graph() -> None:
     for source, targets in edges.items():
         for target in targets:
             rows[target].append((source, 1.0))
-    mixing = ALGORITHMS["sgp"].prepared(Mixing.from_rows(rows))
+    mixing = ALGORITHMS["sgp"].prepare_mixing(MixingMatrix.from_rows(rows))
     assert mixing.is_column_stochastic
     x = torch.arange(4.0, dtype=torch.float64).unsqueeze(1)
     algorithm = make_algorithm("sgp", x, SimulatedMixer(lambda step: mixing))
     for _ in range(300):
-        algorithm.before()
-        algorithm.after(0.1)
+        algorithm.before_forward()
+        algorithm.after_step(0.1)
     assert x.flatten().tolist() == pytest.approx([1.5] * 4)
     without_weight = np.linalg.matrix_power(mixing.dense(), 300) @ np.arange(4.0)
     assert without_weight == pytest.approx([1.38461538, 0.92307692, 1.84615385, 1.84615385])
@@ -220,23 +223,23 @@ def test_saved_state_goes_on_as_if_unbroken(name: str) -> None:
     def steps(x: torch.Tensor, algorithm: Algorithm, count: int) -> None:
         target = torch.arange(8, dtype=torch.float64).unsqueeze(1)
         for _ in range(count):
-            algorithm.before()
+            algorithm.before_forward()
             g = x - target
-            algorithm.gradient(g)
-            algorithm.settle()
+            algorithm.transform_gradient(g)
+            algorithm.before_step()
             x.sub_(g, alpha=0.1)
-            algorithm.after(0.1)
+            algorithm.after_step(0.1)
 
     def fresh() -> tuple[torch.Tensor, Algorithm]:
         x = torch.zeros(8, 1, dtype=torch.float64)
-        mixing = ALGORITHMS[name].prepared(RING)
+        mixing = ALGORITHMS[name].prepare_mixing(RING)
         return x, make_algorithm(name, x, SimulatedMixer(lambda step: mixing), codec="quantise")
 
     unbroken, algorithm = fresh()
     steps(unbroken, algorithm, 40)
     first, algorithm = fresh()
     steps(first, algorithm, 23)
-    kept, step = {k: v.clone() for k, v in algorithm.tensors().items()}, algorithm.step
+    kept, step = {k: v.clone() for k, v in algorithm.state_dict().items()}, algorithm.step
     second, other = fresh()
     second.copy_(first)
     other.load(kept, step)

@@ -13,13 +13,17 @@ from mlscale.core.engine.jobs import Progress
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.decentral.bench import stored as report
-from mlscale.decentral.bench.config import BenchConfig, ReportConfig, tiny_bench
+from mlscale.decentral.bench.config import BenchConfig, ReportConfig, make_tiny_bench_config
 from mlscale.decentral.bench.job import train_job
 from mlscale.decentral.bench.run import make_jobs
 from mlscale.decentral.bench.run import run as run_bench
-from mlscale.decentral.bench.training_runs import Cell, make_cells, scale_at
+from mlscale.decentral.bench.training_runs import (
+    BenchCell,
+    build_bench_cells,
+    compute_training_length,
+)
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.setup import evenly, make_setup
+from mlscale.decentral.training.setup import build_training_setup, select_evenly_spaced_ranks
 
 SMALL = BenchConfig(
     graphs=("complete", "torus", "ring", "ada"),
@@ -30,14 +34,14 @@ SMALL = BenchConfig(
 )
 
 
-def cells_of(config: BenchConfig, run: Run | None = None) -> list[Cell]:
-    return make_cells(config, run or Run("decentral.bench", config))
+def cells_of(config: BenchConfig, run: Run | None = None) -> list[BenchCell]:
+    return build_bench_cells(config, run or Run("decentral.bench", config))
 
 
 def payload(folder: Path | None = None, **changed: Any) -> dict[str, Any]:
     config = dataclasses.replace(SMALL, **changed)
-    cells = [Cell("atc", "ring", 4)]
-    (first, *_) = make_jobs(config, cells, {4: scale_at(config, 4)}, folder)
+    cells = [BenchCell("atc", "ring", 4)]
+    (first, *_) = make_jobs(config, cells, {4: compute_training_length(config, 4)}, folder)
     return dict(first.payload)
 
 
@@ -52,21 +56,27 @@ def run_job(job: dict[str, Any], finished: list[Any] | None = None) -> list[dict
 
 
 def test_replicas_are_chosen_evenly() -> None:
-    assert evenly(10, 4) == [0, 2, 5, 7]
-    assert evenly(3, 64) == [0, 1, 2]
-    assert evenly(1008, 64)[:3] == [0, 15, 31]
-    assert len(set(evenly(1008, 64))) == 64
+    assert select_evenly_spaced_ranks(10, 4) == [0, 2, 5, 7]
+    assert select_evenly_spaced_ranks(3, 64) == [0, 1, 2]
+    assert select_evenly_spaced_ranks(1008, 64)[:3] == [0, 15, 31]
+    assert len(set(select_evenly_spaced_ranks(1008, 64))) == 64
 
 
 def test_replicas_are_judged_at_the_end_alone_when_asked() -> None:
     config = TrainConfig(gpus=4, epochs=5, judged=2, judged_every_epochs=2, max_train=64)
-    setup = make_setup(config)
-    assert [setup.judged(epoch) for epoch in range(5)] == [[], [0, 2], [], [0, 2], [0, 2]]
+    setup = build_training_setup(config)
+    assert [setup.get_evaluated_ranks(epoch) for epoch in range(5)] == [
+        [],
+        [0, 2],
+        [],
+        [0, 2],
+        [0, 2],
+    ]
 
 
 def test_every_number_of_replicas_sees_as_many_examples() -> None:
     config = BenchConfig(n=(8, 64), epochs=20)
-    few, many = scale_at(config, 8), scale_at(config, 64)
+    few, many = compute_training_length(config, 8), compute_training_length(config, 64)
     # Of 1,442 digits 8 replicas take 11 batches of 16, 64 replicas one.
     assert (few.steps_per_epoch, many.steps_per_epoch) == (11, 1)
     assert (few.epochs, many.epochs) == (20, 28)
@@ -89,7 +99,7 @@ def test_what_does_not_fit_is_left_out_and_said() -> None:
 
 def test_jobs_differ_in_their_graph_alone(tmp_path: Path) -> None:
     cells = cells_of(SMALL)
-    jobs = make_jobs(SMALL, cells, {4: scale_at(SMALL, 4)}, tmp_path)
+    jobs = make_jobs(SMALL, cells, {4: compute_training_length(SMALL, 4)}, tmp_path)
     assert len({job.key for job in jobs}) == len(jobs) == 5 * 3
     assert len({job.payload["folder"] for job in jobs}) == len(jobs)
     own = {"algorithm", "graph", "k0", "gamma"}
@@ -216,10 +226,10 @@ def test_runs_that_cannot_be_set_side_by_side(tmp_path: Path) -> None:
     document = json.loads((same / "result.json").read_text())
     (same / "result.json").write_text(json.dumps(document | {"study": "rl.train"}))
     with pytest.raises(UserError, match=r"is a run of rl\.train"):
-        report.read_stored(same, Run("decentral.report", config))
+        report.load_decentral_run(same, Run("decentral.report", config))
     (first / "metrics.jsonl").write_text("")
     with pytest.raises(UserError, match="has no epoch yet"):
-        report.read_stored(first, Run("decentral.report", config))
+        report.load_decentral_run(first, Run("decentral.report", config))
 
 
 @pytest.mark.parametrize(
@@ -240,5 +250,5 @@ def test_settings_that_are_wrong(settings: dict[str, Any], message: str) -> None
 
 
 def test_the_tiny_preset_is_small() -> None:
-    config = tiny_bench()
+    config = make_tiny_bench_config()
     assert len(cells_of(config)) * config.seeds == 12

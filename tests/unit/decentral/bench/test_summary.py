@@ -8,18 +8,19 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from mlscale.cli.decentral_tables import draw_bench
+from mlscale.cli.summary import print_summary
 from mlscale.core.results import clean
 from mlscale.decentral.bench.config import BenchConfig
-from mlscale.decentral.bench.figures import paint_curves
-from mlscale.decentral.bench.results import side_by_side, verdicts
+from mlscale.decentral.bench.figures import plot_metric_curves
+from mlscale.decentral.bench.results import build_findings, compare_training_runs
 from mlscale.decentral.bench.summary import (
-    cell_rows,
-    correlations,
-    difference_in_accuracy,
-    tensor_rows,
+    build_cell_rows,
+    build_tensor_rows,
+    compute_accuracy_difference,
+    compute_correlations,
 )
-from mlscale.decentral.bench.training_runs import Cell, TrainingRun, training_runs_of
+from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun, collect_training_runs
+from mlscale.decentral.terminal import summarize_bench
 
 CONNECTIONS = {"complete": 7, "torus": 3, "ring": 2, "ada": 4}
 
@@ -57,7 +58,7 @@ def records_of(
 
 def bench(accuracies: dict[str | None, tuple[float, ...]]) -> list[TrainingRun]:
     """Return training runs with accuracies by graph, one a seed; None stands for all-reduce."""
-    return training_runs_of(
+    return collect_training_runs(
         record
         for k, (graph, values) in enumerate(accuracies.items())
         for seed, accuracy in enumerate(values)
@@ -66,8 +67,8 @@ def bench(accuracies: dict[str | None, tuple[float, ...]]) -> list[TrainingRun]:
 
 
 def said(accuracies: dict[str | None, tuple[float, ...]]) -> dict[str, str]:
-    rows = cell_rows(bench(accuracies))
-    (entry,) = verdicts(rows, correlations(rows))
+    rows = build_cell_rows(bench(accuracies))
+    (entry,) = build_findings(rows, compute_correlations(rows))
     sentences: dict[str, str] = entry["sentences"]
     return sentences
 
@@ -81,23 +82,23 @@ RISING = {
 
 
 def test_a_training_by_hand() -> None:
-    (training,) = training_runs_of(records_of("ring", 3, 0.8, gini=0.2))
-    assert (training.cell, training.seed) == (Cell("atc", "ring", 8), 3)
+    (training,) = collect_training_runs(records_of("ring", 3, 0.8, gini=0.2))
+    assert (training.cell, training.seed) == (BenchCell("atc", "ring", 8), 3)
     assert training.outcome == "trained"
-    measured = training.measures()
+    measured = training.compute_metrics()
     assert measured["accuracy"] == 0.8
     assert measured["local_accuracy"] == pytest.approx(0.79)
     assert measured["gini"] == pytest.approx((0.2 + 0.1) / 2)
     assert measured["disagreement"] == pytest.approx((0.8 + 0.4) / 2)
     assert (measured["neighbours"], measured["seconds"]) == (2, 3.0)
-    assert training.tensors() == {
+    assert training.compute_tensor_dispersions() == {
         "bias": {"gini": pytest.approx(0.15), "cv": 1.0, "iod": 2.0, "qcd": 3.0}
     }
 
 
 def test_trainings_come_in_the_order_of_the_settings() -> None:
     config = BenchConfig(graphs=("ring", "torus", "complete"))
-    found = training_runs_of(
+    found = collect_training_runs(
         (
             record
             for graph, seed in (("torus", 1), ("complete", 0), ("torus", 0), (None, 0), ("ring", 0))
@@ -112,47 +113,47 @@ def test_trainings_come_in_the_order_of_the_settings() -> None:
 
 def test_an_epoch_logged_twice_counts_once() -> None:
     records = records_of("ring", 0, 0.8, gini=0.2)
-    (training,) = training_runs_of([*records, records[0]])
+    (training,) = collect_training_runs([*records, records[0]])
     assert [record["epoch"] for record in training.epochs] == [1, 2]
 
 
 def test_differences_are_paired_by_seed() -> None:
-    rows = {row["label"]: row for row in cell_rows(bench(RISING))}
+    rows = {row["label"]: row for row in build_cell_rows(bench(RISING))}
     assert rows["all-reduce"]["difference"] is None
     assert rows["all-reduce"]["neighbours"] is None
     assert rows["complete"]["difference"]["values"] == pytest.approx([0.01] * 3)
     assert rows["complete"]["difference"]["ci95"] is None  # three identical differences
     assert rows["complete"]["accuracy"]["ci95"][0] < 0.92 < rows["complete"]["accuracy"]["ci95"][1]
     assert rows["torus"]["difference"]["mean"] == pytest.approx(-0.09)
-    less = difference_in_accuracy(rows["complete"], rows["torus"])
+    less = compute_accuracy_difference(rows["complete"], rows["torus"])
     assert less is not None
     assert less["values"] == pytest.approx([0.11, 0.1, 0.09])
 
 
 def test_seeds_that_are_missing_are_left_out_of_pairs() -> None:
     missing = bench(RISING | {"ring": (0.7,)})
-    rows = {row["label"]: row for row in cell_rows(missing)}
+    rows = {row["label"]: row for row in build_cell_rows(missing)}
     assert rows["ring"]["difference"]["seeds"] == [0]
     assert rows["ring"]["difference"]["ci95"] is None
 
 
 def test_correlations_by_hand() -> None:
-    rows = cell_rows(bench(RISING))
-    rhos = {row["measure"]: row for row in correlations(rows)}
+    rows = build_cell_rows(bench(RISING))
+    rhos = {row["measure"]: row for row in compute_correlations(rows)}
     assert rhos["gini"]["values"] == [-1, -1, -1]
     assert rhos["gini"]["ci95"] is None
     assert rhos["neighbours"]["mean"] == 1
     assert rhos["neighbours"]["graphs"] == 3
     # In one seed of three the two best change places: 1 - 6 (1 + 1 + 0) / 24 = 1/2.
     changed = RISING | {"torus": (0.80, 0.82, 0.94)}
-    rhos = {row["measure"]: row for row in correlations(cell_rows(bench(changed)))}
+    rhos = {row["measure"]: row for row in compute_correlations(build_cell_rows(bench(changed)))}
     assert rhos["neighbours"]["values"] == pytest.approx([1, 1, 0.5])
     two_graphs = {graph: RISING[graph] for graph in (None, "complete", "ring")}
-    assert correlations(cell_rows(bench(two_graphs))) == []
+    assert compute_correlations(build_cell_rows(bench(two_graphs))) == []
 
 
 def test_a_graph_that_diverged_with_a_seed_costs_that_seed_alone() -> None:
-    training_runs = training_runs_of(
+    training_runs = collect_training_runs(
         [
             *(
                 record
@@ -164,23 +165,23 @@ def test_a_graph_that_diverged_with_a_seed_costs_that_seed_alone() -> None:
             *records_of("ring", 1, 0.5, 0.1, outcome="diverged", why="..."),
         ]
     )
-    rows = cell_rows(training_runs)
+    rows = build_cell_rows(training_runs)
     assert (rows[2]["seeds"], rows[2]["diverged"]) == ([0, 2], [1])
     assert rows[2]["accuracy"]["mean"] == pytest.approx(0.7)
-    (rho,) = [row for row in correlations(rows) if row["measure"] == "neighbours"]
+    (rho,) = [row for row in compute_correlations(rows) if row["measure"] == "neighbours"]
     assert rho["seeds"] == [0, 2]
-    (entry,) = verdicts(rows, [])
+    (entry,) = build_findings(rows, [])
     assert entry["sentences"]["diverged"].startswith("ring in 1 of 3 seeds. Means leave these out")
 
 
 def test_an_unfinished_training_counts_in_no_mean() -> None:
-    (row,) = cell_rows(training_runs_of(records_of("ring", 0, 0.8, 0.1, outcome=None)))
+    (row,) = build_cell_rows(collect_training_runs(records_of("ring", 0, 0.8, 0.1, outcome=None)))
     assert (row["unfinished"], row["seeds"], row["accuracy"]) == ([0], [], None)
     assert row["curves"] is None
 
 
 def test_tensors_are_means_over_epochs_and_seeds() -> None:
-    (row,) = tensor_rows(bench({"ring": (0.8, 0.9)})[:2])
+    (row,) = build_tensor_rows(bench({"ring": (0.8, 0.9)})[:2])
     assert (row["tensor"], row["label"], row["gini"], row["iod"]) == ("bias", "ring", 0.0, 2.0)
 
 
@@ -234,8 +235,8 @@ def test_ada_is_set_beside_the_graph_of_nearest_bytes() -> None:
 def drawn(training_runs: list[TrainingRun]) -> list[str]:
     """Return the lines of a benchmark in a terminal of 80 columns."""
     console = Console(width=80, record=True, file=io.StringIO(), highlight=False)
-    result = side_by_side("decentral.bench", training_runs, protocol={})
-    draw_bench(clean(dataclasses.asdict(result)), console)
+    result = compare_training_runs("decentral.bench", training_runs, protocol={})
+    print_summary(summarize_bench(clean(dataclasses.asdict(result))), console)
     lines = console.export_text().splitlines()
     assert max(map(len, lines)) <= 80
     return lines
@@ -257,7 +258,7 @@ def test_the_tables_fit_a_terminal() -> None:
 
 def test_training_runs_that_are_missing_are_counted() -> None:
     lines = drawn(
-        training_runs_of(
+        collect_training_runs(
             [
                 *records_of("ring", 0, 0.8, 0.1),
                 *records_of("ring", 1, 0.8, 0.1, outcome="diverged"),
@@ -272,10 +273,10 @@ def test_training_runs_that_are_missing_are_counted() -> None:
 def test_replicas_that_are_all_alike_have_no_line() -> None:
     from matplotlib.figure import Figure
 
-    rows = cell_rows(bench({"ring": (0.8, 0.9, 0.9)}))
+    rows = build_cell_rows(bench({"ring": (0.8, 0.9, 0.9)}))
     assert rows[0]["curves"]["disagreement"]["high"] == [0, 0]
     figure = Figure()
-    paint_curves(figure, rows, "disagreement", "disagreement")
+    plot_metric_curves(figure, rows, "disagreement", "disagreement")
     figure.draw_without_rendering()
     (line,) = figure.axes[0].lines
     assert all(map(math.isnan, line.get_ydata()))

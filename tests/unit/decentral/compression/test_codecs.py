@@ -9,10 +9,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mlscale.decentral.compression.quantize import Quantise
+from mlscale.decentral.compression.quantize import QSGDCodec
 from mlscale.decentral.compression.registry import CODECS
-from mlscale.decentral.compression.sign import Sign
-from mlscale.decentral.compression.top_k import TopK
+from mlscale.decentral.compression.sign import SignCodec
+from mlscale.decentral.compression.top_k import TopKCodec
 
 if TYPE_CHECKING:
     from mlscale.decentral.compression.registry import Codec
@@ -39,15 +39,15 @@ VECTORS = st.builds(vector, st.integers(1, 1200), st.integers(0, 1000), st.sampl
 @pytest.mark.parametrize(
     ("codec", "num_parameters", "num_bytes"),
     [
-        (TopK(), 100, 80),  # 10 places and values of 4 bytes each
-        (TopK(), 3, 8),
-        (TopK(share=0.5), 7, 32),
-        (Sign(), 100, 17),  # a size, and 13 bytes of signs
-        (Sign(), 8, 5),
-        (Sign(), 9, 6),
-        (Quantise(), 1025, 1037),  # a byte each, and three norms
-        (Quantise(), 512, 516),
-        (Quantise(), 1, 5),
+        (TopKCodec(), 100, 80),  # 10 places and values of 4 bytes each
+        (TopKCodec(), 3, 8),
+        (TopKCodec(fraction=0.5), 7, 32),
+        (SignCodec(), 100, 17),  # a size, and 13 bytes of signs
+        (SignCodec(), 8, 5),
+        (SignCodec(), 9, 6),
+        (QSGDCodec(), 1025, 1037),  # a byte each, and three norms
+        (QSGDCodec(), 512, 516),
+        (QSGDCodec(), 1, 5),
     ],
 )
 def test_bytes_counted_by_hand(codec: Codec, num_parameters: int, num_bytes: int) -> None:
@@ -67,15 +67,15 @@ def test_what_is_decoded_is_float32_and_zero_for_zeros(name: str, dtype: torch.d
 
 def test_top_k_keeps_the_largest_exactly() -> None:
     x_P = torch.tensor([0.5, -3.0, 0.1, 2.0, -0.2])
-    assert through(TopK(share=0.4), x_P).tolist() == [0, -3, 0, 2, 0]
+    assert through(TopKCodec(fraction=0.4), x_P).tolist() == [0, -3, 0, 2, 0]
 
 
 def test_sign_keeps_signs_and_the_mean_magnitude() -> None:
     x_P = torch.tensor([1.0, -2.0, 3.0, -6.0])
-    assert through(Sign(), x_P).tolist() == [3, -3, 3, -3]
+    assert through(SignCodec(), x_P).tolist() == [3, -3, 3, -3]
 
 
-@pytest.mark.parametrize("codec", [TopK(), Sign()])
+@pytest.mark.parametrize("codec", [TopKCodec(), SignCodec()])
 @given(x_P=VECTORS)
 @settings(max_examples=30, deadline=None)
 def test_coding_again_changes_nothing(codec: Codec, x_P: torch.Tensor) -> None:
@@ -86,7 +86,7 @@ def test_coding_again_changes_nothing(codec: Codec, x_P: torch.Tensor) -> None:
 @given(x_P=VECTORS)
 @settings(max_examples=30, deadline=None)
 def test_top_k_loses_no_more_than_the_share_left_out(x_P: torch.Tensor) -> None:
-    codec = TopK()
+    codec = TopKCodec()
     kept = codec.num_bytes(len(x_P)) // 8 / len(x_P)
     lost = float((x_P - through(codec, x_P)).square().sum())
     assert lost <= (1 - kept) * float(x_P.square().sum()) * (1 + 1e-5) + 1e-6
@@ -95,7 +95,7 @@ def test_top_k_loses_no_more_than_the_share_left_out(x_P: torch.Tensor) -> None:
 @given(x_P=VECTORS)
 @settings(max_examples=30, deadline=None)
 def test_sign_loses_what_the_mean_magnitude_leaves(x_P: torch.Tensor) -> None:
-    lost = float((x_P - through(Sign(), x_P)).double().square().sum())
+    lost = float((x_P - through(SignCodec(), x_P)).double().square().sum())
     squares = float(x_P.double().square().sum())
     explained = float(x_P.double().abs().sum()) ** 2 / len(x_P)
     assert lost == pytest.approx(squares - explained, rel=1e-4, abs=1e-4 * squares)
@@ -110,7 +110,7 @@ def variance_bound(num_parameters: int) -> float:
 @given(x_P=VECTORS)
 @settings(max_examples=15, deadline=None)
 def test_quantizing_is_a_contraction_in_the_mean(x_P: torch.Tensor) -> None:
-    lost = [float((x_P - through(Quantise(), x_P, seed)).square().sum()) for seed in range(20)]
+    lost = [float((x_P - through(QSGDCodec(), x_P, seed)).square().sum()) for seed in range(20)]
     variance = variance_bound(len(x_P))
     bound = variance / (1 + variance) * float(x_P.square().sum())
     assert sum(lost) / len(lost) <= 1.5 * bound  # of few draws; 1 - d is v / (1 + v)
@@ -120,7 +120,7 @@ def test_quantizing_is_right_in_the_mean_before_scaling() -> None:
     x_P = vector(40, 3, 3)
     num_draws = 500
     scale = 1 + variance_bound(40)
-    mean_P = scale * sum(through(Quantise(), x_P, seed) for seed in range(num_draws)) / num_draws
+    mean_P = scale * sum(through(QSGDCodec(), x_P, seed) for seed in range(num_draws)) / num_draws
     step = float(x_P.norm()) / 127
     share_P = (x_P.abs() / step).frac()
     deviation_P = step * (share_P * (1 - share_P) / num_draws).sqrt()
@@ -129,13 +129,13 @@ def test_quantizing_is_right_in_the_mean_before_scaling() -> None:
 
 def test_quantized_values_are_a_level_off_at_most_block_by_block() -> None:
     x_P = torch.cat((vector(512, 0, 1), 1000 * vector(100, 1, 1)))
-    error_P = (1 + variance_bound(612)) * through(Quantise(), x_P) - x_P
+    error_P = (1 + variance_bound(612)) * through(QSGDCodec(), x_P) - x_P
     for block in (slice(0, 512), slice(512, 612)):
         assert error_P[block].abs().max() <= x_P[block].norm() / 127 * (1 + 1e-4)
 
 
 def test_draws_depend_on_the_generator_alone() -> None:
     x_P = vector(300, 0, 1)
-    first, same, other = (through(Quantise(), x_P, seed) for seed in (1, 1, 2))
+    first, same, other = (through(QSGDCodec(), x_P, seed) for seed in (1, 1, 2))
     assert torch.equal(first, same)
     assert not torch.equal(first, other)

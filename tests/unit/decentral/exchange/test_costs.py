@@ -4,38 +4,39 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from mixing_matrices import mixing_from_dense
 
 from mlscale.decentral.exchange.costs import (
-    Sends,
-    all_reduce_bytes,
-    all_reduce_s,
-    break_even_latency_s,
+    SendCounts,
+    compute_break_even_latency_s,
+    compute_out_degrees,
+    count_all_reduce_bytes,
     count_sends,
-    gossip_s,
-    sends_of_ranks,
+    estimate_all_reduce_s,
+    estimate_gossip_s,
 )
-from mlscale.decentral.graphs.mixing import Mixing, Periodic
+from mlscale.decentral.graphs.mixing import MixingMatrix, PeriodicGraph
 
 RESNET50_MB = 4 * 25_557_032 / 1e6
 
 
-def offsets(num_ranks: int, *steps: int) -> Mixing:
+def offsets(num_ranks: int, *steps: int) -> MixingMatrix:
     """Return the round in which every rank hears those so many places before it."""
-    return Mixing.from_rows(
+    return MixingMatrix.from_rows(
         [[(r, 1.0), *(((r - step) % num_ranks, 1.0) for step in steps)] for r in range(num_ranks)]
     )
 
 
-def star(num_ranks: int) -> Mixing:
+def star(num_ranks: int) -> MixingMatrix:
     rows = [[(source, 1.0) for source in range(num_ranks)]]
-    return Mixing.from_rows(rows + [[(0, 1.0), (rank, 1.0)] for rank in range(1, num_ranks)])
+    return MixingMatrix.from_rows(rows + [[(0, 1.0), (rank, 1.0)] for rank in range(1, num_ranks)])
 
 
 @pytest.mark.parametrize(
     ("num_ranks", "megabytes"), [(8, 178.9), (16, 191.7), (64, 201.3), (1008, 204.3), (1, 0)]
 )
 def test_all_reduce_bytes_of_resnet50(num_ranks: int, megabytes: float) -> None:
-    assert round(all_reduce_bytes(RESNET50_MB, num_ranks), 1) == megabytes
+    assert round(count_all_reduce_bytes(RESNET50_MB, num_ranks), 1) == megabytes
 
 
 @pytest.mark.parametrize(
@@ -51,53 +52,63 @@ def test_gossip_bytes_of_resnet50(num_ranks: int, exp: float, torus: float) -> N
         (powers, exp),
         ([*beside, -width], torus),
     ):
-        sends = count_sends(Periodic("", (offsets(num_ranks, *steps),)))
+        sends = count_sends(PeriodicGraph("", (offsets(num_ranks, *steps),)))
         assert round(sends.mean * RESNET50_MB, 1) == expected
-        assert sends.mean == sends.most == sends.busiest
-    onepeer = Periodic("onepeer", tuple(offsets(num_ranks, step) for step in powers))
-    assert count_sends(onepeer) == Sends(mean=1, most=1, busiest=1)
+        assert sends.mean == sends.maximum == sends.busiest
+    onepeer = PeriodicGraph("onepeer", tuple(offsets(num_ranks, step) for step in powers))
+    assert count_sends(onepeer) == SendCounts(mean=1, maximum=1, busiest=1)
     assert round(count_sends(onepeer).mean * RESNET50_MB, 1) == 102.2
 
 
 def test_a_hub_and_idle_ranks_are_told_from_the_mean() -> None:
-    assert count_sends(Periodic("star", (star(8),))) == Sends(mean=14 / 8, most=7, busiest=7)
-    pair = Mixing.from_rows([[(0, 0.5), (1, 0.5)], [(0, 0.5), (1, 0.5)], [(2, 1.0)], [(3, 1.0)]])
-    idle = Mixing.from_rows([[(rank, 1.0)] for rank in range(4)])
-    assert count_sends(Periodic("p", (pair, idle))) == Sends(mean=0.25, most=1, busiest=0.5)
-    assert count_sends(Periodic("one", (Mixing.from_rows([[(0, 1.0)]]),))) == Sends(0, 0, 0)
+    assert count_sends(PeriodicGraph("star", (star(8),))) == SendCounts(
+        mean=14 / 8, maximum=7, busiest=7
+    )
+    pair = MixingMatrix.from_rows(
+        [[(0, 0.5), (1, 0.5)], [(0, 0.5), (1, 0.5)], [(2, 1.0)], [(3, 1.0)]]
+    )
+    idle = MixingMatrix.from_rows([[(rank, 1.0)] for rank in range(4)])
+    assert count_sends(PeriodicGraph("p", (pair, idle))) == SendCounts(
+        mean=0.25, maximum=1, busiest=0.5
+    )
+    assert count_sends(PeriodicGraph("one", (MixingMatrix.from_rows([[(0, 1.0)]]),))) == SendCounts(
+        0, 0, 0
+    )
 
 
 def test_a_rank_that_receives_more_than_any_sends_is_waited_for() -> None:
-    listens = Mixing.from_rows([[(0, 0.5), (1, 0.25), (2, 0.25)], [(1, 1.0)], [(2, 1.0)]])
-    assert count_sends(Periodic("in", (listens,))) == Sends(mean=2 / 3, most=1, busiest=2)
+    listens = MixingMatrix.from_rows([[(0, 0.5), (1, 0.25), (2, 0.25)], [(1, 1.0)], [(2, 1.0)]])
+    assert count_sends(PeriodicGraph("in", (listens,))) == SendCounts(
+        mean=2 / 3, maximum=1, busiest=2
+    )
 
 
 def test_of_a_graph_without_a_period_some_rounds_count() -> None:
     class Drawn:
         name, num_ranks, period = "drawn", 4, None
 
-        def at(self, step: int) -> Mixing:
+        def at(self, step: int) -> MixingMatrix:
             return offsets(4, *([1] if step % 2 else [1, 2]))
 
-    assert count_sends(Drawn()) == Sends(mean=1.5, most=2, busiest=1.5)
+    assert count_sends(Drawn()) == SendCounts(mean=1.5, maximum=2, busiest=1.5)
 
 
 @given(st.integers(1, 12), st.integers(0, 2**32 - 1))
 def test_sends_are_the_targets(num_ranks: int, seed: int) -> None:
     rng = np.random.default_rng(seed)
-    mixing = Mixing.from_dense(rng.random((num_ranks, num_ranks)).round() + np.eye(num_ranks))
+    mixing = mixing_from_dense(rng.random((num_ranks, num_ranks)).round() + np.eye(num_ranks))
     expected = [len(mixing.targets(rank)) for rank in range(num_ranks)]
-    assert sends_of_ranks(mixing).tolist() == expected
+    assert compute_out_degrees(mixing).tolist() == expected
 
 
 def test_times_by_hand() -> None:
     wire = {"latency_s": 1e-5, "bandwidth": 1e9}
-    assert all_reduce_s(1e8, 8, **wire) == pytest.approx(14e-5 + 0.175)
-    assert all_reduce_s(1e8, 1, **wire) == 0
-    assert gossip_s(1e8, 3, **wire) == pytest.approx(1e-5 + 0.3)
-    assert gossip_s(1e8, 1, **wire, ranks_per_nic=8) == pytest.approx(1e-5 + 0.8)
-    assert gossip_s(1e8, 0, **wire) == 0
-    assert gossip_s(1e8, 5, **wire, num_waits=5) == pytest.approx(5e-5 + 0.5)
+    assert estimate_all_reduce_s(1e8, 8, **wire) == pytest.approx(14e-5 + 0.175)
+    assert estimate_all_reduce_s(1e8, 1, **wire) == 0
+    assert estimate_gossip_s(1e8, 3, **wire) == pytest.approx(1e-5 + 0.3)
+    assert estimate_gossip_s(1e8, 1, **wire, ranks_per_nic=8) == pytest.approx(1e-5 + 0.8)
+    assert estimate_gossip_s(1e8, 0, **wire) == 0
+    assert estimate_gossip_s(1e8, 5, **wire, num_waits=5) == pytest.approx(5e-5 + 0.5)
 
 
 @pytest.mark.parametrize(
@@ -108,15 +119,15 @@ def test_at_the_break_even_latency_both_take_as_long(
     num_ranks: int, sends: int, ranks_per_nic: int, waits: int
 ) -> None:
     shared = {"bandwidth": 3.125e9, "ranks_per_nic": ranks_per_nic, "num_waits": waits}
-    latency_s = break_even_latency_s(1e8, num_ranks, sends, **shared)
+    latency_s = compute_break_even_latency_s(1e8, num_ranks, sends, **shared)
     assert latency_s > 0
     for factor, is_gossip_faster in ((0.99, False), (1.01, True)):
         alpha = factor * latency_s
-        gossip = gossip_s(1e8, sends, latency_s=alpha, **shared)
-        reduced = all_reduce_s(1e8, num_ranks, latency_s=alpha, bandwidth=3.125e9)
+        gossip = estimate_gossip_s(1e8, sends, latency_s=alpha, **shared)
+        reduced = estimate_all_reduce_s(1e8, num_ranks, latency_s=alpha, bandwidth=3.125e9)
         assert (gossip < reduced) == is_gossip_faster
 
 
 def test_one_peer_is_faster_at_any_latency() -> None:
     for num_ranks in (2, 3, 8, 1008):
-        assert break_even_latency_s(1e8, num_ranks, 1, bandwidth=1e9) == 0
+        assert compute_break_even_latency_s(1e8, num_ranks, 1, bandwidth=1e9) == 0

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.exchange.flat import Layout, limit_norm
+from mlscale.decentral.exchange.flat import ParameterLayout, clip_flat_grad_norm
 from mlscale.decentral.training.replica import Replica
 
 
@@ -46,7 +46,7 @@ def test_views_and_the_flat_tensor_are_one_memory() -> None:
 def test_shared_parameters_lie_there_once_and_frozen_ones_not_at_all() -> None:
     model = Tied()
     model.unused.requires_grad_(False)
-    layout = Layout.of(model)
+    layout = ParameterLayout.from_model(model)
     assert layout.names == ("scale", "first.weight", "first.bias", "second.bias")
     assert layout.shapes == ((), (2, 2), (2,), (2,))
     assert layout.num_parameters == 9
@@ -62,7 +62,7 @@ def test_gradients_are_autograd_s_and_zero_where_the_loss_does_not_look() -> Non
     replica = Replica(model, squares)
     x, y = torch.randn(5, 2), torch.randn(5, 2)
     replica.g.fill_(9)  # of a step before
-    loss = replica.compute(x, y)
+    loss = replica.forward_backward(x, y)
     expected = squares(twin(x), y)
     expected.backward()
     assert loss.shape == (1,)
@@ -86,7 +86,7 @@ def test_an_optimizer_s_step_changes_the_flat_tensor() -> None:
 def test_two_kinds_of_numbers_are_refused_in_one_line() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())
     with pytest.raises(UserError) as raised:
-        Layout.of(model)
+        ParameterLayout.from_model(model)
     assert str(raised.value) == (
         "parameters are kept together, and these are torch.float32 on cpu and torch.float64 on cpu"
     )
@@ -95,11 +95,11 @@ def test_two_kinds_of_numbers_are_refused_in_one_line() -> None:
 
 def test_nothing_to_train_is_refused() -> None:
     with pytest.raises(UserError, match="the model has no trainable parameter"):
-        Layout.of(nn.Linear(2, 2).requires_grad_(False))
+        ParameterLayout.from_model(nn.Linear(2, 2).requires_grad_(False))
 
 
 def test_norms_are_those_of_each_tensor() -> None:
-    layout = Layout.of(nn.Linear(2, 1))
+    layout = ParameterLayout.from_model(nn.Linear(2, 1))
     x_NP = torch.tensor([[3.0, 4.0, -2.0], [0.0, 0.0, 0.0]])
     assert layout.norms(x_NP).tolist() == [[5, 2], [0, 0]]
     assert layout.norms(x_NP[0]).tolist() == [5, 2]
@@ -107,8 +107,8 @@ def test_norms_are_those_of_each_tensor() -> None:
 
 def test_a_norm_is_limited_row_by_row() -> None:
     g_NP = torch.tensor([[3.0, 4.0], [0.3, 0.4], [0.0, 0.0]])
-    limit_norm(g_NP, 1.0)
+    clip_flat_grad_norm(g_NP, 1.0)
     assert torch.allclose(g_NP, torch.tensor([[0.6, 0.8], [0.3, 0.4], [0.0, 0.0]]))
     one_P = torch.tensor([3.0, 4.0])
-    limit_norm(one_P, 10.0)
+    clip_flat_grad_norm(one_P, 10.0)
     assert one_P.tolist() == [3, 4]

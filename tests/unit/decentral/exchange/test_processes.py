@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.decentral.exchange.mixer import Mixer
-    from mlscale.decentral.graphs.mixing import Mixing
-    from mlscale.decentral.graphs.names import FormName
+    from mlscale.decentral.graphs.mixing import MixingMatrix
+    from mlscale.decentral.graphs.names import MixingFormName
 
 NUM_RANKS = 8
 
@@ -102,9 +102,9 @@ def network(monkeypatch: pytest.MonkeyPatch) -> Network:
     return made
 
 
-def mixers(round_at: Callable[[int], Mixing], *, goes_on: bool = False) -> list[ProcessMixer]:
+def mixers(round_at: Callable[[int], MixingMatrix], *, goes_on: bool = False) -> list[ProcessMixer]:
     return [
-        ProcessMixer(rank, NUM_RANKS, round_at, seed=5, goes_on=goes_on)
+        ProcessMixer(rank, NUM_RANKS, round_at, seed=5, tolerate_failures=goes_on)
         for rank in range(NUM_RANKS)
     ]
 
@@ -150,7 +150,7 @@ def test_an_exchange_is_the_matrix_product_bucket_by_bucket(name: str, network: 
     [("complete", "plain", 3), ("lattice-4", "lazy", 3), ("exp", "plain", 3)],
 )
 def test_doubling_gives_the_matrix_product_and_counts_what_it_sends(
-    name: str, form: FormName, sends: int, network: Network
+    name: str, form: MixingFormName, sends: int, network: Network
 ) -> None:
     graph = make_graph(name, NUM_RANKS, form=form)
     x_NP = torch.randn(NUM_RANKS, 10)
@@ -259,7 +259,7 @@ def test_a_message_cut_short_counts_as_far_as_it_came(network: Network) -> None:
 
 def test_push_sum_without_a_rank_keeps_the_mass_of_the_others(network: Network) -> None:
     graph = make_graph("star", NUM_RANKS, weights="uniform")
-    prepared = {0: ALGORITHMS["sgp"].prepared(graph.at(0))}
+    prepared = {0: ALGORITHMS["sgp"].prepare_mixing(graph.at(0))}
     all_ranks = mixers(lambda step: prepared[0], goes_on=True)
     x_NP = torch.arange(8.0).unsqueeze(1)
     both_NP = torch.cat((x_NP, torch.ones(NUM_RANKS, 1)), dim=1)
@@ -303,19 +303,19 @@ def test_encoded_values_are_not_done_without(network: Network) -> None:
 def test_algorithms_do_in_processes_what_they_do_in_a_simulation(
     name: str, network: Network
 ) -> None:
-    mixing = ALGORITHMS[name].prepared(make_graph("ring", NUM_RANKS).at(0))
+    mixing = ALGORITHMS[name].prepare_mixing(make_graph("ring", NUM_RANKS).at(0))
     target_NP = torch.randn(NUM_RANKS, 10)
 
     def descend(mixer: Mixer, target: torch.Tensor) -> torch.Tensor:
         x = torch.zeros_like(target)
         algorithm = make_algorithm(name, x, mixer, codec="quantise")
         for _ in range(5):
-            algorithm.before()
+            algorithm.before_forward()
             g = x - target
-            algorithm.gradient(g)
-            algorithm.settle()
+            algorithm.transform_gradient(g)
+            algorithm.before_step()
             x.sub_(g, alpha=0.1)
-            algorithm.after(0.1)
+            algorithm.after_step(0.1)
         return x
 
     def alone(rank: int) -> torch.Tensor:
@@ -339,7 +339,7 @@ def test_an_average_receives_into_one_window_a_neighbor(network, monkeypatch, na
     def average(rank):
         network.rank, mixer = rank, exchange.DoublingMixer(rank, NUM_RANKS, graph.at)
         mixer.average(x_NP[rank], 0, into=x_NP[rank])
-        return sum(len(one) for spare in mixer._spare.values() for one in spare)
+        return sum(len(one) for spare in mixer._buffer_pool.values() for one in spare)
 
     with ThreadPoolExecutor(NUM_RANKS) as pool:
         held = list(pool.map(average, range(NUM_RANKS)))

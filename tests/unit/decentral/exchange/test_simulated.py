@@ -16,8 +16,8 @@ from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.training import run as train
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.engines.processes import SharedRows
-from mlscale.decentral.training.observer import disagreement
+from mlscale.decentral.training.engines.processes import SharedParameters
+from mlscale.decentral.training.observer import compute_consensus_distance
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -63,18 +63,15 @@ def test_encoded_rows_depend_on_seed_rank_and_step() -> None:
 
 def test_disagreement_by_hand() -> None:
     x_NP = np.array([[0, 0], [2, 0], [1, 3]], np.float32)
-    assert disagreement(x_NP) == pytest.approx((2 + 2 + 4) / 3)
+    assert compute_consensus_distance(x_NP) == pytest.approx((2 + 2 + 4) / 3)
 
 
 def test_shared_memory_keeps_rows_apart(tmp_path: Path) -> None:
-    ours, theirs = (SharedRows(tmp_path / "shared", 3, 2, 1) for _ in range(2))
+    ours, theirs = (SharedParameters(tmp_path / "shared", 3, 2, 1) for _ in range(2))
     theirs.write(2, np.array([1, 2], np.float32), np.array([3], np.float32))
     theirs.write(0, np.array([4, 5], np.float32), np.array([6], np.float32))
     x_NP, norms_NK = ours.read([0, 2])
     assert (x_NP.tolist(), norms_NK.tolist()) == ([[4, 5], [1, 2]], [[6], [3]])
-    assert theirs.num_logged == 0
-    ours.num_logged = 7
-    assert theirs.num_logged == 7
 
 
 class Stopped(Run):
@@ -110,7 +107,7 @@ def test_an_interrupted_simulation_goes_on_where_it_was_saved(tmp_path: Path) ->
     stopped.begin()
     with pytest.raises(KeyboardInterrupt):
         train.run(TINY, stopped.stop_in(2))
-    stopped.finish(train.result_of(train.make_setup(TINY), stopped, "interrupted"))
+    stopped.finish(train.build_result(train.build_training_setup(TINY), stopped, "interrupted"))
     assert len(read_records(tmp_path / "stopped" / "metrics.jsonl")) == 2
     resumed = open_run("decentral.train", TINY, out=tmp_path / "stopped")
     resumed.finish(train.run(TINY, resumed))
@@ -140,7 +137,7 @@ def test_ada_sends_less_as_it_shrinks() -> None:
     run = Run("decentral.train", config, None)
     result = train.run(config, run)
     assert [record["neighbours"] for record in run.records] == [7, 4, 2, 2]
-    num_bytes = 4 * train.make_setup(config).task.make_model(0)[1].weight.numel()
+    num_bytes = 4 * train.build_training_setup(config).task.make_model(0)[1].weight.numel()
     assert run.records[0]["sent_bytes_per_step"] > 3 * num_bytes  # by doubling
     ratio = run.records[0]["sent_bytes_per_step"] / run.records[-1]["sent_bytes_per_step"]
     assert ratio == pytest.approx(3 / 2)

@@ -35,9 +35,9 @@ def format_edges(edges: list[Edge]) -> str:
     """Return the text whose edges are the given ones."""
     lines = []
     for edge in edges:
-        arrow = " > " if edge.one_way else " "
+        arrow = " > " if edge.is_directed else " "
         weight = "" if edge.weight is None else f" {edge.weight!r}"
-        lines.append(f"{edge.one}{arrow}{edge.other}{weight}\n")
+        lines.append(f"{edge.first}{arrow}{edge.second}{weight}\n")
     return "".join(lines)
 
 

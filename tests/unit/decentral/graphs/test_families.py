@@ -8,12 +8,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.links import sides
-from mlscale.decentral.graphs.mixing import Graph, components
-from mlscale.decentral.graphs.names import FAMILIES
+from mlscale.decentral.graphs.links import get_grid_shape
+from mlscale.decentral.graphs.mixing import Graph, find_strong_components
+from mlscale.decentral.graphs.names import TOPOLOGY_FAMILIES
 from mlscale.decentral.graphs.registry import make_graph
 
-NAMES = [family.named() for family in FAMILIES] + ["lattice-2", "lattice-12", "base-2", "equi-1"]
+NAMES = [family.format_name() for family in TOPOLOGY_FAMILIES] + [
+    "lattice-2",
+    "lattice-12",
+    "base-2",
+    "equi-1",
+]
 SYMMETRIC = {
     "complete", "ring", "torus", "grid", "exp_sym", "hypercube", "lattice-4", "lattice-2",
     "lattice-12", "star", "base-2", "base-3", "matching",
@@ -66,7 +71,7 @@ def test_every_rank_hears_of_every_other(name: str, num_ranks: int, seed: int) -
     if name == "hypercube":
         num_ranks = 2 ** (num_ranks % 6)
     if name != "matching":
-        assert len(components(make_graph(name, num_ranks, seed=seed))) == 1
+        assert len(find_strong_components(make_graph(name, num_ranks, seed=seed))) == 1
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -138,7 +143,7 @@ def test_onepeer_goes_round_its_distances() -> None:
     ("num_ranks", "expected"), [(1, (1, 1)), (7, (1, 7)), (12, (3, 4)), (1008, (28, 36))]
 )
 def test_sides_of_a_grid(num_ranks: int, expected: tuple[int, int]) -> None:
-    assert sides(num_ranks) == expected
+    assert get_grid_shape(num_ranks) == expected
 
 
 @pytest.mark.parametrize("num_ranks", [3, 12])

@@ -6,16 +6,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.links import Links
-from mlscale.decentral.graphs.mixing import Periodic, check_connected, components, ranges
+from mlscale.decentral.graphs.links import EdgeSet
+from mlscale.decentral.graphs.mixing import (
+    PeriodicGraph,
+    check_connected,
+    find_strong_components,
+    format_rank_ranges,
+)
 from mlscale.decentral.graphs.registry import make_graph
-from mlscale.decentral.graphs.weights import uniform
+from mlscale.decentral.graphs.weights import apply_uniform_weights
 
 
-def periodic(num_ranks: int, *rounds: list[tuple[int, int]]) -> Periodic:
+def periodic(num_ranks: int, *rounds: list[tuple[int, int]]) -> PeriodicGraph:
     """Return a graph of pairs (receiver, sender)."""
-    links = [Links.of(num_ranks, [a for a, _ in pairs], [b for _, b in pairs]) for pairs in rounds]
-    return Periodic("mine", tuple(map(uniform, links)))
+    links = [
+        EdgeSet.from_pairs(num_ranks, [a for a, _ in pairs], [b for _, b in pairs])
+        for pairs in rounds
+    ]
+    return PeriodicGraph("mine", tuple(map(apply_uniform_weights, links)))
 
 
 @settings(max_examples=100, deadline=None)
@@ -33,7 +41,7 @@ def test_parts_are_the_ranks_that_reach_each_other(
         reach_NN |= np.outer(reach_NN[:, middle], reach_NN[middle])
     mutual_NN = reach_NN & reach_NN.T
     expected = sorted({tuple(np.flatnonzero(row).tolist()) for row in mutual_NN})
-    assert components(periodic(8, pairs, more)) == [list(part) for part in expected]
+    assert find_strong_components(periodic(8, pairs, more)) == [list(part) for part in expected]
 
 
 def test_a_period_counts_as_a_whole() -> None:
@@ -50,10 +58,10 @@ def test_rounds_without_end_pass() -> None:
 
 def test_a_long_line_needs_no_deep_stack() -> None:
     line = periodic(5000, [(r, r + 1) for r in range(4999)] + [(r + 1, r) for r in range(4999)])
-    assert components(line) == [list(range(5000))]
+    assert find_strong_components(line) == [list(range(5000))]
 
 
 def test_ranges() -> None:
-    assert ranges([0, 1, 2, 3, 7]) == "0-3, 7"
-    assert ranges([2]) == "2"
-    assert ranges([0, 2, 4, 5]) == "0, 2, 4-5"
+    assert format_rank_ranges([0, 1, 2, 3, 7]) == "0-3, 7"
+    assert format_rank_ranges([2]) == "2"
+    assert format_rank_ranges([0, 2, 4, 5]) == "0, 2, 4-5"

@@ -5,10 +5,10 @@ import math
 import numpy as np
 import pytest
 
-from mlscale.decentral.graphs.mixing import Graph, Mixing, Periodic
-from mlscale.decentral.graphs.modes import Matrices, decay_of
+from mlscale.decentral.graphs.mixing import Graph, MixingMatrix, PeriodicGraph
 from mlscale.decentral.graphs.registry import make_graph
-from mlscale.decentral.graphs.run import measure, rounds_to
+from mlscale.decentral.graphs.run import compute_graph_properties, count_rounds_to_consensus
+from mlscale.decentral.graphs.spectral import MatrixDecay, compute_consensus_decay
 
 # Ranks, name, degree, rho, gap, rounds to 1e-3, disagreement, effective neighbors at two gammas.
 TABLE = [
@@ -140,7 +140,7 @@ def slow_sum(graph: Graph, gamma: float, terms: int = 3000) -> float:
 @pytest.mark.parametrize("row", TABLE, ids=lambda row: f"{row[1]}-{row[0]}")
 def test_the_table(row: tuple[int, str, int, float, float, int, float, float, float]) -> None:
     num_ranks, name, degree, rho, gap, rounds, apart, effective, effective_long = row
-    found = measure(make_graph(name, num_ranks))
+    found = compute_graph_properties(make_graph(name, num_ranks))
     assert found.degree == degree
     assert found.rho == found.rho_round == pytest.approx(rho, abs=6e-11)
     assert found.gap == pytest.approx(gap, abs=6e-11)
@@ -155,7 +155,7 @@ def test_the_table(row: tuple[int, str, int, float, float, int, float, float, fl
 
 @pytest.mark.parametrize("num_ranks", [1, 2, 8, 250])
 def test_complete_is_exact_at_once(num_ranks: int) -> None:
-    found = measure(make_graph("complete", num_ranks))
+    found = compute_graph_properties(make_graph("complete", num_ranks))
     assert (found.rho, found.gap, found.rounds, found.exact_after) == (0, 1, 1, 1)
     assert found.disagreement == pytest.approx(0, abs=1e-15)
     assert found.effective == pytest.approx({0.9: num_ranks, 0.99: num_ranks})
@@ -165,7 +165,7 @@ def test_complete_is_exact_at_once(num_ranks: int) -> None:
 @pytest.mark.parametrize("name", GAPS)
 def test_gaps_at_other_numbers_of_ranks(name: str) -> None:
     for num_ranks, gap in GAPS[name].items():
-        decay = decay_of(make_graph(name, num_ranks))
+        decay = compute_consensus_decay(make_graph(name, num_ranks))
         assert 1 - decay.norm == pytest.approx(gap, abs=6e-9), num_ranks
 
 
@@ -174,35 +174,35 @@ def test_gaps_at_other_numbers_of_ranks(name: str) -> None:
     [(n, k, gap) for n, gaps in LATTICE_GAPS.items() for k, gap in gaps.items()],
 )
 def test_gaps_of_lattices(num_ranks: int, neighbours: int, gap: float) -> None:
-    decay = decay_of(make_graph(f"lattice-{neighbours}", num_ranks))
+    decay = compute_consensus_decay(make_graph(f"lattice-{neighbours}", num_ranks))
     assert 1 - decay.norm == pytest.approx(gap, abs=6e-11)
 
 
 def test_gaps_of_lattices_of_96() -> None:
     gaps = {2: 0.001427, 4: 0.004278, 6: 0.008546, 8: 0.014219, 10: 0.021283}
     for neighbours, gap in gaps.items():
-        decay = decay_of(make_graph(f"lattice-{neighbours}", 96))
+        decay = compute_consensus_decay(make_graph(f"lattice-{neighbours}", 96))
         assert 1 - decay.norm == pytest.approx(gap, abs=6e-7)
 
 
 @pytest.mark.parametrize("neighbours", LATTICES_OF_1008)
 def test_lattices_of_1008(neighbours: int) -> None:
     apart, effective = LATTICES_OF_1008[neighbours]
-    found = measure(make_graph(f"lattice-{neighbours}", 1008))
+    found = compute_graph_properties(make_graph(f"lattice-{neighbours}", 1008))
     assert found.disagreement == pytest.approx(apart, abs=6e-9)
     assert found.effective[0.9] == pytest.approx(effective, abs=6e-3)
 
 
 @pytest.mark.parametrize("num_ranks", range(4, 40, 3))
 def test_closed_forms(num_ranks: int) -> None:
-    ring = measure(make_graph("ring", num_ranks))
+    ring = compute_graph_properties(make_graph("ring", num_ranks))
     assert ring.gap == pytest.approx(2 / 3 * (1 - math.cos(2 * math.pi / num_ranks)))
-    exp = measure(make_graph("exp", 2 * num_ranks))
+    exp = compute_graph_properties(make_graph("exp", 2 * num_ranks))
     assert exp.gap == pytest.approx(2 / (1 + math.ceil(math.log2(2 * num_ranks))))
     angles_N = 2 * np.pi * np.arange(num_ranks) / num_ranks
     eigenvalues_N = (1 + 2 * np.cos(angles_N) + 2 * np.cos(2 * angles_N)) / 5
     if num_ranks > 5:
-        lattice = measure(make_graph("lattice-4", num_ranks))
+        lattice = compute_graph_properties(make_graph("lattice-4", num_ranks))
         assert lattice.rho == pytest.approx(np.abs(eigenvalues_N[1:]).max())
         assert lattice.lambda_min == pytest.approx(eigenvalues_N.min())
 
@@ -214,7 +214,7 @@ def test_eigenvalues_of_a_torus(sides: tuple[int, int]) -> None:
     expected_N = np.sort((1 + 2 * cosines_AB).ravel() / 5)
     torus = make_graph("torus", math.prod(sides))
     assert np.linalg.eigvalsh(torus.at(0).dense()) == pytest.approx(expected_N, abs=1e-12)
-    found = measure(torus)
+    found = compute_graph_properties(torus)
     assert found.lambda_min == pytest.approx(expected_N[0])
     assert found.rho == pytest.approx(max(expected_N[-2], -expected_N[0]))
 
@@ -222,9 +222,9 @@ def test_eigenvalues_of_a_torus(sides: tuple[int, int]) -> None:
 @pytest.mark.parametrize("power", range(1, 8))
 def test_hypercubes_and_onepeer_at_powers_of_two(power: int) -> None:
     num_ranks = 2**power
-    cube = measure(make_graph("hypercube", num_ranks))
+    cube = compute_graph_properties(make_graph("hypercube", num_ranks))
     assert cube.gap == pytest.approx(2 / (1 + power))
-    found = measure(make_graph("onepeer", num_ranks))
+    found = compute_graph_properties(make_graph("onepeer", num_ranks))
     assert (found.rho, found.exact_after, found.rounds) == (0, power, power)
     assert found.disagreement == pytest.approx(1 - (1 + power) / num_ranks)
     assert (found.degree, found.sends) == (1, 1)
@@ -234,17 +234,17 @@ def test_hypercubes_and_onepeer_at_powers_of_two(power: int) -> None:
 @pytest.mark.parametrize("name", LEAST)
 def test_least_eigenvalues(name: str) -> None:
     for num_ranks, least in LEAST[name].items():
-        found = decay_of(make_graph(name, num_ranks)).least
+        found = compute_consensus_decay(make_graph(name, num_ranks)).least
         assert found == pytest.approx(least, abs=6e-7)
-    assert decay_of(make_graph("exp", 8)).least is None
-    assert decay_of(make_graph("ring", 8, form="lazy")).least == pytest.approx(1 / 3)
+    assert compute_consensus_decay(make_graph("exp", 8)).least is None
+    assert compute_consensus_decay(make_graph("ring", 8, form="lazy")).least == pytest.approx(1 / 3)
 
 
 @pytest.mark.parametrize("num_ranks", ONEPEER)
 def test_a_period_of_onepeer(num_ranks: int) -> None:
     graph = make_graph("onepeer", num_ranks)
     assert graph.period
-    found = measure(graph)
+    found = compute_graph_properties(graph)
     assert found.rho == pytest.approx(ONEPEER[num_ranks], abs=6e-8)
     assert found.rho_round**graph.period == pytest.approx(found.rho)
     assert found.exact_after is None
@@ -252,18 +252,18 @@ def test_a_period_of_onepeer(num_ranks: int) -> None:
 
 def test_periods_of_onepeer_at_1008_ranks() -> None:
     graph = make_graph("onepeer", 1008)
-    assert isinstance(graph, Periodic)
+    assert isinstance(graph, PeriodicGraph)
     for periods, rho in [(1, 0.0156185504), (2, 2.439391e-04), (3, 3.809975e-06)]:
-        again = Periodic("again", graph.rounds * periods)
-        assert decay_of(again).norm == pytest.approx(rho, rel=3e-7)
-    assert measure(graph).disagreement == pytest.approx(0.9893, abs=6e-5)
+        again = PeriodicGraph("again", graph.rounds * periods)
+        assert compute_consensus_decay(again).norm == pytest.approx(rho, rel=3e-7)
+    assert compute_graph_properties(graph).disagreement == pytest.approx(0.9893, abs=6e-5)
 
 
 @pytest.mark.parametrize("num_ranks", [6, 10, 16])
 def test_single_rounds_of_onepeer(num_ranks: int) -> None:
     graph = make_graph("onepeer", num_ranks)
     for step in range(graph.period or 0):
-        single = decay_of(Periodic("one round", (graph.at(step),)))
+        single = compute_consensus_decay(PeriodicGraph("one round", (graph.at(step),)))
         expected = 1.0 if step else math.cos(math.pi / num_ranks)
         assert single.norm == pytest.approx(expected)
 
@@ -274,19 +274,22 @@ def test_single_rounds_of_onepeer(num_ranks: int) -> None:
 )
 def test_sums_term_by_term(name: str, num_ranks: int) -> None:
     graph = make_graph(name, num_ranks)
-    for decay in (decay_of(graph), Matrices.of([graph.at(t) for t in range(graph.period or 0)])):
+    for decay in (
+        compute_consensus_decay(graph),
+        MatrixDecay.from_rounds([graph.at(t) for t in range(graph.period or 0)]),
+    ):
         for gamma in (0.0, 0.9, 1.0):
             slow = slow_sum(graph, gamma, terms=400)
             assert decay.disagreement(gamma) == pytest.approx(slow, rel=1e-9)
-    found = measure(graph, gammas=[0.5])
+    found = compute_graph_properties(graph, gammas=[0.5])
     shared = 1 / num_ranks / (1 - 0.5) + slow_sum(graph, 0.5, terms=100)
     assert found.effective == {0.5: pytest.approx(2 / shared)}
 
 
 def test_links_one_way_that_do_not_keep_the_mean() -> None:
     rows = [[(0, 0.5), (1, 0.5)], [(1, 0.2), (2, 0.3), (0, 0.5)], [(2, 0.4), (0, 0.6)]]
-    graph = Periodic("mine", (Mixing.from_rows(rows),))
-    found = measure(graph)
+    graph = PeriodicGraph("mine", (MixingMatrix.from_rows(rows),))
+    found = compute_graph_properties(graph)
     assert not found.keeps_mean
     assert found.effective == {0.9: None, 0.99: None}
     assert found.disagreement == pytest.approx(slow_sum(graph, 1.0, terms=300))
@@ -295,7 +298,9 @@ def test_links_one_way_that_do_not_keep_the_mean() -> None:
 
 
 def test_a_base_graph_in_the_lazy_form_is_not_exact() -> None:
-    plain, lazy = (measure(make_graph("base-3", 10, form=form)) for form in ("plain", "lazy"))
+    plain, lazy = (
+        compute_graph_properties(make_graph("base-3", 10, form=form)) for form in ("plain", "lazy")
+    )
     assert plain.exact_after == plain.rounds == 4
     assert (plain.rho, plain.gap) == (0, 1)
     assert lazy.exact_after is None
@@ -306,7 +311,7 @@ def test_a_base_graph_in_the_lazy_form_is_not_exact() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "length"), [("base-2", 15), ("base-3", 10)])
 def test_base_graphs_of_1008(name: str, length: int) -> None:
-    found = measure(make_graph(name, 1008))
+    found = compute_graph_properties(make_graph(name, 1008))
     assert (found.rho, found.exact_after) == (0, length)
     assert found.is_symmetric
     assert found.disagreement is not None
@@ -314,16 +319,16 @@ def test_base_graphs_of_1008(name: str, length: int) -> None:
 
 
 def test_ranks_that_never_meet_never_agree() -> None:
-    apart = Periodic("apart", (Mixing.from_rows([[(0, 1.0)], [(1, 1.0)]]),))
-    for graph in (apart, Periodic("twice", apart.rounds * 2)):
-        found = measure(graph)
+    apart = PeriodicGraph("apart", (MixingMatrix.from_rows([[(0, 1.0)], [(1, 1.0)]]),))
+    for graph in (apart, PeriodicGraph("twice", apart.rounds * 2)):
+        found = compute_graph_properties(graph)
         assert (found.rho, found.gap, found.rounds, found.disagreement) == (1, 0, None, None)
         assert found.effective[0.9] == pytest.approx(1)
-    assert Matrices.of(apart.rounds).disagreement(1.0) == math.inf
+    assert MatrixDecay.from_rounds(apart.rounds).disagreement(1.0) == math.inf
 
 
 def test_one_rank() -> None:
-    found = measure(make_graph("ring", 1))
+    found = compute_graph_properties(make_graph("ring", 1))
     assert (found.degree, found.sends, found.rho, found.gap, found.rounds) == (0, 0, 0, 1, 1)
     assert found.lambda_min == pytest.approx(1)
     assert found.disagreement == 0
@@ -331,13 +336,13 @@ def test_one_rank() -> None:
 
 
 def test_matchings_in_the_mean_square() -> None:
-    found = measure(make_graph("matching", 8))
+    found = compute_graph_properties(make_graph("matching", 8))
     square = 1 / 2 - 1 / 14
     assert found.rho == found.rho_round == pytest.approx(math.sqrt(square))
     assert found.disagreement == pytest.approx(7 / 8 * square / (1 - square))
     assert (found.degree, found.sends, found.is_symmetric) == (1, 1, True)
-    assert measure(make_graph("matching", 7)).sends == pytest.approx(6 / 7)
-    assert measure(make_graph("matching", 2)).exact_after == 1
+    assert compute_graph_properties(make_graph("matching", 7)).sends == pytest.approx(6 / 7)
+    assert compute_graph_properties(make_graph("matching", 2)).exact_after == 1
 
 
 def test_matchings_shrink_noise_as_they_should() -> None:
@@ -346,7 +351,9 @@ def test_matchings_shrink_noise_as_they_should() -> None:
     for step in range(120):
         value_NK = graph.at(step).dense() @ (value_NK + rng.normal(size=value_NK.shape))
         sums.append(((value_NK - value_NK.mean(0)) ** 2).mean())
-    assert np.mean(sums[20:]) == pytest.approx(measure(graph).disagreement, rel=0.05)
+    assert np.mean(sums[20:]) == pytest.approx(
+        compute_graph_properties(graph).disagreement, rel=0.05
+    )
 
 
 @pytest.mark.parametrize(
@@ -354,4 +361,4 @@ def test_matchings_shrink_noise_as_they_should() -> None:
     [(0.0, 1), (1e-3, 1), (0.1, 3), (0.5, 10), (10**-0.5, 6), (1.0, None), (0.999, 6905)],
 )
 def test_rounds_to_a_thousandth(rho: float, rounds: int | None) -> None:
-    assert rounds_to(rho) == rounds
+    assert count_rounds_to_consensus(rho) == rounds

@@ -5,10 +5,14 @@ from pathlib import Path
 import pytest
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.names import FAMILIES, listing, parse_name
-from mlscale.decentral.graphs.registry import STATIC, make_graph
+from mlscale.decentral.graphs.names import (
+    TOPOLOGY_FAMILIES,
+    format_available_graphs,
+    parse_graph_name,
+)
+from mlscale.decentral.graphs.registry import STATIC_TOPOLOGIES, make_graph
 
-LISTING = listing()
+LISTING = format_available_graphs()
 
 
 def refused(name: str, num_ranks: int = 8, **options: object) -> tuple[str, str | None]:
@@ -19,10 +23,10 @@ def refused(name: str, num_ranks: int = 8, **options: object) -> tuple[str, str 
 
 
 def test_every_family_can_be_made_by_its_example() -> None:
-    for family in FAMILIES:
-        assert make_graph(family.named(), 8).num_ranks == 8
-        assert family.about
-    assert set(STATIC) < {family.stem for family in FAMILIES}
+    for family in TOPOLOGY_FAMILIES:
+        assert make_graph(family.format_name(), 8).num_ranks == 8
+        assert family.description
+    assert set(STATIC_TOPOLOGIES) < {family.stem for family in TOPOLOGY_FAMILIES}
 
 
 @pytest.mark.parametrize(
@@ -81,4 +85,4 @@ def test_other_refusals() -> None:
 
 
 def test_a_file_is_named_by_its_path() -> None:
-    assert parse_name("file:a/b-4.txt") == Path("a/b-4.txt")
+    assert parse_graph_name("file:a/b-4.txt") == Path("a/b-4.txt")

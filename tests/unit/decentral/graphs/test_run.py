@@ -9,8 +9,13 @@ import pytest
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run, open_run
 from mlscale.decentral.graphs.config import GraphsConfig
-from mlscale.decentral.graphs.drawing import circle, draw_graph, links, stem
-from mlscale.decentral.graphs.mixing import Mixing, Periodic
+from mlscale.decentral.graphs.mixing import MixingMatrix, PeriodicGraph
+from mlscale.decentral.graphs.plotting import (
+    compute_circle_layout,
+    get_figure_stem,
+    plot_graph,
+    split_edges_by_direction,
+)
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.run import run
 
@@ -88,20 +93,24 @@ def test_bad_settings(settings: dict[str, Any], message: str) -> None:
 
 
 def test_links_are_told_apart_by_direction() -> None:
-    mixing = Mixing.from_rows([[(0, 0.5), (1, 0.5)], [(0, 0.5), (1, 0.5)], [(1, 0.5), (2, 0.5)]])
-    both_E2, one_way_E2 = links(mixing)
+    mixing = MixingMatrix.from_rows(
+        [[(0, 0.5), (1, 0.5)], [(0, 0.5), (1, 0.5)], [(1, 0.5), (2, 0.5)]]
+    )
+    both_E2, one_way_E2 = split_edges_by_direction(mixing)
     assert (both_E2.tolist(), one_way_E2.tolist()) == ([[0, 1]], [[1, 2]])
-    both_E2, one_way_E2 = links(Mixing.from_rows([[(0, 1.0)]]))
+    both_E2, one_way_E2 = split_edges_by_direction(MixingMatrix.from_rows([[(0, 1.0)]]))
     assert both_E2.shape == one_way_E2.shape == (0, 2)
 
 
 def test_rank_0_is_on_top_and_the_others_follow_clockwise() -> None:
-    np.testing.assert_allclose(circle(4), [[0, 1], [1, 0], [0, -1], [-1, 0]], atol=1e-12)
+    np.testing.assert_allclose(
+        compute_circle_layout(4), [[0, 1], [1, 0], [0, -1], [-1, 0]], atol=1e-12
+    )
 
 
 def test_names_of_files_hold_no_path() -> None:
-    graph = Periodic("file:../a b/Ünï.txt", (Mixing.from_rows([[(0, 1.0)]]),))
-    assert stem(graph) == "file-..-a-b-n-.txt-n1"
+    graph = PeriodicGraph("file:../a b/Ünï.txt", (MixingMatrix.from_rows([[(0, 1.0)]]),))
+    assert get_figure_stem(graph) == "file-..-a-b-n-.txt-n1"
 
 
 @pytest.mark.parametrize(("name", "num_ranks"), [("exp", 8), ("matching", 3), ("ring", 1)])
@@ -110,7 +119,7 @@ def test_pictures_are_written_twice_the_same(tmp_path: Path, name: str, num_rank
     texts = []
     for folder in ("a", "b"):
         drawing = open_run("decentral.graphs", config, out=tmp_path / folder)
-        draw_graph(make_graph(name, num_ranks), drawing)
+        plot_graph(make_graph(name, num_ranks), drawing)
         label = f"figures/{name}-n{num_ranks}"
         assert drawing.artifacts == [f"{label}.svg", f"{label}.png"]
         texts.append((tmp_path / folder / f"{label}.svg").read_text())

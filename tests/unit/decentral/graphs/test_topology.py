@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.algorithms.registry import ALGORITHMS
-from mlscale.decentral.graphs.mixing import Mixing
+from mlscale.decentral.graphs.mixing import MixingMatrix
 from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.topology import (
-    default_gamma,
-    default_k0,
-    graph_at,
-    lattice_neighbours,
-    neighbours_at,
-    stages,
+    build_ada_schedule,
+    compute_ada_degree,
+    get_ada_graph_name,
+    get_default_ada_gamma,
+    get_default_ada_k0,
+    round_lattice_degree,
 )
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.setup import topology_of
+from mlscale.decentral.training.setup import build_topology_schedule
 
 
 @pytest.mark.parametrize(
@@ -48,14 +48,14 @@ from mlscale.decentral.training.setup import topology_of
     ],
 )
 def test_neighbors_at(k0: int, gamma: str, epoch: int, expected: int) -> None:
-    assert neighbours_at(epoch, k0, gamma) == expected
-    assert neighbours_at(epoch, k0, Fraction(gamma)) == expected
+    assert compute_ada_degree(epoch, k0, gamma) == expected
+    assert compute_ada_degree(epoch, k0, Fraction(gamma)) == expected
 
 
 def test_the_trap_of_floats_is_there_and_refused() -> None:
     assert math.floor(0.29 * 100) == 28
     with pytest.raises(TypeError, match=r"0\.29"):
-        neighbours_at(100, 100, 0.29)  # type: ignore[arg-type]
+        compute_ada_degree(100, 100, 0.29)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_the_trap_of_floats_is_there_and_refused() -> None:
 )
 def test_bad_gamma(gamma: str, message: str) -> None:
     with pytest.raises(UserError) as caught:
-        neighbours_at(0, 10, gamma)
+        compute_ada_degree(0, 10, gamma)
     assert caught.value.message == message
 
 
@@ -93,38 +93,38 @@ def test_bad_gamma(gamma: str, message: str) -> None:
     ],
 )
 def test_lattice_neighbors(k: int, num_ranks: int, expected: int) -> None:
-    assert lattice_neighbours(k, num_ranks) == expected
+    assert round_lattice_degree(k, num_ranks) == expected
 
 
 def test_the_graph_shrinks_in_stages() -> None:
-    assert stages(8, 8, 8, "1") == [
+    assert build_ada_schedule(8, 8, 8, "1") == [
         (0, "complete"),
         (2, "lattice-6"),
         (3, "lattice-4"),
         (5, "lattice-2"),
     ]
-    assert [graph_at(epoch, 8, 8, "1") for epoch in (0, 1, 2, 7)] == [
+    assert [get_ada_graph_name(epoch, 8, 8, "1") for epoch in (0, 1, 2, 7)] == [
         "complete",
         "complete",
         "lattice-6",
         "lattice-2",
     ]
-    assert stages(5, 3, 2, "1") == [(0, "complete")]
-    assert stages(5, 1, 2, "1") == [(0, "complete")]
+    assert build_ada_schedule(5, 3, 2, "1") == [(0, "complete")]
+    assert build_ada_schedule(5, 1, 2, "1") == [(0, "complete")]
 
 
 @given(st.integers(1, 2000), st.integers(1, 300))
 def test_by_default_it_only_shrinks_and_ends_as_a_ring(num_ranks: int, num_epochs: int) -> None:
-    k0 = default_k0(num_ranks)
-    gamma = default_gamma(k0, num_epochs)
-    counts = [neighbours_at(epoch, k0, gamma) for epoch in range(num_epochs + 1)]
+    k0 = get_default_ada_k0(num_ranks)
+    gamma = get_default_ada_gamma(k0, num_epochs)
+    counts = [compute_ada_degree(epoch, k0, gamma) for epoch in range(num_epochs + 1)]
     assert counts[0] == max(k0, 2)
     assert counts == sorted(counts, reverse=True)
     assert all(count == 2 for count in counts[math.ceil(0.75 * num_epochs) :])
 
 
 def test_default_k0_gives_a_gap_of_a_tenth_among_many() -> None:
-    assert [default_k0(n) for n in (1, 2, 4, 8, 9, 16, 32, 64, 1008)] == [
+    assert [get_default_ada_k0(n) for n in (1, 2, 4, 8, 9, 16, 32, 64, 1008)] == [
         0,
         1,
         3,
@@ -136,19 +136,19 @@ def test_default_k0_gives_a_gap_of_a_tenth_among_many() -> None:
         252,
     ]
     for num_ranks, tolerance in ((64, 0.02), (1008, 0.002)):
-        half = default_k0(num_ranks) // 2
+        half = get_default_ada_k0(num_ranks) // 2
         cosines = np.cos(2 * np.pi * np.arange(1, half + 1) / num_ranks)
         gap = 1 - (1 + 2 * cosines.sum()) / (2 * half + 1)
         assert gap == pytest.approx(1 - math.sin(math.pi / 4) / (math.pi / 4), abs=tolerance)
 
 
-def same(one: Mixing, other: Mixing) -> bool:
+def same(one: MixingMatrix, other: MixingMatrix) -> bool:
     return bool((one.dense() == other.dense()).all())
 
 
 def test_ada_goes_from_one_lattice_to_the_next() -> None:
     config = TrainConfig(graph="ada", gpus=16, k0=10, gamma="1", epochs=12)
-    topology = topology_of(config, steps_per_epoch=5)
+    topology = build_topology_schedule(config, steps_per_epoch=5)
     assert [(epoch, graph.name) for epoch, graph in topology.stages] == [
         (0, "lattice-10"),
         (1, "lattice-8"),
@@ -157,20 +157,20 @@ def test_ada_goes_from_one_lattice_to_the_next() -> None:
         (7, "lattice-2"),
     ]
     for step in range(60):
-        k = lattice_neighbours(neighbours_at(step // 5, 10, "1"), 16)
+        k = round_lattice_degree(compute_ada_degree(step // 5, 10, "1"), 16)
         mixing = topology.at(step)
         assert set(mixing.degrees.tolist()) == {k}
         assert same(mixing, make_graph(f"lattice-{k}", 16).at(0))
 
 
 def test_ada_begins_complete_among_few_ranks_by_itself() -> None:
-    topology = topology_of(TrainConfig(graph="ada", gpus=4, epochs=8), 3)
+    topology = build_topology_schedule(TrainConfig(graph="ada", gpus=4, epochs=8), 3)
     assert topology.stages[0][1].name == "complete"
     assert topology.stages[-1][1].name == "lattice-2"
 
 
 def test_a_period_goes_on_over_the_epochs() -> None:
-    topology = topology_of(TrainConfig(graph="onepeer", gpus=8, epochs=4), 5)
+    topology = build_topology_schedule(TrainConfig(graph="onepeer", gpus=8, epochs=4), 5)
     graph = make_graph("onepeer", 8)
     for step in range(20):
         assert topology.at(step) is topology.at(step + 3 if step + 3 < 20 else step - 3)
@@ -178,8 +178,10 @@ def test_a_period_goes_on_over_the_epochs() -> None:
 
 
 def test_prepared_rounds_are_made_once() -> None:
-    topology = topology_of(TrainConfig(graph="star", gpus=5, weights="uniform", epochs=2), 3)
-    round_at = topology.prepared(ALGORITHMS["sgp"].prepared)
+    topology = build_topology_schedule(
+        TrainConfig(graph="star", gpus=5, weights="uniform", epochs=2), 3
+    )
+    round_at = topology.prepare_mixing(ALGORITHMS["sgp"].prepare_mixing)
     assert round_at(0) is round_at(5)
     assert round_at(0).is_column_stochastic
     assert not topology.at(0).is_column_stochastic
@@ -189,7 +191,7 @@ def test_prepared_rounds_are_made_once() -> None:
 def test_settings_of_ada_are_for_ada(more: dict[str, object]) -> None:
     config = TrainConfig(graph="ring", gpus=8, epochs=2, **more)  # type: ignore[arg-type]
     with pytest.raises(UserError, match="ring does not shrink") as raised:
-        topology_of(config, 3)
+        build_topology_schedule(config, 3)
     assert raised.value.hint == "k0 and gamma are for --graph ada"
 
 
@@ -200,7 +202,7 @@ def test_ada_is_listed_with_the_graphs() -> None:
         ("rin", "did you mean 'ring'? "),
     ):
         with pytest.raises(UserError, match=f"unknown graph '{name}'") as raised:
-            topology_of(TrainConfig(graph=name, gpus=4, epochs=2), 3)
+            build_topology_schedule(TrainConfig(graph=name, gpus=4, epochs=2), 3)
         assert raised.value.hint is not None
         assert raised.value.hint.startswith(f"{near}graphs are complete, ring, ")
         assert raised.value.hint.endswith(", matching, ada, file:PATH")
@@ -210,4 +212,4 @@ def test_ranks_that_never_hear_of_one_another_are_refused(tmp_path: Path) -> Non
     edges = tmp_path / "edges.txt"
     edges.write_text("0 1\n2 3\n")
     with pytest.raises(UserError, match="falls into 2 parts: 0-1; 2-3"):
-        topology_of(TrainConfig(graph=f"file:{edges}", gpus=4, epochs=2), 3)
+        build_topology_schedule(TrainConfig(graph=f"file:{edges}", gpus=4, epochs=2), 3)

@@ -2,35 +2,41 @@
 
 import numpy as np
 import pytest
+from mixing_matrices import mixing_from_dense
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.graphs.links import Links, circulant
-from mlscale.decentral.graphs.mixing import Mixing
+from mlscale.decentral.graphs.links import EdgeSet, build_circulant
+from mlscale.decentral.graphs.mixing import MixingMatrix
 from mlscale.decentral.graphs.registry import make_graph
-from mlscale.decentral.graphs.weights import damped, lazy, metropolis, uniform
+from mlscale.decentral.graphs.weights import (
+    apply_metropolis_weights,
+    apply_uniform_weights,
+    make_damped_mixing,
+    make_lazy_mixing,
+)
 
-PATH = Links.both_ways(3, [0, 1], [1, 2])
+PATH = EdgeSet.from_undirected(3, [0, 1], [1, 2])
 
 
 def test_links_count_once_and_never_to_themselves() -> None:
-    links = Links.of(3, [1, 1, 2, 0], [0, 0, 2, 1])
+    links = EdgeSet.from_pairs(3, [1, 1, 2, 0], [0, 0, 2, 1])
     assert (links.receivers_E.tolist(), links.senders_E.tolist()) == ([0, 1], [1, 0])
     assert links.degrees.tolist() == [1, 1, 0]
     assert links.is_symmetric
-    assert not circulant(3, [1]).is_symmetric
-    assert circulant(2, [1, -1]).degrees.tolist() == [1, 1]
+    assert not build_circulant(3, [1]).is_symmetric
+    assert build_circulant(2, [1, -1]).degrees.tolist() == [1, 1]
 
 
 def test_uniform_shares_by_what_comes_in() -> None:
     half, third = 1 / 2, 1 / 3
     expected = [[half, half, 0], [third, third, third], [0, half, half]]
-    assert uniform(PATH).dense().tolist() == expected
+    assert apply_uniform_weights(PATH).dense().tolist() == expected
 
 
 def test_metropolis_shares_by_the_larger_degree() -> None:
     third = 1 / 3
     expected = np.array([[2 * third, third, 0], [third, third, third], [0, third, 2 * third]])
-    assert metropolis(PATH, "path").dense() == pytest.approx(expected)
+    assert apply_metropolis_weights(PATH, "path").dense() == pytest.approx(expected)
 
 
 def test_metropolis_equals_uniform_where_degrees_are_equal() -> None:
@@ -57,9 +63,9 @@ def test_star_with_uniform_weights_does_not_keep_the_mean() -> None:
 
 
 def test_lazy_and_damped_forms() -> None:
-    swap = Mixing.from_dense(np.array([[0.0, 1.0], [1.0, 0.0]]))
-    assert lazy(swap).dense().tolist() == [[0.5, 0.5], [0.5, 0.5]]
-    assert damped(swap, 0.25).dense().tolist() == [[0.75, 0.25], [0.25, 0.75]]
+    swap = mixing_from_dense(np.array([[0.0, 1.0], [1.0, 0.0]]))
+    assert make_lazy_mixing(swap).dense().tolist() == [[0.5, 0.5], [0.5, 0.5]]
+    assert make_damped_mixing(swap, 0.25).dense().tolist() == [[0.75, 0.25], [0.25, 0.75]]
     ring_NN = make_graph("ring", 7).at(0).dense()
     made = make_graph("ring", 7, form="damped", damping=0.3).at(0).dense()
     assert made == pytest.approx(0.7 * np.eye(7) + 0.3 * ring_NN)
@@ -75,6 +81,6 @@ def test_entries_may_come_in_any_order() -> None:
     dense = np.array([[0.25, 0.0, 0.75], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]])
     rows, sources = (a.ravel() for a in np.indices((3, 3)))
     order = np.random.default_rng(0).permutation(9)
-    mixing = Mixing.from_entries(3, rows[order], sources[order], dense.ravel()[order])
+    mixing = MixingMatrix.from_entries(3, rows[order], sources[order], dense.ravel()[order])
     assert mixing.dense().tolist() == dense.tolist()
     assert mixing.row(0) == [(0, 0.25), (2, 0.75)]

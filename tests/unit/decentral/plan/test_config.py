@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mlscale.core.errors import UserError
-from mlscale.decentral.plan.config import read_bandwidth, read_count, read_duration
+from mlscale.decentral.plan.config import parse_bandwidth, parse_duration, parse_parameter_count
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ from mlscale.decentral.plan.config import read_bandwidth, read_count, read_durat
     ],
 )
 def test_counts(text: str, expected: int) -> None:
-    assert read_count(text) == expected
+    assert parse_parameter_count(text) == expected
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_counts(text: str, expected: int) -> None:
     ],
 )
 def test_bandwidths(text: str, bytes_per_s: float) -> None:
-    assert read_bandwidth(text) == bytes_per_s
+    assert parse_bandwidth(text) == bytes_per_s
 
 
 @pytest.mark.parametrize(
@@ -65,19 +65,19 @@ def test_bandwidths(text: str, bytes_per_s: float) -> None:
     ],
 )
 def test_durations(text: str, seconds: float) -> None:
-    assert read_duration(text) == seconds
+    assert parse_duration(text) == seconds
 
 
 @given(st.integers(1, 10**15))
 def test_whole_numbers_are_exact(number: int) -> None:
-    assert read_count(str(number)) == number
-    assert read_count(f"{number}k") == 1000 * number
+    assert parse_parameter_count(str(number)) == number
+    assert parse_parameter_count(f"{number}k") == 1000 * number
 
 
 @pytest.mark.parametrize("text", ["", "M", "0", "-5", "1.5", "25.6 m", "1G", "nan", "inf", "1e999"])
 def test_what_is_no_count(text: str) -> None:
     with pytest.raises(UserError) as caught:
-        read_count(text)
+        parse_parameter_count(text)
     assert caught.value.message == f"{text!r} is not a number of parameters"
     assert caught.value.hint == "a whole number, as in 25557032, 25.6M or 7B"
 
@@ -85,19 +85,19 @@ def test_what_is_no_count(text: str) -> None:
 @pytest.mark.parametrize("text", ["", "25", "25G", "25Gb", "25gb/s", "Gb/s", "-1Gb/s", "25Gb/m"])
 def test_what_is_no_bandwidth(text: str) -> None:
     with pytest.raises(UserError) as caught:
-        read_bandwidth(text)
+        parse_bandwidth(text)
     assert caught.value.message == f"{text!r} is not a bandwidth"
     assert caught.value.hint == "a small b is bits, a large B bytes: 25Gb/s or 100GB/s"
 
 
 def test_a_bandwidth_of_nothing() -> None:
     with pytest.raises(UserError, match="a bandwidth of 0Gb/s sends nothing"):
-        read_bandwidth("0Gb/s")
+        parse_bandwidth("0Gb/s")
 
 
 @pytest.mark.parametrize("text", ["", "10", "us", "-1us", "10 m", "10US", "10min", "nans"])
 def test_what_is_no_duration(text: str) -> None:
     with pytest.raises(UserError) as caught:
-        read_duration(text)
+        parse_duration(text)
     assert caught.value.message == f"{text!r} is not a duration"
     assert caught.value.hint == "with ns, us, ms or s: 10us or 1.5ms"

@@ -8,7 +8,7 @@ from mlscale.core.config import from_dict, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.decentral.plan.config import PlanConfig
-from mlscale.decentral.plan.run import plan_rows, run, verdict
+from mlscale.decentral.plan.run import build_cost_rows, run, summarize_costs
 
 RESNET50 = "25557032"
 MEGABYTES = {  # of a ResNet-50 in float32, at n = 8, 16, 64, 1008
@@ -23,7 +23,7 @@ MEGABYTES = {  # of a ResNet-50 in float32, at n = 8, 16, 64, 1008
 def planned(**settings: Any) -> dict[str, dict[str, Any]]:
     """Return the rows of one number of ranks by graph."""
     config = PlanConfig(**settings)
-    return {row["graph"]: row for row in plan_rows(config, config.n[0], Run("x", config))}
+    return {row["graph"]: row for row in build_cost_rows(config, config.n[0], Run("x", config))}
 
 
 @pytest.mark.parametrize("which", range(4))
@@ -39,10 +39,12 @@ def test_megabytes_of_resnet50(which: int) -> None:
 def test_complete_is_counted_as_its_rounds_would_be() -> None:
     from mlscale.decentral.exchange.costs import count_sends
     from mlscale.decentral.graphs.registry import make_graph
-    from mlscale.decentral.plan.run import sends_of
+    from mlscale.decentral.plan.run import count_topology_sends
 
     for num_ranks in (1, 2, 9):
-        assert sends_of("complete", num_ranks, 0) == count_sends(make_graph("complete", num_ranks))
+        assert count_topology_sends("complete", num_ranks, 0) == count_sends(
+            make_graph("complete", num_ranks)
+        )
 
 
 def test_times_by_hand_and_the_fastest_first() -> None:
@@ -85,7 +87,9 @@ def test_bytes_of_a_parameter_count() -> None:
 
 def words(num_ranks: int, **settings: Any) -> list[str]:
     config = PlanConfig(params=RESNET50, n=(num_ranks,), **settings)
-    return verdict(plan_rows(config, num_ranks, Run("x", config)), 1e6 * config.latency_s)
+    return summarize_costs(
+        build_cost_rows(config, num_ranks, Run("x", config)), 1e6 * config.latency_s
+    )
 
 
 def test_the_verdict_at_1008_ranks() -> None:

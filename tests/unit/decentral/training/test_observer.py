@@ -13,11 +13,16 @@ from mlscale.core.runs import Run, open_run
 from mlscale.core.seeding import generator
 from mlscale.core.tasks.base import Task
 from mlscale.core.tasks.registry import make_task
-from mlscale.decentral.exchange.flat import Layout
+from mlscale.decentral.exchange.flat import ParameterLayout
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.observer import MeanModel, Observer, RankReport, kept_mean
+from mlscale.decentral.training.observer import (
+    EpochEvaluator,
+    MeanModel,
+    ReplicaEpochReport,
+    load_mean_parameters,
+)
 from mlscale.decentral.training.run import run as train
-from mlscale.decentral.training.setup import make_setup
+from mlscale.decentral.training.setup import build_training_setup
 
 
 class WithNorm(nn.Module):
@@ -51,12 +56,14 @@ def task() -> Task:
 def test_statistics_are_those_of_training_examples_through_the_mean(
     task: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mlscale.decentral.training.observer.STATISTICS_BATCH", 100)
+    monkeypatch.setattr(
+        "mlscale.decentral.training.observer.BATCH_NORM_CALIBRATION_BATCH_SIZE", 100
+    )
     mean_model = MeanModel(task, seed=1)
-    layout = Layout.of(task.make_model(1))
+    layout = ParameterLayout.from_model(task.make_model(1))
     mean_P = np.random.default_rng(0).normal(size=layout.num_parameters).astype(np.float32)
     mean_model.evaluate(mean_P)
-    state = load(mean_model.exported())
+    state = load(mean_model.to_safetensors())
     x_N, _ = task.train.take(generator(1, "statistics").permutation(300))
     with torch.no_grad():
         hidden = x_N.flatten(1) @ state["first.weight"].T + state["first.bias"]
@@ -72,7 +79,7 @@ def test_the_file_holds_the_mean_parameters_shared_ones_once(task: Task) -> None
     layout = mean_model.layout
     mean_P = np.arange(layout.num_parameters, dtype=np.float32) / 100
     mean_model.load(mean_P)
-    state = load(mean_model.exported())
+    state = load(mean_model.to_safetensors())
     assert "again.weight" not in state
     flat_P = torch.cat([state[name].flatten() for name in layout.names])
     assert torch.equal(flat_P, torch.from_numpy(mean_P))
@@ -91,12 +98,12 @@ def test_the_norm_s_momentum_is_as_before(task: Task) -> None:
 def test_the_mean_is_over_the_replicas_that_came_farthest(tmp_path: Path) -> None:
     for rank, (step, value) in enumerate([(3, 1.0), (3, 4.0), (2, 100.0)]):
         save_checkpoint(tmp_path / f"rank-{rank}", step, {"x": torch.full((5,), value)}, {})
-    assert kept_mean(tmp_path).tolist() == [2.5] * 5
+    assert load_mean_parameters(tmp_path).tolist() == [2.5] * 5
 
 
 def test_the_mean_of_a_simulation_is_over_its_rows(tmp_path: Path) -> None:
     save_checkpoint(tmp_path, 7, {"x": torch.arange(6.0).reshape(3, 2)}, {})
-    assert kept_mean(tmp_path).tolist() == [2.0, 3.0]
+    assert load_mean_parameters(tmp_path).tolist() == [2.0, 3.0]
 
 
 def test_a_run_resumed_after_its_last_epoch_exports_the_trained_model(tmp_path: Path) -> None:
@@ -110,7 +117,7 @@ def test_a_run_resumed_after_its_last_epoch_exports_the_trained_model(tmp_path: 
     first = trained()
     (tmp_path / "run" / "model.safetensors").unlink()
     assert trained() == first
-    assert np.isfinite(kept_mean(tmp_path / "run" / "checkpoints")).all()
+    assert np.isfinite(load_mean_parameters(tmp_path / "run" / "checkpoints")).all()
 
 
 @pytest.mark.parametrize(
@@ -119,16 +126,18 @@ def test_a_run_resumed_after_its_last_epoch_exports_the_trained_model(tmp_path: 
 def test_an_epoch_by_hand(graph: str, gpus: int, connections: float) -> None:
     config = TrainConfig(gpus=gpus, graph=graph, max_train=240, batch=8)
     run = Run("decentral.train", config)
-    setup = make_setup(config)
-    observer, steps = Observer(setup, run), setup.steps_per_epoch
+    setup = build_training_setup(config)
+    observer, steps = EpochEvaluator(setup, run), setup.steps_per_epoch
     num_parameters = observer.mean_model.layout.num_parameters
     x_NP = np.zeros((gpus, num_parameters), np.float32)
     x_NP[0, 0] = gpus  # the mean is 1
     reports = [
-        RankReport(rank, float(rank), rank / 10 if rank else None, 50.0, 2.0 * rank, 1.0 + rank)
+        ReplicaEpochReport(
+            rank, float(rank), rank / 10 if rank else None, 50.0, 2.0 * rank, 1.0 + rank
+        )
         for rank in range(gpus)
     ]
-    record = observer.take(0, reports, x_NP, np.ones((gpus, 2), np.float32))
+    record = observer.log_epoch(0, reports, x_NP, np.ones((gpus, 2), np.float32))
     assert (record["epoch"], record["step"], record["lr"]) == (1, steps, setup.lr(steps - 1))
     assert record["local_accuracy"] == pytest.approx(gpus / 20)  # of all but the first
     assert (record["local_accuracy_min"], record["local_accuracy_max"]) == (0.1, (gpus - 1) / 10)

@@ -9,8 +9,8 @@ import torch
 from mlscale.decentral.algorithms.registry import make_algorithm
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.replica import FinishedEpoch, Replica, replica_epochs
-from mlscale.decentral.training.setup import make_setup
+from mlscale.decentral.training.replica import FinishedEpoch, Replica, train_replica_epochs
+from mlscale.decentral.training.setup import build_training_setup
 from mlscale.decentral.training.trainer import Trainer
 
 
@@ -18,13 +18,13 @@ def test_every_epoch_is_reported_by_itself() -> None:
     config = TrainConfig(
         gpus=1, graph="complete", max_train=48, batch=16, epochs=3, judged_every_epochs=2
     )
-    setup = make_setup(config)
+    setup = build_training_setup(config)
     replica = Replica(setup.task.make_model(0), setup.task.loss)
-    algorithm = make_algorithm("local", replica.x, SimulatedMixer(setup.round_at))
+    algorithm = make_algorithm("local", replica.x, SimulatedMixer(setup.get_mixing))
     trainer = Trainer(replica, algorithm, torch.optim.SGD(replica.parameters))
     mixer: Any = SimpleNamespace(traffic=SimpleNamespace(sent_bytes=0.0, waited_s=0.0))
     steps, epochs = [], []
-    for said in replica_epochs(setup, 0, replica, trainer, mixer, 1):
+    for said in train_replica_epochs(setup, 0, replica, trainer, mixer, 1):
         if isinstance(said, FinishedEpoch):
             epochs.append(said)
         else:

@@ -8,7 +8,7 @@ from mlscale.core.runs import Run
 from mlscale.core.torchrun import World
 from mlscale.decentral.training import run as train
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.setup import make_setup
+from mlscale.decentral.training.setup import build_training_setup
 
 
 @pytest.fixture
@@ -60,13 +60,13 @@ def test_it_is_said_why_gpus_are_not_used(
     world: World | None, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(train, "torchrun_world", lambda: world)
-    assert train._unused_gpus(TrainConfig(gpus=3)).startswith(expected)
-    assert not train._unused_gpus(TrainConfig(gpus=3, device="cpu"))
+    assert train._describe_unused_gpus(TrainConfig(gpus=3)).startswith(expected)
+    assert not train._describe_unused_gpus(TrainConfig(gpus=3, device="cpu"))
 
 
 def test_it_is_said_when_only_some_replicas_are_judged() -> None:
-    assert not list(train._notes(TrainConfig(gpus=4, judged=4, engine="simulate"), "cpu"))
-    (note,) = train._notes(TrainConfig(gpus=4, judged=3, engine="simulate"), "cpu")
+    assert not list(train._generate_notes(TrainConfig(gpus=4, judged=4, engine="simulate"), "cpu"))
+    (note,) = train._generate_notes(TrainConfig(gpus=4, judged=3, engine="simulate"), "cpu")
     assert note == "the accuracy of replicas by themselves is that of 3 of 4, chosen evenly"
 
 
@@ -74,7 +74,7 @@ def test_a_result_is_of_the_last_epoch_and_says_what_it_holds_under() -> None:
     config = TrainConfig(gpus=2, max_train=40, batch=8, graph="ring")
     run = Run("decentral.train", config)
     run.records = [{"epoch": 1, "accuracy": 0.2}, {"epoch": 2, "accuracy": 0.4, "gini": 0.1}]
-    result = train.result_of(make_setup(config), run, "failed")
+    result = train.build_result(build_training_setup(config), run, "failed")
     assert {name: metric.value for name, metric in result.metrics.items()} == {
         "accuracy": 0.4,
         "gini": 0.1,

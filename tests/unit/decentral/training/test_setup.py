@@ -10,13 +10,19 @@ import torch
 
 from mlscale.core.errors import UserError
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.setup import Setup, evenly, make_setup, scaled_lr, stacked
+from mlscale.decentral.training.setup import (
+    TrainingSetup,
+    build_training_setup,
+    scale_lr,
+    select_evenly_spaced_ranks,
+    stack_replica_batches,
+)
 
 SMALL = {"max_train": 100, "gpus": 4, "batch": 8}
 
 
-def setup_of(**more: object) -> Setup:
-    return make_setup(TrainConfig(**(SMALL | more)))  # type: ignore[arg-type]
+def setup_of(**more: object) -> TrainingSetup:
+    return build_training_setup(TrainConfig(**(SMALL | more)))  # type: ignore[arg-type]
 
 
 def test_replicas_have_parts_of_their_own_and_take_equally_many_steps() -> None:
@@ -24,7 +30,7 @@ def test_replicas_have_parts_of_their_own_and_take_equally_many_steps() -> None:
     assert [len(part) for part in setup.parts] == [25] * 4
     assert (setup.batch, setup.steps_per_epoch) == (8, 3)
     assert sorted(np.concatenate(setup.parts).tolist()) == list(range(100))
-    x_NB, y_NB = stacked([setup.batches(rank, 0) for rank in range(4)], 1)
+    x_NB, y_NB = stack_replica_batches([setup.batches(rank, 0) for rank in range(4)], 1)
     assert (tuple(x_NB.shape), tuple(y_NB.shape)) == ((4, 8, 1, 8, 8), (4, 8))
     x_B, y_B = setup.batches(2, 0).take(1)
     assert torch.equal(x_NB[2], x_B)
@@ -128,10 +134,16 @@ def test_warnings_are_kept_for_the_user() -> None:
 
 
 def test_a_graph_of_any_size_has_few_judges_evenly() -> None:
-    assert evenly(8, 64) == list(range(8))
-    assert evenly(128, 4) == [0, 32, 64, 96]
+    assert select_evenly_spaced_ranks(8, 64) == list(range(8))
+    assert select_evenly_spaced_ranks(128, 4) == [0, 32, 64, 96]
     setup = setup_of(judged_every_epochs=3, epochs=5)
-    assert [bool(setup.judged(epoch)) for epoch in range(5)] == [False, False, True, False, True]
+    assert [bool(setup.get_evaluated_ranks(epoch)) for epoch in range(5)] == [
+        False,
+        False,
+        True,
+        False,
+        True,
+    ]
 
 
 def test_an_algorithm_with_a_momentum_needs_plain_sgd() -> None:
@@ -154,8 +166,8 @@ def test_settings_without_effect_are_said() -> None:
 
 @pytest.mark.parametrize(("rule", "expected"), [("none", 0.1), ("sqrt", 0.4), ("linear", 1.6)])
 def test_the_learning_rate_grows_with_replicas(rule: Any, expected: float) -> None:
-    assert scaled_lr(0.1, 16, rule) == pytest.approx(expected)
-    assert scaled_lr(0.1, 1, rule) == pytest.approx(0.1)
+    assert scale_lr(0.1, 16, rule) == pytest.approx(expected)
+    assert scale_lr(0.1, 1, rule) == pytest.approx(0.1)
 
 
 @pytest.mark.parametrize(
@@ -165,6 +177,6 @@ def test_warm_up_is_a_line(epoch: float, expected: float) -> None:
     config = TrainConfig(
         gpus=16, batch=8, lr=0.1, lr_scaling="linear", warmup_epochs=5, schedule="constant"
     )
-    setup = make_setup(config)
+    setup = build_training_setup(config)
     setup = dataclasses.replace(setup, steps_per_epoch=10)
     assert setup.lr(round(10 * epoch)) == pytest.approx(expected)

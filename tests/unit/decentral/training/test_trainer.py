@@ -14,13 +14,18 @@ from torch import nn
 from torch.nn import functional as F
 
 from mlscale.core.checkpoints import load_checkpoint, save_checkpoint
+from mlscale.core.errors import DivergenceError
 from mlscale.decentral.algorithms.registry import ALGORITHMS, make_algorithm
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.engines.simulate import Stack
+from mlscale.decentral.training.engines.simulate import StackedReplicas
 from mlscale.decentral.training.replica import Replica
-from mlscale.decentral.training.setup import Setup, make_setup, stacked
-from mlscale.decentral.training.trainer import Diverged, Trainer, train_epoch
+from mlscale.decentral.training.setup import (
+    TrainingSetup,
+    build_training_setup,
+    stack_replica_batches,
+)
+from mlscale.decentral.training.trainer import Trainer, train_epoch
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -28,23 +33,25 @@ if TYPE_CHECKING:
 SMALL = TrainConfig(max_train=64, gpus=4, batch=4, graph="ring", engine="simulate")
 
 
-def setup_of(**changes: object) -> Setup:
+def setup_of(**changes: object) -> TrainingSetup:
     settings = {name: getattr(SMALL, name) for name in TrainConfig.__dataclass_fields__}
-    return make_setup(TrainConfig(**(settings | changes)))
+    return build_training_setup(TrainConfig(**(settings | changes)))
 
 
-def simulated(setup: Setup) -> Trainer:
+def simulated(setup: TrainingSetup) -> Trainer:
     task, seed = setup.task, setup.config.seed
-    stack = Stack(task.make_model(seed), setup.config.gpus, task.loss, vmap_safe=task.vmap_safe)
-    return setup.trainer(stack, SimulatedMixer(setup.round_at, seed))
+    stack = StackedReplicas(
+        task.make_model(seed), setup.config.gpus, task.loss, vmap_safe=task.vmap_safe
+    )
+    return setup.trainer(stack, SimulatedMixer(setup.get_mixing, seed))
 
 
-def steps(setup: Setup, trainer: Trainer, first: int, last: int) -> list[list[float]]:
+def steps(setup: TrainingSetup, trainer: Trainer, first: int, last: int) -> list[list[float]]:
     """Take steps of the first epoch, again and again, and return their losses."""
     losses = []
     for step in range(first, last):
         batches = [setup.batches(rank, 0) for rank in range(setup.config.gpus)]
-        x_NB, y_NB = stacked(batches, step % setup.steps_per_epoch)
+        x_NB, y_NB = stack_replica_batches(batches, step % setup.steps_per_epoch)
         losses.append(trainer.step(x_NB, y_NB, 0.1 / (1 + step)).loss.tolist())
     return losses
 
@@ -56,9 +63,9 @@ def test_a_step_of_no_length_is_a_round_of_the_graph(algorithm: str) -> None:
     x_NP = trainer.replicas.x
     with torch.no_grad():
         x_NP.add_(torch.randn(x_NP.shape, generator=torch.Generator().manual_seed(0)))
-    mixing = torch.tensor(setup.round_at(0).dense(), dtype=torch.float32)
+    mixing = torch.tensor(setup.get_mixing(0).dense(), dtype=torch.float32)
     expected_NP = mixing @ x_NP.detach()
-    x_NB, y_NB = stacked([setup.batches(rank, 0) for rank in range(4)], 0)
+    x_NB, y_NB = stack_replica_batches([setup.batches(rank, 0) for rank in range(4)], 0)
     trainer.step(x_NB, y_NB, 0.0)
     torch.testing.assert_close(x_NP.detach(), expected_NP)
 
@@ -69,7 +76,7 @@ def test_a_step_of_no_length_is_a_round_of_the_graph(algorithm: str) -> None:
         (name, optimizer)
         for name, kind in ALGORITHMS.items()
         for optimizer in ("sgd", "adamw")
-        if optimizer == "sgd" or not kind.own_momentum
+        if optimizer == "sgd" or not kind.has_builtin_momentum
     ],
 )
 def test_a_checkpoint_goes_on_bitwise_as_if_nothing_had_been(
@@ -78,7 +85,7 @@ def test_a_checkpoint_goes_on_bitwise_as_if_nothing_had_been(
     setup = setup_of(algorithm=algorithm, optimizer=optimizer, codec="quantise")
     first = simulated(setup)
     steps(setup, first, 0, 5)
-    save_checkpoint(tmp_path, 5, *first.saved())
+    save_checkpoint(tmp_path, 5, *first.state_dict())
     unbroken = steps(setup, first, 5, 9)
     second = simulated(setup)
     second.load(*load_checkpoint(tmp_path, 5))
@@ -92,15 +99,15 @@ def test_running_statistics_and_plain_values_are_in_a_checkpoint() -> None:
     def trainer() -> Trainer:
         torch.manual_seed(0)
         model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4), nn.BatchNorm1d(4), nn.Linear(4, 10))
-        stack = Stack(model, 2, F.cross_entropy)
-        mixing = make_setup(SMALL).topology.at(0)
+        stack = StackedReplicas(model, 2, F.cross_entropy)
+        mixing = build_training_setup(SMALL).topology.at(0)
         algorithm = make_algorithm("local", stack.x.detach(), SimulatedMixer(lambda step: mixing))
         return Trainer(stack, algorithm, torch.optim.Adam(stack.parameters))
 
     x_NB, y_NB = torch.randn(2, 6, 1, 8, 8), torch.randint(10, (2, 6))
     first, second = trainer(), trainer()
     first.step(x_NB, y_NB, 0.01)
-    tensors, state = first.saved()
+    tensors, state = first.state_dict()
     tensors = {name: one.clone() for name, one in tensors.items()}
     assert tensors["buffers/2.running_mean"].shape == (2, 4)
     second.load(tensors, json.loads(json.dumps(state)))
@@ -118,7 +125,7 @@ def test_one_replica_trains_as_a_model_on_its_own(task: str, max_grad_norm: floa
     replica = Replica(setup.task.make_model(0), setup.task.loss)
     trainer = Trainer(
         replica,
-        make_algorithm("local", replica.x, SimulatedMixer(setup.round_at)),
+        make_algorithm("local", replica.x, SimulatedMixer(setup.get_mixing)),
         torch.optim.SGD(replica.parameters, lr=0.1, momentum=0.9),
         max_grad_norm,
     )
@@ -126,7 +133,7 @@ def test_one_replica_trains_as_a_model_on_its_own(task: str, max_grad_norm: floa
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     batches = setup.batches(0, 0)
     for step in range(3):
-        x_B, y_B = batches.take(step)
+        x_B, y_B = batches.get_batch(step)
         loss = trainer.step(x_B, y_B, 0.1).loss
         optimizer.zero_grad()
         expected = setup.task.loss(model(x_B), y_B)
@@ -148,8 +155,8 @@ def test_all_reduce_clips_the_mean_gradient_as_training_on_large_batches_does() 
     nn.utils.clip_grad_norm_(model.parameters(), 0.5)
     expected_P = torch.cat([(one - one.grad).detach().flatten() for one in model.parameters()])  # type: ignore[operator]
 
-    stack = Stack(model, 4, F.cross_entropy, vmap_safe=True)
-    mixer = SimulatedMixer(make_setup(SMALL).round_at)
+    stack = StackedReplicas(model, 4, F.cross_entropy, vmap_safe=True)
+    mixer = SimulatedMixer(build_training_setup(SMALL).get_mixing)
     algorithm = make_algorithm("allreduce", stack.x.detach(), mixer)
     optimizer = torch.optim.SGD(stack.parameters)
     Trainer(stack, algorithm, optimizer, max_grad_norm=0.5).step(x_NB, y_NB, 1.0)
@@ -161,9 +168,9 @@ def test_a_loss_that_is_not_a_number_stops_before_the_step() -> None:
     trainer = simulated(setup)
     steps(setup, trainer, 0, 2)
     before = trainer.replicas.x.detach().clone()
-    x_NB, y_NB = stacked([setup.batches(rank, 0) for rank in range(4)], 0)
+    x_NB, y_NB = stack_replica_batches([setup.batches(rank, 0) for rank in range(4)], 0)
     x_NB[2, 0] = float("nan")
-    with pytest.raises(Diverged) as raised:
+    with pytest.raises(DivergenceError) as raised:
         trainer.step(x_NB, y_NB, 0.1)
     assert str(raised.value) == "training diverged: the loss became nan in step 2"
     assert raised.value.hint == "try a lower --lr"
@@ -174,7 +181,9 @@ def test_an_epoch_yields_its_steps_and_measures_the_last_one() -> None:
     setup = setup_of(algorithm="atc")
     trainer = simulated(setup)
     batches = [setup.batches(rank, 0) for rank in range(4)]
-    epoch = train_epoch(trainer, 3, lambda step: stacked(batches, step), lambda step: 0.1)
+    epoch = train_epoch(
+        trainer, 3, lambda step: stack_replica_batches(batches, step), lambda step: 0.1
+    )
     assert [next(epoch), next(epoch), next(epoch)] == [1, 2, 3]
     with pytest.raises(StopIteration) as ended:
         next(epoch)

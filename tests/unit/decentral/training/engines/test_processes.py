@@ -9,19 +9,22 @@ import pytest
 
 from mlscale.core.distributed import LostRankError
 from mlscale.core.engine.jobs import Failed, Finished, Job, Progressed, Recorded
-from mlscale.core.errors import MlscaleError, UserError, WorkFailed
+from mlscale.core.errors import DivergenceError, MlscaleError, UserError, WorkFailed
 from mlscale.core.runs import Run
 from mlscale.decentral.training.config import TrainConfig
-from mlscale.decentral.training.engines.processes import SharedRows, _Collector, starting_point
-from mlscale.decentral.training.setup import make_setup
-from mlscale.decentral.training.trainer import Diverged
+from mlscale.decentral.training.engines.processes import (
+    ReplicaCollector,
+    SharedParameters,
+    find_resume_point,
+)
+from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
     from mlscale.core.engine.jobs import Event
-    from mlscale.decentral.training.observer import RankReport
+    from mlscale.decentral.training.observer import ReplicaEpochReport
 
 KILLED = WorkFailed("its worker died: it was killed by SIGKILL")
 
@@ -33,7 +36,11 @@ class Observed:
         self.epochs: list[tuple[int, list[int], list[float]]] = []
 
     def take(
-        self, epoch: int, reports: Sequence[RankReport], x_NP: np.ndarray, norms_NK: np.ndarray
+        self,
+        epoch: int,
+        reports: Sequence[ReplicaEpochReport],
+        x_NP: np.ndarray,
+        norms_NK: np.ndarray,
     ) -> None:
         self.epochs.append((epoch, [one.rank for one in reports], x_NP[:, 0].tolist()))
 
@@ -43,19 +50,19 @@ class Group:
 
     def __init__(self, folder: Path, on_failure: str = "stop", first: int = 0) -> None:
         config = TrainConfig(gpus=3, max_train=60, batch=4, on_failure=on_failure)  # type: ignore[arg-type]
-        self.shared = SharedRows(folder / "shared", 3, 2, 1)
-        self.shared.num_logged = first
+        self.shared = SharedParameters(folder / "shared", 3, 2, 1)
         self.run, self.observed = Run("decentral.train", config, folder), Observed()
-        self.gathering = _Collector(
-            make_setup(config),
+        self.gathering = ReplicaCollector(
+            build_training_setup(config),
             self.run,
-            self.observed,
+            self.observed,  # type: ignore[arg-type]
             self.shared,
-            first,  # type: ignore[arg-type]
+            folder,
+            first,
         )
 
     def follow(self, *events: Event) -> None:
-        self.gathering.follow(iter(events))
+        self.gathering.collect(iter(events))
 
     def failure(self, *events: Event) -> WorkFailed:
         with pytest.raises(WorkFailed) as raised:
@@ -76,7 +83,7 @@ class Group:
 
 
 def job(rank: int) -> Job:
-    return Job(f"rank-{rank}", {})
+    return Job(f"rank {rank}", {"rank": rank})
 
 
 def failed(rank: int, error: MlscaleError = KILLED) -> Failed:
@@ -93,7 +100,7 @@ def test_an_epoch_is_measured_when_all_have_reported(tmp_path: Path) -> None:
     assert group.observed.epochs == []
     group.follow(group.report(1, 0))
     assert group.observed.epochs == [(0, [0, 1, 2], [0, 1, 2])]
-    assert group.shared.num_logged == 1
+    assert group.gathering.logged_epochs.count == 1
     group.follow(*(group.report(rank, 1) for rank in (0, 1, 2)), Finished(job(0)))
     assert group.observed.epochs[1] == (1, [0, 1, 2], [10, 11, 12])
 
@@ -122,7 +129,9 @@ def test_who_noticed_is_named_when_nobody_says_more(tmp_path: Path) -> None:
 def test_divergence_has_its_own_hint(tmp_path: Path) -> None:
     for on_failure in ("stop", "continue"):
         group = Group(tmp_path, on_failure)
-        error = group.failure(*met(0, 1, 2), failed(0, Diverged("training diverged", "lower")))
+        error = group.failure(
+            *met(0, 1, 2), failed(0, DivergenceError("training diverged", "lower"))
+        )
         assert error.message == "rank 0: training diverged; no epoch was finished"
         assert error.hint == "lower"
 
@@ -161,19 +170,19 @@ def run_with(folder: Path, records: int, *kept: Sequence[int]) -> Run:
     ("records", "kept", "expected", "notes"),
     [
         (0, [[1], [1]], (0, [0, 1]), []),  # killed before the epoch was logged
-        (3, [[2, 3], [2, 3]], (3, [0, 1]), ["resumes from the checkpoint of epoch 3"]),
-        (2, [[2, 3], [1, 2]], (2, [0, 1]), ["resumes from the checkpoint of epoch 2"]),
-        (2, [[2, 3], [2, 3]], (2, [0, 1]), ["resumes from the checkpoint of epoch 2"]),
+        (3, [[2, 3], [2, 3]], (3, [0, 1]), ["resuming from the checkpoint of epoch 3"]),
+        (2, [[2, 3], [1, 2]], (2, [0, 1]), ["resuming from the checkpoint of epoch 2"]),
+        (2, [[2, 3], [2, 3]], (2, [0, 1]), ["resuming from the checkpoint of epoch 2"]),
         (
             9,
             [[1, 2], [8, 9], [8, 9]],
             (9, [1, 1, 2]),
             [
-                "resumes from the checkpoint of epoch 9",
+                "resuming from the checkpoint of epoch 9",
                 "rank 0 was lost and resumes as a copy of rank 1",
             ],
         ),
-        (4, [[], []], (0, [0, 1]), ["starts again: there is no checkpoint"]),
+        (4, [[], []], (0, [0, 1]), ["restarting from scratch: there is no checkpoint"]),
     ],
 )
 def test_where_a_run_goes_on(
@@ -184,5 +193,5 @@ def test_where_a_run_goes_on(
     tmp_path: Path,
 ) -> None:
     run = run_with(tmp_path, records, *kept)
-    assert starting_point(run, run.config) == expected  # type: ignore[arg-type]
+    assert find_resume_point(run, run.config) == expected  # type: ignore[arg-type]
     assert run.notes == notes

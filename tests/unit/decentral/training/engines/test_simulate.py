@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from mlscale.decentral.training.engines.simulate import Stack
+from mlscale.decentral.training.engines.simulate import StackedReplicas
 
 NUM_REPLICAS = 3
 
@@ -28,12 +28,12 @@ def with_batch_norm() -> nn.Module:
     )
 
 
-def alike_and_apart(build: object, *, vmap_safe: bool) -> tuple[Stack, list[nn.Module]]:
+def alike_and_apart(build: object, *, vmap_safe: bool) -> tuple[StackedReplicas, list[nn.Module]]:
     """Return a stack in float64 and models of their own with the same, differing parameters."""
     torch.manual_seed(1)
     model = build().double()  # type: ignore[operator]
     models = [copy.deepcopy(model) for _ in range(NUM_REPLICAS)]
-    stack = Stack(model, NUM_REPLICAS, F.cross_entropy, vmap_safe=vmap_safe)
+    stack = StackedReplicas(model, NUM_REPLICAS, F.cross_entropy, vmap_safe=vmap_safe)
     with torch.no_grad():
         stack.x.add_(0.1 * torch.randn_like(stack.x))
         for own, x_P in zip(models, stack.x, strict=True):
@@ -59,7 +59,7 @@ def test_gradients_losses_and_statistics_are_those_of_separate_models(
     for _ in range(2):  # statistics run on
         x_NB = torch.randn(NUM_REPLICAS, 5, 1, 6, 6, dtype=torch.float64)
         y_NB = torch.randint(4, (NUM_REPLICAS, 5))
-        losses_N = stack.compute(x_NB, y_NB)
+        losses_N = stack.forward_backward(x_NB, y_NB)
         for own, x_B, y_B, g_P, loss in zip(models, x_NB, y_NB, stack.g, losses_N, strict=True):
             own.zero_grad()
             expected = F.cross_entropy(own(x_B), y_B)
@@ -78,7 +78,7 @@ def test_outputs_are_those_of_separate_models_in_evaluation() -> None:
     stack, models = alike_and_apart(with_batch_norm, vmap_safe=False)
     x_NB = torch.randn(NUM_REPLICAS, 5, 1, 6, 6, dtype=torch.float64)
     y_NB = torch.randint(4, (NUM_REPLICAS, 5))
-    stack.compute(x_NB, y_NB)
+    stack.forward_backward(x_NB, y_NB)
     for own, x_B in zip(models, x_NB, strict=True):
         own(x_B)
         own.eval()
@@ -100,16 +100,16 @@ def test_a_parameter_that_the_loss_does_not_use_gets_zeros() -> None:
             return output
 
     for vmap_safe in (True, False):
-        stack = Stack(Half(), 2, F.cross_entropy, vmap_safe=vmap_safe)
+        stack = StackedReplicas(Half(), 2, F.cross_entropy, vmap_safe=vmap_safe)
         stack.g.fill_(9)
-        stack.compute(torch.randn(2, 4, 2), torch.randint(3, (2, 4)))
+        stack.forward_backward(torch.randn(2, 4, 2), torch.randint(3, (2, 4)))
         named = stack.layout.named(stack.g)
         assert not named["unused.weight"].any()
         assert named["used.weight"].any()
 
 
 def test_an_optimizer_s_step_changes_every_row_by_itself() -> None:
-    stack = Stack(nn.Linear(2, 1), 2, F.mse_loss)
+    stack = StackedReplicas(nn.Linear(2, 1), 2, F.mse_loss)
     before = stack.x.detach().clone()
     with torch.no_grad():
         stack.g.copy_(torch.tensor([[1.0, 2.0, 3.0], [0.0, 0.0, 10.0]]))

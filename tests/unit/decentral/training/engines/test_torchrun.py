@@ -10,16 +10,17 @@ import torch
 import torch.distributed as dist
 
 from mlscale.core.checkpoints import load_checkpoint
-from mlscale.core.distributed import Session
+from mlscale.core.distributed import Session, collectives
+from mlscale.core.distributed.training import choose_rank_device
 from mlscale.core.errors import UserError
 from mlscale.core.runs import Run
 from mlscale.core.torchrun import World
 from mlscale.decentral.training.config import TrainConfig
 from mlscale.decentral.training.engines import torchrun
-from mlscale.decentral.training.engines.torchrun import check_world, choose_own_device
-from mlscale.decentral.training.observer import Observer, RankReport
+from mlscale.decentral.training.engines.torchrun import check_torchrun_config
+from mlscale.decentral.training.observer import EpochEvaluator, ReplicaEpochReport
 from mlscale.decentral.training.replica import FinishedEpoch
-from mlscale.decentral.training.setup import make_setup
+from mlscale.decentral.training.setup import build_training_setup
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -51,20 +52,20 @@ ALONE = World(rank=0, size=1, local_rank=0, local_size=1)
 )
 def test_settings_that_torchrun_decides(config: TrainConfig, message: str, hint: str) -> None:
     with pytest.raises(UserError) as caught:
-        check_world(config, WORLD)
+        check_torchrun_config(config, WORLD)
     assert (caught.value.message, caught.value.hint) == (message, hint)
-    check_world(TrainConfig(gpus=4), WORLD)
+    check_torchrun_config(TrainConfig(gpus=4), WORLD)
 
 
 def test_fewer_gpus_than_processes_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    assert choose_own_device(TrainConfig(gpus=4), WORLD) == "cpu"
+    assert choose_rank_device("auto", WORLD) == "cpu"
     with pytest.raises(UserError, match="2 processes on a machine of 1 GPUs"):
-        choose_own_device(TrainConfig(gpus=4, device="cuda"), WORLD)
+        choose_rank_device("cuda", WORLD)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch.cuda, "set_device", lambda number: None)
-    assert choose_own_device(TrainConfig(gpus=4), WORLD) == "cuda:1"
+    assert choose_rank_device("auto", WORLD) == "cuda:1"
 
 
 @pytest.fixture
@@ -89,8 +90,10 @@ def run_in(folder: Path, num_epochs: int, num_logged: int = 0) -> Run:
 
 def trained(run: Run, store: Any) -> torch.Tensor:
     """Train and return the parameters of the last checkpoint."""
-    setup = make_setup(run.config)  # type: ignore[arg-type]
-    torchrun.train_together(setup, run, Observer(setup, run), session=Session(store, ALONE, 60))
+    setup = build_training_setup(run.config)  # type: ignore[arg-type]
+    torchrun.train_torchrun_replica(
+        setup, run, EpochEvaluator(setup, run), session=Session(store, ALONE, 60)
+    )
     assert run.path is not None
     return load_checkpoint(run.path / "checkpoints" / "rank-0", setup.config.epochs)[0]["x"]
 
@@ -108,16 +111,17 @@ def test_a_resumed_training_ends_as_an_unbroken_one(tmp_path: Path, store: Any) 
 def test_a_replica_that_was_not_judged_has_no_accuracy(monkeypatch: pytest.MonkeyPatch) -> None:
     def gathered(values: torch.Tensor, world: World) -> list[torch.Tensor]:
         other = values.clone()
-        if len(values) == 5:
-            other[1] = math.nan
+        if len(values) == 6:
+            other[2] = math.nan
         return [values, other]
 
     taken: list[Any] = []
     observer: Any = type("Observed", (), {"take": lambda self, *given: taken.extend(given)})()
-    monkeypatch.setattr(torchrun, "_gathered", gathered)
-    report = RankReport(0, 1.5, 0.5, 8.0, 0.25, 2.0)
+    monkeypatch.setattr(torchrun, "gather_tensors", gathered)
+    monkeypatch.setattr(collectives, "gather_tensors", gathered)
+    report = ReplicaEpochReport(0, 1.5, 0.5, 8.0, 0.25, 2.0)
     finished = FinishedEpoch(3, report, torch.ones(2))
-    torchrun._hand_in(finished, torch.zeros(4), observer, World(0, 2, 0, 2))
+    torchrun._gather_and_log_epoch(finished, torch.zeros(4), observer, World(0, 2, 0, 2))
     epoch, reports, x_NP, norms_NK = taken
     assert (epoch, x_NP.shape, norms_NK.shape) == (3, (2, 4), (2, 2))
-    assert reports == [report, RankReport(1, 1.5, None, 8.0, 0.25, 2.0)]
+    assert reports == [report, ReplicaEpochReport(1, 1.5, None, 8.0, 0.25, 2.0)]

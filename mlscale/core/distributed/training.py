@@ -1,4 +1,4 @@
-"""A run that the ranks of a torchrun launch share: its inputs, checkpoints and failures.
+"""Shared parts of epoch-based training under torchrun: devices, inputs, checkpoints, failures.
 
 Only rank 0 owns the run directory. The other ranks write checkpoints to it if they all see it.
 """
@@ -8,23 +8,71 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
+import torch
+
 from mlscale.core.checkpoints import checkpoint_steps
-from mlscale.core.distributed.launch import as_missing_rank, explain_missing_rank
+from mlscale.core.devices import own_device
+from mlscale.core.distributed.launch import as_missing_rank, explain_missing_rank, join_world
 from mlscale.core.distributed.session import ReportedUserError
-from mlscale.core.errors import Interrupted, WorkFailed
+from mlscale.core.errors import Interrupted, UserError, WorkFailed
 from mlscale.core.inputs import current_fingerprints
 from mlscale.core.results import Result
 from mlscale.core.safe_text import command_line
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Mapping
+    from contextlib import AbstractContextManager
     from pathlib import Path
+    from typing import Any
 
     from mlscale.core.data.source import Source
-    from mlscale.core.distributed import Session
+    from mlscale.core.distributed.session import Session
     from mlscale.core.runs import Run
+    from mlscale.core.torchrun import World
 
-CHECKPOINTS = "checkpoints"
+CHECKPOINTS_DIR = "checkpoints"
+
+
+def join_training(
+    world: World,
+    study: str,
+    settings: Mapping[str, Any],
+    *,
+    check_config: Callable[[], None],
+    device: str = "auto",
+    timeout_s: float,
+) -> AbstractContextManager[Session]:
+    """Return a context in which this process is one rank of a torchrun training run.
+
+    Like `join_world`, but uses the CPU if a machine has too few GPUs. `check_config` runs after
+    the rendezvous, so that a `UserError` from it reaches all ranks.
+    """
+
+    def choose_device() -> str:
+        check_config()
+        return choose_rank_device(device, world)
+
+    return join_world(world, study, settings, choose_device=choose_device, timeout_s=timeout_s)
+
+
+def check_world_size(flag: str, requested: int, world: World, role: str) -> None:
+    """Raise `UserError` if a flag requests a different number of ranks than torchrun started."""
+    if requested != world.size:
+        raise UserError(
+            f"{flag} {requested} does not match the torchrun world size of {world.size}",
+            f"omit {flag}: each torchrun process is one {role}",
+        )
+
+
+def choose_rank_device(requested: str, world: World) -> str:
+    """Return this rank's device. "auto" selects the CPU unless each local rank can have a GPU.
+
+    Raises:
+        UserError: CUDA was requested with a device index, or with too few GPUs.
+    """
+    too_few_gpus = torch.cuda.is_available() and torch.cuda.device_count() < world.local_size
+    device = own_device("cpu" if requested == "auto" and too_few_gpus else requested, world)
+    return device if device.startswith("cuda") else "cpu"
 
 
 def check_same_data(session: Session, source: Source) -> None:
@@ -43,13 +91,13 @@ def check_same_data(session: Session, source: Source) -> None:
 
 
 @contextlib.contextmanager
-def explain_failures(run: Run, session: Session, folder_prefix: str) -> Iterator[None]:
+def explain_failures(run: Run, session: Session, directory_prefix: str) -> Iterator[None]:
     """On rank 0, add to the failure of another rank which checkpoint is on disk.
 
     Args:
         run: Has one record per finished epoch.
         session: The connection to the other ranks.
-        folder_prefix: The name of a rank's checkpoint folder, without the rank.
+        directory_prefix: The name of a rank's checkpoint directory, without the rank.
 
     Raises:
         WorkFailed: On rank 0: another rank has exited, timed out or failed.
@@ -60,7 +108,7 @@ def explain_failures(run: Run, session: Session, folder_prefix: str) -> Iterator
     except (WorkFailed, RuntimeError, KeyboardInterrupt) as error:
         if session.world.rank:
             raise
-        epoch = _find_last_checkpoint(run, session.world.size, folder_prefix)
+        epoch = find_common_checkpoint(run, session.world.size, directory_prefix)
         if missing := as_missing_rank(session.world, error):
             cause = explain_missing_rank(session, missing)
         elif isinstance(error, KeyboardInterrupt) and (reported := session.read_failure()):
@@ -80,18 +128,18 @@ def explain_failures(run: Run, session: Session, folder_prefix: str) -> Iterator
         raise WorkFailed(f"{cause.message}; there is no checkpoint", cause.hint) from None
 
 
-def _find_last_checkpoint(run: Run, num_ranks: int, folder_prefix: str) -> int:
+def find_common_checkpoint(run: Run, world_size: int, directory_prefix: str) -> int:
     """Return the last logged epoch for which every rank has a checkpoint on disk, or 0."""
     if run.path is None:
         return 0
     epochs = set(range(1, len(run.records) + 1))
-    for rank in range(num_ranks):
-        epochs &= set(checkpoint_steps(run.path / CHECKPOINTS / f"{folder_prefix}{rank}"))
+    for rank in range(world_size):
+        epochs &= set(checkpoint_steps(run.path / CHECKPOINTS_DIR / f"{directory_prefix}{rank}"))
     return max(epochs, default=0)
 
 
-def shared_checkpoints(run: Run, session: Session, *, resumes: bool) -> Path | None:
-    """Return the checkpoint folder, or None if a rank does not see the run directory.
+def find_shared_checkpoint_dir(run: Run, session: Session, *, resumes: bool) -> Path | None:
+    """Return the checkpoint directory, or None if a rank does not see the run directory.
 
     Args:
         run: Has a directory only on rank 0.
@@ -105,7 +153,7 @@ def shared_checkpoints(run: Run, session: Session, *, resumes: bool) -> Path | N
     if directory is None:
         return None
     if not excluded:
-        return directory / CHECKPOINTS
+        return directory / CHECKPOINTS_DIR
     problem = (
         f"not every rank sees the run directory ({session.describe_rank(excluded[0])} does not)"
     )

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mlscale.decentral.graphs.finite import base_graph
+from mlscale.decentral.graphs.base_k import build_base_k_graph
 
 NUM_RANKS = [4, 5, 6, 7, 8, 9, 12, 16, 24, 25, 32, 48, 64, 96, 128, 1008]
 LENGTHS = {
@@ -20,14 +20,14 @@ LENGTHS = {
 @pytest.mark.parametrize("most", LENGTHS)
 def test_length_of_a_period(most: int) -> None:
     for num_ranks, length in zip(NUM_RANKS, LENGTHS[most], strict=False):
-        assert len(base_graph(num_ranks, most)) == length, num_ranks
+        assert len(build_base_k_graph(num_ranks, most)) == length, num_ranks
 
 
 @settings(max_examples=50, deadline=None)
 @given(num_ranks=st.integers(1, 130), most=st.integers(1, 7))
 def test_a_period_is_the_exact_mean(num_ranks: int, most: int) -> None:
     product_NN = np.eye(num_ranks)
-    for mixing in base_graph(num_ranks, most):
+    for mixing in build_base_k_graph(num_ranks, most):
         assert mixing.degrees.max() <= most
         assert mixing.is_symmetric
         assert mixing.is_row_stochastic
@@ -37,7 +37,7 @@ def test_a_period_is_the_exact_mean(num_ranks: int, most: int) -> None:
 
 
 def test_messages_of_a_period_at_1008_ranks() -> None:
-    rounds = base_graph(1008, 1)
+    rounds = build_base_k_graph(1008, 1)
     assert sum(int(mixing.degrees.sum()) for mixing in rounds) / 1008 == pytest.approx(
         14.83, abs=0.005
     )
@@ -52,7 +52,7 @@ def test_messages_of_a_period_at_1008_ranks() -> None:
 def test_five_ranks_of_one_neighbor_by_hand() -> None:
     # 5 = 4 + 1: the four average in two rounds, rank 4 meets one of them (and of the other three
     # two meet, though they are equal by then), then the four average again.
-    dense = [mixing.dense() for mixing in base_graph(5, 1)]
+    dense = [mixing.dense() for mixing in build_base_k_graph(5, 1)]
     assert dense[0][4].tolist() == [0, 0, 0, 0, 1]
     meeting = dense[2][4]
     assert sorted(meeting.tolist()) == pytest.approx([0, 0, 0, 0.2, 0.8])

@@ -1,0 +1,48 @@
+"""CPU collectives for per-epoch bookkeeping. They raise `MissingRankError` if a rank is missing."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from mlscale.core.distributed.monitor import RankMonitor
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from torch import Tensor
+
+    from mlscale.core.torchrun import World
+
+
+def barrier(world: World) -> None:
+    """Wait for all ranks, using an all-reduce on the CPU."""
+    with RankMonitor(world.rank, world.size).watch():
+        dist.all_reduce(torch.zeros(1))
+
+
+def gather_tensors(tensor: Tensor, world: World) -> list[Tensor]:
+    """Gather one tensor per rank on the CPU of rank 0. Other ranks get an empty list."""
+    tensor = tensor.cpu()
+    tensors = [torch.empty_like(tensor) for _ in range(world.size)] if world.rank == 0 else None
+    with RankMonitor(world.rank, world.size).watch():
+        dist.gather(tensor, tensors, dst=0)
+    return tensors or []
+
+
+def gather_reports(report: Mapping[str, float | None], world: World) -> list[dict[str, Any]]:
+    """Gather one dict of floats per rank on rank 0. Other ranks get an empty list.
+
+    All ranks must pass the same keys in the same order. None is transmitted as NaN.
+    """
+    values = [math.nan if value is None else value for value in report.values()]
+    return [
+        {
+            name: None if math.isnan(value) else value
+            for name, value in zip(report, row.tolist(), strict=True)
+        }
+        for row in gather_tensors(torch.tensor(values, dtype=torch.float64), world)
+    ]

@@ -1,0 +1,200 @@
+"""Launch one process per rank on this machine, and collect their per-epoch reports.
+
+The ranks rendezvous through a file. The parent process is not a rank: it evaluates and logs each
+epoch, and it reports the root cause when a rank fails.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from abc import ABC, abstractmethod
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch.distributed as dist
+
+from mlscale.core.distributed.launch import get_backend
+from mlscale.core.distributed.monitor import MissingRankError
+from mlscale.core.engine.jobs import Failed, Job, Progressed, Recorded
+from mlscale.core.engine.local import LocalEngine
+from mlscale.core.errors import WorkFailed
+from mlscale.core.native_output import discard_native_stdout
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from mlscale.core.engine.jobs import Event
+
+GROUP_TIMEOUT_MARGIN_S = 5.0
+"""The process group times out this long before the heartbeat, to identify the stalled rank."""
+EPOCH_POLL_INTERVAL_S = 0.01
+
+
+def launch_local_ranks(
+    entry_point: str,
+    payloads: Sequence[Mapping[str, Any]],
+    collector: EpochCollector,
+    *,
+    timeout_s: float,
+    preload: tuple[str, ...],
+) -> None:
+    """Run one worker process per rank, and pass their events to the collector until all exit.
+
+    Args:
+        entry_point: The worker function, as "module:function". It yields one record per epoch,
+            with the key "epoch", and `Progress` heartbeats in between.
+        payloads: Each rank's JSON arguments. "rank", "world_size", "rendezvous" and
+            "epoch_counter" are added.
+        collector: Receives the events of all ranks.
+        timeout_s: Heartbeat timeout of each worker.
+        preload: Modules to import once, before the workers are forked.
+
+    Raises:
+        WorkFailed: A rank failed, exited or timed out.
+    """
+    counter_file = collector.logged_epochs.path
+    common = {
+        "world_size": len(payloads),
+        "rendezvous": str(counter_file.with_name("rendezvous")),
+        "epoch_counter": str(counter_file),
+    }
+    jobs = [
+        Job(collector.describe_rank(rank), {**payload, **common, "rank": rank})
+        for rank, payload in enumerate(payloads)
+    ]
+    engine = LocalEngine(
+        num_workers=len(jobs), max_attempts=1, silence_limit_s=timeout_s, preload=preload
+    )
+    with contextlib.closing(engine.run(entry_point, jobs, {})) as events:
+        collector.collect(events)
+
+
+def init_local_process_group(
+    payload: Mapping[str, Any], device: str, timeout_s: float, *, time_out_early: bool = True
+) -> None:
+    """Initialize the default process group in a worker of `launch_local_ranks`.
+
+    Args:
+        payload: The worker's arguments.
+        device: The device of this rank, which selects the backend.
+        timeout_s: The heartbeat timeout.
+        time_out_early: Whether the process group times out before the heartbeat does. Otherwise
+            a rank that waits for a stalled peer can itself be reported as stalled.
+    """
+    margin_s = min(GROUP_TIMEOUT_MARGIN_S, timeout_s / 2) if time_out_early else 0.0
+    with discard_native_stdout():
+        dist.init_process_group(
+            get_backend(device),
+            init_method=f"file://{payload['rendezvous']}",
+            rank=payload["rank"],
+            world_size=payload["world_size"],
+            timeout=timedelta(seconds=timeout_s - margin_s),
+        )
+
+
+class EpochCounter:
+    """The number of epochs that the parent has logged, in a file that all processes memory-map.
+
+    A rank saves an epoch only after the previous epoch is logged. Saving prunes old checkpoints,
+    so a rank that ran further ahead could delete one that the parent still needs.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._count_1 = np.memmap(path, np.int64, "r+" if path.exists() else "w+", shape=(1,))
+
+    @property
+    def count(self) -> int:
+        """The number of logged epochs."""
+        return int(self._count_1[0])
+
+    @count.setter
+    def count(self, num_epochs: int) -> None:
+        self._count_1[0] = num_epochs
+
+    def wait_for(self, num_epochs: int) -> Iterator[None]:
+        """Wait until `num_epochs` are logged, yielding regularly to allow heartbeats."""
+        while self.count < num_epochs:
+            yield
+            time.sleep(EPOCH_POLL_INTERVAL_S)
+
+
+class EpochCollector(ABC):
+    """Collects the ranks' reports in the parent process, and logs each epoch once it is complete.
+
+    Args:
+        directory: A temporary directory for the files that the processes share.
+        world_size: The number of ranks.
+        start_epoch: The number of epochs that were finished before this launch.
+
+    Attributes:
+        logged_epochs: The number of logged epochs, shared with the ranks.
+        alive: The ranks that have not failed.
+        starting: The ranks that have not sent a heartbeat since the rendezvous.
+    """
+
+    def __init__(self, directory: Path, world_size: int, start_epoch: int) -> None:
+        self.logged_epochs = EpochCounter(directory / "logged-epochs")
+        self.logged_epochs.count = start_epoch
+        self.alive, self.starting = set(range(world_size)), set(range(world_size))
+        self._reports: dict[int, dict[int, dict[str, Any]]] = {}
+
+    @abstractmethod
+    def show_progress(self, values: Mapping[str, Any]) -> None:
+        """Display a heartbeat of the lowest surviving rank."""
+
+    @abstractmethod
+    def log_epoch(self, epoch: int, reports: Mapping[int, dict[str, Any]]) -> None:
+        """Evaluate and log an epoch, given the surviving ranks' reports in rank order."""
+
+    def describe_rank(self, rank: int) -> str:
+        """Return the name of a rank in error messages."""
+        return f"rank {rank}"
+
+    def continue_without(self, rank: int, event: Failed) -> bool:
+        """Return whether training continues without a failed rank. By default it does not."""
+        return False
+
+    def build_error(self, event: Failed) -> WorkFailed:
+        """Build the error that ends the run, with the failed rank's name and traceback."""
+        prefix = "" if isinstance(event.error, MissingRankError) else f"{event.job.key}: "
+        error = WorkFailed(f"{prefix}{event.error.message}", event.error.hint)
+        error.worker_traceback = event.traceback
+        return error
+
+    def collect(self, events: Iterable[Event]) -> None:
+        """Process the ranks' events until all ranks have exited.
+
+        Raises:
+            WorkFailed: A rank failed, and training cannot continue without it.
+        """
+        secondary_error = None
+        for event in events:
+            rank = event.job.payload["rank"]
+            if isinstance(event, Recorded):
+                report: dict[str, Any] = dict(event.record)
+                self._reports.setdefault(report.pop("epoch"), {})[rank] = report
+            elif isinstance(event, Progressed):
+                self.starting.discard(rank)
+                if rank == min(self.alive):
+                    self.show_progress(event.values)
+            elif isinstance(event, Failed):
+                if isinstance(event.error, MissingRankError):
+                    # The missing rank's own failure, if it arrives, has the root cause.
+                    secondary_error = secondary_error or self.build_error(event)
+                elif self.continue_without(rank, event):
+                    self.alive.discard(rank)
+                else:
+                    raise self.build_error(event)
+            self._log_complete_epochs()
+        if secondary_error is not None:
+            raise secondary_error
+
+    def _log_complete_epochs(self) -> None:
+        while self.alive <= self._reports.get(epoch := self.logged_epochs.count, {}).keys():
+            reports = self._reports.pop(epoch)
+            self.log_epoch(epoch, {rank: reports[rank] for rank in sorted(self.alive)})
+            self.logged_epochs.count = epoch + 1

@@ -1,0 +1,68 @@
+"""The communication graph section of the `decentral train` report."""
+
+from pathlib import Path
+
+import pytest
+
+from mlscale.core.report.blocks import Block, Facts, FigureBlock
+from mlscale.core.results import Result, Status
+from mlscale.core.runs import Run
+from mlscale.decentral.training.config import TrainConfig
+from mlscale.decentral.training.report import build_graph_sections, format_schedule_titles
+from mlscale.decentral.training.setup import build_topology_schedule
+
+
+def build_graph_block(config: TrainConfig, directory: Path, status: Status = "complete") -> Block:
+    run = Run("decentral.train", config, directory)
+    num_epochs = config.epochs if status == "complete" else 0
+    run.records = [{"epoch": epoch + 1} for epoch in range(num_epochs)]
+    (section,) = build_graph_sections(config, run, Result(study=run.study, status=status))
+    assert section.title == "Communication graph"
+    (block,) = section.blocks
+    return block
+
+
+@pytest.mark.parametrize(
+    ("graph", "num_replicas", "status"),
+    [("exp", 8, "complete"), ("onepeer", 4, "interrupted"), ("complete", 1, "failed")],
+)
+def test_graph_section_plots_topology_for_any_status(
+    graph: str, num_replicas: int, status: Status, tmp_path: Path
+) -> None:
+    block = build_graph_block(TrainConfig(graph=graph, gpus=num_replicas), tmp_path, status)
+    assert isinstance(block, FigureBlock)
+    assert f"{graph} topology with {num_replicas} replica" in block.caption
+    assert (tmp_path / "figures" / f"{graph}-n{num_replicas}.svg").read_text() == block.svg
+
+
+def test_graph_section_plots_every_ada_graph_with_hundreds_of_replicas(tmp_path: Path) -> None:
+    config = TrainConfig(graph="ada", gpus=600, epochs=4)
+    block = build_graph_block(config, tmp_path)
+    assert isinstance(block, FigureBlock)
+    assert "mixing matrix" in block.caption
+    assert block.svg.count("<image") == len(build_topology_schedule(config).stages) == 4
+    assert len(block.svg) < 200_000
+
+
+def test_schedule_titles_mark_graphs_that_training_did_not_reach() -> None:
+    schedule = build_topology_schedule(
+        TrainConfig(graph="ada", gpus=16, epochs=6, k0=6, gamma="1")
+    ).stages
+    assert format_schedule_titles(schedule, 6, 1) == [
+        "lattice-6\nepoch 1",
+        "lattice-4\nepochs 2-3",
+        "lattice-2\nepochs 4-6 (not reached)",
+    ]
+
+
+def test_graph_section_has_no_plot_for_algorithm_without_topology(tmp_path: Path) -> None:
+    block = build_graph_block(TrainConfig(algorithm="allreduce"), tmp_path)
+    assert isinstance(block, Facts)
+    assert "allreduce" in block.entries["topology"]
+    assert not (tmp_path / "figures").exists()
+
+
+def test_graph_section_reports_missing_edge_list_file(tmp_path: Path) -> None:
+    block = build_graph_block(TrainConfig(graph=f"file:{tmp_path / 'edges.txt'}"), tmp_path)
+    assert isinstance(block, Facts)
+    assert "edges.txt cannot be plotted" in block.entries["topology"]
