@@ -33,12 +33,12 @@ _MARKDOWN_RULE = re.compile(r"[\s:|-]*-[\s:|-]*")
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*')
 """The optional first line with which Excel declares the delimiter."""
 
-Row = tuple[int, list[str]]
+DelimitedRow = tuple[int, list[str]]
 """The line number on which a row starts, and its cells."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Dialect:
+class CsvDialect:
     """The delimiter and quoting rules of a delimited text file.
 
     Args:
@@ -56,7 +56,9 @@ class Dialect:
     leading_bar: bool = False
 
 
-def detect_dialect(file: TextFile, known: Callable[[str], bool], *, quotes: bool = True) -> Dialect:
+def detect_dialect(
+    file: TextFile, known: Callable[[str], bool], *, quotes: bool = True
+) -> CsvDialect:
     """Detect the delimiter and quoting rules of a delimited text file.
 
     Args:
@@ -82,7 +84,7 @@ def detect_dialect(file: TextFile, known: Callable[[str], bool], *, quotes: bool
     if rules:
         quotes = False  # Markdown has no quoting, and prose above a table may start with a quote.
     spaces = quotes and re.search(rf'^[^#\n].*{re.escape(delimiter)} +"', sample, re.MULTILINE)
-    dialect = Dialect(
+    dialect = CsvDialect(
         delimiter=delimiter,
         quotes=quotes,
         spaces=bool(spaces) and delimiter != "\t",
@@ -90,7 +92,7 @@ def detect_dialect(file: TextFile, known: Callable[[str], bool], *, quotes: bool
         leading_bar=bool(rules) and rules[0].lstrip().startswith("|"),
     )
     if quotes and delimiter == "\t" and not _uses_quoting(file, dialect):
-        return Dialect(delimiter="\t", quotes=False, skipped_lines=dialect.skipped_lines)
+        return CsvDialect(delimiter="\t", quotes=False, skipped_lines=dialect.skipped_lines)
     return dialect
 
 
@@ -124,7 +126,7 @@ def _get_reader_options(delimiter: str, quotes: bool) -> dict[str, Any]:
     return {"delimiter": delimiter, "quoting": quoting}
 
 
-def _uses_quoting(file: TextFile, dialect: Dialect) -> bool:
+def _uses_quoting(file: TextFile, dialect: CsvDialect) -> bool:
     """Return whether the quotes in a tab-separated file enclose cells or are literal text.
 
     Spreadsheets quote cells, but many datasets do not and contain texts that start with a quote. In
@@ -139,8 +141,8 @@ def _uses_quoting(file: TextFile, dialect: Dialect) -> bool:
 
 
 def iter_delimited_rows(
-    file: TextFile, dialect: Dialect, on_progress: Callable[[int], None] | None = None
-) -> Iterator[Row]:
+    file: TextFile, dialect: CsvDialect, on_progress: Callable[[int], None] | None = None
+) -> Iterator[DelimitedRow]:
     """Yield all rows of a delimited file, including the header and any lines above it.
 
     `on_progress` is called with the number of bytes read so far.
@@ -171,9 +173,9 @@ def iter_delimited_rows(
                 return
 
 
-def _next_rows(reader: Any) -> tuple[list[Row], int, csv.Error | None]:
+def _next_rows(reader: Any) -> tuple[list[DelimitedRow], int, csv.Error | None]:
     """Read the next batch of rows, and return it with the last line number and any parse error."""
-    rows: list[Row] = []
+    rows: list[DelimitedRow] = []
     line = 0
     previous_limit = csv.field_size_limit(MAX_CELL_CHARS)
     try:

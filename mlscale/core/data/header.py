@@ -14,11 +14,11 @@ from mlscale.core.errors import UserError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-Row = tuple[int, "Sequence[Any]"]
+NumberedRow = tuple[int, "Sequence[Any]"]
 """The line number of a row, and its cells."""
 
 
-class Header(NamedTuple):
+class TableHeader(NamedTuple):
     """A table's column names, the number of rows through the header, and the text above it."""
 
     names: tuple[str, ...]
@@ -31,7 +31,7 @@ def fold(name: str) -> str:
     return re.sub(r"[\W_]+", "", name).lower() or name.strip()
 
 
-def find_header(rows: Sequence[Row], known: Callable[[str], bool]) -> Header | None:
+def find_header(rows: Sequence[NumberedRow], known: Callable[[str], bool]) -> TableHeader | None:
     """Find the header row of a table, or return None if the table is empty.
 
     The header is the row with the most known column names among the rows preceded only by titles
@@ -65,7 +65,7 @@ def find_header(rows: Sequence[Row], known: Callable[[str], bool]) -> Header | N
         ",".join(str(cell) for cell in cells if not blank(cell))
         for _, cells in non_empty[:header_index]
     )
-    return Header(names, row_index + 1, tuple(above))
+    return TableHeader(names, row_index + 1, tuple(above))
 
 
 def _skip_titles(rows: list[Sequence[Any]]) -> int:
@@ -105,8 +105,8 @@ def _strip_trailing_blanks(cells: Sequence[Any]) -> Sequence[Any]:
 
 
 def fit_rows_to_header(
-    rows: Iterable[Row], num_columns: int, locate: Callable[[int], str]
-) -> Iterator[Row]:
+    rows: Iterable[NumberedRow], num_columns: int, locate: Callable[[int], str]
+) -> Iterator[NumberedRow]:
     """Yield the non-empty rows, each padded or trimmed to `num_columns` cells.
 
     `locate` formats a line number for error messages.

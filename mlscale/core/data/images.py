@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LabeledImages:
-    """Labeled images.
+    """An in-memory array of images with their class labels.
 
     Args:
         pixels_NCHW: (N, C, H, W) uint8.

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
     from mlscale.core.data.text_files import TextFile
 
-Record = dict[str, Any]
-NumberedRecord = tuple[int, Record]
+JsonRecord = dict[str, Any]
+NumberedRecord = tuple[int, JsonRecord]
 """A record with its 1-based line number (JSON Lines) or position in the array."""
-RecordFlattener = Callable[[Record], list[Record] | None]
+RecordFlattener = Callable[[JsonRecord], list[JsonRecord] | None]
 """Converts a non-tabular JSON object into records, or returns None if it cannot."""
 
 JSON_SUFFIXES = frozenset({".json", ".jsonl", ".ndjson"})
@@ -105,7 +105,7 @@ def by_line(
                 yield number, _require_object(_parse_json(line, file.name, number), file, number)
 
 
-def _require_object(value: Any, file: TextFile, number: int, unit: str = "line") -> Record:
+def _require_object(value: Any, file: TextFile, number: int, unit: str = "line") -> JsonRecord:
     if isinstance(value, dict):
         return value
     raise UserError(
@@ -130,7 +130,7 @@ def _describe_json_error(error: Exception) -> str:
     return "JSON is nested too deeply" if isinstance(error, RecursionError) else str(error)
 
 
-def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> Record:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> JsonRecord:
     """Build a dict from the key-value pairs of a JSON object, rejecting duplicate keys."""
     record = dict(pairs)
     if len(record) < len(pairs):
@@ -191,7 +191,7 @@ def _skip_separator(text: str, offset: int, separator: str) -> int:
     return offset
 
 
-def _read_document_records(file: TextFile, flatten: RecordFlattener | None) -> list[Record]:
+def _read_document_records(file: TextFile, flatten: RecordFlattener | None) -> list[JsonRecord]:
     with file.open() as stream:
         text = stream.read(MAX_JSON_VALUE_CHARS + 1)
     if len(text) > MAX_JSON_VALUE_CHARS:
@@ -215,7 +215,7 @@ def _read_document_records(file: TextFile, flatten: RecordFlattener | None) -> l
     return records
 
 
-def _columns_to_records(document: Record) -> list[Record] | None:
+def _columns_to_records(document: JsonRecord) -> list[JsonRecord] | None:
     """Convert a column-oriented JSON object to records, or return None for other layouts.
 
     Accepts `{"a": [1, 2]}`, `{"a": {"0": 1}}` and `{"columns": [...], "data": [...]}`.

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.data import binary_tables, json_records
-from mlscale.core.data.delimited import Dialect, detect_dialect, iter_delimited_rows
+from mlscale.core.data.delimited import CsvDialect, detect_dialect, iter_delimited_rows
 from mlscale.core.data.header import find_header, fit_rows_to_header, fold
 from mlscale.core.data.numbers import Decimal, find_decimal, parse_number
 from mlscale.core.data.text_files import PACKED, TextFile, find_text, kept
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 ProgressCallback = Callable[[int], None]
 """Receives the number of bytes read so far, counted before decompression."""
-Row = tuple[int, "Sequence[Any]"]
+TableRow = tuple[int, "Sequence[Any]"]
 """The number of a row (line, workbook row or JSON array entry), and one cell per column.
 
 Cells of delimited files are strings with their whitespace intact. Other formats keep their native
@@ -79,9 +79,9 @@ class Table:
     notes: tuple[str, ...] = ()
     decimal: Decimal = "."
     text: TextFile | None = None
-    dialect: Dialect | None = None
+    dialect: CsvDialect | None = None
     first_line: int = 0
-    _rows: Callable[[Sequence[int] | None, ProgressCallback | None], Iterator[Row]] = field(
+    _rows: Callable[[Sequence[int] | None, ProgressCallback | None], Iterator[TableRow]] = field(
         repr=False
     )
 
@@ -97,7 +97,7 @@ class Table:
         self,
         column_indices: Sequence[int] | None = None,
         on_progress: ProgressCallback | None = None,
-    ) -> Iterator[Row]:
+    ) -> Iterator[TableRow]:
         """Yield the non-empty data rows. Each call reads the file from the start.
 
         Args:
@@ -218,7 +218,9 @@ def open_table(
 def _open_parquet_table(path: Path, name: str) -> Table:
     names = binary_tables.read_parquet_column_names(path, name)
 
-    def rows(indices: Sequence[int] | None, on_progress: ProgressCallback | None) -> Iterator[Row]:
+    def rows(
+        indices: Sequence[int] | None, on_progress: ProgressCallback | None
+    ) -> Iterator[TableRow]:
         chosen = None if indices is None else [names[index] for index in indices]
         return binary_tables.iter_parquet_rows(path, name, chosen, on_progress)
 
@@ -237,7 +239,9 @@ def _open_json_table(
         raise UserError(f"{text.name} is empty")
     names = tuple(columns)
 
-    def rows(indices: Sequence[int] | None, on_progress: ProgressCallback | None) -> Iterator[Row]:
+    def rows(
+        indices: Sequence[int] | None, on_progress: ProgressCallback | None
+    ) -> Iterator[TableRow]:
         keys = names if indices is None else [names[index] for index in indices]
         for number, record in json_records.read_json_records(text, flatten, on_progress)[1]:
             yield number, [record.get(key) for key in keys]
@@ -272,7 +276,9 @@ def _apply_header(raw_table: Table, known: frozenset[str], names: Sequence[str] 
         names, above = header.names, (header.num_rows, header.preamble)
     num_above, preamble = above
 
-    def rows(indices: Sequence[int] | None, on_progress: ProgressCallback | None) -> Iterator[Row]:
+    def rows(
+        indices: Sequence[int] | None, on_progress: ProgressCallback | None
+    ) -> Iterator[TableRow]:
         data_rows = itertools.islice(raw_table.rows(on_progress=on_progress), num_above, None)
         padded = fit_rows_to_header(
             data_rows, len(names), lambda line: f"{raw_table.name}, {raw_table.unit} {line:,}"

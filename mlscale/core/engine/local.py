@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import wait
 from typing import TYPE_CHECKING
 
-from mlscale.core.engine.process import Worker, prepare_fork_server
+from mlscale.core.engine.process import WorkerProcess, prepare_fork_server
 from mlscale.core.engine.tries import JobAttempts, get_poll_interval_s, tries_of
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalEngine:
-    """Runs jobs in processes on this machine.
+    """Engine that runs each job in a separate process on this machine.
 
     Attributes:
         num_workers: Number of jobs to run in parallel.
@@ -42,7 +42,7 @@ class LocalEngine:
     ) -> Generator[Event]:
         """Run the jobs in local processes and yield their events. See `Engine.run`."""
         waiting = deque(tries_of(jobs, finished, self.max_attempts))
-        running: list[Worker] = []
+        running: list[WorkerProcess] = []
         # An unclosed generator must not prevent the interpreter from exiting.
         stop = functools.partial(_stop_workers, running)
         atexit.register(stop)
@@ -61,20 +61,20 @@ class LocalEngine:
             stop()
 
     def _start(
-        self, work: str, waiting: deque[JobAttempts], running: list[Worker]
+        self, work: str, waiting: deque[JobAttempts], running: list[WorkerProcess]
     ) -> Iterator[Event]:
         attempts = waiting.popleft()
         attempts.start_attempt()
         prepare_fork_server([work.partition(":")[0], *self.preload], self.threads_per_worker)
         try:
-            running.append(Worker(work, attempts, self.threads_per_worker))
+            running.append(WorkerProcess(work, attempts, self.threads_per_worker))
         except (OSError, EOFError) as error:  # Out of memory or handles, or no fork server.
             time.sleep(
                 get_poll_interval_s(self.silence_limit_s)
             )  # Back off to preserve the attempts.
             yield from _handle_lost_worker(attempts, f"failed to start: {error!r}", waiting)
 
-    def _wait_for_workers(self, running: Sequence[Worker]) -> tuple[set[object], float]:
+    def _wait_for_workers(self, running: Sequence[WorkerProcess]) -> tuple[set[object], float]:
         """Wait for a message, an exit or a timeout. Return the ready handles and seconds waited."""
         timeout_s = get_poll_interval_s(self.silence_limit_s)
         handles = [handle for worker in running for handle in worker.handles]
@@ -82,7 +82,9 @@ class LocalEngine:
         ready: set[object] = set(wait(handles, timeout_s))
         return ready, min(time.monotonic() - start_s, timeout_s)
 
-    def _poll_worker(self, worker: Worker, ready: set[object], waited_s: float) -> Iterator[Event]:
+    def _poll_worker(
+        self, worker: WorkerProcess, ready: set[object], waited_s: float
+    ) -> Iterator[Event]:
         attempts = worker.attempts
         if not ready.isdisjoint(worker.handles):
             for message in worker.receive():
@@ -96,7 +98,7 @@ class LocalEngine:
                 yield attempts.fail_on_timeout(self.silence_limit_s)
 
 
-def _reap_worker(worker: Worker, waiting: deque[JobAttempts]) -> Iterator[Event]:
+def _reap_worker(worker: WorkerProcess, waiting: deque[JobAttempts]) -> Iterator[Event]:
     reason = worker.close()
     if not worker.attempts.is_done:
         yield from _handle_lost_worker(worker.attempts, reason, waiting)
@@ -111,7 +113,7 @@ def _handle_lost_worker(
     yield event
 
 
-def _stop_workers(running: list[Worker]) -> None:
+def _stop_workers(running: list[WorkerProcess]) -> None:
     for worker in running:
         worker.kill()
     while running:

@@ -32,7 +32,7 @@ else:
     MULTIPROCESSING_CONTEXT = multiprocessing.get_context("spawn")
 
 
-class Worker:
+class WorkerProcess:
     """The driver's handle to the worker process that runs one attempt of a job."""
 
     def __init__(self, work: str, attempts: JobAttempts, num_threads: int) -> None:

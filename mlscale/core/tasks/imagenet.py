@@ -49,9 +49,9 @@ class LazyImages:
 
     Args:
         images: All images and their labels.
-        kept: (N,) indices of the images to include.
+        indices: (N,) indices of the images to include.
         size: Output height and width in pixels.
-        share: Side of the center crop as a fraction of the image's shorter side.
+        crop_fraction: Side of the center crop as a fraction of the image's shorter side.
     """
 
     def __init__(

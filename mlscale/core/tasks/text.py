@@ -42,7 +42,7 @@ class TokenBlocks:
 
     Args:
         texts: Token arrays with the same dtype.
-        positions: Sequence length (T).
+        seq_len: Sequence length (T).
     """
 
     def __init__(self, texts: Sequence[Text], seq_len: int) -> None:
