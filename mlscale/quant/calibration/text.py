@@ -14,7 +14,7 @@ from mlscale.core.data.hub import load_split, parse_set
 from mlscale.core.data.source import Source
 from mlscale.core.data.tables import SUFFIXES, open_table
 from mlscale.core.data.text_files import PACKED
-from mlscale.core.data.text_files import read_calibration_text as read_text_file
+from mlscale.core.data.text_files import read_text as read_text_file
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
