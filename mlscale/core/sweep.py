@@ -144,7 +144,7 @@ def has_completed(records: Sequence[Mapping[str, Any]]) -> bool:
     return records[-1].get("outcome") == "complete"
 
 
-class TunedRow(TypedDict):
+class LearningRateRow(TypedDict):
     """The results of one method at one learning rate, over the seeds that completed."""
 
     lr: float
@@ -153,10 +153,10 @@ class TunedRow(TypedDict):
     accuracy: SeedSummary
 
 
-TunedRowT = TypeVar("TunedRowT", bound=TunedRow)
+LearningRateRowT = TypeVar("TunedRowT", bound=LearningRateRow)
 
 
-def select_best_lr(rows: Iterable[TunedRowT]) -> TunedRowT | None:
+def select_best_lr(rows: Iterable[LearningRateRowT]) -> LearningRateRowT | None:
     """Return the row with the lowest mean test loss among those with the most completed seeds.
 
     A learning rate at which a seed diverged is therefore chosen only if no rate is more stable.

@@ -12,9 +12,9 @@ from mlscale.core.report.numbers import fixed
 from mlscale.core.results import Result
 from mlscale.core.sweep import (
     LR_SELECTION_METHOD,
+    LearningRateRow,
     SeedSweep,
     SeedValues,
-    TunedRow,
     compare_paired,
     get_seeds,
     has_completed,
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.core.sweep import RecordsBySeed
 
-FIXED_PREFIX = "fixed "
+FIXED_BATCH_NAME_PREFIX = "fixed "
 BASELINE_VERDICT = "best fixed"
-WORKERS_CAVEAT = (
+SINGLE_WORKER_CAVEAT = (
     "A larger batch saves no time on one worker, because its micro-batches run sequentially. Fewer "
     "steps pay off with many workers; the projected times exclude communication."
 )
@@ -47,7 +47,7 @@ class TrainingCurve(TypedDict):
     test_loss: list[float]
 
 
-class MethodRow(TunedRow):
+class MethodRow(LearningRateRow):
     """A row of the `contenders` table: a fixed batch size or controller at its best learning rate.
 
     The optional fields are present if any fixed batch size completed.
@@ -68,7 +68,10 @@ class MethodRow(TunedRow):
 
 def make_sweep(config: StudyConfig) -> SeedSweep:
     """Define the sweep over learning rates and methods (fixed batch sizes, then controllers)."""
-    methods = [*(f"{FIXED_PREFIX}{batch}" for batch in config.fixed), *config.controllers]
+    methods = [
+        *(f"{FIXED_BATCH_NAME_PREFIX}{batch}" for batch in config.fixed),
+        *config.controllers,
+    ]
     return SeedSweep(
         axes={"lr": config.lrs, "contender": methods},
         seeds=get_seeds(config),
@@ -96,7 +99,7 @@ def compare_methods(config: StudyConfig, run: Run, *, status: Status) -> Result:
                 f"{method}: only {len(row['seeds'])} of {config.seeds} seeds completed; "
                 "excluding diverged seeds biases its mean"
             )
-    fixed_rows = [row for row in rows if row["contender"].startswith(FIXED_PREFIX)]
+    fixed_rows = [row for row in rows if row["contender"].startswith(FIXED_BATCH_NAME_PREFIX)]
     findings: dict[str, str] = {}
     if fixed_rows:
         baseline = min(fixed_rows, key=lambda row: row["test_loss"]["mean"])
@@ -207,7 +210,7 @@ def describe_findings(rows: Sequence[MethodRow], baseline: MethodRow) -> dict[st
     findings = {BASELINE_VERDICT: f"{baseline['contender']}, test loss {loss}"}
     baseline_steps, baseline_samples = baseline["steps_to_quality"], baseline["samples_to_quality"]
     for row in rows:
-        if row["contender"].startswith(FIXED_PREFIX):
+        if row["contender"].startswith(FIXED_BATCH_NAME_PREFIX):
             continue
         steps, samples = row["steps_to_quality"], row["samples_to_quality"]
         cost = "mean loss never reached the target"
@@ -217,4 +220,4 @@ def describe_findings(rows: Sequence[MethodRow], baseline: MethodRow) -> dict[st
                 f"{fixed(samples / baseline_samples)}x the samples of the best fixed batch size"
             )
         findings[row["contender"]] = f"{cost}; final loss: {format_verdict(row['verdict'])}"
-    return {**findings, "workers": WORKERS_CAVEAT}
+    return {**findings, "workers": SINGLE_WORKER_CAVEAT}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import TrainConfig
 from mlscale.batching.study.report import write_report
-from mlscale.batching.study.results import FIXED_PREFIX, compare_methods, make_sweep
+from mlscale.batching.study.results import FIXED_BATCH_NAME_PREFIX, compare_methods, make_sweep
 from mlscale.batching.training.trainer import WORKERS, Trainer, chosen_controller, last_sample
 from mlscale.core.config import from_dict, to_dict
 from mlscale.core.devices import devices_for_jobs, resolve_device, use_threads
@@ -62,7 +62,7 @@ def _make_payload(
     config: StudyConfig, *, contender: str, lr: float, seed: int, device: str
 ) -> dict[str, Any]:
     """Build the payload of one training job. Controllers start at the smallest fixed batch size."""
-    fixed_sizes = {f"{FIXED_PREFIX}{size}": size for size in config.fixed}
+    fixed_sizes = {f"{FIXED_BATCH_NAME_PREFIX}{size}": size for size in config.fixed}
     batch_size = fixed_sizes.get(contender, min(config.fixed))
     settings = TrainConfig(
         **_get_shared_settings(config),

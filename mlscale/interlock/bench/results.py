@@ -14,9 +14,9 @@ from mlscale.core.report.numbers import estimate, fixed, points
 from mlscale.core.results import Result
 from mlscale.core.sweep import (
     LR_SELECTION_METHOD,
+    LearningRateRow,
     SeedSweep,
     SeedValues,
-    TunedRow,
     compare_paired,
     get_seeds,
     has_completed,
@@ -38,7 +38,7 @@ BASELINE_VERDICT = "reference"
 ACCURACY_UNIT = "of the test's targets"
 
 
-class StrategyRow(TunedRow):
+class StrategyRow(LearningRateRow):
     """A row of the `strategies` table: a training strategy at its best learning rate.
 
     `curve` is the mean test loss after each epoch. The comparison fields are present if end-to-end

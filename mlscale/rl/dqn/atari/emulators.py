@@ -37,14 +37,14 @@ if TYPE_CHECKING:
 
 OBSERVATION_SHAPE = (4, 84, 84)
 RESEED_INTERVAL_STEPS = 5_000
-REPORT_EVERY_ROWS = 500
+RESTORE_PROGRESS_INTERVAL_ROWS = 500
 
 
 class AsyncEmulator:
     """One Atari emulator that steps in its own thread, and its current episode.
 
     Attributes:
-        stretch: Zero-based index of the current seed segment.
+        segment: Zero-based index of the current seed segment.
         started_at: The environment's step count when that segment began.
         steps: Number of steps taken so far.
     """
@@ -244,7 +244,7 @@ class FrameCollector(ExperienceCollector):
         starts_L = np.array([segments[0][1] for segments in self._segments])
         for index, a_L in enumerate(actions_TL):
             self._replay_row(a_L, starts_L)
-            if index % REPORT_EVERY_ROWS == 0:
+            if index % RESTORE_PROGRESS_INTERVAL_ROWS == 0:
                 self._report(index, len(actions_TL))
         if self._checksum() != state["checksum"]:
             raise WorkFailed(

@@ -6,7 +6,7 @@ Shape suffixes: R seeds; K points of a learning curve.
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 
 import numpy as np
 
@@ -111,6 +111,8 @@ def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentRow:
     curves_RK = np.array([compute_learning_curve(episodes, grid_K) for episodes in runs.values()])
     summaries = [summarize_episodes(episodes) for episodes in runs.values()]
     first_steps = [summary["first_success_step"] for summary in summaries]
+    # Every run has at least one episode, so its final return is defined.
+    final_returns = [cast("float", summary["final_return"]) for summary in summaries]
     num_censored, first_success = None, None
     if summaries[0]["successes"] is not None:
         num_censored = sum(step is None for step in first_steps)
@@ -124,7 +126,7 @@ def _build_row(agent: str, runs: RecordsBySeed, budget: int) -> AgentRow:
         "first_success_step": first_success,
         "successes": over_seeds([summary["successes"] for summary in summaries]),
         "auc": summarize_values(curves_RK.mean(axis=1)),
-        "final_return": summarize_values(summary["final_return"] for summary in summaries),
+        "final_return": summarize_values(final_returns),
         "curve": curve_over_seeds(curves_RK),
     }
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     import gymnasium
     from numpy.typing import NDArray
 
-ATARI_HINT = "train the same agents on it with `mlscale atari train --game {game}`"
+USE_ATARI_TRAIN_HINT = "train the same agents on it with `mlscale atari train --game {game}`"
 SUPPORTED_SPACES_HINT = (
     "mlscale rl needs discrete actions and vector observations, e.g. MountainCar-v0"
 )
@@ -79,7 +79,7 @@ def _reject_atari_game(env_id: str) -> None:
     if is_game(env_id):
         raise UserError(
             f"{env_id} is an Atari game, and `mlscale rl` does not support image observations",
-            ATARI_HINT.format(game=find_game(env_id).rom_id),
+            USE_ATARI_TRAIN_HINT.format(game=find_game(env_id).rom_id),
         )
 
 

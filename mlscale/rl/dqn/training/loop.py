@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     ResultFactory = Callable[[Status], Result]
 
-REPORT_EVERY_STEPS = 1_000
+PROGRESS_INTERVAL_STEPS = 1_000
 PROGRESS_WINDOW_EPISODES = 10
 
 
@@ -135,7 +135,7 @@ class _LoggingTrainer:
         for episode in self._trainer.advance():
             self._run.log(episode.to_record())
             self._recent.append(episode)
-        if self.step // REPORT_EVERY_STEPS != before // REPORT_EVERY_STEPS:
+        if self.step // PROGRESS_INTERVAL_STEPS != before // PROGRESS_INTERVAL_STEPS:
             self._report()
 
     def saved(self) -> tuple[dict[str, Tensor], dict[str, Any]]:

@@ -33,7 +33,7 @@ NEGLIGIBLE_OVERHEAD_FRACTION = 0.1
 """Fraction of a generation's time below which the fixed overhead is negligible."""
 
 
-class Equivalence(StrEnum):
+class EquivalenceVerdict(StrEnum):
     """The outcome of an equivalence test. Values are stored in results and must not change."""
 
     EQUIVALENT = "same"
@@ -43,13 +43,13 @@ class Equivalence(StrEnum):
 
 
 VERDICT_LABELS: dict[str, str] = {
-    Equivalence.EQUIVALENT: "same within 1%",
-    Equivalence.DIFFERENT: "differs",
-    Equivalence.INCONCLUSIVE: "inconclusive",
+    EquivalenceVerdict.EQUIVALENT: "same within 1%",
+    EquivalenceVerdict.DIFFERENT: "differs",
+    EquivalenceVerdict.INCONCLUSIVE: "inconclusive",
 }
 FINDING_KEYS = {
-    Equivalence.EQUIVALENT: "same within 1 %",
-    Equivalence.INCONCLUSIVE: "not told apart",
+    EquivalenceVerdict.EQUIVALENT: "same within 1 %",
+    EquivalenceVerdict.INCONCLUSIVE: "not told apart",
 }
 """Stored keys of the `verdict` table for the groups of batch sizes that show no difference."""
 
@@ -66,7 +66,7 @@ class BatchSizeRow(TypedDict):
     qd_score: SeedSummary
     coverage: SeedSummary
     difference: list[float] | None
-    verdict: Equivalence
+    verdict: EquivalenceVerdict
     seconds: float
 
 
@@ -159,25 +159,25 @@ def _build_row(batch: int, runs: RecordsBySeed, baseline_runs: RecordsBySeed) ->
         "qd_score": qd_score,
         "coverage": summarize_values(record["coverage"] for record in final_records),
         "difference": relative_ci,
-        "verdict": Equivalence.BASELINE
+        "verdict": EquivalenceVerdict.BASELINE
         if runs is baseline_runs
         else assess_equivalence(relative_ci),
         "seconds": float(np.median([record["seconds"] for record in final_records])),
     }
 
 
-def assess_equivalence(relative_ci: Sequence[float] | None) -> Equivalence:
+def assess_equivalence(relative_ci: Sequence[float] | None) -> EquivalenceVerdict:
     """Classify the confidence interval of a relative QD-score difference.
 
     An interval inside the margin shows equivalence, which a test for a difference cannot. Any
     other interval that excludes zero shows a difference.
     """
     if relative_ci is None:
-        return Equivalence.INCONCLUSIVE
+        return EquivalenceVerdict.INCONCLUSIVE
     low, high = relative_ci
     if low > -EQUIVALENCE_MARGIN and high < EQUIVALENCE_MARGIN:
-        return Equivalence.EQUIVALENT
-    return Equivalence.DIFFERENT if low > 0 or high < 0 else Equivalence.INCONCLUSIVE
+        return EquivalenceVerdict.EQUIVALENT
+    return EquivalenceVerdict.DIFFERENT if low > 0 or high < 0 else EquivalenceVerdict.INCONCLUSIVE
 
 
 def fit_cost_model(
@@ -205,7 +205,7 @@ def describe_findings(
         if batches:
             findings[key] = f"Batch size {', '.join(batches)} compared with {baseline:,}."
     for row in rows:
-        if row["verdict"] != Equivalence.DIFFERENT or row["difference"] is None:
+        if row["verdict"] != EquivalenceVerdict.DIFFERENT or row["difference"] is None:
             continue
         low, high = (fixed(100 * bound, 1) for bound in row["difference"])
         text = f"The QD-score differs by {low}% to {high}% from that of batch size {baseline:,}"

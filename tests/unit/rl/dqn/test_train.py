@@ -83,7 +83,7 @@ def test_train_killed_run_resumes_to_same_final_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     killed, uninterrupted = tmp_path / "killed", tmp_path / "whole"
-    monkeypatch.setattr("mlscale.rl.dqn.training.loop.REPORT_EVERY_STEPS", 10)
+    monkeypatch.setattr("mlscale.rl.dqn.training.loop.PROGRESS_INTERVAL_STEPS", 10)
     run = open_run("rl.train", make_config("dqn_mbe", 420), out=killed)
     run.reporter = InterruptingReporter(at=250)
     with pytest.raises(KeyboardInterrupt):
