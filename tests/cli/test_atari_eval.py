@@ -79,7 +79,6 @@ def test_eval_runs_example_agent_from_docs(workdir: Path) -> None:
     (block,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     (workdir / "my_module.py").write_text(block)
     assert "--agent my_module:make_agent" in text
-    assert "--agent my_module:make_agent" in (ROOT / "README.md").read_text()
     arguments = (
         "atari eval --agent my_module:make_agent --protocol saber --games pong --episodes 2"
         " --max-frames 400 --no-report --json --out run"

@@ -219,7 +219,7 @@ def _note_reference_caveats(
 ) -> Iterator[str]:
     if any(_has_video_pinball_zero(agent, reference) for agent in agents):
         yield VIDEO_PINBALL_NOTE
-    if any(atari5.PREDICTED in agent["aggregates"] for agent in agents):
+    if any(atari5.PREDICTED_MEDIAN_KEY in agent["aggregates"] for agent in agents):
         yield atari5.ATARI5_PREDICTION_NOTE
 
 

@@ -16,15 +16,15 @@ from mlscale.core.summary import (
     short_table,
     to_plain_text,
 )
-from mlscale.rl.atari.report.figure_games import ranked_games
-from mlscale.rl.atari.report.labels import counted_games, with_labels
+from mlscale.rl.atari.report.figure_games import rank_games
+from mlscale.rl.atari.report.labels import describe_scored_games, with_short_labels
 from mlscale.rl.atari.report.tables import (
-    COMPARED,
-    agents_table,
-    aggregates_table,
-    compared_table,
-    games_table,
-    improvement_table,
+    COMPARISON_AGGREGATES,
+    build_agents_table,
+    build_aggregates_table,
+    build_comparison_table,
+    build_games_table,
+    build_improvement_table,
 )
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
         AgentRow,
         ImprovementRow,
     )
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
 
 
 SUMMARY_WIDTH = 80
@@ -81,26 +81,26 @@ def summarize_agents(document: Document) -> Iterator[SummaryBlock]:
 
 def summarize_score(document: Document) -> Iterator[SummaryBlock]:
     """Summarize the per-game and aggregate scores of one or more agents."""
-    from mlscale.rl.atari.measures.atari5 import PREDICTED
-    from mlscale.rl.atari.measures.scales import scales_of
+    from mlscale.rl.atari.measures.atari5 import PREDICTED_MEDIAN_KEY
+    from mlscale.rl.atari.measures.scales import get_metric_scales
 
-    tables = with_labels(document["tables"])
-    agents, scales = tables["agents"], scales_of(document["config"]["metric"])
-    names = {name for scale in scales for name in COMPARED[scale.name]}
+    tables = with_short_labels(document["tables"])
+    agents, scales = tables["agents"], get_metric_scales(document["config"]["metric"])
+    names = {name for scale in scales for name in COMPARISON_AGGREGATES[scale.name]}
     if len(agents) == 1:
         yield from _summarize_game_scores(agents[0], scales[0])
     elif len(agents) > MAX_AGENT_COLUMNS or not any(agent["num_resamples"] for agent in agents):
         names = set()
         for scale in scales:
-            yield short_table(compared_table(agents, scale))
+            yield short_table(build_comparison_table(agents, scale))
             yield ""
 
     # One row per aggregate leaves room for its confidence interval.
-    aggregates = aggregates_table(agents, {*names, PREDICTED})
+    aggregates = build_aggregates_table(agents, {*names, PREDICTED_MEDIAN_KEY})
     if aggregates.rows:
         yield short_table(aggregates)
         yield ""
-    yield short_table(agents_table(agents, scales[0]))
+    yield short_table(build_agents_table(agents, scales[0]))
     if len(agents) > MAX_AGENT_COLUMNS:
         yield "see the report or --json for per-game scores, P(X > Y) and confidence intervals"
     elif len(agents) > 1:
@@ -119,12 +119,12 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
         yield from summarize_score(document)
 
 
-def _summarize_game_scores(agent: AgentRow, scale: Scale) -> Iterator[SummaryBlock]:
+def _summarize_game_scores(agent: AgentRow, scale: ScoreScale) -> Iterator[SummaryBlock]:
     """Tabulate an agent's games in descending order of normalized score, with a bar each."""
     rows = sorted(
         agent["games"], key=lambda row: (row[scale.name] is None, -(row[scale.name] or 0))
     )
-    table = games_table([{**agent, "games": rows}], scale)
+    table = build_games_table([{**agent, "games": rows}], scale)
     width = SCORE_BAR_WIDTH // 2 if agent["num_resamples"] else SCORE_BAR_WIDTH
     table = dataclasses.replace(
         table,
@@ -148,23 +148,23 @@ def _format_bar(value: float | None, width: int) -> str:
 
 
 def _summarize_pairs(
-    agents: list[AgentRow], scale: Scale, improvement: list[ImprovementRow]
+    agents: list[AgentRow], scale: ScoreScale, improvement: list[ImprovementRow]
 ) -> Iterator[SummaryBlock]:
     """Tabulate per-game scores with one column per agent (best in bold), then P(X > Y)."""
     names = [agent["agent"] for agent in agents]
     table, percent = plain_table(f"{scale.title} (%)", *names, right=names), Column("", "percent")
-    for game, values in sorted(ranked_games(agents, scale)):
+    for game, values in sorted(rank_games(agents, scale)):
         best = max(value for value in values if value is not None)
         styles = ("bold" if value == best else "" for value in values)
         shown = (to_plain_text(percent.show(value)) for value in values)
         table.add_row(game, *map(StyledText, shown, styles))
-    for part in (table, short_table(improvement_table(improvement))):
+    for part in (table, short_table(build_improvement_table(improvement))):
         yield ""
         yield part
 
 
 def _summarize_protocol(
-    protocol: dict[str, Any], agents: list[AgentRow], scales: Sequence[Scale]
+    protocol: dict[str, Any], agents: list[AgentRow], scales: Sequence[ScoreScale]
 ) -> Iterator[SummaryBlock]:
     """Describe the evaluation protocol, the scoring options and the games that were scored."""
     if "sticky_prob" in protocol:
@@ -179,5 +179,5 @@ def _summarize_protocol(
     yield f"world records: {protocol['records']} (ties {ties}); SABER {clip}"
     for scale in scales:
         yield f"{scale.title}: 100% is the {scale.full}"
-    for name, games in counted_games(agents).items():
+    for name, games in describe_scored_games(agents).items():
         yield textwrap.fill(f"{name}: {games}", SUMMARY_WIDTH, subsequent_indent="  ")

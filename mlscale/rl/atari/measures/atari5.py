@@ -35,7 +35,7 @@ ATARI5_REGRESSION_WEIGHTS = {
     "phoenix": 0.12412619402774641,
     "qbert": 0.08048518286466755,
 }
-PREDICTED = "atari57_median_predicted"
+PREDICTED_MEDIAN_KEY = "atari57_median_predicted"
 ATARI5_PREDICTION_NOTE = (
     "atari57_median_predicted uses the Atari-5 regression (Aitchison et al. 2023), which has a "
     "mean cross-validation error of 10.4%; it was fitted to agents with medians of at least 53%, "

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from mlscale.rl.atari.measures.aggregates import SaberClipMode
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
     from mlscale.rl.atari.records import ReferenceScores
 
 FramesArray: TypeAlias = NDArray[np.int64]
@@ -86,7 +86,7 @@ class ConfidenceBand:
 
 def compute_learning_curves(
     curves: Sequence[Curve],
-    scales: Sequence[Scale],
+    scales: Sequence[ScoreScale],
     reference: ReferenceScores,
     clip: SaberClipMode,
     *,
@@ -143,7 +143,7 @@ def compute_game_band(curve: Curve, *, num_resamples: int, seed: int) -> Confide
 
 def compute_iqm_band(
     curves: Sequence[Curve],
-    scale: Scale,
+    scale: ScoreScale,
     reference: ReferenceScores,
     clip: SaberClipMode,
     *,

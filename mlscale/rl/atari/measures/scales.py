@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class ScoreScale:
     """A score normalization in which a random policy scores 0.
 
     Attributes:
@@ -52,10 +52,10 @@ class Scale:
         return reference.human if self.name == "hns" else reference.record
 
 
-HWRNS_SCALE = Scale("hwrns", "HWRNS", "human world record")
-HNS_SCALE = Scale("hns", "HNS", "average human")
-SABER_SCALE = Scale("saber", "SABER", "human world record")
-SCORE_SCALES: dict[str, Scale] = {
+HWRNS_SCALE = ScoreScale("hwrns", "HWRNS", "human world record")
+HNS_SCALE = ScoreScale("hns", "HNS", "average human")
+SABER_SCALE = ScoreScale("saber", "SABER", "human world record")
+SCORE_SCALES: dict[str, ScoreScale] = {
     scale.name: scale for scale in (HWRNS_SCALE, SABER_SCALE, HNS_SCALE)
 }
 
@@ -67,6 +67,6 @@ _BY_METRIC = {
 }
 
 
-def scales_of(metric: str) -> tuple[Scale, ...]:
+def get_metric_scales(metric: str) -> tuple[ScoreScale, ...]:
     """Return the score normalizations shown for a `--metric` value, primary first."""
     return _BY_METRIC[metric]

@@ -39,7 +39,7 @@ from mlscale.rl.atari.measures.improvement import (
     compute_improvement_probabilities,
     select_comparison_pairs,
 )
-from mlscale.rl.atari.measures.scales import SABER_SCALE, scales_of
+from mlscale.rl.atari.measures.scales import SABER_SCALE, get_metric_scales
 
 if TYPE_CHECKING:
     from mlscale.rl.atari.config import ScoringOptions
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
         AggregateRow,
         GameRow,
     )
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
     from mlscale.rl.atari.records import ReferenceScores
 
 LEARNING_EFFICIENCY_AGGREGATES = (
@@ -151,7 +151,7 @@ def score_agents(
     Raises:
         UserError: An agent has no scores, or none of its games has reference scores.
     """
-    scales = scales_of(config.metric)
+    scales = get_metric_scales(config.metric)
     agent_rows = [build_agent_row(runs, config, reference) for runs in agents]
     profiles, *more_profiles = (
         _compute_profiles(agents, scale, config, reference) for scale in scales
@@ -221,7 +221,10 @@ def build_agent_row(
     predicted = atari5.predict_atari57_median(
         runs.scores, num_resamples=config.resamples, seed=config.seed
     )
-    all_aggregates = {**scored.aggregates, **({atari5.PREDICTED: predicted} if predicted else {})}
+    all_aggregates = {
+        **scored.aggregates,
+        **({atari5.PREDICTED_MEDIAN_KEY: predicted} if predicted else {}),
+    }
 
     aggregates: dict[str, AggregateRow] = {
         name: {"value": aggregate.value, "ci95": aggregate.ci95}
@@ -278,7 +281,10 @@ def _compute_efficiencies(
 
 
 def _compute_profiles(
-    agents: Sequence[AgentRuns], scale: Scale, config: ScoringOptions, reference: ReferenceScores
+    agents: Sequence[AgentRuns],
+    scale: ScoreScale,
+    config: ScoringOptions,
+    reference: ReferenceScores,
 ) -> dict[str, Any]:
     """Compute each agent's performance profile: the fraction of runs above each threshold."""
     thresholds_T = PROFILE_THRESHOLDS[scale.name]
@@ -304,7 +310,7 @@ def _compute_profiles(
 def _build_improvement_tables(
     agents: Sequence[AgentRuns],
     agent_rows: Sequence[AgentRow],
-    scale: Scale,
+    scale: ScoreScale,
     config: ScoringOptions,
     reference: ReferenceScores,
 ) -> dict[str, Any]:
@@ -335,7 +341,7 @@ def _build_improvement_tables(
 
 
 def _normalize_runs(
-    runs: AgentRuns, scale: Scale, config: ScoringOptions, reference: ReferenceScores
+    runs: AgentRuns, scale: ScoreScale, config: ScoringOptions, reference: ReferenceScores
 ) -> dict[str, stats.FloatArray]:
     """Normalize an agent's (R,) run scores for each game that the scale covers."""
     return {

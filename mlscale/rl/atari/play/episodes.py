@@ -141,7 +141,7 @@ class EnvGroup:
 
     @property
     def frames(self) -> int:
-        """Emulator frames played so far."""
+        """Total emulator frames of the group so far."""
         return self._finished_frames + sum(env.frames for env in self._envs if env.playing)
 
     def collect(self, queue: deque[EpisodeChunk]) -> list[Episode]:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.measures.rows import (
         AgentRow,
     )
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
 
 PANELS_PER_ROW = 4
 PANEL_HEIGHT_IN = 1.35
@@ -79,7 +79,7 @@ def _describe_bands(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def plot_aggregate_curves(
-    figure: Figure, rows: Sequence[Mapping[str, Any]], names: Sequence[str], scale: Scale
+    figure: Figure, rows: Sequence[Mapping[str, Any]], names: Sequence[str], scale: ScoreScale
 ) -> None:
     """Plot each agent's IQM over games against training frames."""
     axes = figure.add_subplot()

@@ -26,13 +26,15 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.measures.rows import (
         AgentRow,
     )
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
 
 
 GAME_ROW_HEIGHT_IN = 0.185
 
 
-def ranked_games(agents: Sequence[AgentRow], scale: Scale) -> list[tuple[str, list[float | None]]]:
+def rank_games(
+    agents: Sequence[AgentRow], scale: ScoreScale
+) -> list[tuple[str, list[float | None]]]:
     """Return (game name, normalized score per agent) pairs, sorted by ascending best score."""
     names: dict[str, str] = {}
     values: dict[str, list[float | None]] = {}
@@ -45,9 +47,9 @@ def ranked_games(agents: Sequence[AgentRow], scale: Scale) -> list[tuple[str, li
     return [(names[game], values[game]) for game in ranked]
 
 
-def compute_games_axis_range(agents: Sequence[AgentRow], scale: Scale) -> LogAxisRange:
+def compute_games_axis_range(agents: Sequence[AgentRow], scale: ScoreScale) -> LogAxisRange:
     """Return the log axis range that covers the normalized game scores of all agents."""
-    ranked = ranked_games(agents, scale)
+    ranked = rank_games(agents, scale)
     return LogAxisRange.from_values(
         [value for _, values in ranked for value in values if value is not None]
     )
@@ -58,9 +60,9 @@ def get_games_figure_height(num_games: int) -> float:
     return GAME_ROW_HEIGHT_IN * max(num_games, 4) + 1.2
 
 
-def plot_game_scores(figure: Figure, agents: Sequence[AgentRow], scale: Scale) -> None:
+def plot_game_scores(figure: Figure, agents: Sequence[AgentRow], scale: ScoreScale) -> None:
     """Plot per-game normalized scores on a log axis: bars for one agent, dots for several."""
-    games = ranked_games(agents, scale)
+    games = rank_games(agents, scale)
     span = compute_games_axis_range(agents, scale)
     axes = figure.add_subplot()
     bare(axes, grid="x")
@@ -78,7 +80,9 @@ def plot_game_scores(figure: Figure, agents: Sequence[AgentRow], scale: Scale) -
     add_legend(figure, handles)
 
 
-def _plot_bars(axes: Axes, values: Sequence[float], span: LogAxisRange, scale: Scale) -> list[Any]:
+def _plot_bars(
+    axes: Axes, values: Sequence[float], span: LogAxisRange, scale: ScoreScale
+) -> list[Any]:
     from matplotlib.patches import Patch
 
     reached, below = look(0).color, "#8fb8d6"

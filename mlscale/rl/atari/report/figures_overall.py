@@ -17,7 +17,7 @@ from mlscale.rl.atari.report.ratio_axis import (
     format_score_axis_label,
     set_log_percent_ticks,
 )
-from mlscale.rl.atari.report.tables import COMPARED
+from mlscale.rl.atari.report.tables import COMPARISON_AGGREGATES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         AggregateRow,
         ImprovementRow,
     )
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
 
 
 MAX_ANNOTATED_COLUMNS = 12
@@ -68,12 +68,12 @@ def plot_performance_profiles(
     add_legend(figure, handles)
 
 
-def has_efficiency_data(agent: AgentRow, scale: Scale) -> bool:
+def has_efficiency_data(agent: AgentRow, scale: ScoreScale) -> bool:
     """Return whether an agent has both a training budget and aggregates on the given scale."""
     return bool(agent["frames"]) and f"{scale.name}_mean" in agent["aggregates"]
 
 
-def plot_learning_efficiency(figure: Figure, agents: Sequence[AgentRow], scale: Scale) -> None:
+def plot_learning_efficiency(figure: Figure, agents: Sequence[AgentRow], scale: ScoreScale) -> None:
     """Plot the mean and median normalized score against training frames."""
     panels = figure.subplots(1, 2)
     for axes, name in zip(panels, ("mean", "median"), strict=True):
@@ -160,9 +160,9 @@ def get_aggregates_figure_height(num_agents: int) -> float:
     return 2 * (0.24 * num_agents + 0.75)
 
 
-def plot_aggregate_intervals(figure: Figure, agents: Sequence[AgentRow], scale: Scale) -> None:
+def plot_aggregate_intervals(figure: Figure, agents: Sequence[AgentRow], scale: ScoreScale) -> None:
     """Plot one panel per aggregate, showing each agent's value and 95% confidence interval."""
-    shown = COMPARED[scale.name]
+    shown = COMPARISON_AGGREGATES[scale.name]
     panels = figure.subplots(2, len(shown) // 2, sharey=True)
     for axes, (name, title) in zip(panels.flat, shown.items(), strict=True):
         known = [(y, agent["aggregates"].get(name)) for y, agent in enumerate(agents)]

@@ -12,22 +12,26 @@ from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section, Sortab
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.exports import to_csv, to_latex, to_markdown
 from mlscale.core.report.numbers import counted, fixed, interval, percent
-from mlscale.rl.atari.measures.scales import SABER_SCALE, SCORE_SCALES, scales_of
+from mlscale.rl.atari.measures.scales import SABER_SCALE, SCORE_SCALES, get_metric_scales
 from mlscale.rl.atari.report import figure_games, figures_overall
 from mlscale.rl.atari.report.curves import build_learning_curve_figures
-from mlscale.rl.atari.report.labels import counted_games, get_extra_legend_height, with_labels
+from mlscale.rl.atari.report.labels import (
+    describe_scored_games,
+    get_extra_legend_height,
+    with_short_labels,
+)
 from mlscale.rl.atari.report.published_comparison import build_published_section
 from mlscale.rl.atari.report.tables import (
-    agents_table,
-    aggregates_table,
+    build_agents_table,
     build_aggregates_csv_table,
+    build_aggregates_table,
+    build_comparison_table,
     build_games_csv_table,
+    build_games_table,
+    build_improvement_table,
     build_publication_table,
-    compared_table,
     count_aggregate_games,
     format_aggregate_title,
-    games_table,
-    improvement_table,
     is_count_aggregate,
 )
 
@@ -38,7 +42,7 @@ if TYPE_CHECKING:
     from mlscale.rl.atari.measures.rows import (
         AgentRow,
     )
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
 
 
 SUMMARY_CARD_AGGREGATES = {
@@ -92,27 +96,29 @@ def write_scoring_report(
     if run.path is None or not result.tables.get("agents"):
         return
     metric = str(getattr(run.config, "metric", "hwr"))
-    scales = scales_of(metric)
-    tables = with_labels(result.tables)
+    scales = get_metric_scales(metric)
+    tables = with_short_labels(result.tables)
     agents = tables["agents"]
 
     # Building the sections also saves their figures.
     by_choice = sorted(SCORE_SCALES.values(), key=lambda scale: scale not in scales)
-    compared = [compared_table(agents, scale) for scale in by_choice] if len(agents) > 1 else []
+    compared = (
+        [build_comparison_table(agents, scale) for scale in by_choice] if len(agents) > 1 else []
+    )
     aggregate_figures = _build_aggregate_figures(run, agents, scales)
     sections = [
         Section(
             "Agents and aggregates",
             (
                 *aggregate_figures,
-                agents_table(agents, scales[0]),
+                build_agents_table(agents, scales[0]),
                 *compared,
-                aggregates_table(agents),
+                build_aggregates_table(agents),
             ),
         ),
         Section(
             "Per-game scores",
-            (*_build_game_figures(run, agents, scales), games_table(agents, scales[0])),
+            (*_build_game_figures(run, agents, scales), build_games_table(agents, scales[0])),
             export_name="games",
         ),
     ]
@@ -183,13 +189,13 @@ def _build_card(title: str, agent: AgentRow, name: str) -> Card:
     )
 
 
-def _get_figure_name(name: str, scale: Scale, scales: Sequence[Scale]) -> str:
+def _get_figure_name(name: str, scale: ScoreScale, scales: Sequence[ScoreScale]) -> str:
     """Return a figure's file stem, appending the scale's name unless it is the primary scale."""
     return name if scale is scales[0] else f"{name}_{scale.name}"
 
 
 def _build_aggregate_figures(
-    run: Run, agents: Sequence[AgentRow], scales: Sequence[Scale]
+    run: Run, agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
 ) -> tuple[FigureBlock, ...]:
     has_intervals = any(
         aggregate["ci95"] for agent in agents for aggregate in agent["aggregates"].values()
@@ -219,14 +225,16 @@ def _build_aggregate_figures(
 
 
 def _build_game_figures(
-    run: Run, agents: Sequence[AgentRow], scales: Sequence[Scale]
+    run: Run, agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
 ) -> tuple[FigureBlock, ...]:
     figures = (_build_game_figure(run, agents, scale) for scale in scales)
     return tuple(block for block in figures if block)
 
 
-def _build_game_figure(run: Run, agents: Sequence[AgentRow], scale: Scale) -> FigureBlock | None:
-    num_games = len(figure_games.ranked_games(agents, scale))
+def _build_game_figure(
+    run: Run, agents: Sequence[AgentRow], scale: ScoreScale
+) -> FigureBlock | None:
+    num_games = len(figure_games.rank_games(agents, scale))
     if not num_games:
         return None
     svg = draw(
@@ -252,7 +260,7 @@ def _build_game_figure(run: Run, agents: Sequence[AgentRow], scale: Scale) -> Fi
 
 
 def _build_cross_game_blocks(
-    run: Run, tables: Mapping[str, Any], scales: Sequence[Scale]
+    run: Run, tables: Mapping[str, Any], scales: Sequence[ScoreScale]
 ) -> tuple[FigureBlock | SortableTable, ...]:
     # `more_profiles` is present only with `--metric all`.
     profiles = [tables["profiles"], *tables.get("more_profiles", ())]
@@ -261,13 +269,13 @@ def _build_cross_game_blocks(
         *(_build_profile_figure(run, profile, tables["agents"], scales) for profile in profiles),
         *(_build_efficiency_figure(run, tables["agents"], scale, scales) for scale in scales),
         improvement,
-        improvement and improvement_table(tables["improvement"]),
+        improvement and build_improvement_table(tables["improvement"]),
     )
     return tuple(block for block in blocks if block)
 
 
 def _build_profile_figure(
-    run: Run, profiles: Mapping[str, Any], agents: Sequence[AgentRow], scales: Sequence[Scale]
+    run: Run, profiles: Mapping[str, Any], agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
 ) -> FigureBlock | None:
     if not profiles["curves"]:
         return None
@@ -288,7 +296,7 @@ def _build_profile_figure(
 
 
 def _build_efficiency_figure(
-    run: Run, agents: Sequence[AgentRow], scale: Scale, scales: Sequence[Scale]
+    run: Run, agents: Sequence[AgentRow], scale: ScoreScale, scales: Sequence[ScoreScale]
 ) -> FigureBlock | None:
     omitted = [
         agent["agent"] for agent in agents if not figures_overall.has_efficiency_data(agent, scale)
@@ -311,7 +319,7 @@ def _build_efficiency_figure(
 
 
 def _build_improvement_figure(
-    run: Run, tables: Mapping[str, Any], scale: Scale
+    run: Run, tables: Mapping[str, Any], scale: ScoreScale
 ) -> FigureBlock | None:
     agents, pairs = tables["agents"], tables["improvement"]
     if not any(pair["probability"] is not None for pair in pairs):
@@ -346,7 +354,7 @@ def _build_curve_blocks(run: Run, tables: Mapping[str, Any]) -> tuple[FigureBloc
 
 
 def _build_protocol_facts(
-    result: Result, agents: Sequence[AgentRow], scales: Sequence[Scale]
+    result: Result, agents: Sequence[AgentRow], scales: Sequence[ScoreScale]
 ) -> Facts:
     """List the metric, evaluation protocol, scoring options and games behind the scores."""
     shown = "; ".join(f"{scale.title}, 100% is the {scale.full}" for scale in scales)
@@ -354,7 +362,7 @@ def _build_protocol_facts(
         PROTOCOL_KEY_LABELS.get(name, name.replace("_", " ")): _format_protocol_value(value)
         for name, value in result.protocol.items()
     }
-    return Facts(entries | counted_games(agents))
+    return Facts(entries | describe_scored_games(agents))
 
 
 def _format_protocol_value(value: Any) -> str:

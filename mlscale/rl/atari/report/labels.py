@@ -61,7 +61,7 @@ def make_unique_labels(names: Iterable[str]) -> dict[str, str]:
     return label_by_name
 
 
-def with_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
+def with_short_labels(tables: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the result tables with agent names replaced by short labels.
 
     A shortened name is preserved as the agent's `full_name`.
@@ -114,7 +114,7 @@ def format_origin(origin: str) -> str:
     return origin
 
 
-def counted_games(agents: Sequence[AgentRow]) -> dict[str, str]:
+def describe_scored_games(agents: Sequence[AgentRow]) -> dict[str, str]:
     """Describe which games each agent's aggregates include, as {label: description}.
 
     Agents with the same games share an entry. If there are several entries, labels name the agents.

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.atari.measures.published_baselines import PublishedBaselines
     from mlscale.rl.atari.measures.rows import AgentRow
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
 
 PROTOCOL_CAVEAT = (
     "Evaluation protocols differ (sticky actions, start conditions, episode length limits), and so "
@@ -39,7 +39,7 @@ PUBLISHED_AGENT_COLOR = "#8a8a8a"
 
 
 def build_published_section(
-    run: Run, agent: AgentRow, protocol: str, baselines: PublishedBaselines, scale: Scale
+    run: Run, agent: AgentRow, protocol: str, baselines: PublishedBaselines, scale: ScoreScale
 ) -> Section:
     """Build the figure and tables that rank an evaluated agent among the published agents.
 
@@ -75,7 +75,7 @@ def build_published_section(
 
 
 def plot_published_ranking(
-    figure: Figure, ranked: Sequence[AgentRow], evaluated: AgentRow, scale: Scale
+    figure: Figure, ranked: Sequence[AgentRow], evaluated: AgentRow, scale: ScoreScale
 ) -> None:
     """Plot each agent's mean and median normalized score, highlighting the evaluated agent."""
     from matplotlib.lines import Line2D
@@ -140,7 +140,7 @@ def _format_label(agent: AgentRow) -> str:
     return f"{agent['agent'].removesuffix(f' ({budget})')}, {budget}"
 
 
-def _build_caption(agent: AgentRow, baselines: PublishedBaselines, scale: Scale) -> str:
+def _build_caption(agent: AgentRow, baselines: PublishedBaselines, scale: ScoreScale) -> str:
     games = [row["name"] for row in agent["games"] if row[scale.name] is not None]
     caption = (
         f"{scale.title} of {agent['agent']} and {counted(len(baselines.scored), 'published agent')}"
@@ -157,7 +157,7 @@ def _build_caption(agent: AgentRow, baselines: PublishedBaselines, scale: Scale)
 
 
 def _build_ranking_table(
-    entries: Sequence[tuple[AgentRow, str]], evaluated: AgentRow, scale: Scale
+    entries: Sequence[tuple[AgentRow, str]], evaluated: AgentRow, scale: ScoreScale
 ) -> SortableTable:
     """Build a table of each agent's aggregates, training budget and evaluation protocol."""
     scales = (scale, HWRNS_SCALE if scale is HNS_SCALE else HNS_SCALE)

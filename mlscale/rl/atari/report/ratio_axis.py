@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from matplotlib.axes import Axes
 
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
 
 MIN_AXIS_RATIO = 1e-5
 """Smallest normalized score that extends the log axis (0.001%)."""
@@ -61,12 +61,12 @@ class LogAxisRange:
         return value if value >= self.floor else self.strip_center
 
 
-def format_score_axis_label(scale: Scale) -> str:
+def format_score_axis_label(scale: ScoreScale) -> str:
     """Return the axis label for a normalized score on a log scale."""
     return f"{scale.title}, % of the {scale.full} (log scale)"
 
 
-def draw_reference_line(axes: Axes, scale: Scale) -> Any:
+def draw_reference_line(axes: Axes, scale: ScoreScale) -> Any:
     """Draw the 100% line (world record or average human) and return its legend handle."""
     from matplotlib.lines import Line2D
 

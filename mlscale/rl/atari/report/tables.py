@@ -23,7 +23,7 @@ if TYPE_CHECKING:
         ImprovementRow,
         ScoreKey,
     )
-    from mlscale.rl.atari.measures.scales import Scale
+    from mlscale.rl.atari.measures.scales import ScoreScale
 
 
 STATISTIC_TITLES = {"mean": "mean", "median": "median", "iqm": "IQM", "gap": "optimality gap"}
@@ -32,7 +32,7 @@ SPECIAL_AGGREGATE_TITLES = {
     "records_broken": "world records broken",
     "atari57_median_predicted": "predicted Atari-57 median HNS",
 }
-COMPARED = {
+COMPARISON_AGGREGATES = {
     "hwrns": {
         "hwrns_iqm": "IQM HWRNS",
         "hwrns_median": "median HWRNS",
@@ -85,7 +85,7 @@ def count_aggregate_games(agent: AgentRow, name: str) -> int:
     return len(agent["hns_games"] if by_human else agent["record_games"])
 
 
-def games_table(agents: Sequence[AgentRow], scale: Scale) -> SortableTable:
+def build_games_table(agents: Sequence[AgentRow], scale: ScoreScale) -> SortableTable:
     """Build a table with one row per game and agent. The terminal shows only `scale`'s columns."""
 
     def short(title: str, *scales: str) -> str:
@@ -171,7 +171,7 @@ def _format_end_reasons(row: GameRow) -> str | None:
     return ", ".join(f"{end} {count}" for end, count in ends.items()) if ends else None
 
 
-def agents_table(agents: Sequence[AgentRow], scale: Scale) -> SortableTable:
+def build_agents_table(agents: Sequence[AgentRow], scale: ScoreScale) -> SortableTable:
     """Build a table of each agent's records broken, training budget and learning efficiency."""
     has_full_names = any("full_name" in agent for agent in agents)
 
@@ -216,9 +216,9 @@ def _per_million_frames(per_frame: float | None) -> float | None:
     return None if per_frame is None else per_frame * FRAMES_PER_MILLION
 
 
-def compared_table(agents: Sequence[AgentRow], scale: Scale) -> SortableTable:
+def build_comparison_table(agents: Sequence[AgentRow], scale: ScoreScale) -> SortableTable:
     """Build a table with one row per agent and one column per aggregate of a scale."""
-    titles = COMPARED[scale.name]
+    titles = COMPARISON_AGGREGATES[scale.name]
 
     def short(title: str) -> str:
         return title.removesuffix(f" {scale.title}").removeprefix("optimality ")
@@ -236,7 +236,7 @@ def compared_table(agents: Sequence[AgentRow], scale: Scale) -> SortableTable:
     )
 
 
-def aggregates_table(
+def build_aggregates_table(
     agents: Sequence[AgentRow], names: Collection[str] | None = None
 ) -> SortableTable:
     """Build a table with one row per normalized aggregate and agent, including its 95% CI.
@@ -270,7 +270,7 @@ def aggregates_table(
     )
 
 
-def improvement_table(pairs: Sequence[ImprovementRow]) -> SortableTable:
+def build_improvement_table(pairs: Sequence[ImprovementRow]) -> SortableTable:
     """Build a table of P(X > Y) for each agent pair in the `improvement` result table."""
     title = "P(X > Y)"
     return _build_table(
@@ -327,16 +327,20 @@ def build_games_csv_table(agents: Sequence[AgentRow]) -> Table:
     )
     return Table.from_records(
         [
-            {"agent": agent["agent"], "game": row["game"], "num_runs": row["seeds"]}
-            | {metric: row[metric] for metric in metric_keys}
-            | {"record_broken": _format_yes_no(row["record_broken"])}
+            {
+                "agent": agent["agent"],
+                "game": row["game"],
+                "num_runs": row["seeds"],
+                **{metric: row[metric] for metric in metric_keys},
+                "record_broken": _format_yes_no(row["record_broken"]),
+            }
             for agent in agents
             for row in agent["games"]
         ]
     )
 
 
-def build_publication_table(agents: Sequence[AgentRow], scale: Scale) -> Table:
+def build_publication_table(agents: Sequence[AgentRow], scale: ScoreScale) -> Table:
     """Build the Markdown and LaTeX table: one row per game in percent, aggregates in the footer.
 
     A single agent is shown with both HNS and HWRNS. Several agents are shown on `scale` only.

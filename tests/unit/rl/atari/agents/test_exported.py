@@ -167,7 +167,7 @@ def test_load_exported_agent_rejects_policy_for_other_game(tmp_path: Path) -> No
     assert "5 actions, but pong has 6" in get_load_error(path)[0]
 
 
-@pytest.mark.parametrize("content", [b"", b"not a program", b"PK\x03\x04 cut short"])
+@pytest.mark.parametrize("content", [b"", b"not a program", b"PK\x03\x04 truncated"])
 def test_load_exported_agent_rejects_invalid_file_without_logging(
     tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -29,12 +29,12 @@ from mlscale.rl.atari.records import resolve_reference_scores
 from mlscale.rl.atari.report import figure_games, figures_overall
 from mlscale.rl.atari.report.html_report import write_scoring_report
 from mlscale.rl.atari.report.tables import (
-    aggregates_table,
+    build_aggregates_table,
+    build_comparison_table,
+    build_games_table,
+    build_improvement_table,
     build_publication_table,
-    compared_table,
     format_aggregate_title,
-    games_table,
-    improvement_table,
 )
 from mlscale.rl.atari.scores.table import read_scores
 
@@ -249,7 +249,7 @@ def test_report_formats_protocol_values_as_text(
 
 def test_games_table_cells_match_result_rows(result: Result) -> None:
     agents = result.tables["agents"]
-    table = games_table(agents, HWRNS_SCALE)
+    table = build_games_table(agents, HWRNS_SCALE)
     names = [column.name for column in table.columns]
     expected = [(agent["agent"], row) for agent in agents for row in agent["games"]]
     for cells, (agent, row) in zip(table.rows, expected, strict=True):
@@ -259,28 +259,32 @@ def test_games_table_cells_match_result_rows(result: Result) -> None:
         assert displayed["HNS (%)"] == row["hns"]
         assert displayed["HWRNS (%)"] == row["hwrns"]
         assert displayed["Record broken"] is row["record_broken"]
-    assert "Agent" not in [column.name for column in games_table(agents[:1], HWRNS_SCALE).columns]
+    assert "Agent" not in [
+        column.name for column in build_games_table(agents[:1], HWRNS_SCALE).columns
+    ]
 
 
 def test_comparison_aggregate_and_improvement_tables_match_result(result: Result) -> None:
     agents = result.tables["agents"]
-    first, _ = compared_table(agents, HWRNS_SCALE).rows
+    first, _ = build_comparison_table(agents, HWRNS_SCALE).rows
     names = ("hwrns_iqm", "hwrns_median", "hwrns_mean", "saber_mean", "hwrns_clipped_mean")
     assert first[:-1] == ("a", *(agents[0]["aggregates"][name]["value"] for name in names))
-    all_rows = aggregates_table(agents)
-    subset = aggregates_table(agents, {"hns_mean"})
+    all_rows = build_aggregates_table(agents)
+    subset = build_aggregates_table(agents, {"hns_mean"})
     assert [row[1] for row in subset.rows] == ["a", SCRIPT_TAG_NAME]
     assert set(subset.rows) < set(all_rows.rows)
     pair = result.tables["improvement"][0]
-    table = improvement_table([{**pair, "ci95": (0.25, 0.5)}])
+    table = build_improvement_table([{**pair, "ci95": (0.25, 0.5)}])
     assert table.rows == (("a", SCRIPT_TAG_NAME, 2, pair["probability"], "0.250 to 0.500"),)
 
 
 def test_games_table_shows_episode_columns_only_for_evaluations() -> None:
     (agent,) = make_result(make_agent_runs()).tables["agents"]
-    assert "Frames" not in [column.name for column in games_table([agent], HWRNS_SCALE).columns]
+    assert "Frames" not in [
+        column.name for column in build_games_table([agent], HWRNS_SCALE).columns
+    ]
     agent["games"][0] |= {"episodes": 6, "frames": 1200, "ends": {"cap": 2, "game over": 4}}
-    table = games_table([agent], HWRNS_SCALE)
+    table = build_games_table([agent], HWRNS_SCALE)
     names = [column.name for column in table.columns]
     assert table.rows[0][names.index("Episodes")] == 6
     assert table.rows[0][names.index("Episode end reasons")] == "cap 2, game over 4"
@@ -338,7 +342,7 @@ def test_report_has_no_figures_if_no_game_has_record(tmp_path: Path) -> None:
 def test_game_bars_end_at_scores_and_off_scale_values_use_strip(result: Result) -> None:
     agents = result.tables["agents"][:1]
     (axes,) = plot_figure(figure_games.plot_game_scores, agents, HWRNS_SCALE).axes
-    games = figure_games.ranked_games(agents, HWRNS_SCALE)
+    games = figure_games.rank_games(agents, HWRNS_SCALE)
     assert [name for name, _ in games] == ["Breakout", "Pong", "Alien"]
     bars = [patch for patch in axes.patches if patch.get_gid() != "strip"]
     ends = [bar.get_x() + bar.get_width() for bar in bars]

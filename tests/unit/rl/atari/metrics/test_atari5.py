@@ -17,7 +17,7 @@ from mlscale.rl.atari.measures.atari5 import (
 from mlscale.rl.atari.measures.scoring import AgentRuns, collect_aggregate_metrics, score_agents
 from mlscale.rl.atari.published import find_published_agent, get_published_scores
 from mlscale.rl.atari.records import load_builtin_reference
-from mlscale.rl.atari.report.tables import aggregates_table
+from mlscale.rl.atari.report.tables import build_aggregates_table
 from mlscale.rl.atari.results import build_score_notes
 
 BOOTSTRAP_KWARGS = {"num_resamples": 200, "seed": 0}
@@ -113,7 +113,7 @@ def test_atari5_prediction_appears_in_metrics_notes_and_report() -> None:
     assert metric.value == pytest.approx(18.178, rel=3e-3)
     assert (metric.unit, metric.n) == ("human-normalised", 5)
     assert ATARI5_PREDICTION_NOTE in build_score_notes(tables, reference)
-    rows = aggregates_table(tables["agents"]).rows
+    rows = build_aggregates_table(tables["agents"]).rows
     assert rows[-1][0] == "predicted Atari-57 median HNS"
     assert rows[-1][-1] == 5
     del scores["qbert"]
