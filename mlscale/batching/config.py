@@ -23,23 +23,38 @@ class TrainingRecipe:
 
     __slots__ = ()  # only one base class may define nonempty slots
 
-    task: str = opt("digits-cnn", help="Task to train, e.g. digits-cnn, fashion_mnist or text-gpt.")
-    data_dir: Path | None = opt(None, help="Directory that contains the task's dataset.")
-    max_train: int | None = opt(
-        None, help="Maximum number of training examples to use.", ge=1, cli_name="max-train-samples"
+    task: str = opt(
+        "digits-cnn",
+        help="Task to train, e.g. digits-cnn, fashion_mnist or text-gpt.",
+        section="Task",
     )
-    epochs: int = opt(20, help="Number of training epochs.", ge=1)
+    data_dir: Path | None = opt(
+        None, help="Directory that contains the task's dataset.", section="Task"
+    )
+    max_train: int | None = opt(
+        None,
+        help="Maximum number of training examples to use.",
+        ge=1,
+        cli_name="max-train-samples",
+        section="Task",
+    )
+    epochs: int = opt(20, help="Number of training epochs.", ge=1, section="Optimization")
     micro_batch: int = opt(
         8,
         help="Number of examples per forward and backward pass.",
         ge=1,
         cli_name="micro-batch-size",
+        section="Batch size",
     )
-    optimizer: Literal["sgd", "adamw"] = opt("sgd", help="Optimizer to train with.")
+    optimizer: Literal["sgd", "adamw"] = opt(
+        "sgd", help="Optimizer to train with.", section="Optimization"
+    )
     momentum: float = opt(0.9, help="Momentum of the SGD optimizer.", ge=0, le=1, flag=False)
     weight_decay: float = opt(1e-4, help="Weight decay coefficient.", ge=0, flag=False)
     schedule: Literal["cosine", "linear", "constant"] = opt(
-        "cosine", help="Learning rate decay schedule, as a function of the samples processed."
+        "cosine",
+        help="Learning rate decay schedule, as a function of the samples processed.",
+        section="Optimization",
     )
     warmup: float = opt(
         0.05, help="Fraction of training used for learning rate warmup.", ge=0, le=1, flag=False
@@ -47,9 +62,13 @@ class TrainingRecipe:
     lr_rule: LrRule = opt(
         "root",
         help="Rule that scales the learning rate with the batch size (root: square-root scaling).",
+        section="Optimization",
     )
     max_grad_norm: float | None = opt(
-        None, help="Maximum global L2 norm for gradient clipping. Default: no clipping.", gt=0
+        None,
+        help="Maximum global L2 norm for gradient clipping. Default: no clipping.",
+        gt=0,
+        section="Optimization",
     )
     evaluations: int = opt(
         20, help="Number of test set evaluations during training.", ge=1, flag=False
@@ -67,9 +86,18 @@ class TrainConfig(TrainingRecipe, Seeded):
             "doubling[:SAMPLES] or seesaw."
         ),
         metavar="NAME",
+        section="Batch size",
     )
-    batch: int = opt(16, help="Initial batch size, in examples.", ge=1, cli_name="batch-size")
-    lr: float = opt(0.05, help="Peak learning rate at the initial batch size.", gt=0)
+    batch: int = opt(
+        16,
+        help="Initial batch size, in examples.",
+        ge=1,
+        cli_name="batch-size",
+        section="Batch size",
+    )
+    lr: float = opt(
+        0.05, help="Peak learning rate at the initial batch size.", gt=0, section="Optimization"
+    )
     min_batch: int | None = opt(
         None,
         help=(
@@ -78,9 +106,14 @@ class TrainConfig(TrainingRecipe, Seeded):
         ),
         ge=1,
         cli_name="min-batch-size",
+        section="Batch size",
     )
     max_batch: int = opt(
-        1024, help="Maximum batch size, in examples.", ge=1, cli_name="max-batch-size"
+        1024,
+        help="Maximum batch size, in examples.",
+        ge=1,
+        cli_name="max-batch-size",
+        section="Batch size",
     )
     keep_beta2: bool = opt(
         False,
@@ -113,9 +146,13 @@ class ProbeConfig(TrainingRecipe, Seeded):
     """Config of `mlscale batch probe`."""
 
     batch: int = opt(
-        64, help="Batch size of the measured training run.", ge=2, cli_name="batch-size"
+        64,
+        help="Batch size of the measured training run.",
+        ge=2,
+        cli_name="batch-size",
+        section="Batch size",
     )
-    lr: float = opt(0.05, help="Peak learning rate.", gt=0)
+    lr: float = opt(0.05, help="Peak learning rate.", gt=0, section="Optimization")
     branches: tuple[int, ...] = opt(
         (),
         help=(
@@ -124,12 +161,17 @@ class ProbeConfig(TrainingRecipe, Seeded):
         ),
         metavar="N,N",
         ge=2,
+        section="Branches",
     )
     branch_at: float = opt(
         0.5, help="Fraction of training after which the branches start.", gt=0, le=0.99, flag=False
     )
-    branch_epochs: float = opt(1.0, help="Number of epochs that each branch trains for.", gt=0)
-    branch_seeds: int = opt(5, help="Number of data orders (seeds) per branch.", ge=2)
+    branch_epochs: float = opt(
+        1.0, help="Number of epochs that each branch trains for.", gt=0, section="Branches"
+    )
+    branch_seeds: int = opt(
+        5, help="Number of data orders (seeds) per branch.", ge=2, section="Branches"
+    )
     device: str = opt(
         "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
     )
@@ -156,6 +198,7 @@ class StudyConfig(TrainingRecipe, JobSettings, Seeded):
         cli_name="fixed-batch-sizes",
         metavar="N,N",
         ge=1,
+        section="Batch size",
     )
     controllers: tuple[str, ...] = opt(
         ("noise-scale", "simigrad", "doubling", "seesaw"),
@@ -164,12 +207,14 @@ class StudyConfig(TrainingRecipe, JobSettings, Seeded):
             "fixed batch size."
         ),
         metavar="NAME,NAME",
+        section="Batch size",
     )
     lrs: tuple[float, ...] = opt(
         (0.02, 0.05, 0.15),
         help="Comma-separated peak learning rates to try for each method.",
         metavar="X,X",
         gt=0,
+        section="Optimization",
     )
     seeds: int = opt(
         5, help="Number of seeds per configuration, counting up from --seed.", ge=1, may_change=True
@@ -179,6 +224,7 @@ class StudyConfig(TrainingRecipe, JobSettings, Seeded):
         help="Maximum batch size that a controller can choose.",
         cli_name="max-batch-size",
         ge=1,
+        section="Batch size",
     )
     tolerance: float = opt(
         0.02,

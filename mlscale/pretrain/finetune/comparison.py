@@ -16,11 +16,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NotRequired, Protocol
 
 import numpy as np
 
-from mlscale.core.comparison import over_seeds, side, with_texts
+from mlscale.core.comparison import SeedSummary, over_seeds, side, with_texts
 from mlscale.core.seeding import generator
 from mlscale.pretrain.finetune.job import BAG_OF_WORDS_BASELINE, PRETRAINED_MODEL
 from mlscale.pretrain.finetune.predictions import PREDICTIONS_KEY, unpack
@@ -33,12 +33,11 @@ if TYPE_CHECKING:
 
     from mlscale.pretrain.finetune.tasks.base import Example, Task
 
-    Floats = NDArray[np.float64]
-    Ints = NDArray[np.int64]
-    PerText = NDArray[Any]
+    FloatArray = NDArray[np.float64]
+    IntArray = NDArray[np.int64]
+    ExampleStatistics = NDArray[Any]
 
-Row = dict[str, Any]
-ScoresBySeed = dict[int, tuple[float, "PerText | None"]]
+ScoresBySeed = dict[int, tuple[float, "ExampleStatistics | None"]]
 """For each seed, the primary metric and per-example statistics (None for older records)."""
 SIGNIFICANCE_LEVEL = 0.05
 """Largest permutation test p-value at which a difference is significant."""
@@ -47,6 +46,18 @@ RESAMPLES_PER_CHUNK = 100
 """Number of resamples computed at once, which bounds memory use."""
 MIN_GROUPS_FOR_RESAMPLING = 20
 """With fewer groups than this, examples are resampled individually."""
+
+
+class ScoreDifference(SeedSummary):
+    """A score difference, with the permutation test p-value if predictions were stored."""
+
+    p_texts: NotRequired[float]
+
+
+class PairedDifference(ScoreDifference):
+    """A score difference with the seeds that both models have in common."""
+
+    seeds: list[int]
 
 
 class TaskScores:
@@ -94,7 +105,9 @@ class TaskScores:
             self.get_scores(names, PRETRAINED_MODEL), next(iter(bag_of_words.values()))
         )
 
-    def compute_difference(self, pairs: Sequence[tuple[ScoresBySeed, ScoresBySeed]]) -> Row | None:
+    def compute_difference(
+        self, pairs: Sequence[tuple[ScoresBySeed, ScoresBySeed]]
+    ) -> PairedDifference | None:
         """Return the score difference (first minus second), averaged over pairs within a seed.
 
         Pairs without a common seed are skipped.
@@ -119,14 +132,14 @@ class TaskScores:
             [by_seed[seed][1] for by_seed in models for seed in seeds]
             for models in zip(*matched, strict=True)
         )
-        if any(by_seed is None for by_seed in (*first, *second)):
+        if any(statistics is None for statistics in (*first, *second)):
             return {"seeds": seeds, **summary}
         resampled = resample_difference(self._task, self._task.eval_split, first, second)
         ci95 = with_texts(summary, resampled.variance, resampled.num_texts)
         return {"seeds": seeds, **summary, "ci95": ci95, "p_texts": resampled.p}
 
 
-def get_significant_sign(difference: Row) -> int | None:
+def get_significant_sign(difference: ScoreDifference) -> int | None:
     """Return 1 or -1 if a difference is significantly positive or negative, otherwise 0.
 
     Returns None for a single seed, unless the permutation test already rules out significance.
@@ -160,18 +173,18 @@ class PairedPredictions(Protocol):
     num: int
     max_draws: int
 
-    def bootstrap_differences(self, repeats_BN: Ints) -> Floats:
+    def bootstrap_differences(self, repeats_BN: IntArray) -> FloatArray:
         """Return the (B,) score differences for the given bootstrap repeat counts."""
         ...
 
-    def permutation_differences(self, is_swapped_BN: Ints) -> Floats:
+    def permutation_differences(self, is_swapped_BN: IntArray) -> FloatArray:
         """Return the (B,) score differences when the models swap predictions on the given units."""
         ...
 
 
 def compute_example_statistics(
     task: Task, examples: Sequence[Example], predicted: Sequence[Any]
-) -> PerText:
+) -> ExampleStatistics:
     """Reduce one run's predictions to the compact statistics that resampling needs.
 
     Args:
@@ -196,7 +209,10 @@ def compute_example_statistics(
 
 
 def resample_difference(
-    task: Task, examples: Sequence[Example], first: Sequence[PerText], second: Sequence[PerText]
+    task: Task,
+    examples: Sequence[Example],
+    first: Sequence[ExampleStatistics],
+    second: Sequence[ExampleStatistics],
 ) -> ResamplingResult:
     """Run a paired bootstrap and a permutation test on the difference in the primary metric.
 
@@ -242,7 +258,7 @@ def _sample_resamples(
     return repeats, is_swapped
 
 
-def _get_group_indices(examples: Sequence[Example]) -> Ints:
+def _get_group_indices(examples: Sequence[Example]) -> IntArray:
     """Return each example's (T,) group index, or its own index if there are few groups."""
     group_indices = {
         name: index
@@ -258,7 +274,9 @@ class _PairedCounts:
 
     max_draws = 8_000_000
 
-    def __init__(self, task: Task, first: Sequence[PerText], second: Sequence[PerText]) -> None:
+    def __init__(
+        self, task: Task, first: Sequence[ExampleStatistics], second: Sequence[ExampleStatistics]
+    ) -> None:
         self.num = len(first[0])
         self._task = task
         self._shape = len(first), *first[0].shape[1:]
@@ -266,21 +284,21 @@ class _PairedCounts:
             np.stack(runs, 1).reshape(self.num, -1).astype(np.float64) for runs in (first, second)
         )
 
-    def _difference(self, first_Bx: Floats, second_Bx: Floats) -> Floats:
+    def _difference(self, first_Bx: FloatArray, second_Bx: FloatArray) -> FloatArray:
         """Return the (B,) metric differences for summed counts of shape (B, K * C * 3)."""
         scores = [
             compute_primary_metric(self._task, counts_Bx.reshape(-1, *self._shape)).mean(1)
             for counts_Bx in (first_Bx, second_Bx)
         ]
-        difference_B: Floats = scores[0] - scores[1]
+        difference_B: FloatArray = scores[0] - scores[1]
         return difference_B
 
-    def bootstrap_differences(self, repeats_BN: Ints) -> Floats:
+    def bootstrap_differences(self, repeats_BN: IntArray) -> FloatArray:
         """Return the (B,) score differences for the given bootstrap repeat counts."""
         repeats = repeats_BN.astype(np.float64)
         return self._difference(repeats @ self._first_Nx, repeats @ self._second_Nx)
 
-    def permutation_differences(self, is_swapped_BN: Ints) -> Floats:
+    def permutation_differences(self, is_swapped_BN: IntArray) -> FloatArray:
         """Return the (B,) score differences after swapping the given units between the models."""
         moved_Bx = is_swapped_BN.astype(np.float64) @ (self._second_Nx - self._first_Nx)
         return self._difference(self._first_Nx.sum(0) + moved_Bx, self._second_Nx.sum(0) - moved_Bx)
@@ -292,13 +310,13 @@ class _PairedRanks:
     max_draws = 4_000_000
 
     def __init__(
-        self, true: Sequence[float], first: Sequence[Floats], second: Sequence[Floats]
+        self, true: Sequence[float], first: Sequence[FloatArray], second: Sequence[FloatArray]
     ) -> None:
         self.num = len(true)
         self._true_N = np.array(true)
         self._first, self._second = first, second
 
-    def bootstrap_differences(self, repeats_BN: Ints) -> Floats:
+    def bootstrap_differences(self, repeats_BN: IntArray) -> FloatArray:
         """Return the (B,) Spearman differences for the given bootstrap repeat counts."""
         repeats_BN = repeats_BN.astype(np.int64)  # sums of small integers would overflow
         true_BN = _weighted_ranks(self._true_N, repeats_BN)
@@ -312,10 +330,10 @@ class _PairedRanks:
             )
             for model in (self._first, self._second)
         ]
-        difference_B: Floats = scores[0] - scores[1]
+        difference_B: FloatArray = scores[0] - scores[1]
         return difference_B
 
-    def permutation_differences(self, is_swapped_BN: Ints) -> Floats:
+    def permutation_differences(self, is_swapped_BN: IntArray) -> FloatArray:
         """Return the (B,) Spearman differences after swapping ranks between the models."""
         once_1N = np.ones((1, self.num), np.int64)
         true_1N = _weighted_ranks(self._true_N, once_1N)
@@ -328,7 +346,7 @@ class _PairedRanks:
         return total_B / len(self._first)
 
 
-def _weighted_ranks(x_N: Floats, repeats_BN: Ints) -> Floats:
+def _weighted_ranks(x_N: FloatArray, repeats_BN: IntArray) -> FloatArray:
     """Return the (B, N) ranks of values repeated the given number of times, averaging ties."""
     _, inverse_N, num_D = np.unique(
         x_N, return_inverse=True, return_counts=True
@@ -336,11 +354,11 @@ def _weighted_ranks(x_N: Floats, repeats_BN: Ints) -> Floats:
     sorted_BN = repeats_BN[:, np.argsort(inverse_N, kind="stable")]
     repeats_BD = np.add.reduceat(sorted_BN, np.cumsum(num_D) - num_D, axis=1)
     ranks_BD = repeats_BD.cumsum(1) - (repeats_BD - 1) / 2
-    ranks_BN: Floats = ranks_BD[:, inverse_N]
+    ranks_BN: FloatArray = ranks_BD[:, inverse_N]
     return ranks_BN
 
 
-def _weighted_correlation(x_BN: Floats, y_BN: Floats, repeats_BN: Ints) -> Floats:
+def _weighted_correlation(x_BN: FloatArray, y_BN: FloatArray, repeats_BN: IntArray) -> FloatArray:
     """Return (B,) Pearson correlations weighted by repeat counts; 0 if a variable is constant."""
     num = repeats_BN.shape[1]
     x_BN, y_BN = (
@@ -349,7 +367,7 @@ def _weighted_correlation(x_BN: Floats, y_BN: Floats, repeats_BN: Ints) -> Float
     )
     norm_B = np.sqrt((repeats_BN * x_BN**2).sum(1) * (repeats_BN * y_BN**2).sum(1))
     covariance_B = (repeats_BN * x_BN * y_BN).sum(1)
-    correlation_B: Floats = np.divide(
+    correlation_B: FloatArray = np.divide(
         covariance_B, norm_B, out=np.zeros_like(covariance_B), where=norm_B > 0
     )
     return correlation_B

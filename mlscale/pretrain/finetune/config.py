@@ -31,15 +31,25 @@ class FinetuneConfig(Seeded, JobSettings):
             "(movies, rotten, brown-genre, brown-names, brown-tags, or a GLUE task such as sst2)."
         ),
         metavar="TASK",
+        section="Task",
     )
     data: Path | None = opt(
-        None, help="Archive or directory that contains the data of a built-in task.", metavar="PATH"
+        None,
+        help="Archive or directory that contains the data of a built-in task.",
+        metavar="PATH",
+        section="Task",
     )
     text: str | None = opt(
-        None, help="Name of the text column. Default: detected from the header.", metavar="COLUMN"
+        None,
+        help="Name of the text column. Default: detected from the header.",
+        metavar="COLUMN",
+        section="Task",
     )
     pair: str | None = opt(
-        None, help="Name of the second text column, for text-pair tasks.", metavar="COLUMN"
+        None,
+        help="Name of the second text column, for text-pair tasks.",
+        metavar="COLUMN",
+        section="Task",
     )
     label: str | None = opt(
         None,
@@ -48,6 +58,7 @@ class FinetuneConfig(Seeded, JobSettings):
             "multi-label task."
         ),
         metavar="COLUMN",
+        section="Task",
     )
     kind: TaskTypeName | None = opt(
         None,
@@ -55,9 +66,14 @@ class FinetuneConfig(Seeded, JobSettings):
             "Task type: classes, regression, tags or multilabel. Default: inferred from the labels."
         ),
         metavar="KIND",
+        section="Task",
     )
     seeds: int = opt(
-        3, help="Number of fine-tuning seeds, used for confidence intervals.", ge=1, may_change=True
+        3,
+        help="Number of fine-tuning seeds, used for confidence intervals.",
+        ge=1,
+        may_change=True,
+        section="Comparison",
     )
     floors: tuple[BaselineName, ...] = opt(
         (),
@@ -68,18 +84,29 @@ class FinetuneConfig(Seeded, JobSettings):
         cli_name="baselines",
         metavar="NAMES",
         may_change=True,
+        section="Comparison",
     )
     epochs: int = opt(
         5,
         help="Number of fine-tuning epochs. The epoch with the best validation score is kept.",
         ge=1,
+        section="Training",
     )
     lr: float | None = opt(
-        None, help="Peak learning rate. Default: 2e-5 * (768 / hidden size)^2.", gt=0
+        None,
+        help="Peak learning rate. Default: 2e-5 * (768 / hidden size)^2.",
+        gt=0,
+        section="Training",
     )
-    batch: int = opt(32, help="Number of examples per batch.", ge=1, cli_name="batch-size")
+    batch: int = opt(
+        32, help="Number of examples per batch.", ge=1, cli_name="batch-size", section="Training"
+    )
     train_texts: int | None = opt(
-        None, help="Maximum number of training examples to use.", ge=2, cli_name="max-train-samples"
+        None,
+        help="Maximum number of training examples to use.",
+        ge=2,
+        cli_name="max-train-samples",
+        section="Task",
     )
     number_format: Literal["auto", "float32", "bfloat16"] = opt(
         "auto",
@@ -120,7 +147,9 @@ class FinetuneConfig(Seeded, JobSettings):
         check_fields(self)
         check_device_name(self.device)
         if len(set(self.floors)) != len(self.floors):
-            raise BadValue(("floors",), "must not contain duplicates", has_flag=True)
+            raise BadValue(
+                ("floors",), "must not contain duplicates", has_flag=True, cli_name="baselines"
+            )
 
 
 def make_tiny_config() -> FinetuneConfig:

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.pretrain.finetune.results import BaselineRow, ClassRow
 
-Row = dict[str, Any]
 SCORE_DECIMALS = 3
 
 
@@ -74,7 +74,7 @@ def _score_column(name: str) -> Column:
     return Column(title, "number", SCORE_DECIMALS, short=title)
 
 
-def floors_table(rows: Sequence[Row]) -> SortableTable:
+def floors_table(rows: Sequence[BaselineRow]) -> SortableTable:
     """Build the table of the pretrained model's improvement over each baseline."""
     has_p = all(row.get("p_texts") is not None for row in rows)  # missing in older runs
     return SortableTable(
@@ -99,19 +99,26 @@ def floors_table(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def classes_table(rows: Sequence[Row]) -> SortableTable:
+def classes_table(rows: Sequence[ClassRow]) -> SortableTable:
     """Build the table of per-class precision, recall, F1 and support."""
-    metrics = {"precision": "precision", "recall": "recall", "f1": "F1"}
+    titles = ("precision", "recall", "F1")
     return SortableTable(
         caption="Means over seeds. Support is the number of true instances of a class.",
         columns=(
             Column("class", short="class"),
             Column("model"),
-            *(Column(title, "number", SCORE_DECIMALS, short=title) for title in metrics.values()),
+            *(Column(title, "number", SCORE_DECIMALS, short=title) for title in titles),
             Column("support", "number", 0, short="support"),
         ),
         rows=tuple(
-            (row["label"] or "span", row["model"], *(row[name] for name in metrics), row["support"])
+            (
+                row["label"] or "span",
+                row["model"],
+                row["precision"],
+                row["recall"],
+                row["f1"],
+                row["support"],
+            )
             for row in rows
         ),
     )

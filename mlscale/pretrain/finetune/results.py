@@ -5,18 +5,19 @@ Confidence intervals of differences include the variance across both seeds and e
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 
-from mlscale.core.comparison import over_seeds
+from mlscale.core.comparison import SeedSummary, summarize_values
 from mlscale.core.report.numbers import counted
 from mlscale.core.results import Metric, Result
-from mlscale.pretrain.finetune.comparison import TaskScores, get_significant_sign
+from mlscale.pretrain.finetune.comparison import ScoreDifference, TaskScores, get_significant_sign
 from mlscale.pretrain.finetune.job import PRETRAINED_MODEL, select_train_examples
 from mlscale.pretrain.finetune.predictions import collect_predictions
 from mlscale.pretrain.finetune.scores import (
     METRIC_UNITS,
+    ClassMetrics,
     compute_class_metrics,
     compute_confusion_matrix,
     count_outcomes,
@@ -32,9 +33,44 @@ if TYPE_CHECKING:
     from mlscale.pretrain.finetune.tasks.base import Task
     from mlscale.pretrain.trained import LoadedEncoder
 
-Row = dict[str, Any]
 MAX_CONFUSION_CLASSES = 20
 """Largest number of classes for which a confusion matrix is computed."""
+
+
+class ModelRow(TypedDict):
+    """A model's completed and diverged seeds, and each of its metrics over the completed ones."""
+
+    model: str
+    seeds: list[int]
+    diverged: list[int]
+    scores: dict[str, SeedSummary]
+
+
+class BaselineRow(ScoreDifference):
+    """The pretrained model's improvement over the baseline `floor` in the metric `score`."""
+
+    floor: str
+    score: str
+
+
+class ClassRow(ClassMetrics):
+    """One model's metrics for one class."""
+
+    model: str
+
+
+class ConfusionMatrices(TypedDict, total=False):
+    """Each model's example counts by true and predicted class, averaged over seeds."""
+
+    labels: list[str]
+    counts: dict[str, list[list[float]]]
+
+
+class ClassTables(TypedDict):
+    """The per-class tables of a fine-tuning result."""
+
+    classes: list[ClassRow]
+    confusion: ConfusionMatrices
 
 
 def build_finetune_result(
@@ -106,12 +142,12 @@ def note_diverged_runs(run: Run, num_diverged: int) -> None:
         )
 
 
-def build_model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]) -> list[Row]:
+def build_model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]) -> list[ModelRow]:
     """Return a row per model with its completed seeds, diverged seeds and scores over seeds.
 
     If a seed has several final records, the last one is used.
     """
-    rows = []
+    rows: list[ModelRow] = []
     for model in models:
         final_by_seed = {
             record["seed"]: record
@@ -134,7 +170,7 @@ def build_model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]
                     if final_by_seed[seed]["outcome"] == "diverged"
                 ],
                 "scores": {
-                    name: over_seeds([record[name] for record in completed]) for name in names
+                    name: summarize_values([record[name] for record in completed]) for name in names
                 },
             }
         )
@@ -143,38 +179,44 @@ def build_model_rows(records: Sequence[Mapping[str, Any]], models: Sequence[str]
 
 def compare_with_baselines(
     task: Task, records: Sequence[Mapping[str, Any]], baselines: Sequence[str]
-) -> list[Row]:
-    """Return the pretrained model's improvement over each baseline.
-
-    Each row has `floor` (the baseline's name), `score` (the metric's name) and the fields of
-    `TaskScores.compute_difference` except `seeds`.
-    """
+) -> list[BaselineRow]:
+    """Return the pretrained model's improvement over each baseline."""
     task_scores = TaskScores(task, records)
-    rows = []
+    rows: list[BaselineRow] = []
     for name in baselines:
         difference = task_scores.compute_difference(
             [(task_scores.get_scores({}, PRETRAINED_MODEL), task_scores.get_scores({}, name))]
         )
         if difference is not None:
-            del difference["seeds"]
-            rows.append({"floor": name, "score": task.primary_metric, **difference})
+            rows.append(make_baseline_row(name, task.primary_metric, difference))
     return rows
 
 
-def build_class_tables(task: Task, predicted: Predictions) -> Row:
-    """Return the per-class metrics table `classes` and the confusion matrices `confusion`.
+def make_baseline_row(baseline: str, metric: str, difference: ScoreDifference) -> BaselineRow:
+    """Build the result row for the pretrained model's improvement over one baseline."""
+    row: BaselineRow = {
+        "floor": baseline,
+        "score": metric,
+        "values": difference["values"],
+        "mean": difference["mean"],
+        "ci95": difference["ci95"],
+    }
+    if "p_texts" in difference:
+        row["p_texts"] = difference["p_texts"]
+    return row
 
-    Rows of `classes` have the model, label, support, and the precision, recall and F1 averaged over
-    seeds. `confusion` has the labels and each model's counts by true and predicted
-    class, averaged
-    over seeds. It is empty unless the task is single-label classification with at most
+
+def build_class_tables(task: Task, predicted: Predictions) -> ClassTables:
+    """Return the per-class metrics and the confusion matrices.
+
+    There are confusion matrices only for single-label classification with at most
     `MAX_CONFUSION_CLASSES` classes.
     """
     runs_by_model = {model: list(runs.values()) for model, runs in predicted.items() if runs}
     if task.kind == "number" or not runs_by_model:
         return {"classes": [], "confusion": {}}
     true = task.targets(task.eval_split)
-    classes = [
+    classes: list[ClassRow] = [
         {"model": model, **row}
         for model, runs in runs_by_model.items()
         for row in compute_class_metrics(
@@ -189,7 +231,7 @@ def build_class_tables(task: Task, predicted: Predictions) -> Row:
     return {"classes": classes, "confusion": {"labels": list(task.labels), "counts": counts}}
 
 
-def describe_baseline_comparison(differences: Sequence[Row]) -> str:
+def describe_baseline_comparison(differences: Sequence[BaselineRow]) -> str:
     """Describe whether the pretrained model beats its baselines; "" if there are no baselines."""
     if not differences:
         return ""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 import operator
 import warnings
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import numpy as np
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
     from mlscale.pretrain.finetune.tasks.base import Task, TaskType
 
-    Floats = NDArray[np.float64]
-    Ints = NDArray[np.int64]
+    FloatArray = NDArray[np.float64]
+    IntArray = NDArray[np.int64]
 
 TRUE_POSITIVE_COLUMN, SUPPORT_COLUMN, PREDICTED_COLUMN = 0, 1, 2
 METRIC_UNITS = {
@@ -45,6 +45,16 @@ METRIC_UNITS = {
 }
 
 
+class ClassMetrics(TypedDict):
+    """One class's support, and its precision, recall and F1 averaged over seeds."""
+
+    label: str
+    precision: float
+    recall: float
+    f1: float
+    support: int
+
+
 def get_class_names(task: Task) -> tuple[str, ...]:
     """Return the names of the counted classes: the labels, or the entity types for span tagging."""
     if task.kind == "tags" and are_span_tags(task.labels):
@@ -52,7 +62,7 @@ def get_class_names(task: Task) -> tuple[str, ...]:
     return task.labels
 
 
-def count_outcomes(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -> Floats:
+def count_outcomes(task: Task, true: Sequence[Any], predicted: Sequence[Any]) -> FloatArray:
     """Return (T, C, 3) per-example counts of true positives, true instances and predictions.
 
     `true` and `predicted` are in the format of `Task.targets`. Regression is not supported.
@@ -65,7 +75,7 @@ def count_outcomes(task: Task, true: Sequence[Any], predicted: Sequence[Any]) ->
     if task.kind == "tags" and are_span_tags(task.labels):
         return _count_span_outcomes(task, true, predicted, counts_TC3)
     if task.kind == "tags":
-        text_W: Ints = np.repeat(np.arange(len(true)), [len(tags) for tags in true])
+        text_W: IntArray = np.repeat(np.arange(len(true)), [len(tags) for tags in true])
         true_W, predicted_W = (
             np.concatenate(labels).astype(np.int64) for labels in (true, predicted)
         )
@@ -82,8 +92,8 @@ def count_outcomes(task: Task, true: Sequence[Any], predicted: Sequence[Any]) ->
 
 
 def _count_span_outcomes(
-    task: Task, true: Sequence[Any], predicted: Sequence[Any], counts_TC3: Floats
-) -> Floats:
+    task: Task, true: Sequence[Any], predicted: Sequence[Any], counts_TC3: FloatArray
+) -> FloatArray:
     names = dict(enumerate(task.labels)) | {-1: "?-?"}
     class_indices = {name: index for index, name in enumerate(get_class_names(task))}
     for text, (true_tags, predicted_tags) in enumerate(zip(true, predicted, strict=True)):
@@ -100,26 +110,28 @@ def _count_span_outcomes(
     return counts_TC3
 
 
-def compute_primary_metric(task: Task, sums_xC3: Floats) -> Floats:
+def compute_primary_metric(task: Task, sums_xC3: FloatArray) -> FloatArray:
     """Compute the task's primary metric, of shape (...), from summed counts of shape (..., C, 3).
 
     Raises:
         KeyError: The metric cannot be computed from counts.
     """
     correct_xC, true_xC, predicted_xC = np.moveaxis(sums_xC3, -1, 0)
-    metric_x: Floats = _METRICS_FROM_COUNTS[task.primary_metric](correct_xC, true_xC, predicted_xC)
+    metric_x: FloatArray = _METRICS_FROM_COUNTS[task.primary_metric](
+        correct_xC, true_xC, predicted_xC
+    )
     return metric_x
 
 
-def _safe_divide(numerator: Floats, denominator: Floats) -> Floats:
+def _safe_divide(numerator: FloatArray, denominator: FloatArray) -> FloatArray:
     """Divide elementwise, returning 0 where the denominator is 0."""
-    ratio: Floats = np.divide(
+    ratio: FloatArray = np.divide(
         numerator, denominator, out=np.zeros(np.shape(numerator)), where=denominator > 0
     )
     return ratio
 
 
-def _matthews(correct_xC: Floats, true_xC: Floats, predicted_xC: Floats) -> Floats:
+def _matthews(correct_xC: FloatArray, true_xC: FloatArray, predicted_xC: FloatArray) -> FloatArray:
     """Compute the multiclass Matthews correlation (Gorodkin 2004), as scikit-learn does."""
     num_x = true_xC.sum(-1)
     covariance_x = correct_xC.sum(-1) * num_x - (true_xC * predicted_xC).sum(-1)
@@ -140,21 +152,21 @@ POOLED_METRICS = ("accuracy", "span_f1")
 """Metrics that depend only on the counts pooled over all classes."""
 
 
-def compute_class_metrics(task: Task, sums_KC3: Floats) -> list[dict[str, Any]]:
+def compute_class_metrics(task: Task, sums_KC3: FloatArray) -> list[ClassMetrics]:
     """Return each class's support and its precision, recall and F1 averaged over K runs.
 
     `sums_KC3` holds each run's counts, summed over examples.
     """
     correct_KC, true_KC, predicted_KC = np.moveaxis(sums_KC3, -1, 0)
-    metrics = {
-        "precision": _safe_divide(correct_KC, predicted_KC),
-        "recall": _safe_divide(correct_KC, true_KC),
-        "f1": _safe_divide(2 * correct_KC, true_KC + predicted_KC),
-    }
+    precision_KC = _safe_divide(correct_KC, predicted_KC)
+    recall_KC = _safe_divide(correct_KC, true_KC)
+    f1_KC = _safe_divide(2 * correct_KC, true_KC + predicted_KC)
     return [
         {
             "label": name,
-            **{metric: float(value_KC[:, index].mean()) for metric, value_KC in metrics.items()},
+            "precision": float(precision_KC[:, index].mean()),
+            "recall": float(recall_KC[:, index].mean()),
+            "f1": float(f1_KC[:, index].mean()),
             "support": int(true_KC[0, index]),
         }
         for index, name in enumerate(get_class_names(task))

@@ -35,12 +35,14 @@ class StudyConfig(CorpusConfig, JobSettings):
         ),
         metavar="TASKS",
         may_change=True,
+        section="Grid",
     )
     tokenizers: tuple[TokenizerAlgorithm, ...] = opt(
         ("bpe", "wordpiece", "unigram"),
         help="Comma-separated tokenization algorithms to compare: bpe, wordpiece, unigram.",
         metavar="NAMES",
         may_change=True,
+        section="Grid",
     )
     boundaries: tuple[BoundaryName, ...] = opt(
         ("none", "marker", "space-token", "binary", "wb-head"),
@@ -50,20 +52,25 @@ class StudyConfig(CorpusConfig, JobSettings):
         ),
         metavar="NAMES",
         may_change=True,
+        section="Grid",
     )
     scales: tuple[ScaleName, ...] = opt(
         ("very-low",),
         help="Comma-separated model sizes: very-low, low, medium, high.",
         metavar="NAMES",
         may_change=True,
+        section="Grid",
     )
     seeds: int = opt(
         3,
         help="Number of seeds per combination of model size, tokenizer and word-boundary method.",
         ge=1,
         may_change=True,
+        section="Grid",
     )
-    epochs: float = opt(1.0, help="Number of pretraining epochs; can be fractional.", gt=0)
+    epochs: float = opt(
+        1.0, help="Number of pretraining epochs; can be fractional.", gt=0, section="Training"
+    )
     batch_chars: int | None = opt(
         None,
         help="Pretraining batch size in characters. Default: set by the model size.",
@@ -77,7 +84,11 @@ class StudyConfig(CorpusConfig, JobSettings):
         flag=False,
     )
     tune_epochs: int = opt(
-        5, help="Number of fine-tuning epochs per task.", cli_name="finetune-epochs", ge=1
+        5,
+        help="Number of fine-tuning epochs per task.",
+        cli_name="finetune-epochs",
+        ge=1,
+        section="Training",
     )
     plan: bool = opt(
         False, help="Print the planned training runs and a time estimate, without training."

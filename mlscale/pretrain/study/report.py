@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.pretrain.study.rows import CellRow, FindingRow, PretrainingRow
 
-Row = dict[str, Any]
 FOREST_ROW_HEIGHT_IN, FOREST_MARGIN_IN = 0.27, 0.9
 MAX_X_TICKS = 6
 MODEL_SHORT_LABELS = {"trained": "trained", "random-start": "random", "bag-of-words": "BoW"}
@@ -42,7 +42,7 @@ SEED_ONLY_CI_NOTE = (
 )
 
 
-def plot_difference_forest(figure: Figure, rows: Sequence[Row], xlabel: str) -> None:
+def plot_difference_forest(figure: Figure, rows: Sequence[CellRow], xlabel: str) -> None:
     """Plot each cell's difference from `none`: the mean with its CI, and the individual seeds.
 
     Every row must have a `to_none` value. Rows are colored by tokenizer.
@@ -51,7 +51,8 @@ def plot_difference_forest(figure: Figure, rows: Sequence[Row], xlabel: str) -> 
     tokenizers = list(dict.fromkeys(row["tokenizer"] for row in rows))
     positions = range(len(rows), 0, -1)
     for position, row in zip(positions, rows, strict=True):
-        paint_over_seeds(axes, position, row["to_none"], look(tokenizers.index(row["tokenizer"])))
+        if difference := row["to_none"]:
+            paint_over_seeds(axes, position, difference, look(tokenizers.index(row["tokenizer"])))
     axes.axvline(0.0, color=MUTED, linewidth=0.9, linestyle=":")
     axes.set_xlabel(xlabel)
     axes.locator_params(axis="x", nbins=MAX_X_TICKS)
@@ -60,7 +61,7 @@ def plot_difference_forest(figure: Figure, rows: Sequence[Row], xlabel: str) -> 
     axes.set_yticks(list(positions), [f"{row['tokenizer']}, {row['boundary']}" for row in rows])
 
 
-def plot_learning_curves(figure: Figure, rows: Sequence[Row]) -> None:
+def plot_learning_curves(figure: Figure, rows: Sequence[PretrainingRow]) -> None:
     """Plot the validation loss during pretraining, with one panel per tokenizer.
 
     `rows` come from `build_pretraining_rows`. They must share a model size and have curves.
@@ -81,7 +82,7 @@ def plot_learning_curves(figure: Figure, rows: Sequence[Row]) -> None:
     add_legend(figure, list(handles.values()))
 
 
-def _plot_curve(axes: Axes, row: Row, style_index: int) -> Any:
+def _plot_curve(axes: Axes, row: PretrainingRow, style_index: int) -> Any:
     color = INK if row["boundary"] == "none" else look(style_index).color
     (handle,) = axes.plot(
         [chars / 1e6 for chars in row["curve"]["chars"]],
@@ -115,7 +116,9 @@ def write_report(run: Run, result: Result) -> None:
     write_page(run, report)
 
 
-def _build_task_section(run: Run, name: str, rows: Sequence[Row], finding: Row) -> Section:
+def _build_task_section(
+    run: Run, name: str, rows: Sequence[CellRow], finding: FindingRow
+) -> Section:
     caption = SEED_AND_EXAMPLE_CI_NOTE if finding["over_texts"] else SEED_ONLY_CI_NOTE
     return Section(
         name,
@@ -126,7 +129,7 @@ def _build_task_section(run: Run, name: str, rows: Sequence[Row], finding: Row) 
     )
 
 
-def build_cells_table(rows: Sequence[Row], caption: str = "") -> SortableTable:
+def build_cells_table(rows: Sequence[CellRow], caption: str = "") -> SortableTable:
     """Build the table of each grid cell's task score and its difference from `none`."""
     return SortableTable(
         caption=f"{rows[0]['score'].replace('_', ' ')}, means over seeds. {caption}",
@@ -147,7 +150,9 @@ def build_cells_table(rows: Sequence[Row], caption: str = "") -> SortableTable:
                 row["tokenizer"],
                 row["boundary"],
                 len(row["seeds"]),
-                *(mean_of(row[model]) for model in MODEL_SHORT_LABELS),
+                mean_of(row["trained"]),
+                mean_of(row["random-start"]),
+                mean_of(row["bag-of-words"]),
                 interval_of(row["trained"], SCORE_DECIMALS),
                 mean_of(row["to_none"]),
                 interval_of(row["to_none"], SCORE_DECIMALS),
@@ -157,7 +162,7 @@ def build_cells_table(rows: Sequence[Row], caption: str = "") -> SortableTable:
     )
 
 
-def _build_pretraining_section(run: Run, scale: str, rows: Sequence[Row]) -> Section:
+def _build_pretraining_section(run: Run, scale: str, rows: Sequence[PretrainingRow]) -> Section:
     table = SortableTable(
         caption=(
             "Validation negative log-likelihood (NLL) of masked whole words, in nats per "
@@ -212,7 +217,7 @@ def _build_pretraining_section(run: Run, scale: str, rows: Sequence[Row]) -> Sec
 
 
 def _build_forest_figure(
-    run: Run, name: str, rows: Sequence[Row], finding: str
+    run: Run, name: str, rows: Sequence[CellRow], finding: str
 ) -> tuple[FigureBlock, ...]:
     """Return the forest plot of the differences from `none`, if there are any."""
     compared = [row for row in rows if row["to_none"]]

@@ -16,7 +16,11 @@ from mlscale.pretrain.finetune.job import (
     PRETRAINED_MODEL,
     RANDOM_INIT_BASELINE,
 )
-from mlscale.pretrain.finetune.results import describe_baseline_comparison, note_diverged_runs
+from mlscale.pretrain.finetune.results import (
+    describe_baseline_comparison,
+    make_baseline_row,
+    note_diverged_runs,
+)
 from mlscale.pretrain.finetune.scores import METRIC_UNITS
 from mlscale.pretrain.study.cells import CELL_KEYS
 from mlscale.pretrain.study.summary import (
@@ -31,9 +35,10 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Status
     from mlscale.core.runs import Run
+    from mlscale.pretrain.finetune.comparison import PairedDifference
     from mlscale.pretrain.study.jobs import StudySetup
+    from mlscale.pretrain.study.rows import CellRow, FindingRow, PretrainingRow
 
-Row = dict[str, Any]
 PROTOCOL_DEFINITIONS = {
     "difference to none": "between encoders with the same tokenization algorithm, size and seed",
     "answers": (
@@ -67,35 +72,23 @@ PROTOCOL_DEFINITIONS = {
 """Definitions of the study's statistics, stored in the result's protocol."""
 
 
-def build_findings(rows: Sequence[Row], scores_by_task: Mapping[str, TaskScores]) -> list[Row]:
-    """Return the study's finding for every task and model size.
-
-    Returns:
-        Rows with `task`, `scale`, `score` and these fields. `discriminates`: whether any tokenizer
-        beats its baselines, or None if there are too few seeds. `left_out`: the tokenizers that do
-        not, if others do. `floors` and `effects`: differences by baseline and by word-boundary
-        method, over the remaining tokenizers. `over_texts`: whether all differences were also
-        tested over examples. `answer`: the finding as a sentence.
-    """
-    groups: dict[tuple[str, str], list[Row]] = {}
+def build_findings(
+    rows: Sequence[CellRow], scores_by_task: Mapping[str, TaskScores]
+) -> list[FindingRow]:
+    """Return the study's finding for every task and model size."""
+    groups: dict[tuple[str, str], list[CellRow]] = {}
     for row in rows:
         groups.setdefault((row["task"], row["scale"]), []).append(row)
-    return [
-        {
-            "task": task,
-            "scale": scale,
-            "score": group[0]["score"],
-            **_build_finding(group, scores_by_task[task]),
-        }
-        for (task, scale), group in groups.items()
-    ]
+    return [_build_finding(group, scores_by_task[task]) for (task, _), group in groups.items()]
 
 
-def _build_finding(rows: Sequence[Row], scored: TaskScores) -> Row:
+def _build_finding(rows: Sequence[CellRow], task_scores: TaskScores) -> FindingRow:
     """Return the finding for the cells of one task and model size."""
     trained = dict.fromkeys(row["tokenizer"] for row in rows if row["seeds"])
     above = {
-        name: _compare_with_baselines([row for row in rows if row["tokenizer"] == name], scored)
+        name: _compare_with_baselines(
+            [row for row in rows if row["tokenizer"] == name], task_scores
+        )
         for name in trained
     }
     complete = [by_baseline for by_baseline in above.values() if all(by_baseline.values())]
@@ -103,16 +96,21 @@ def _build_finding(rows: Sequence[Row], scored: TaskScores) -> Row:
     discriminating = [name for name, by_baseline in above.items() if _beats_baselines(by_baseline)]
     excluded = [name for name in trained if discriminating and name not in discriminating]
     included = [row for row in rows if row["tokenizer"] not in excluded]
-    effects = _compute_boundary_effects(included, scored)
+    effects = _compute_boundary_effects(included, task_scores)
     # With a single tokenizer, reuse its result, because resampling is slow.
     baseline_differences = (
-        next(iter(above.values())) if len(above) == 1 else _compare_with_baselines(included, scored)
+        next(iter(above.values()))
+        if len(above) == 1
+        else _compare_with_baselines(included, task_scores)
     )
     differences = [
         *effects.values(),
         *(diff for by_baseline in above.values() for diff in by_baseline.values()),
     ]
     return {
+        "task": rows[0]["task"],
+        "scale": rows[0]["scale"],
+        "score": rows[0]["score"],
         "discriminates": bool(discriminating) or (False if is_decidable else None),
         "left_out": excluded,
         "floors": baseline_differences,
@@ -124,12 +122,17 @@ def _build_finding(rows: Sequence[Row], scored: TaskScores) -> Row:
     }
 
 
-def _compare_with_baselines(rows: Sequence[Row], scored: TaskScores) -> dict[str, Row | None]:
+def _compare_with_baselines(
+    rows: Sequence[CellRow], task_scores: TaskScores
+) -> dict[str, PairedDifference | None]:
     """Return the improvement of the given cells' pretrained encoders over each baseline."""
     return {
-        baseline: scored.compute_difference(
+        baseline: task_scores.compute_difference(
             [
-                (scored.get_scores(row, PRETRAINED_MODEL), scored.get_scores(row, baseline))
+                (
+                    task_scores.get_scores(row, PRETRAINED_MODEL),
+                    task_scores.get_scores(row, baseline),
+                )
                 for row in rows
             ]
         )
@@ -137,18 +140,20 @@ def _compare_with_baselines(rows: Sequence[Row], scored: TaskScores) -> dict[str
     }
 
 
-def _compute_boundary_effects(rows: Sequence[Row], scored: TaskScores) -> dict[str, Row | None]:
+def _compute_boundary_effects(
+    rows: Sequence[CellRow], task_scores: TaskScores
+) -> dict[str, PairedDifference | None]:
     """Return each word-boundary method's difference from `none`, averaged over tokenizers."""
     names = dict.fromkeys(row["boundary"] for row in rows if row["boundary"] != "none")
     return {
-        name: scored.compute_difference(
-            [pair_with_no_boundary(scored, row) for row in rows if row["boundary"] == name]
+        name: task_scores.compute_difference(
+            [pair_with_no_boundary(task_scores, row) for row in rows if row["boundary"] == name]
         )
         for name in names
     }
 
 
-def _beats_baselines(differences: Mapping[str, Row | None]) -> bool | None:
+def _beats_baselines(differences: Mapping[str, PairedDifference | None]) -> bool | None:
     """Return whether pretraining significantly beats both baselines, or None if undetermined."""
     signs = [
         get_significant_sign(difference) if difference else None
@@ -159,14 +164,17 @@ def _beats_baselines(differences: Mapping[str, Row | None]) -> bool | None:
     return None if None in signs else True
 
 
-def _explain_missing_finding(rows: Sequence[Row], above: Sequence[Mapping[str, Row | None]]) -> str:
+def _explain_missing_finding(
+    rows: Sequence[CellRow], above: Sequence[Mapping[str, PairedDifference | None]]
+) -> str:
     """Explain why a task and model size have no finding."""
     if above:
         return describe_baseline_comparison(
             [
-                {"floor": name, **(difference or {})}
+                make_baseline_row(name, rows[0]["score"], difference)
                 for by_baseline in above
                 for name, difference in by_baseline.items()
+                if difference
             ]
         )
     if any(row["seeds"] for row in rows):
@@ -175,7 +183,9 @@ def _explain_missing_finding(rows: Sequence[Row], above: Sequence[Mapping[str, R
     return "all training runs diverged" if has_diverged else "not trained yet"
 
 
-def _describe_effects(effects: Mapping[str, Row | None], excluded: Sequence[str]) -> str:
+def _describe_effects(
+    effects: Mapping[str, PairedDifference | None], excluded: Sequence[str]
+) -> str:
     """Describe the effect of each word-boundary method relative to `none`."""
     parts = []
     labels = {1: "better", -1: "worse", 0: "no significant difference", None: "too few seeds"}
@@ -195,14 +205,14 @@ def _describe_effects(effects: Mapping[str, Row | None], excluded: Sequence[str]
 def build_study_result(run: Run, setup: StudySetup, *, status: Status) -> Result:
     """Summarize the study's records and write the HTML report."""
     tasks = {task.name: task for task in setup.tasks.values()}
-    scored = {
+    task_scores = {
         name: TaskScores(
             task, [entry for entry in run.records if entry.get("task") == name], CELL_KEYS
         )
         for name, task in tasks.items()
     }
     headlines = {name: task.primary_metric for name, task in tasks.items()}
-    rows = build_task_rows(run.records, setup.cells, headlines, scored)
+    rows = build_task_rows(run.records, setup.cells, headlines, task_scores)
     pretrained = build_pretraining_rows(run.records, setup.cells)
     note_diverged_runs(run, sum(record.get("outcome") == "diverged" for record in run.records))
     corpus = next(iter(setup.texts.values()))
@@ -228,7 +238,11 @@ def build_study_result(run: Run, setup: StudySetup, *, status: Status) -> Result
         study=run.study,
         metrics=_collect_metrics(rows, pretrained),
         protocol=protocol,
-        tables={"answers": build_findings(rows, scored), "cells": rows, "pretraining": pretrained},
+        tables={
+            "answers": build_findings(rows, task_scores),
+            "cells": rows,
+            "pretraining": pretrained,
+        },
         status=status,
     )
     if setup.config.report and run.path is not None and any(row["seeds"] for row in pretrained):
@@ -238,29 +252,27 @@ def build_study_result(run: Run, setup: StudySetup, *, status: Status) -> Result
     return result
 
 
-def format_cell_name(row: Row) -> str:
+def format_cell_name(row: CellRow | PretrainingRow) -> str:
     """Return a row's grid cell as "scale/tokenizer/boundary"."""
     return f"{row['scale']}/{row['tokenizer']}/{row['boundary']}"
 
 
-def _collect_metrics(rows: list[Row], pretrained: list[Row]) -> dict[str, Metric]:
+def _collect_metrics(rows: list[CellRow], pretrained: list[PretrainingRow]) -> dict[str, Metric]:
     metrics = {
         f"{format_cell_name(row)}/{VALIDATION_NLL_KEY}": Metric(
-            row[VALIDATION_NLL_KEY]["mean"],
-            "nats a character of whole masked words",
-            len(row["seeds"]),
-            row[VALIDATION_NLL_KEY]["ci95"],
+            nll["mean"], "nats a character of whole masked words", len(row["seeds"]), nll["ci95"]
         )
         for row in pretrained
-        if row[VALIDATION_NLL_KEY]
+        if (nll := row[VALIDATION_NLL_KEY])
     }
     for row in rows:
-        for model in (PRETRAINED_MODEL, RANDOM_INIT_BASELINE):
-            if row[model]:
+        scores = {PRETRAINED_MODEL: row["trained"], RANDOM_INIT_BASELINE: row["random-start"]}
+        for model, summary in scores.items():
+            if summary:
                 metrics[f"{format_cell_name(row)}/{row['task']}/{model}"] = Metric(
-                    row[model]["mean"],
+                    summary["mean"],
                     METRIC_UNITS[row["score"]],
-                    len(row[model]["values"]),
-                    row[model]["ci95"],
+                    len(summary["values"]),
+                    summary["ci95"],
                 )
     return metrics

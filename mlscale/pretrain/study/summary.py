@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
     from mlscale.pretrain.finetune.comparison import ScoresBySeed, TaskScores
     from mlscale.pretrain.study.cells import GridCell
+    from mlscale.pretrain.study.rows import CellRow, LearningCurve, PretrainingRow
 
-Row = dict[str, Any]
 COMPARED_MODELS = (PRETRAINED_MODEL, RANDOM_INIT_BASELINE, BAG_OF_WORDS_BASELINE)
 
 
 def pair_with_no_boundary(
-    scored: TaskScores, cell: Mapping[str, Any]
+    task_scores: TaskScores, cell: Mapping[str, Any]
 ) -> tuple[ScoresBySeed, ScoresBySeed]:
     """Return the scores of a cell's encoders and of the matching encoders without boundaries."""
-    return scored.get_scores(cell, PRETRAINED_MODEL), scored.get_scores(
+    return task_scores.get_scores(cell, PRETRAINED_MODEL), task_scores.get_scores(
         {**cell, "boundary": "none"}, PRETRAINED_MODEL
     )
 
@@ -40,16 +40,10 @@ def build_task_rows(
     records: Sequence[Mapping[str, Any]],
     cells: Sequence[GridCell],
     primary_metrics: Mapping[str, str],
-    scored: Mapping[str, TaskScores],
-) -> list[Row]:
-    """Return a row per task and cell, with its scores and differences from baselines and `none`.
-
-    Returns:
-        Rows with the task, metric name, cell, completed and diverged seeds, an `over_seeds` summary
-        per model, `above` (the difference from each baseline, over seeds only) and `to_none` (from
-        `TaskScores.compute_difference`). Missing values are None.
-    """
-    rows = []
+    task_scores: Mapping[str, TaskScores],
+) -> list[CellRow]:
+    """Return a row per task and cell, with its scores and differences from baselines and `none`."""
+    rows: list[CellRow] = []
     for task, score in primary_metrics.items():
         task_records = [record for record in records if record.get("task") == task]
         bag_records = [
@@ -71,20 +65,24 @@ def build_task_rows(
                 {
                     "task": task,
                     "score": score,
-                    **cell.to_record(),
+                    "scale": cell.scale,
+                    "tokenizer": cell.tokenizer,
+                    "boundary": cell.boundary,
                     "seeds": models[0]["seeds"],
                     "diverged": sorted(
                         {*models[0]["diverged"], *_get_diverged_seeds(records, cell)}
                     ),
-                    **{model_row["model"]: model_row["scores"].get(score) for model_row in models},
+                    "trained": models[0]["scores"].get(score),
+                    "random-start": models[1]["scores"].get(score),
+                    "bag-of-words": models[2]["scores"].get(score),
                     "above": {
                         RANDOM_INIT_BASELINE: difference(pretrained, random),
                         BAG_OF_WORDS_BASELINE: difference(pretrained, bag),
                     },
                     "to_none": None
                     if cell.boundary == "none"
-                    else scored[task].compute_difference(
-                        [pair_with_no_boundary(scored[task], cell.to_record())]
+                    else task_scores[task].compute_difference(
+                        [pair_with_no_boundary(task_scores[task], cell.to_record())]
                     ),
                 }
             )
@@ -104,14 +102,9 @@ def _get_diverged_seeds(records: Sequence[Mapping[str, Any]], cell: GridCell) ->
 
 def build_pretraining_rows(
     records: Sequence[Mapping[str, Any]], cells: Sequence[GridCell]
-) -> list[Row]:
-    """Return a row of pretraining results for each cell.
-
-    Returns:
-        Rows with the cell, completed and diverged seeds, parameter and token counts, the validation
-        NLL over seeds, its difference `to_none`, and the mean learning `curve`.
-    """
-    rows = []
+) -> list[PretrainingRow]:
+    """Return a row of pretraining results for each cell."""
+    rows: list[PretrainingRow] = []
     for cell in cells:
         cell_records = [
             record
@@ -132,34 +125,37 @@ def build_pretraining_rows(
         final_validations = {seed: steps[seed][-1] for seed in done if steps[seed]}
         rows.append(
             {
-                **cell.to_record(),
+                "scale": cell.scale,
+                "tokenizer": cell.tokenizer,
+                "boundary": cell.boundary,
                 "task": None,
                 "seeds": done,
                 "diverged": sorted(outcomes.keys() - set(done)),
                 "parameters": outcomes[done[0]]["parameters"] if done else None,
                 "tokens": final_validations[done[0]]["tokens"] if final_validations else None,
-                VALIDATION_NLL_KEY: over_seeds(
+                "validation_nll_per_char": over_seeds(
                     [record[VALIDATION_NLL_KEY] for record in final_validations.values()]
                 ),
                 "curve": _mean_curve([steps[seed] for seed in done]),
+                "to_none": None,
             }
         )
     _compare_to_none(rows)
     return rows
 
 
-def _mean_curve(runs: Sequence[Sequence[Mapping[str, Any]]]) -> Row:
+def _mean_curve(runs: Sequence[Sequence[Mapping[str, Any]]]) -> LearningCurve:
     """Average the validation loss curves of training runs that took the same steps."""
     aligned = list(zip(*runs, strict=True))
     return {
         "chars": [points[0]["chars"] for points in aligned],
-        VALIDATION_NLL_KEY: [
+        "validation_nll_per_char": [
             sum(point[VALIDATION_NLL_KEY] for point in points) / len(points) for points in aligned
         ],
     }
 
 
-def _compare_to_none(rows: Sequence[Row]) -> None:
+def _compare_to_none(rows: Sequence[PretrainingRow]) -> None:
     """Set each row's `to_none` to its validation NLL minus that of the matching `none` cell."""
     base = {(row["scale"], row["tokenizer"]): row for row in rows if row["boundary"] == "none"}
     for row in rows:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Final, Literal
 
 from mlscale.core.config import check_fields, opt
 from mlscale.core.devices import check_device_name
@@ -24,7 +24,7 @@ BoundaryName = Literal[
     "finetune-only",
 ]
 ArchitectureName = Literal["roberta", "modernbert"]
-VALIDATION_NLL_KEY = "validation_nll_per_char"
+VALIDATION_NLL_KEY: Final = "validation_nll_per_char"
 """Key of the metric that compares encoders before fine-tuning."""
 
 
@@ -70,6 +70,7 @@ class RunConfig(CorpusConfig):
             "the corpus."
         ),
         metavar="DIR",
+        section="Model",
     )
     corpus: tuple[str, ...] = opt(
         (),
@@ -85,6 +86,7 @@ class RunConfig(CorpusConfig):
             "Encoder size, from very-low (2 layers, hidden size 128) to high (12 layers, hidden "
             "size 768)."
         ),
+        section="Model",
     )
     boundary: BoundaryName = opt(
         "none",
@@ -93,11 +95,19 @@ class RunConfig(CorpusConfig):
             "word-index, subword-index, wb-head, wwm or finetune-only."
         ),
         metavar="NAME",
+        section="Model",
     )
-    architecture: ArchitectureName = opt("modernbert", help="Encoder architecture.")
-    epochs: float = opt(1.0, help="Number of training epochs; can be fractional.", gt=0)
+    architecture: ArchitectureName = opt(
+        "modernbert", help="Encoder architecture.", section="Model"
+    )
+    epochs: float = opt(
+        1.0, help="Number of training epochs; can be fractional.", gt=0, section="Training"
+    )
     batch_chars: int | None = opt(
-        None, help="Batch size in characters of text. Default: set by --scale.", ge=1
+        None,
+        help="Batch size in characters of text. Default: set by --scale.",
+        ge=1,
+        section="Training",
     )
     passage_chars: int = opt(
         1_000,
@@ -108,7 +118,9 @@ class RunConfig(CorpusConfig):
     length: int = opt(
         512, help="Maximum sequence length in tokens, including special tokens.", ge=8, flag=False
     )
-    lr: float | None = opt(None, help="Peak learning rate. Default: set by --scale.", gt=0)
+    lr: float | None = opt(
+        None, help="Peak learning rate. Default: set by --scale.", gt=0, section="Training"
+    )
     dropout: float = opt(
         0.0,
         help="Dropout probability for activations and attention weights.",
@@ -120,15 +132,23 @@ class RunConfig(CorpusConfig):
         "auto",
         help="Activation dtype. auto selects bfloat16 if the device supports it natively.",
         cli_name="dtype",
+        section="Execution",
     )
     device: str = opt(
-        "auto", help="Device to train on: auto, cpu, cuda, cuda:N or mps.", may_change=True
+        "auto",
+        help="Device to train on: auto, cpu, cuda, cuda:N or mps.",
+        may_change=True,
+        section="Execution",
     )
     threads: int | None = opt(
-        None, help="Number of CPU threads. Default: all cores.", ge=1, may_change=True
+        None,
+        help="Number of CPU threads. Default: all cores.",
+        ge=1,
+        may_change=True,
+        section="Execution",
     )
     checkpoint_every_s: float = opt(
-        300.0, help="Seconds between checkpoints.", ge=0, may_change=True
+        300.0, help="Seconds between checkpoints.", ge=0, may_change=True, section="Execution"
     )
     silence_limit_s: float = opt(
         1_800.0,
@@ -150,12 +170,16 @@ class RunConfig(CorpusConfig):
         may_change=True,
     )
     sharded: bool = opt(
-        False, help="Shard the model across the torchrun processes with FSDP2.", may_change=True
+        False,
+        help="Shard the model across the torchrun processes with FSDP2.",
+        may_change=True,
+        section="Execution",
     )
     tensorboard: bool = opt(
         False,
         help="Also write TensorBoard event files (requires the tensorboard extra).",
         may_change=True,
+        section="Execution",
     )
     vocab_size: int = opt(
         16_000,

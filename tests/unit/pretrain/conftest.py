@@ -75,12 +75,12 @@ def write_tokenizer_dir(tmp_path_factory: pytest.TempPathFactory) -> Callable[[s
 
 
 @pytest.fixture
-def config(tokenizer_folder: Callable[[str], Path], tmp_path: Path, text: str) -> RunConfig:
+def config(write_tokenizer_dir: Callable[[str], Path], tmp_path: Path, text: str) -> RunConfig:
     """Return a config that trains for a few steps on part of the corpus."""
     corpus = tmp_path / "text.txt"
     corpus.write_text(text[:30_000], encoding="utf-8")
     return RunConfig(
-        tokenizer=tokenizer_folder("prime"),
+        tokenizer=write_tokenizer_dir("prime"),
         corpus=(str(corpus),),
         batch_chars=4_000,
         passage_chars=300,
@@ -108,10 +108,13 @@ def tiny_model_scale(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def write_model_dir(
-    tokenizer_folder: Callable[[str], Path], tmp_path: Path
+    write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> Callable[[str], Path]:
     def write(boundary: str) -> Path:
-        method, tokenizer = get_boundary_method(boundary), load_tokenizer(tokenizer_folder("prime"))
+        method, tokenizer = (
+            get_boundary_method(boundary),
+            load_tokenizer(write_tokenizer_dir("prime")),
+        )
         specials = find_special_token_ids(tokenizer)
         rows = method.table.rows if method.table else None
         model = make_masked_lm(

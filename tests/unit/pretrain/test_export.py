@@ -25,10 +25,10 @@ def export_and_reload(tokenizer: Tokenizer, folder: Path) -> Any:
 
 
 def test_write_tokenizer_exports_custom_named_file_as_tokenizer_json(
-    tokenizer_folder: Callable[[str], Path], tmp_path: Path
+    write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:
     custom_file = tmp_path / "my-pieces.json"
-    custom_file.write_text((tokenizer_folder("default") / "tokenizer.json").read_text())
+    custom_file.write_text((write_tokenizer_dir("default") / "tokenizer.json").read_text())
     (tmp_path / "tokenizer.json").write_text("of another model")
     (tmp_path / "tokenizer_config.json").write_text("of another model")
     tokenizer = load_tokenizer(custom_file)
@@ -47,10 +47,10 @@ def test_write_tokenizer_adds_implicit_special_tokens(tmp_path: Path) -> None:
 
 
 def test_write_tokenizer_keeps_adjacent_tokenizer_config(
-    tokenizer_folder: Callable[[str], Path], tmp_path: Path
+    write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:
     file = tmp_path / "tokenizer.json"
-    file.write_text((tokenizer_folder("default") / "tokenizer.json").read_text())
+    file.write_text((write_tokenizer_dir("default") / "tokenizer.json").read_text())
     settings = {"model_max_length": 32, "tokenizer_class": "BertTokenizer"}
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(settings))
     read = export_and_reload(load_tokenizer(tmp_path), tmp_path / "model")

@@ -52,7 +52,7 @@ def test_load_trained_follows_tokenizer_json(tmp_path):
     assert len(trained.notes) == 1
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("tiny_model_scale")
 @pytest.mark.parametrize("legacy", [False, True])
 def test_pretrain_exports_training_tokenization(legacy, config, tmp_path):
     oracle, auto_ids = save_model(tmp_path / "source")

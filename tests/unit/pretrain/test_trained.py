@@ -89,18 +89,18 @@ def load_third_party_bert(folder: Path, tokenizer: Path, *, positions: int = 512
 
 
 def test_loaded_encoder_truncates_to_model_max_length(
-    tokenizer_folder: Callable[[str], Path], tmp_path: Path
+    write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    trained = load_third_party_bert(tmp_path, tokenizer_folder("default"), positions=20)
+    trained = load_third_party_bert(tmp_path, write_tokenizer_dir("default"), positions=20)
     for text in ("word " * 99, "word " * 8):
         batch = trained.batch(trained.read([[text]]), multiple=16)
         assert trained.model(**batch).logits.shape[1] <= 20
 
 
 def test_third_party_encoder_receives_token_type_ids_for_pairs(
-    tokenizer_folder: Callable[[str], Path], tmp_path: Path
+    write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    trained = load_third_party_bert(tmp_path, tokenizer_folder("default"))
+    trained = load_third_party_bert(tmp_path, write_tokenizer_dir("default"))
     (pair,) = trained.read([["one text", "the other"]])
     batch = trained.batch([pair, *trained.read([["one text"]])])
     first = int(batch["attention_mask"][1].sum())
@@ -115,9 +115,9 @@ def test_third_party_encoder_receives_token_type_ids_for_pairs(
 
 
 def test_pair_truncation_matches_exported_tokenizer(
-    tokenizer_folder: Callable[[str], Path], tmp_path: Path
+    write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    tokenizer = load_tokenizer(tokenizer_folder("prime"))
+    tokenizer = load_tokenizer(write_tokenizer_dir("prime"))
     write_tokenizer(tokenizer, "removed", tmp_path, 20)
     reference = AutoTokenizer.from_pretrained(tmp_path)
     specials = find_special_token_ids(tokenizer)

@@ -48,9 +48,12 @@ def make_synthetic_task(kind: str) -> Task:
 
 
 @pytest.fixture
-def make_encoder(tokenizer_folder: Callable[[str], Path]) -> Callable[[str], LoadedEncoder]:
+def make_encoder(write_tokenizer_dir: Callable[[str], Path]) -> Callable[[str], LoadedEncoder]:
     def build(boundary: str, architecture: Any = "roberta") -> LoadedEncoder:
-        tokenizer, method = load_tokenizer(tokenizer_folder("prime")), get_boundary_method(boundary)
+        tokenizer, method = (
+            load_tokenizer(write_tokenizer_dir("prime")),
+            get_boundary_method(boundary),
+        )
         specials = find_special_token_ids(tokenizer)
         model = make_masked_lm(
             architecture,

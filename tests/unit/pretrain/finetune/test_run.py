@@ -39,13 +39,13 @@ class InlineEngine:
 
 @pytest.fixture
 def config(
-    model_folder: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    write_model_dir: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> FinetuneConfig:
     monkeypatch.setattr(study, "engine_for", lambda *_, **__: InlineEngine())
     table = tmp_path / "words.csv"
     table.write_text("text,label\n" + "to read,1\nto write,0\n" * 20)
     return FinetuneConfig(
-        ckpt=model_folder("finetune-only"), task=str(table), epochs=1, seeds=1, device="cpu"
+        ckpt=write_model_dir("finetune-only"), task=str(table), epochs=1, seeds=1, device="cpu"
     )
 
 

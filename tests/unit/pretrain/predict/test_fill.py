@@ -16,7 +16,7 @@ from mlscale.pretrain.predict.config import FillConfig
 from mlscale.pretrain.predict.fill import encode_masked_text, run
 from mlscale.tokenize.tokenizer.tokenizer import Stream, Tokenizer
 
-pytestmark = pytest.mark.usefixtures("small")
+pytestmark = pytest.mark.usefixtures("tiny_model_scale")
 
 TEXT = "Return the mean, the median (or mode) of numbers."
 
@@ -64,8 +64,8 @@ def test_encode_masked_text_adds_no_standalone_marker_before_mask(
 
 
 @pytest.fixture
-def model(model_folder: Callable[[str], Path]) -> Path:
-    return model_folder("none")
+def model(write_model_dir: Callable[[str], Path]) -> Path:
+    return write_model_dir("none")
 
 
 def fill_masks(folder: Path | None, text: str) -> list[dict[str, object]]:

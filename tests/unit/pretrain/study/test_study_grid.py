@@ -114,7 +114,7 @@ def test_study_resumes_exactly_after_crash(
 def test_study_rejects_invalid_inputs_before_training(config: StudyConfig, tmp_path: Path) -> None:
     small = dataclasses.replace(config, vocab_size=20)
     short = dataclasses.replace(config, batch_chars=100_000)
-    for wrong, message in ((small, "has no room for"), (short, "one batch of 100,000")):
+    for wrong, message in ((small, "--vocab-size 20"), (short, "one batch of 100,000")):
         out = tmp_path / f"{wrong.batch_chars}"
         with pytest.raises(UserError, match=message):
             run_study(wrong, out)

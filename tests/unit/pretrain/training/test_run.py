@@ -144,10 +144,10 @@ def test_pretraining_rejects_finished_run_without_checkpoints(
 def test_every_boundary_method_trains_and_loads_with_transformers(
     boundary: str,
     config: RunConfig,
-    tokenizer_folder: Callable[[str], Path],
+    write_tokenizer_dir: Callable[[str], Path],
     tmp_path: Path,
 ) -> None:
-    tokenizer = tokenizer_folder("default" if boundary == "marker" else "prime")
+    tokenizer = write_tokenizer_dir("default" if boundary == "marker" else "prime")
     config = dataclasses.replace(config, boundary=boundary, tokenizer=tokenizer, epochs=0.2)
     train(config, tmp_path / "run")
     folder = tmp_path / "run" / "model"
@@ -179,12 +179,12 @@ def test_modernbert_with_boundary_embedding_loads_with_transformers(
 
 
 def test_all_tokenizers_train_on_same_characters_per_step(
-    config: RunConfig, tokenizer_folder: Callable[[str], Path], tmp_path: Path
+    config: RunConfig, write_tokenizer_dir: Callable[[str], Path], tmp_path: Path
 ) -> None:
     logs = []
     for boundary, spaces in (("none", "prime"), ("space-token", "prime"), ("marker", "default")):
         config = dataclasses.replace(
-            config, boundary=boundary, tokenizer=tokenizer_folder(spaces), epochs=0.5
+            config, boundary=boundary, tokenizer=write_tokenizer_dir(spaces), epochs=0.5
         )
         folder = tmp_path / boundary
         train(config, folder)
