@@ -30,11 +30,11 @@ class CellPartition(Protocol):
     def index(self, descriptors_BK: Tensor) -> Tensor:
         """Map finite descriptors to cell indices (B,); out-of-range ones go to the nearest cell."""
 
-    def saved(self) -> dict[str, Tensor]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the randomly generated part of the partition, if any, for a checkpoint."""
         return {}
 
-    def load(self, tensors: dict[str, Tensor]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
         """Restore the partition from the output of `state_dict`."""
         return
 

@@ -42,6 +42,7 @@ class RunConfig(Seeded):
     start: Literal["uniform", "point"] = opt(
         "uniform",
         help="Initial population: uniform over the genome space, or clustered around one point.",
+        section="Variation",
     )
     iso_sigma: float = opt(
         0.01,
@@ -51,14 +52,20 @@ class RunConfig(Seeded):
         ),
         ge=0,
         le=1,
+        section="Variation",
     )
     line_sigma: float = opt(
         0.2,
         help="MAP-Elites: standard deviation of the mutation along the line between two parents.",
         ge=0,
+        section="Variation",
     )
     cma_sigma: float = opt(
-        0.02, help="CMA-ME: initial step size, as a fraction of the gene range.", gt=0, le=1
+        0.02,
+        help="CMA-ME: initial step size, as a fraction of the gene range.",
+        gt=0,
+        le=1,
+        section="Variation",
     )
     descriptor: Literal["position", "gait"] = opt(
         "position",
@@ -67,9 +74,17 @@ class RunConfig(Seeded):
             "contact fraction (gait)."
         ),
     )
-    genes: int | None = opt(None, help="Genome length (solution dimension) of a custom task.", ge=1)
+    genes: int | None = opt(
+        None,
+        help="Genome length (solution dimension) of a custom task.",
+        ge=1,
+        section="Custom task",
+    )
     gene_bounds: tuple[float, ...] = opt(
-        (0.0, 1.0), metavar="LOW,HIGH", help="Lower and upper bound of each gene of a custom task."
+        (0.0, 1.0),
+        metavar="LOW,HIGH",
+        help="Lower and upper bound of each gene of a custom task.",
+        section="Custom task",
     )
     bounds: tuple[float, ...] = opt(
         (0.0, 1.0),
@@ -78,6 +93,7 @@ class RunConfig(Seeded):
             "Descriptor bounds of a custom task: one LOW,HIGH pair for all descriptors, or one "
             "pair per descriptor."
         ),
+        section="Custom task",
     )
     offset: float | None = opt(
         None,
@@ -89,7 +105,11 @@ class RunConfig(Seeded):
     device: str = opt(
         "auto", help="Device to run on: auto, cpu, cuda, cuda:N or mps.", may_change=True
     )
-    trust: bool = opt(False, help="Allow importing a custom task function named in a config file.")
+    trust: bool = opt(
+        False,
+        help="Allow importing a custom task function named in a config file.",
+        section="Custom task",
+    )
     report: bool = opt(
         True, help="Write the HTML report (report.html).", may_change=True, flag=False
     )

@@ -123,6 +123,7 @@ class TrainConfig(RobotsConfig):
             "MJCF file of a custom quadruped with 12 actuated joints. Default: the built-in robot."
         ),
         metavar="FILE",
+        section="Custom robot",
     )
     feet: tuple[str, ...] = opt(
         (),
@@ -130,6 +131,7 @@ class TrainConfig(RobotsConfig):
             "Comma-separated names of the custom robot's four foot geoms. Default: the lowest "
             "sphere of each leg."
         ),
+        section="Custom robot",
     )
     stiffness: float | None = opt(
         None,
@@ -138,6 +140,7 @@ class TrainConfig(RobotsConfig):
             "MJCF, or derived from the robot's mass."
         ),
         gt=0,
+        section="Custom robot",
     )
     damping: float | None = opt(
         None,
@@ -146,6 +149,7 @@ class TrainConfig(RobotsConfig):
             "MJCF, or derived from the robot's mass."
         ),
         gt=0,
+        section="Custom robot",
     )
     device: str = opt(
         "auto",

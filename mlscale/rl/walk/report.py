@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.playing import Policy
 
 CURVE_PANELS = (
-    Panel("Linear velocity tracking (1 is perfect)", {"tracking": "tracking"}),
+    Panel("Linear velocity tracking", {"tracking": "tracking"}),
     Panel("Falls per robot per 10 s", {"falls": "falls"}),
     Panel(
         "Total reward and bonuses, per second",

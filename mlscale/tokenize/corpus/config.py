@@ -43,10 +43,12 @@ class CorpusConfig(Seeded):
         "text",
         help="Name of the text column in tables, JSON files and Hub datasets.",
         metavar="NAME",
+        section="Corpus reading",
     )
     errors: DecodeErrorMode = opt(
         "strict",
         help="Handling of invalid UTF-8: strict raises an error, replace substitutes U+FFFD.",
+        section="Corpus reading",
     )
     long_lines: LongLineMode = opt(
         "refuse",
@@ -54,9 +56,14 @@ class CorpusConfig(Seeded):
             "Handling of lines longer than --max-line-bytes: refuse raises an error, cut splits "
             "them."
         ),
+        section="Corpus reading",
     )
     max_line_bytes: int = opt(
-        10_000_000, help="Maximum length of a line of text, in bytes.", ge=1_000, metavar="BYTES"
+        10_000_000,
+        help="Maximum length of a line of text, in bytes.",
+        ge=1_000,
+        metavar="BYTES",
+        section="Corpus reading",
     )
 
     @property

@@ -304,7 +304,7 @@ def _list_corpus_files(path: Path) -> list[Path]:
         return [path]
     if not path.is_dir():
         raise UserError(
-            f"corpus not found: {path}: no such file or directory",
+            f"corpus not found: {path}",
             "pass files, directories or hf:NAME, or omit the corpus to use the docstrings of "
             "installed packages",
         )

@@ -121,9 +121,7 @@ def open_ids(path: Path | str) -> Ids:
         files = [append_suffix(target, suffix) for suffix in ID_FILE_SUFFIXES]
         ids, words, documents = map(_memmap, files, dtypes)
     except FileNotFoundError as error:
-        raise UserError(
-            f"token ID file not found: {error.filename}: no such file", ENCODE_HINT
-        ) from None
+        raise UserError(f"token ID file not found: {error.filename}", ENCODE_HINT) from None
     except (OSError, ValueError, KeyError) as error:
         raise UserError(
             f"invalid token ID metadata in {description}: {one_line(error)}", ENCODE_HINT

@@ -95,7 +95,7 @@ def _read(name: str, path: Path | None) -> GoldSet:
 
 def _require_file(path: Path) -> Path:
     if not path.is_file():
-        raise UserError(f"gold file not found: {path}: no such file", GOLD_USAGE_HINT)
+        raise UserError(f"gold file not found: {path}", GOLD_USAGE_HINT)
     return path
 
 

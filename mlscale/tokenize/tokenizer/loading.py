@@ -50,9 +50,7 @@ def load_tokenizer(
     """
     path = local_model(path_or_name, weights=False)
     if not path.exists():
-        raise UserError(
-            f"tokenizer not found: {path}: no such file or directory", TOKENIZER_FORMATS_HINT
-        )
+        raise UserError(f"tokenizer not found: {path}", TOKENIZER_FORMATS_HINT)
     folder = path.parent if path.name in DIRECTORY_MEMBER_FILES else path
     if (folder / OURS).is_file():
         tokenizer = _load_mlscale_tokenizer(folder)

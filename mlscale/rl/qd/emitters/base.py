@@ -27,10 +27,10 @@ class Emitter(Protocol):
         """
         return
 
-    def saved(self) -> dict[str, Tensor]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the emitter's adaptive state for a checkpoint."""
         return {}
 
-    def load(self, tensors: dict[str, Tensor]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
         """Restore the emitter from the output of `state_dict`."""
         return

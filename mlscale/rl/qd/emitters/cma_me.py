@@ -118,13 +118,13 @@ class CmaMeEmitter(Emitter):
             self._state, genomes_EPD, fitness_EP, gain_EP
         )
 
-    def saved(self) -> dict[str, Tensor]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the CMA-ES distributions and pending restart flags for a checkpoint."""
         if self._state is None or self._restarts_E is None:
             return {}
         return {**self._state._asdict(), "restarts": self._restarts_E}
 
-    def load(self, tensors: dict[str, Tensor]) -> None:
+    def load_state_dict(self, tensors: dict[str, Tensor]) -> None:
         """Restore the CMA-ES state from the output of `state_dict`."""
         if tensors:
             self._state = CmaState(*(tensors[name] for name in CmaState._fields))

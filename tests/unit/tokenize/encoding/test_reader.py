@@ -90,7 +90,7 @@ def test_write_parquet_has_one_row_per_document(tmp_path: Path) -> None:
 
 
 def test_open_ids_rejects_missing_or_truncated_file(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="no such file"):
+    with pytest.raises(UserError, match="not found"):
         open_ids(tmp_path / "ids.bin")
     write_ids(tmp_path / "ids", PARTS, make_metadata(100))
     (tmp_path / "ids.bin").write_bytes(b"\0" * 8)

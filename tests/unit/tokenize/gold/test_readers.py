@@ -138,8 +138,8 @@ def test_morpholex_workbook_requires_excel_extra(
         ("dagobert:FILE", "FILE, line 1: expected at least 3 fields for DagoBERT, got 1"),
         ("ladec", "--gold ladec requires a file"),
         ("hunspel", "unknown gold set 'hunspel'"),
-        ("FILE.tsv", "FILE.tsv: no such file"),
-        ("ladec:FILE.csv", "FILE.csv: no such file"),
+        ("FILE.tsv", "not found: FILE.tsv"),
+        ("ladec:FILE.csv", "not found: FILE.csv"),
         ("FILE", "no valid morpheme segmentations in FILE"),
     ],
 )
