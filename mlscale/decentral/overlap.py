@@ -181,7 +181,7 @@ class OverlappedGossip(Gossip):
                 "gradient norm is known",
                 "use Gossip, or disable gradient clipping",
             )
-        self._refuse(closure)
+        self._check_can_step(closure)
         self._check_gradients()
         with torch.no_grad():
             for index in range(len(self._buckets)):
@@ -211,7 +211,7 @@ class OverlappedGossip(Gossip):
             self._send_ready()
             for part, wait in zip(self._parts, self._waits, strict=True):
                 wait(into=part)
-            self._begin().step += 1
+            self._begin_step().step += 1
         self._step_in_progress = self._defers = False
         self._stale_tracker.mark_used()
         self._reset()
@@ -270,7 +270,7 @@ class OverlappedGossip(Gossip):
 
     def _send_ready(self) -> None:
         """Start the exchanges of stepped buckets, in the same order on all ranks."""
-        step = self._begin().step
+        step = self._begin_step().step
         while len(self._waits) < len(self._buckets) and self._stepped[len(self._waits)]:
             self._waits.append(self._mixer.start(self._parts[len(self._waits)], step))
 

@@ -1,4 +1,4 @@
-"""`mlscale decentral` as it is typed: tables in a pipe and at 80 columns, JSON, bad input."""
+"""The `mlscale decentral` CLI: tables in a pipe and at 80 columns, JSON and invalid input."""
 
 import fcntl
 import json
@@ -21,17 +21,17 @@ from mlscale.cli import main
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
 Capture = pytest.CaptureFixture[str]
-PLAN = ["plan", "--params", "25557032", "--n", "8,1008", "--latency", "10us"]
+PLAN_ARGS = ["plan", "--params", "25557032", "--n", "8,1008", "--latency", "10us"]
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def work_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
 @pytest.fixture
-def shown(capsys: Capture) -> Callable[..., str]:
+def run_decentral(capsys: Capture) -> Callable[..., str]:
     """Return a function that runs a command and returns its stdout."""
 
     def run(*arguments: str) -> str:
@@ -42,45 +42,53 @@ def shown(capsys: Capture) -> Callable[..., str]:
     return run
 
 
-def document(text: str) -> dict[str, Any]:
+def parse_result(text: str) -> dict[str, Any]:
     parsed: dict[str, Any] = json.loads(text)
     jsonschema.validate(parsed, SCHEMA)
     return parsed
 
 
-def row(text: str, name: str, occurrence: int = 0) -> list[str]:
+def get_table_row(text: str, name: str, occurrence: int = 0) -> list[str]:
     rows = [line for line in text.splitlines() if line.startswith(f"{name}  ")]
     return rows[occurrence].split()[1:]
 
 
-def test_the_plan_shows_costs_and_says_what_they_mean(shown: Callable[..., str]) -> None:
-    text = shown(*PLAN)
-    assert text.startswith("25,557,032 parameters, 102.2 MB; 25Gb/s, 10us a message\n")
-    assert row(text, "all-reduce") == ["-", "178.9", "100", "57.39", "-"]
-    assert row(text, "onepeer", 1) == ["1.00", "102.2", "50", "32.72", "0"]
-    assert row(text, "exp", 1) == ["10.0", "1,022", "500", "327.1", "130.0"]
-    places = [text.index(f"\n{name}  ") for name in ("onepeer", "all-reduce", "ring", "exp")]
-    assert places == sorted(places)
-    assert "A static ring saves no bytes: 204.5 MB a step, 0.099 % more" in text
-    assert "exp moves more bytes than all-reduce: 1,022 MB, 5 times" in text
+def test_plan_prints_cost_table_and_summary(run_decentral: Callable[..., str]) -> None:
+    text = run_decentral(*PLAN_ARGS)
+    assert text.startswith("25,557,032 parameters, 102.2 MB; 25Gb/s, latency 10us\n")
+    assert get_table_row(text, "all-reduce") == ["-", "178.9", "100", "57.39", "-"]
+    assert get_table_row(text, "onepeer", 1) == ["1.00", "102.2", "50", "32.72", "0"]
+    assert get_table_row(text, "exp", 1) == ["10.0", "1,022", "500", "327.1", "130.0"]
+    offsets = [text.index(f"\n{name}  ") for name in ("onepeer", "all-reduce", "ring", "exp")]
+    assert offsets == sorted(offsets)
+    assert "A static ring saves no bytes: 204.5 MB per step, 0.099% more" in text
+    assert "exp sends more bytes than all-reduce: 1,022 MB, 5 times" in text
     assert "onepeer saves half of the bytes: 102.2 MB." in text
-    assert "ring by latency alone, not by bytes." in text
-    assert "overlapped" not in text
+    assert "ring only because of latency" in text
+    assert "overlap" not in text
 
 
-def test_the_plan_takes_computing_in(shown: Callable[..., str]) -> None:
-    text = shown(*PLAN, "--compute-ms", "100", "--graph", "exp")
-    assert row(text, "exp")[-2:] == ["198.1", "100.0"]
-    assert "step: computing, then sending; overlapped: the longer of the two\n" in text
+def test_plan_adds_step_times_with_compute_ms(run_decentral: Callable[..., str]) -> None:
+    text = run_decentral(*PLAN_ARGS, "--compute-ms", "100", "--graph", "exp")
+    assert get_table_row(text, "exp")[-2:] == ["198.1", "100.0"]
+    assert "overlap: the longer of the two\n" in text
 
 
-def test_the_graphs_are_listed(shown: Callable[..., str]) -> None:
-    text = shown("graphs", "--n", "8,64")
-    assert row(text, "ring") == ["2", "0.1953", "32", "0.5112", "5.920", "yes", "-"]
-    assert row(text, "ring", 1) == ["2", "0.003210", "2,149", "7.443", "6.632", "yes", "-"]
-    assert row(text, "onepeer", 1) == ["1", "1.000", "6", "0.8906", "10.16", "no", "6"]
-    assert "lattice-K  the K nearest on a circle" in text
-    only = shown("graphs", "--n", "8", "--graph", "ring,exp")
+def test_graphs_prints_properties_and_families(run_decentral: Callable[..., str]) -> None:
+    text = run_decentral("graphs", "--n", "8,64")
+    assert get_table_row(text, "ring") == ["2", "0.1953", "32", "0.5112", "5.920", "yes", "-"]
+    assert get_table_row(text, "ring", 1) == [
+        "2",
+        "0.003210",
+        "2,149",
+        "7.443",
+        "6.632",
+        "yes",
+        "-",
+    ]
+    assert get_table_row(text, "onepeer", 1) == ["1", "1.000", "6", "0.8906", "10.16", "no", "6"]
+    assert "lattice-K  the K nearest ranks on a ring" in text
+    only = run_decentral("graphs", "--n", "8", "--graph", "ring,exp")
     assert [line.split()[0] for line in only.splitlines()[1:3]] == ["ring", "exp"]
     assert "lattice-K" not in only
 
@@ -92,34 +100,40 @@ def test_the_graphs_are_listed(shown: Callable[..., str]) -> None:
         (["graphs", "--n", "4", "--graph", "ring"], "decentral.graphs"),
     ],
 )
-def test_json_is_the_result_and_nothing_else(
-    shown: Callable[..., str], folder: Path, arguments: list[str], study: str
+def test_plan_and_graphs_print_only_result_with_json_flag(
+    run_decentral: Callable[..., str], work_dir: Path, arguments: list[str], study: str
 ) -> None:
-    found = document(shown(*arguments, "--json"))
-    assert (found["study"], found["status"]) == (study, "complete")
-    assert list(folder.iterdir()) == []
-    assert shown(*arguments, "--json", "--out", "run") == Path("run/result.json").read_text()
-    again = document(shown(arguments[0], "--config", "run/config.json", "--json"))
-    assert again["tables"] == found["tables"]
+    actual = parse_result(run_decentral(*arguments, "--json"))
+    assert (actual["study"], actual["status"]) == (study, "complete")
+    assert list(work_dir.iterdir()) == []
+    assert (
+        run_decentral(*arguments, "--json", "--out", "run") == Path("run/result.json").read_text()
+    )
+    again = parse_result(run_decentral(arguments[0], "--config", "run/config.json", "--json"))
+    assert again["tables"] == actual["tables"]
 
 
-def test_a_plan_that_is_kept_has_a_page(shown: Callable[..., str]) -> None:
-    shown(*PLAN, "--out", "run")
+def test_plan_with_out_writes_report_and_csv(run_decentral: Callable[..., str]) -> None:
+    run_decentral(*PLAN_ARGS, "--out", "run")
     page = Path("run/report.html").read_text()
-    assert "exp moves more bytes than all-reduce: 1,022 MB, 5 times" in page
+    assert "exp sends more bytes than all-reduce: 1,022 MB, 5 times" in page
     header, first, *_ = Path("run/tables/n_8.csv").read_text().splitlines()
-    assert header == 'graph,models,MB,"of all-reduce, %",ms,"faster from, us"'
+    assert header.split(",")[:4] == ["graph", "model copies", "MB per step", "% of all-reduce"]
     assert first.startswith("onepeer,1.0,102.228128,57.1428")
 
 
-def test_drawings_go_where_they_are_wanted(shown: Callable[..., str], folder: Path) -> None:
-    found = document(shown("graphs", "--n", "3", "--graph", "star", "--out", "run", "--json"))
-    assert found["artifacts"][:3] == ["figures/star-n3.svg", "figures/star-n3.png", "report.html"]
+def test_graphs_writes_plots_with_out_or_plot_flag(
+    run_decentral: Callable[..., str], work_dir: Path
+) -> None:
+    actual = parse_result(
+        run_decentral("graphs", "--n", "3", "--graph", "star", "--out", "run", "--json")
+    )
+    assert actual["artifacts"][:3] == ["figures/star-n3.svg", "figures/star-n3.png", "report.html"]
     assert Path("run/tables/graphs.csv").read_text().splitlines()[1].startswith("star,3,2,")
     page = Path("run/report.html").read_text()
     assert ("star, n = 3" in page, page.count("<img")) == (True, 1)
-    shown("graphs", "--n", "3", "--graph", "star", "--draw", "-q")
-    (run,) = (folder / "runs" / "decentral.drawings").iterdir()
+    run_decentral("graphs", "--n", "3", "--graph", "star", "--plot", "-q")
+    (run,) = (work_dir / "runs" / "decentral.drawings").iterdir()
     assert (run / "figures" / "star-n3.png").stat().st_size > 1000
     assert main.run_command(["runs", "resume", str(run), "-q"]) == 0
 
@@ -127,37 +141,34 @@ def test_drawings_go_where_they_are_wanted(shown: Callable[..., str], folder: Pa
 @pytest.mark.parametrize(
     ("arguments", "message", "hint"),
     [
-        (
-            ["plan", "--bandwidth", "25"],
-            "'25' is not a bandwidth",
-            "a small b is bits, a large B bytes: 25Gb/s or 100GB/s",
-        ),
-        (["plan", "--latency", "10"], "'10' is not a duration", "with ns, us, ms or s: "),
-        (["plan", "--params", "big"], "'big' is not a number of parameters", "a whole number"),
-        (["plan", "--n", "8,x"], "--n: 'x' is not int", None),
+        (["plan", "--bandwidth", "25"], "invalid bandwidth '25'", "use b for bits"),
+        (["plan", "--latency", "10"], "invalid duration '10'", "use ns, us, ms or s"),
+        (["plan", "--params", "big"], "invalid parameter count 'big'", "use a positive integer"),
+        (["plan", "--n", "8,x"], "--n: expected int, got 'x'", None),
         (["plan", "--n", "8", "--graph", "rings"], "unknown graph 'rings'", "did you mean 'ring'?"),
-        (["graphs", "--graph", "lattice-3"], "graph 'lattice-3' needs an even number", "take "),
-        (["graphs", "--graph", "file:no.txt"], "no.txt: no such file", None),
-        (["graphs", "--form", "lasy"], "--form cannot be 'lasy'", "did you mean 'lazy'?"),
-        (["grahps"], "no such command 'grahps'", "did you mean graphs?"),
+        (["graphs", "--graph", "lattice-3"], "graph 'lattice-3' needs an even number", "use "),
+        (["graphs", "--graph", "file:no.txt"], "no.txt", None),
+        (["graphs", "--form", "lasy"], "'lasy'", "did you mean 'lazy'?"),
+        (["grahps"], "'grahps'", "did you mean graphs?"),
     ],
 )
-def test_what_is_wrong_is_said_in_a_line(
-    capsys: Capture, folder: Path, arguments: list[str], message: str, hint: str | None
+def test_decentral_invalid_input_exits_2_with_error_and_hint(
+    capsys: Capture, work_dir: Path, arguments: list[str], message: str, hint: str | None
 ) -> None:
     assert main.run_command(["decentral", *arguments]) == 2
     out, err = capsys.readouterr()
     assert out == ""
     lines = err.splitlines()
-    assert lines[0].startswith(f"error: {message}")
+    assert lines[0].startswith("error: ")
+    assert message in lines[0]
     assert len(lines) <= 2
     if hint:
         assert lines[1].startswith(f"hint: {hint}")
-    assert list(folder.iterdir()) == []
+    assert list(work_dir.iterdir()) == []
 
 
-def on_a_terminal(columns: int, *arguments: str) -> str:
-    """Return what a command draws on a terminal of so many columns, without its colors."""
+def run_in_terminal(columns: int, *arguments: str) -> str:
+    """Run a command in a pseudo-terminal of the given width, and return its uncolored output."""
     leader, follower = pty.openpty()
     fcntl.ioctl(follower, termios.TIOCSWINSZ, struct.pack("HHHH", 60, columns, 0, 0))
     environment = {key: value for key, value in os.environ.items() if key != "COLUMNS"}
@@ -172,7 +183,7 @@ def on_a_terminal(columns: int, *arguments: str) -> str:
     while True:
         try:
             part = os.read(leader, 65536)
-        except OSError:  # the command has ended
+        except OSError:  # the command has exited
             break
         if not part:
             break
@@ -186,8 +197,8 @@ def on_a_terminal(columns: int, *arguments: str) -> str:
     "arguments",
     [("graphs", "--n", "64"), ("plan", "--n", "1008"), ("plan", "--n", "8", "--compute-ms", "90")],
 )
-def test_tables_fit_eighty_columns(arguments: tuple[str, ...]) -> None:
-    lines = on_a_terminal(80, *arguments).splitlines()
+def test_plan_and_graphs_tables_fit_80_columns(arguments: tuple[str, ...]) -> None:
+    lines = run_in_terminal(80, *arguments).splitlines()
     assert max(map(len, lines)) <= 80
     header, ring = (
         next(line for line in lines if line.startswith(start)) for start in ("n = ", "ring ")

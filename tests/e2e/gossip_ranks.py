@@ -1,4 +1,4 @@
-"""Run as a script: four forked ranks over gloo try `Gossip` and print what they found as JSON."""
+"""A script that tests `Gossip` on four forked gloo ranks and prints the errors as JSON."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STEPS = 4
 
 
 class Model(nn.Module):
-    """With batch norm, and a weight that is used twice."""
+    """A model with batch norm and tied weights."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -42,8 +42,8 @@ class Model(nn.Module):
         return y
 
 
-class Partly(nn.Module):
-    """With a layer that no loss uses."""
+class PartlyUnusedModel(nn.Module):
+    """A model with a layer that the loss does not use."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,69 +55,71 @@ class Partly(nn.Module):
         return y
 
 
-def batch(rank: int, step: int) -> torch.Tensor:
+def make_batch(rank: int, step: int) -> torch.Tensor:
     return torch.randn(8, 6, generator=torch.Generator().manual_seed(100 * step + rank))
 
 
-def sgd(model: nn.Module) -> torch.optim.Optimizer:
+def make_sgd(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 
 
 def backward(model: nn.Module, rank: int, step: int, clip: float | None = 0.1) -> None:
     model.zero_grad()
-    model(batch(rank, step)).square().mean().backward()
+    model(make_batch(rank, step)).square().mean().backward()
     if clip is not None:
         nn.utils.clip_grad_norm_(model.parameters(), clip)
 
 
-def flat(model: nn.Module) -> torch.Tensor:
-    return torch.cat([one.detach().flatten() for one in model.parameters()])
+def flatten_parameters(model: nn.Module) -> torch.Tensor:
+    return torch.cat([param.detach().flatten() for param in model.parameters()])
 
 
-def put(model: nn.Module, x_P: torch.Tensor) -> None:
+def set_parameters(model: nn.Module, x_P: torch.Tensor) -> None:
     with torch.no_grad():
         nn.utils.vector_to_parameters(x_P, model.parameters())
 
 
-def reference(order: str, clip: float | None = 0.1) -> torch.Tensor:
-    """Return parameters (N, P) after some steps, by the rule as it is written, with matrices."""
+def train_reference(order: str, clip: float | None = 0.1) -> torch.Tensor:
+    """Return the parameters (N, P) after applying the update rule with dense mixing matrices."""
     models = [Model(0) for _ in range(NUM_RANKS)]
-    optimizers = [sgd(model) for model in models]
+    optimizers = [make_sgd(model) for model in models]
     graph = make_graph("exp", NUM_RANKS)
     for step in range(STEPS):
         w_NN = torch.from_numpy(graph.at(step).dense()).float()
-        before_NP = torch.stack([flat(model) for model in models])
+        before_NP = torch.stack([flatten_parameters(model) for model in models])
         for rank, (model, optimizer) in enumerate(zip(models, optimizers, strict=True)):
             backward(model, rank, step, clip)
             optimizer.step()
-        x_NP = torch.stack([flat(model) for model in models])
+        x_NP = torch.stack([flatten_parameters(model) for model in models])
         x_NP = w_NN @ x_NP if order == "atc" else w_NN @ before_NP + x_NP - before_NP
         for model, x_P in zip(models, x_NP, strict=True):
-            put(model, x_P)
-    return torch.stack([flat(model) for model in models])
+            set_parameters(model, x_P)
+    return torch.stack([flatten_parameters(model) for model in models])
 
 
-def trained(rank: int, kind: Any, clip: float | None = 0.1, **options: Any) -> tuple[Any, Any]:
-    model = Model(rank)  # made alike by the broadcast
-    gossip = kind(model, sgd(model), **options)
+def train_with_gossip(
+    rank: int, kind: Any, clip: float | None = 0.1, **options: Any
+) -> tuple[Any, Any]:
+    model = Model(rank)  # the broadcast makes the ranks' models equal
+    gossip = kind(model, make_sgd(model), **options)
     for step in range(STEPS):
         backward(model, rank, step, clip)
         gossip.step()
     return model, gossip
 
 
-def as_ddp(rank: int) -> dict[str, float]:
-    """Return how far all-reduce is from DistributedDataParallel, clipped and with uneven data."""
-    apart = {}
-    for what in ("clipped", "uneven"):
-        limit = 0.1 if what == "clipped" else None
-        wrapped, own = (
-            nn.parallel.DistributedDataParallel(Partly(), find_unused_parameters=True),
-            Partly(),
+def compare_with_ddp(rank: int) -> dict[str, float]:
+    """Return the error of all-reduce against DDP, with clipping and with uneven inputs."""
+    errors = {}
+    for case in ("clipped", "uneven"):
+        limit = 0.1 if case == "clipped" else None
+        wrapped, model = (
+            nn.parallel.DistributedDataParallel(PartlyUnusedModel(), find_unused_parameters=True),
+            PartlyUnusedModel(),
         )
         optimizer = torch.optim.SGD(wrapped.parameters(), lr=0.1, weight_decay=0.1)
-        own_optimizer = torch.optim.SGD(own.parameters(), lr=0.1, weight_decay=0.1)
-        gossip = Gossip(own, own_optimizer, algorithm="allreduce")
+        model_optimizer = torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.1)
+        gossip = Gossip(model, model_optimizer, algorithm="allreduce")
         steps = STEPS if limit else STEPS + rank
         with wrapped.join():
             for step in range(steps):
@@ -125,102 +127,112 @@ def as_ddp(rank: int) -> dict[str, float]:
                 optimizer.step()
         with gossip.join():
             for step in range(steps):
-                backward(own, rank, step, None)
+                backward(model, rank, step, None)
                 gossip.step(max_grad_norm=limit)
-        apart[what] = float((flat(own) - flat(wrapped)).abs().max())
-    return apart
+        errors[case] = float((flatten_parameters(model) - flatten_parameters(wrapped)).abs().max())
+    return errors
 
 
-def resumed(rank: int, algorithm: str) -> torch.Tensor:
+def train_with_resume(rank: int, algorithm: str) -> torch.Tensor:
     model = Model(0)
-    optimizer = sgd(model)
+    optimizer = make_sgd(model)
     gossip = Gossip(model, optimizer, algorithm=algorithm, codec="sign")
     for step in range(STEPS):
         if step == STEPS // 2:
-            kept = model.state_dict(), optimizer.state_dict(), gossip.state_dict()
+            checkpoint = model.state_dict(), optimizer.state_dict(), gossip.state_dict()
             model = Model(5)
-            optimizer = sgd(model)
+            optimizer = make_sgd(model)
             gossip = Gossip(model, optimizer, algorithm=algorithm, codec="sign")
-            model.load_state_dict(kept[0])
-            optimizer.load_state_dict(kept[1])
-            gossip.load_state_dict(kept[2])
+            model.load_state_dict(checkpoint[0])
+            optimizer.load_state_dict(checkpoint[1])
+            gossip.load_state_dict(checkpoint[2])
         backward(model, rank, step)
         gossip.step()
-    return flat(model)
+    return flatten_parameters(model)
 
 
-def batched(rank: int) -> float:
-    """Return how far batches of messages, as NCCL is given, are from single ones."""
-    graph, x_P = make_graph("onepeer", NUM_RANKS), batch(rank, 0).flatten()
+def compare_batched_p2p(rank: int) -> float:
+    """Return the error of batched point-to-point operations, as for NCCL, against single ones."""
+    graph, x_P = make_graph("onepeer", NUM_RANKS), make_batch(rank, 0).flatten()
     mixers = [
         ProcessMixer(rank, NUM_RANKS, graph.at),
         NcclMixer(rank, NUM_RANKS, graph.at, device=torch.device("cpu")),
     ]
     ProcessMixer.bucket_bytes = NcclMixer.bucket_bytes = 64
-    apart = [
+    errors = [
         float((mixers[0].start(x_P, step)() - mixers[1].start(x_P, step)()).abs().max())
         for step in range(2)
     ]
     assert mixers[0].traffic.sent_bytes == mixers[1].traffic.sent_bytes
-    return max(apart)
+    return max(errors)
 
 
-def checks(rank: int) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    everyone = [torch.zeros_like(flat(Model(0))) for _ in range(NUM_RANKS)]
+def run_checks(rank: int) -> dict[str, Any]:
+    results: dict[str, Any] = {}
+    gathered = [torch.zeros_like(flatten_parameters(Model(0))) for _ in range(NUM_RANKS)]
     for order in ("atc", "awc"):
-        model, gossip = trained(rank, Gossip, algorithm=order)
-        found[order] = float((flat(model) - reference(order)[rank]).abs().max())
-    dist.all_gather(everyone, flat(model))
-    x_NP = torch.stack(everyone).numpy().astype(np.float64)
+        model, gossip = train_with_gossip(rank, Gossip, algorithm=order)
+        results[order] = float(
+            (flatten_parameters(model) - train_reference(order)[rank]).abs().max()
+        )
+    dist.all_gather(gathered, flatten_parameters(model))
+    x_NP = torch.stack(gathered).numpy().astype(np.float64)
     expected = np.square(x_NP - x_NP.mean(0)).sum() / NUM_RANKS
-    found["disagreement"] = gossip.disagreement() / expected - 1
+    results["disagreement"] = gossip.disagreement() / expected - 1
     mean = gossip.mean_state()
     other = Model(0)
     other.load_state_dict(mean)
-    found["mean"] = float(np.abs(flat(other).numpy() - x_NP.mean(0)).max())
+    results["mean"] = float(np.abs(flatten_parameters(other).numpy() - x_NP.mean(0)).max())
     statistics = [torch.zeros(6) for _ in range(NUM_RANKS)]
     dist.all_gather(statistics, model.norm.running_mean)
-    found["mean_statistics"] = float(
+    results["mean_statistics"] = float(
         (other.norm.running_mean - torch.stack(statistics).mean(0)).abs().max()
     )
-    plain, _ = trained(rank, Gossip, clip=None)
+    plain, _ = train_with_gossip(rank, Gossip, clip=None)
     for bucket_bytes in (1, 100, 10**6):
-        model, overlapped = trained(rank, OverlappedGossip, clip=None, bucket_bytes=bucket_bytes)
-        found[f"overlap-{bucket_bytes}"] = float((flat(model) - flat(plain)).abs().max())
-    found["sent_bytes"] = overlapped.traffic.sent_bytes / (STEPS * flat(model).nbytes)
-    reduced, _ = trained(rank, Gossip, algorithm="allreduce", clip=None)
-    dist.all_gather(everyone, flat(reduced))
-    found["allreduce_apart"] = float((everyone[0] - flat(reduced)).abs().max())
+        model, overlapped = train_with_gossip(
+            rank, OverlappedGossip, clip=None, bucket_bytes=bucket_bytes
+        )
+        results[f"overlap-{bucket_bytes}"] = float(
+            (flatten_parameters(model) - flatten_parameters(plain)).abs().max()
+        )
+    results["sent_bytes"] = overlapped.traffic.sent_bytes / (
+        STEPS * flatten_parameters(model).nbytes
+    )
+    reduced, _ = train_with_gossip(rank, Gossip, algorithm="allreduce", clip=None)
+    dist.all_gather(gathered, flatten_parameters(reduced))
+    results["allreduce_apart"] = float((gathered[0] - flatten_parameters(reduced)).abs().max())
     for algorithm in ("awc", "sgp", "choco", "tracking"):
-        whole, _ = trained(rank, Gossip, algorithm=algorithm, codec="sign")
-        found[f"resumed-{algorithm}"] = float((resumed(rank, algorithm) - flat(whole)).abs().max())
-    found["batched"] = batched(rank)
-    found |= as_ddp(rank)
+        uninterrupted, _ = train_with_gossip(rank, Gossip, algorithm=algorithm, codec="sign")
+        results[f"resumed-{algorithm}"] = float(
+            (train_with_resume(rank, algorithm) - flatten_parameters(uninterrupted)).abs().max()
+        )
+    results["batched"] = compare_batched_p2p(rank)
+    results |= compare_with_ddp(rank)
     try:
         odd = nn.Linear(4, 4 + rank)
-        Gossip(odd, sgd(odd))
+        Gossip(odd, make_sgd(odd))
     except UserError as error:
-        found["sizes"] = error.message
-    return found
+        results["sizes"] = error.message
+    return results
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        directory = Path(name)
         for rank in range(NUM_RANKS):
             if os.fork() == 0:
-                meeting = f"file://{folder / 'meeting'}"
+                rendezvous = f"file://{directory / 'rendezvous'}"
                 with discard_native_stdout():
-                    dist.init_process_group("gloo", meeting, rank=rank, world_size=NUM_RANKS)
-                (folder / str(rank)).write_text(json.dumps(checks(rank)))
+                    dist.init_process_group("gloo", rendezvous, rank=rank, world_size=NUM_RANKS)
+                (directory / str(rank)).write_text(json.dumps(run_checks(rank)))
                 dist.destroy_process_group()
                 os._exit(0)
         codes = [os.waitstatus_to_exitcode(os.wait()[1]) for _ in range(NUM_RANKS)]
         if any(codes):
-            sys.exit(f"ranks ended with {codes}")
-        found = [json.loads((folder / str(rank)).read_text()) for rank in range(NUM_RANKS)]
-    sys.stdout.write(json.dumps(found))
+            sys.exit(f"ranks exited with codes {codes}")
+        results = [json.loads((directory / str(rank)).read_text()) for rank in range(NUM_RANKS)]
+    sys.stdout.write(json.dumps(results))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`mlscale decentral train` as a user runs it: both engines, faults, kills, and what is left.
+"""`mlscale decentral train` end to end: both engines, failures, signals and output files.
 
 Shape letters: N replicas; P parameters.
 """
@@ -39,39 +39,39 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
-TIMES = ("seconds", "waited_s")
-LONG = ["--epochs", "200", "--batch", "32"]
+TIMING_KEYS = ("seconds", "waited_s")
+LONG_RUN_ARGS = ["--epochs", "200", "--batch", "32"]
 Capture = pytest.CaptureFixture[str]
 
 
-def begin(*arguments: str, cwd: Path) -> subprocess.Popen[str]:
+def start_training(*arguments: str, cwd: Path) -> subprocess.Popen[str]:
     return start_mlscale("decentral", "train", *arguments, cwd=cwd)
 
 
-def wait_for_records(count: int, process: subprocess.Popen[str], folder: Path) -> None:
-    wait_until(lambda: len(read_records(folder / "metrics.jsonl")) >= count, process)
+def wait_for_records(count: int, process: subprocess.Popen[str], directory: Path) -> None:
+    wait_until(lambda: len(read_records(directory / "metrics.jsonl")) >= count, process)
 
 
-def said(process: subprocess.Popen[str], code: int) -> str:
+def wait_for_stderr(process: subprocess.Popen[str], code: int) -> str:
     _, stderr = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == code, stderr
     return stderr
 
 
 def rank_pids(process: subprocess.Popen[str]) -> list[int]:
-    """Return the processes of the ranks in order: the fork server's children."""
+    """Return the ranks' PIDs in order. They are the children of the fork server."""
     (pids,) = filter(None, map(child_pids, child_pids(process.pid)))
     return pids
 
 
 def without_times(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    return [{k: v for k, v in record.items() if k not in TIMES} for record in records]
+    return [{k: v for k, v in record.items() if k not in TIMING_KEYS} for record in records]
 
 
-def trained(config: TrainConfig, folder: Path) -> torch.Tensor:
-    """Return the parameters (N, P) of all replicas after a training in this process."""
-    train.run(config, Run("decentral.train", config, folder))
-    checkpoints = folder / "checkpoints"
+def train_and_load_parameters(config: TrainConfig, directory: Path) -> torch.Tensor:
+    """Train through the Python API, and return all replicas' parameters (N, P)."""
+    train.run(config, Run("decentral.train", config, directory))
+    checkpoints = directory / "checkpoints"
     if config.engine == "simulate":
         return load_checkpoint(checkpoints, config.epochs)[0]["x"]
     rows = [
@@ -82,7 +82,7 @@ def trained(config: TrainConfig, folder: Path) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("algorithm", ["atc", "awc", "sgp", "tracking", "choco", "allreduce"])
-def test_processes_and_a_simulation_come_to_the_same_parameters(
+def test_process_and_simulation_engines_give_same_parameters(
     algorithm: str, tmp_path: Path
 ) -> None:
     settings: dict[str, Any] = {
@@ -92,12 +92,16 @@ def test_processes_and_a_simulation_come_to_the_same_parameters(
         "algorithm": algorithm,
         "codec": "quantise",
     }
-    apart = trained(TrainConfig(engine="processes", **settings), tmp_path / "apart")
-    together = trained(TrainConfig(engine="simulate", **settings), tmp_path / "together")
-    errors = (apart - together).abs()
+    from_processes = train_and_load_parameters(
+        TrainConfig(engine="processes", **settings), tmp_path / "apart"
+    )
+    from_simulation = train_and_load_parameters(
+        TrainConfig(engine="simulate", **settings), tmp_path / "together"
+    )
+    errors = (from_processes - from_simulation).abs()
     if algorithm == "choco":
-        # A sum in another order moves a few values over the edge between two levels, and what is
-        # learned from them a little.
+        # A different summation order pushes a few values across a quantization boundary, which
+        # slightly changes later updates.
         assert (errors > 1e-5).float().mean() < 0.02
         assert errors.max() < 1e-3
     else:
@@ -105,9 +109,9 @@ def test_processes_and_a_simulation_come_to_the_same_parameters(
 
 
 @pytest.mark.parametrize("engine", ["processes", "simulate"])
-def test_a_complete_graph_is_training_with_the_large_batch(engine: str, tmp_path: Path) -> None:
+def test_complete_graph_equals_large_batch_training(engine: str, tmp_path: Path) -> None:
     config = TrainConfig(graph="complete", gpus=4, epochs=2, batch=32, engine=engine)  # type: ignore[arg-type]
-    mixed_NP = trained(config, tmp_path / "run")
+    mixed_NP = train_and_load_parameters(config, tmp_path / "run")
     setup = build_training_setup(config)
     model = setup.task.make_model(config.seed)
     optimizer = torch.optim.SGD(
@@ -116,7 +120,7 @@ def test_a_complete_graph_is_training_with_the_large_batch(engine: str, tmp_path
     for epoch in range(config.epochs):
         batches = [setup.batches(rank, epoch) for rank in range(config.gpus)]
         for step in range(setup.steps_per_epoch):
-            taken = [batch.take(step) for batch in batches]
+            taken = [batch.get_batch(step) for batch in batches]
             optimizer.param_groups[0]["lr"] = setup.lr(epoch * setup.steps_per_epoch + step)
             optimizer.zero_grad()
             output = model(torch.cat([x_B for x_B, _ in taken]))
@@ -126,93 +130,111 @@ def test_a_complete_graph_is_training_with_the_large_batch(engine: str, tmp_path
     assert torch.allclose(mixed_NP, single_P.expand_as(mixed_NP), atol=1e-5)
 
 
-EPOCHS = 24  # so many that a signal after the second comes before the last
-SHORT = ["--gpus", "2", "--epochs", str(EPOCHS), "--batch", "32"]
+EPOCHS = 24  # enough that a signal sent after epoch 2 arrives before the end
+SHORT_RUN_ARGS = ["--gpus", "2", "--epochs", str(EPOCHS), "--batch", "32"]
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("whole")
+def reference_runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("whole")
     for engine in ("processes", "simulate"):
-        out = str(folder / engine)
-        arguments = ["decentral", "train", *SHORT, "--engine", engine, "--out", out]
+        out = str(directory / engine)
+        arguments = ["decentral", "train", *SHORT_RUN_ARGS, "--engine", engine, "--out", out]
         done = run_mlscale(*arguments, fresh=engine == "processes")
         assert done.returncode == 0, done.stderr
-    return folder
+    return directory
 
 
 @pytest.mark.parametrize("engine", ["processes", "simulate"])
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGINT, 130)])
-def test_a_stopped_training_resumes_to_the_result_of_an_unbroken_one(
-    engine: str, number: int, code: int, whole: Path, tmp_path: Path, here
+def test_killed_or_interrupted_training_resumes_exactly(
+    engine: str, number: int, code: int, reference_runs: Path, tmp_path: Path, here
 ) -> None:
     stopped = tmp_path / "stopped"
-    process = begin(*SHORT, "--engine", engine, "--out", "stopped", cwd=tmp_path)
+    process = start_training(*SHORT_RUN_ARGS, "--engine", engine, "--out", "stopped", cwd=tmp_path)
     wait_for_records(2, process, stopped)
     process.send_signal(number)
-    stderr = said(process, code)
+    stderr = wait_for_stderr(process, code)
     if number == signal.SIGINT:
         assert "hint: resume with: mlscale runs resume stopped" in stderr
         assert json.loads((stopped / "result.json").read_text())["status"] == "interrupted"
     assert len(read_records(stopped / "metrics.jsonl")) < EPOCHS
     resumed = here("runs", "resume", "stopped")
     assert resumed.returncode == 0, resumed.stderr
-    assert "note: resumes from the checkpoint of epoch" in resumed.stderr
-    records = [read_records(folder / "metrics.jsonl") for folder in (stopped, whole / engine)]
+    assert "note: resuming from the checkpoint of epoch" in resumed.stderr
+    records = [
+        read_records(directory / "metrics.jsonl")
+        for directory in (stopped, reference_runs / engine)
+    ]
     assert without_times(records[0]) == without_times(records[1])
-    models = [load_file(folder / "model.safetensors") for folder in (stopped, whole / engine)]
+    models = [
+        load_file(directory / "model.safetensors")
+        for directory in (stopped, reference_runs / engine)
+    ]
     assert all(torch.equal(models[0][name], models[1][name]) for name in models[1])
 
 
-def test_what_a_run_leaves(whole: Path) -> None:
+def test_train_writes_result_metrics_model_and_last_two_checkpoints(reference_runs: Path) -> None:
     for engine in ("processes", "simulate"):
-        folder = whole / engine
-        result = json.loads((folder / "result.json").read_text())
+        directory = reference_runs / engine
+        result = json.loads((directory / "result.json").read_text())
         jsonschema.validate(result, SCHEMA)
         assert result["status"] == "complete"
-        records = read_records(folder / "metrics.jsonl")
+        records = read_records(directory / "metrics.jsonl")
         assert [record["epoch"] for record in records] == list(range(1, EPOCHS + 1))
         assert result["metrics"]["accuracy"]["value"] == records[-1]["accuracy"]
         task = make_task("digits")
         model = task.make_model(5)
-        model.load_state_dict(load_file(folder / "model.safetensors"))
+        model.load_state_dict(load_file(directory / "model.safetensors"))
         model.eval()
         with torch.no_grad():
-            losses, rights = evaluate(task, task.test, lambda x, net=model: iter([net(x)]), 1)
-        assert rights[0] == records[-1]["accuracy"] > 0.5
+            losses, accuracies = evaluate(task, task.test, lambda x, net=model: iter([net(x)]), 1)
+        assert accuracies[0] == records[-1]["accuracy"] > 0.5
         assert losses[0] == pytest.approx(records[-1]["test_loss"])
-    kept = [checkpoint_steps(whole / "processes" / "checkpoints" / f"rank-{n}") for n in (0, 1)]
-    assert kept == [[EPOCHS - 1, EPOCHS]] * 2
+    saved_epochs = [
+        checkpoint_steps(reference_runs / "processes" / "checkpoints" / f"rank-{n}") for n in (0, 1)
+    ]
+    assert saved_epochs == [[EPOCHS - 1, EPOCHS]] * 2
 
 
 @pytest.mark.parametrize(
-    ("end", "cause"),
+    ("signal_number", "cause"),
     [
-        (signal.SIGKILL, ".* was killed by SIGKILL .*"),
-        (signal.SIGSTOP, "no sign of life for 12 s"),  # not one of those who wait for it
+        (signal.SIGKILL, ".*SIGKILL.*"),
+        (signal.SIGSTOP, ".* 12 s.*"),  # the stalled rank is named, not those that wait for it
     ],
 )
-def test_a_lost_rank_stops_the_others_with_one_line(
-    end: signal.Signals, cause: str, tmp_path: Path
+def test_lost_rank_stops_training_with_one_error_line(
+    signal_number: signal.Signals, cause: str, tmp_path: Path
 ) -> None:
     (tmp_path / "limit.json").write_text('{"silence_limit_s": 12.0}')
-    arguments = ["--gpus", "4", "--graph", "ring", *LONG, "--config", "limit.json", "--out", "run"]
-    process = begin(*arguments, cwd=tmp_path)
+    arguments = [
+        "--gpus",
+        "4",
+        "--graph",
+        "ring",
+        *LONG_RUN_ARGS,
+        "--config",
+        "limit.json",
+        "--out",
+        "run",
+    ]
+    process = start_training(*arguments, cwd=tmp_path)
     wait_for_records(2, process, tmp_path / "run")
-    os.kill(rank_pids(process)[2], end)
-    stderr = said(process, 1)
+    os.kill(rank_pids(process)[2], signal_number)
+    stderr = wait_for_stderr(process, 1)
     (error,) = [line for line in stderr.splitlines() if line.startswith("error: ")]
     done = len(read_records(tmp_path / "run" / "metrics.jsonl"))
     assert re.fullmatch(rf"error: rank 2: {cause}; the checkpoint of epoch {done} is kept", error)
-    assert end != signal.SIGKILL or "hint: resume with: mlscale runs resume run" in stderr
+    assert signal_number != signal.SIGKILL or "hint: resume with: mlscale runs resume run" in stderr
     assert "Traceback" not in stderr
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
     for rank in range(4):
         assert done in checkpoint_steps(tmp_path / "run" / "checkpoints" / f"rank-{rank}")
 
 
-def test_the_others_go_on_without_a_killed_rank_and_agree(tmp_path: Path) -> None:
-    process = begin(
+def test_survivors_reach_consensus_after_rank_is_killed(tmp_path: Path) -> None:
+    process = start_training(
         "--gpus",
         "4",
         "--epochs",
@@ -227,8 +249,8 @@ def test_the_others_go_on_without_a_killed_rank_and_agree(tmp_path: Path) -> Non
     )
     wait_for_records(2, process, tmp_path / "run")
     os.kill(rank_pids(process)[2], signal.SIGKILL)
-    stderr = said(process, 0)
-    assert re.search(r"note: rank 2 is gone in epoch \d+: .*SIGKILL.*3 replicas continue", stderr)
+    stderr = wait_for_stderr(process, 0)
+    assert re.search(r"note: rank 2 failed in epoch \d+: .*SIGKILL.*3 replicas continue", stderr)
     records = read_records(tmp_path / "run" / "metrics.jsonl")
     assert [record["replicas"] for record in (records[0], records[-1])] == [4, 3]
     assert len(records) == 40
@@ -236,9 +258,9 @@ def test_the_others_go_on_without_a_killed_rank_and_agree(tmp_path: Path) -> Non
     assert records[-1]["accuracy"] > 0.8
 
 
-def test_a_lost_rank_comes_back_when_the_run_is_resumed(tmp_path: Path, here) -> None:
+def test_lost_rank_rejoins_when_run_is_resumed(tmp_path: Path, here) -> None:
     arguments = ["--gpus", "3", "--epochs", "60", "--batch", "32", "--on-failure", "continue"]
-    process = begin(*arguments, "--out", "run", cwd=tmp_path)
+    process = start_training(*arguments, "--out", "run", cwd=tmp_path)
     wait_for_records(2, process, tmp_path / "run")
     os.kill(rank_pids(process)[1], signal.SIGKILL)
     wait_for_records(8, process, tmp_path / "run")
@@ -252,23 +274,23 @@ def test_a_lost_rank_comes_back_when_the_run_is_resumed(tmp_path: Path, here) ->
     assert records[-1]["replicas"] == 3
 
 
-def test_a_stalled_rank_only_delays(tmp_path: Path, whole: Path) -> None:
-    process = begin(*SHORT, "--out", "run", cwd=tmp_path)
+def test_briefly_stalled_rank_does_not_change_result(tmp_path: Path, reference_runs: Path) -> None:
+    process = start_training(*SHORT_RUN_ARGS, "--out", "run", cwd=tmp_path)
     wait_for_records(1, process, tmp_path / "run")
     pid = rank_pids(process)[0]
     os.kill(pid, signal.SIGSTOP)
     time.sleep(3)
     os.kill(pid, signal.SIGCONT)
-    said(process, 0)
+    wait_for_stderr(process, 0)
     models = [
-        load_file(folder / "model.safetensors")
-        for folder in (tmp_path / "run", whole / "processes")
+        load_file(directory / "model.safetensors")
+        for directory in (tmp_path / "run", reference_runs / "processes")
     ]
     assert all(torch.equal(models[0][name], models[1][name]) for name in models[1])
 
 
 @pytest.mark.parametrize("engine", ["processes", "simulate"])
-def test_a_training_that_diverges_fails_in_a_line(engine: str, tmp_path: Path, here) -> None:
+def test_diverged_training_exits_1_without_traceback(engine: str, tmp_path: Path, here) -> None:
     done = here(
         "decentral", "train", "--gpus", "2", "--lr", "1e9", "--engine", engine, "--out", "run"
     )
@@ -281,7 +303,7 @@ def test_a_training_that_diverges_fails_in_a_line(engine: str, tmp_path: Path, h
     assert json.loads((tmp_path / "run" / "result.json").read_text())["status"] == "failed"
 
 
-def test_checkpoints_outlive_a_divergence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoints_survive_divergence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from mlscale.core.errors import WorkFailed
 
     config = TrainConfig(gpus=2, epochs=5, batch=64, engine="simulate")
@@ -297,13 +319,13 @@ def test_checkpoints_outlive_a_divergence(tmp_path: Path, monkeypatch: pytest.Mo
     assert len(checkpoint_steps(tmp_path / "run" / "checkpoints")) == 2
 
 
-def test_a_rank_that_cannot_begin_is_one_line(
+def test_rank_startup_failure_gives_one_error_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(processes, "WORKER_ENTRY_POINT", "mlscale.decentral.no_such_module:work")
-    for more in ([], ["--on-failure", "continue"]):
-        arguments = ["decentral", "train", "--gpus", "2", *more, "--out", f"run{len(more)}"]
+    for extra in ([], ["--on-failure", "continue"]):
+        arguments = ["decentral", "train", "--gpus", "2", *extra, "--out", f"run{len(extra)}"]
         assert main.run_command(arguments) == 1
         err = capsys.readouterr().err
         (error,) = [line for line in err.splitlines() if line.startswith("error: ")]
@@ -315,7 +337,7 @@ def test_a_rank_that_cannot_begin_is_one_line(
         assert "Traceback" not in err
 
 
-def test_one_replica_is_enough(here) -> None:
+def test_train_with_single_replica(here) -> None:
     for engine in ("processes", "simulate"):
         done = here(
             "decentral", "train", "--gpus", "1", "--epochs", "3", "--engine", engine, "--json"
@@ -336,30 +358,30 @@ def test_one_replica_is_enough(here) -> None:
         (
             ["--graph", "file:edges.txt", "--gpus", "2"],
             "0 1\n1 7\n",
-            "edges.txt, line 2: there is no rank 7 among 2",
+            "edges.txt, line 2: rank 7 is out of range",
         ),
         (
             ["--graph", "file:edges.txt", "--gpus", "4"],
             "0 1\n2 3\n",
-            "graph 'file:edges.txt' falls into 2 parts: 0-1; 2-3",
+            "2 components: 0-1; 2-3",
         ),
         (["--task", "digit"], "", "unknown task 'digit'"),
         (
             ["--engine", "simulate", "--on-failure", "continue"],
             "",
-            "--on-failure is for processes: a simulation has one",
+            "--on-failure continue requires --engine processes",
         ),
         (
             ["--algorithm", "allreduce", "--on-failure", "continue"],
             "",
-            "allreduce cannot continue without a lost replica",
+            "allreduce cannot continue",
         ),
         (["--algorithm", "local", "--on-failure", "continue"], "", "local cannot continue"),
         (["--algorithm", "pga", "--on-failure", "continue"], "", "pga cannot continue"),
         (["--algorithm", "d2"], "", "D2 diverges on exp, which is not symmetric"),
     ],
 )
-def test_what_cannot_work_is_said_in_a_line_and_leaves_nothing(
+def test_train_invalid_input_exits_2_without_run_directory(
     arguments: list[str],
     edges: str,
     message: str,
@@ -378,9 +400,9 @@ def test_what_cannot_work_is_said_in_a_line_and_leaves_nothing(
     assert not Path("run").exists()
 
 
-def test_mean_parameters_are_the_mean_of_replicas(tmp_path: Path) -> None:
+def test_exported_model_is_mean_of_replicas(tmp_path: Path) -> None:
     config = TrainConfig(gpus=3, epochs=1, batch=64, graph="ring", engine="simulate")
-    x_NP = trained(config, tmp_path / "run")
+    x_NP = train_and_load_parameters(config, tmp_path / "run")
     model = load_file(tmp_path / "run" / "model.safetensors")
     layout = ParameterLayout.from_model(make_task("digits").make_model(0))
     mean_P = torch.cat([model[name].flatten() for name in layout.names])

@@ -1,4 +1,4 @@
-"""`mlscale decentral bench` and `report` as a user runs them, whole and killed."""
+"""`mlscale decentral bench` and `report` end to end, including resuming after a kill."""
 
 import json
 import signal
@@ -16,7 +16,7 @@ from mlscale.core.metrics_log import read_records
 pytestmark = pytest.mark.slow
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
-BENCH = ["decentral", "bench", "--preset", "tiny"]
+BENCH_ARGS = ["decentral", "bench", "--preset", "tiny"]
 Run: TypeAlias = Callable[..., dict[str, Any]]
 
 
@@ -32,17 +32,17 @@ def run(here) -> Run:
     return run
 
 
-def accuracies(document: dict[str, Any]) -> dict[str, list[float]]:
+def get_accuracies(document: dict[str, Any]) -> dict[str, list[float]]:
     return {row["label"]: row["accuracy"]["values"] for row in document["tables"]["cells"]}
 
 
-def test_tiny_runs_and_is_reported_again(tmp_path: Path, run: Run) -> None:
-    document = run(*BENCH, "--out", "run")
+def test_tiny_bench_completes_and_report_reproduces_it(tmp_path: Path, run: Run) -> None:
+    document = run(*BENCH_ARGS, "--out", "run")
     assert document["status"] == "complete"
-    assert list(accuracies(document)) == ["all-reduce", "complete", "ring", "ada"]
-    # The exact mean of one step each is one step with the mean gradient.
-    found = accuracies(document)
-    assert found["complete"] == pytest.approx(found["all-reduce"], abs=0.01)
+    assert list(get_accuracies(document)) == ["all-reduce", "complete", "ring", "ada"]
+    # Averaging exactly after a local step equals one step with the mean gradient.
+    actual = get_accuracies(document)
+    assert actual["complete"] == pytest.approx(actual["all-reduce"], abs=0.01)
     assert {path.name for path in (tmp_path / "run").iterdir()} == {
         "run_manifest.json",
         "config.json",
@@ -58,27 +58,25 @@ def test_tiny_runs_and_is_reported_again(tmp_path: Path, run: Run) -> None:
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_a_killed_benchmark_resumes_to_the_result_of_an_unbroken_one(
-    tmp_path: Path, run: Run
-) -> None:
-    arguments = [*BENCH, "--seeds", "1", "--epochs", "12", "--workers", "2"]
+def test_killed_bench_resumes_to_same_result(tmp_path: Path, run: Run) -> None:
+    arguments = [*BENCH_ARGS, "--seeds", "1", "--epochs", "12", "--workers", "2"]
     process = start_mlscale(*arguments, "--out", "killed", cwd=tmp_path)
     wait_until(lambda: len(read_records(tmp_path / "killed" / "metrics.jsonl")) >= 5, process)
     process.send_signal(signal.SIGKILL)
     process.communicate(timeout=TIMEOUT_S)
     resumed = run("runs", "resume", "killed")
-    whole = run(*arguments, "--out", "whole")
-    assert accuracies(resumed) == accuracies(whole)
+    uninterrupted = run(*arguments, "--out", "whole")
+    assert get_accuracies(resumed) == get_accuracies(uninterrupted)
     assert not (tmp_path / "killed" / "unfinished").exists()
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_replicas_in_processes_learn_what_simulated_ones_do(run: Run) -> None:
-    arguments = [*BENCH, "--graphs", "ring", "--n", "2", "--seeds", "1", "--epochs", "2"]
-    found = [
-        accuracies(run(*arguments, "--replicas", replicas, "--out", replicas))
+def test_bench_replica_engines_give_same_accuracy(run: Run) -> None:
+    arguments = [*BENCH_ARGS, "--graphs", "ring", "--n", "2", "--seeds", "1", "--epochs", "2"]
+    actual = [
+        get_accuracies(run(*arguments, "--replica-engine", replicas, "--out", replicas))
         for replicas in ("simulate", "processes")
     ]
-    assert found[0].keys() == found[1].keys()
-    for label, values in found[0].items():
-        assert values == pytest.approx(found[1][label], abs=0.01)
+    assert actual[0].keys() == actual[1].keys()
+    for label, values in actual[0].items():
+        assert values == pytest.approx(actual[1][label], abs=0.01)

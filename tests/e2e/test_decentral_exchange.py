@@ -1,4 +1,4 @@
-"""Exchanges over gloo between real processes: products, buckets, a rank that is killed."""
+"""Gossip over gloo between real processes: matrix products, buckets and a killed rank."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.slow
 
 NUM_RANKS = 4
 
-# Ranks run in other processes, which must be able to import their work by name.
-WORKS = r"""
+# Ranks run in other processes, which must be able to import their entry points by name.
+WORKER_SOURCE = r"""
 import os
 import signal
 import time
@@ -36,12 +36,12 @@ from mlscale.core.distributed import MissingRankError
 from mlscale.decentral.exchange.simulated import SimulatedMixer
 
 
-def meet(payload):
-    ProcessMixer.bucket_bytes = 64  # 16 values: several messages to everyone
+def init_rank(payload):
+    ProcessMixer.bucket_bytes = 64  # 16 values: several buckets per neighbor
     torch.manual_seed(0)
     dist.init_process_group(
         "gloo",
-        init_method=f"file://{payload['meeting']}",
+        init_method=f"file://{payload['rendezvous']}",
         rank=payload["rank"],
         world_size=payload["num_ranks"],
         timeout=timedelta(seconds=payload.get("timeout_s", 120)),
@@ -50,98 +50,102 @@ def meet(payload):
 
 
 def mix(payload, finished):
-    rank, x_NP = meet(payload)
-    for name in ("exp", "ring", "onepeer", "complete"):  # the last by doubling
+    rank, x_NP = init_rank(payload)
+    for name in ("exp", "ring", "onepeer", "complete"):  # complete uses doubling
         graph = make_graph(name, len(x_NP))
         mixer, simulated = DoublingMixer(rank, len(x_NP), graph.at), SimulatedMixer(graph.at)
         for step in range(4):
-            ours, theirs = mixer.start(x_NP[rank], step)(), simulated.start(x_NP, step)()
-            yield {"what": f"{name} {step}", "error": float((ours - theirs[rank]).abs().max())}
+            actual, expected = mixer.start(x_NP[rank], step)(), simulated.start(x_NP, step)()
+            yield {"case": f"{name} {step}", "error": float((actual - expected[rank]).abs().max())}
     for name, codec in CODECS.items():
-        ours = mixer.start_encoded(x_NP[rank], 0, codec)[1]()
-        theirs = simulated.start_encoded(x_NP, 0, codec)[1]()
-        yield {"what": name, "error": float((ours - theirs[rank]).abs().max())}
+        actual = mixer.start_encoded(x_NP[rank], 0, codec)[1]()
+        expected = simulated.start_encoded(x_NP, 0, codec)[1]()
+        yield {"case": name, "error": float((actual - expected[rank]).abs().max())}
     error = mixer.mean(x_NP[rank]) - x_NP.mean(dim=0)
-    yield {"what": "mean", "error": float(error.abs().max())}
+    yield {"case": "mean", "error": float(error.abs().max())}
 
 
 def lose(payload, finished):
-    rank, x_NP = meet(payload)
+    rank, x_NP = init_rank(payload)
     graph = make_graph(payload["graph"], len(x_NP))
-    mixer = ProcessMixer(rank, len(x_NP), graph.at, goes_on=payload["goes_on"])
+    mixer = ProcessMixer(rank, len(x_NP), graph.at, tolerate_failures=payload["tolerate_failures"])
     x_P = x_NP[rank]
-    folder = Path(payload["meeting"]).parent
+    directory = Path(payload["rendezvous"]).parent
     for step in range(100):
         if rank == 3 and step == 5:
-            # A late rank stays alive until all the others have given up on it.
+            # A late rank stays alive until all the others have timed out.
             deadline_s = time.monotonic() + payload.get("max_sleep_s", 0)
-            while len(list(folder.glob("gave-up-*"))) < 3 and time.monotonic() < deadline_s:
+            while len(list(directory.glob("timed-out-*"))) < 3 and time.monotonic() < deadline_s:
                 time.sleep(0.05)
             os.kill(os.getpid(), signal.SIGKILL)
         try:
             x_P = mixer.start(x_P, step)()
         except MissingRankError as error:
-            (folder / f"gave-up-{rank}").touch()
-            yield {"lost": error.rank, "said": str(error)}
+            (directory / f"timed-out-{rank}").touch()
+            yield {"lost": error.rank, "message": str(error)}
             return
     yield {"lost": max(mixer.lost, default=None), "first": float(x_P[0]), "last": float(x_P[-1])}
 """
 
 
 @pytest.fixture(autouse=True)
-def works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "exchange_works.py").write_text(WORKS)
+def worker_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "exchange_works.py").write_text(WORKER_SOURCE)
     monkeypatch.syspath_prepend(str(tmp_path))
 
 
-def rows(work: str, folder: Path, **more: Any) -> tuple[dict[int, list[dict[str, Any]]], list[str]]:
-    """Run all ranks; return what each said, and the reasons why some failed."""
-    shared = {"meeting": str(folder / "meeting"), "num_ranks": NUM_RANKS, **more}
+def run_ranks(
+    work: str, directory: Path, **options: Any
+) -> tuple[dict[int, list[dict[str, Any]]], list[str]]:
+    """Run all ranks, and return each rank's records and the failure messages."""
+    shared = {"rendezvous": str(directory / "rendezvous"), "num_ranks": NUM_RANKS, **options}
     jobs = [Job(str(rank), {"rank": rank, **shared}) for rank in range(NUM_RANKS)]
     engine = LocalEngine(num_workers=NUM_RANKS, max_attempts=1, preload=("torch",))
-    found: dict[int, list[dict[str, Any]]] = {rank: [] for rank in range(NUM_RANKS)}
+    records: dict[int, list[dict[str, Any]]] = {rank: [] for rank in range(NUM_RANKS)}
     failures = []
     with contextlib.closing(engine.run(f"exchange_works:{work}", jobs, {})) as events:
         for event in events:
             if isinstance(event, Recorded):
-                found[int(event.job.key)].append(dict(event.record))
+                records[int(event.job.key)].append(dict(event.record))
             elif isinstance(event, Failed):
                 failures.append(f"{event.job.key}: {event.error}")
-    return found, failures
+    return records, failures
 
 
-def test_exchanges_are_those_of_a_simulation(tmp_path: Path) -> None:
-    found, failures = rows("mix", tmp_path)
+def test_gloo_exchanges_match_simulation(tmp_path: Path) -> None:
+    records, failures = run_ranks("mix", tmp_path)
     assert failures == []
-    for said in found.values():
-        assert len(said) == 20
-        assert {one["what"]: one["error"] for one in said if one["error"] > 1e-6} == {}
+    for rank_records in records.values():
+        assert len(rank_records) == 20
+        assert {
+            record["case"]: record["error"] for record in rank_records if record["error"] > 1e-6
+        } == {}
 
 
 @pytest.mark.parametrize("graph", ["ring", "exp"])
-def test_the_others_agree_without_a_killed_rank(graph: str, tmp_path: Path) -> None:
-    found, failures = rows("lose", tmp_path, graph=graph, goes_on=True)
+def test_gloo_survivors_reach_consensus_after_rank_is_killed(graph: str, tmp_path: Path) -> None:
+    records, failures = run_ranks("lose", tmp_path, graph=graph, tolerate_failures=True)
     assert [reason.partition(":")[0] for reason in failures] == ["3"]
-    left = [found[rank][0] for rank in range(3)]
-    assert [one["lost"] for one in left] == [3, 3, 3] or graph == "ring"
+    survivors = [records[rank][0] for rank in range(3)]
+    assert [record["lost"] for record in survivors] == [3, 3, 3] or graph == "ring"
     for name in ("first", "last"):
-        values = [one[name] for one in left]
+        values = [record[name] for record in survivors]
         assert max(values) - min(values) < 1e-5
 
 
 @pytest.mark.parametrize(
-    ("delays", "said"),
+    ("delays", "message"),
     [
-        ({}, "rank 3 is gone"),
+        ({}, "rank 3 has exited"),
         (
             {"timeout_s": 3, "max_sleep_s": 60},
-            "rank 3 is late: the others waited for it until the time limit",
+            "rank 3 timed out: it did not respond within the process group timeout",
         ),
     ],
 )
-def test_the_missing_rank_is_named_by_all(
-    delays: dict[str, int], said: str, tmp_path: Path
+def test_all_ranks_name_same_missing_rank(
+    delays: dict[str, int], message: str, tmp_path: Path
 ) -> None:
-    found, failures = rows("lose", tmp_path, graph="ring", goes_on=False, **delays)
+    records, failures = run_ranks("lose", tmp_path, graph="ring", tolerate_failures=False, **delays)
     assert [reason.partition(":")[0] for reason in failures] == ["3"]
-    assert [found[rank] for rank in range(3)] == [[{"lost": 3, "said": said}]] * 3
+    assert [records[rank] for rank in range(3)] == [[{"lost": 3, "message": message}]] * 3

@@ -1,4 +1,4 @@
-"""The examples of docs/decentral.md run as they stand, on two processes."""
+"""The Python examples in docs/decentral.md run unmodified on two processes."""
 
 import re
 from pathlib import Path
@@ -10,35 +10,35 @@ from transformers import GPT2LMHeadModel
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs" / "decentral.md"
-EXAMPLES = re.findall(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+DOCS_PAGE = Path(__file__).parents[2] / "docs" / "decentral.md"
+EXAMPLES = re.findall(r"```python\n(.*?)```", DOCS_PAGE.read_text(encoding="utf-8"), re.DOTALL)
 
 
-def run(example: str, folder: Path) -> str:
-    (folder / "train.py").write_text(example)
+def run_example(example: str, directory: Path) -> str:
+    (directory / "train.py").write_text(example)
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    done = run_python(*launcher, "train.py", cwd=folder)
+    done = run_python(*launcher, "train.py", cwd=directory)
     assert done.returncode == 0, done.stderr
     # torch 2.10 prints connection messages, which the ranks interleave, before the last line.
     return done.stdout.splitlines(keepends=True)[-1] if "[Gloo]" in done.stdout else done.stdout
 
 
-def test_there_are_two_examples() -> None:
+def test_decentral_docs_have_two_python_examples() -> None:
     assert len(EXAMPLES) == 2
 
 
-def test_a_loop_of_ones_own(tmp_path: Path) -> None:
-    said = re.fullmatch(
-        r"loss (\S+), mean squared distance from the mean (\S+)\n", run(EXAMPLES[0], tmp_path)
+def test_docs_custom_loop_example_trains(tmp_path: Path) -> None:
+    match = re.fullmatch(
+        r"loss (\S+), consensus distance (\S+)\n", run_example(EXAMPLES[0], tmp_path)
     )
-    assert said is not None
-    assert float(said[1]) < 1.0  # from ln 10 = 2.3
+    assert match is not None
+    assert float(match[1]) < 1.0  # from ln 10 = 2.3
     assert set(torch.load(tmp_path / "mean.pt")) == {"0.weight", "0.bias", "2.weight", "2.bias"}
 
 
-def test_a_model_of_transformers(tmp_path: Path) -> None:
-    said = re.fullmatch(r"loss (\S+)\n", run(EXAMPLES[1], tmp_path))
-    assert said is not None
-    assert float(said[1]) < 5.4  # from ln 256 = 5.5
+def test_docs_transformers_example_trains(tmp_path: Path) -> None:
+    match = re.fullmatch(r"loss (\S+)\n", run_example(EXAMPLES[1], tmp_path))
+    assert match is not None
+    assert float(match[1]) < 5.4  # from ln 256 = 5.5
     model = GPT2LMHeadModel.from_pretrained(tmp_path / "counting-gpt2")
     assert model.lm_head.weight is model.transformer.wte.weight

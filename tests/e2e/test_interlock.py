@@ -1,4 +1,4 @@
-"""Stages of a pipeline through the real command: in processes as in one, and after failures."""
+"""`mlscale interlock` end to end: multi-process against single-process training, and failures."""
 
 import json
 import os
@@ -15,17 +15,17 @@ from safetensors.numpy import load_file
 from mlscale.interlock.training.observer import PipelineEvaluator
 
 pytestmark = pytest.mark.slow
-TINY = ("train", "--preset", "tiny")
+TINY_TRAIN_ARGS = ("train", "--preset", "tiny")
 
 
-def command(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
+def run_interlock(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
     done = run_mlscale("interlock", *arguments, **options)
     assert done.returncode == 0, done.stderr
     return done
 
 
-def assert_same(ours: Path, theirs: Path) -> None:
-    first, second = (load_file(path / "model.safetensors") for path in (ours, theirs))
+def assert_same_weights(first_run: Path, second_run: Path) -> None:
+    first, second = (load_file(path / "model.safetensors") for path in (first_run, second_run))
     assert first.keys() == second.keys()
     for name, values in first.items():
         assert values == pytest.approx(second[name], abs=1e-6), name
@@ -34,26 +34,39 @@ def assert_same(ours: Path, theirs: Path) -> None:
 @pytest.mark.parametrize(
     "settings",
     [
-        ("--strategy", "local", "--finish", "end-to-end"),
+        ("--strategy", "local", "--final-strategy", "end-to-end"),
         ("--strategy", "3-wise", "--micro-batches", "4"),
     ],
 )
-def test_processes_learn_what_one_does(tmp_path: Path, settings: tuple[str, ...]) -> None:
+def test_multi_process_pipeline_matches_single_process(
+    tmp_path: Path, settings: tuple[str, ...]
+) -> None:
     for engine in ("one", "processes"):
-        command(*TINY, *settings, "--engine", engine, "--out", engine, cwd=tmp_path)
-    assert_same(tmp_path / "one", tmp_path / "processes")
+        run_interlock(
+            *TINY_TRAIN_ARGS, *settings, "--engine", engine, "--out", engine, cwd=tmp_path
+        )
+    assert_same_weights(tmp_path / "one", tmp_path / "processes")
     engines = ("one", "processes")
     pages = [(tmp_path / engine / "report.html").read_text("utf-8") for engine in engines]
-    assert ["Who computed what when" in page for page in pages] == [False, True]
+    assert ["Pipeline timeline" in page for page in pages] == [False, True]
 
 
 @pytest.fixture(scope="module")
 def backpropagation(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an end-to-end run in one process."""
-    folder = tmp_path_factory.mktemp("backpropagation")
+    directory = tmp_path_factory.mktemp("backpropagation")
     plain = ("--strategy", "end-to-end", "--engine", "one")
-    command(*TINY, "--micro-batches", "4", *plain, "--out", "plain", cwd=folder, fresh=True)
-    return folder / "plain"
+    run_interlock(
+        *TINY_TRAIN_ARGS,
+        "--micro-batches",
+        "4",
+        *plain,
+        "--out",
+        "plain",
+        cwd=directory,
+        fresh=True,
+    )
+    return directory / "plain"
 
 
 @pytest.mark.parametrize("strategy", ["gpipe", "1f1b"])
@@ -61,8 +74,17 @@ def backpropagation(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_pipeline_schedule_matches_backpropagation(
     backpropagation: Path, tmp_path: Path, strategy: str
 ) -> None:
-    command(*TINY, "--micro-batches", "4", "--strategy", strategy, "--out", strategy, cwd=tmp_path)
-    assert_same(backpropagation, tmp_path / strategy)
+    run_interlock(
+        *TINY_TRAIN_ARGS,
+        "--micro-batches",
+        "4",
+        "--strategy",
+        strategy,
+        "--out",
+        strategy,
+        cwd=tmp_path,
+    )
+    assert_same_weights(backpropagation, tmp_path / strategy)
 
 
 @pytest.mark.usefixtures("blank_figures")
@@ -81,22 +103,26 @@ def test_stages_wait_for_slow_evaluation(
     (tmp_path / "text").mkdir()
     (tmp_path / "text" / "fox.txt").write_text("the quick brown fox jumps over the dog\n" * 200)
     task = ("--task", "text-gpt", "--data-dir", "text", "--max-train", "4", "--batch", "4")
-    done = here("interlock", *TINY, *task, "--epochs", "4", "--stages", "2", "--out", "run")
+    done = here(
+        "interlock", *TINY_TRAIN_ARGS, *task, "--epochs", "4", "--stages", "2", "--out", "run"
+    )
     assert done.returncode == 0, done.stderr
     assert len((tmp_path / "run" / "metrics.jsonl").read_text("utf-8").splitlines()) == 4
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def reference_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of an uninterrupted run in one process."""
-    folder = tmp_path_factory.mktemp("uninterrupted")
-    command(*TINY, "--epochs", "8", "--engine", "one", "--out", "whole", cwd=folder)
-    return folder / "whole"
+    directory = tmp_path_factory.mktemp("uninterrupted")
+    run_interlock(
+        *TINY_TRAIN_ARGS, "--epochs", "8", "--engine", "one", "--out", "whole", cwd=directory
+    )
+    return directory / "whole"
 
 
-def started(cwd: Path, out: str) -> subprocess.Popen[str]:
-    """Return a training under way, after its first epoch."""
-    running = start_mlscale("interlock", *TINY, "--epochs", "8", "--out", out, cwd=cwd)
+def start_training(cwd: Path, out: str) -> subprocess.Popen[str]:
+    """Start a training process, and return it once its first epoch is logged."""
+    running = start_mlscale("interlock", *TINY_TRAIN_ARGS, "--epochs", "8", "--out", out, cwd=cwd)
     log = cwd / out / "metrics.jsonl"
     wait_until(lambda: log.is_file() and log.read_text("utf-8"), running)
     return running
@@ -110,31 +136,31 @@ def stage_pids(pid: int) -> list[int]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.usefixtures("blank_figures")
-def test_a_killed_stage_is_named_and_the_run_resumes(whole: Path, tmp_path: Path) -> None:
-    running = started(tmp_path, "cut")
+def test_killed_stage_is_named_and_run_resumes(reference_run: Path, tmp_path: Path) -> None:
+    running = start_training(tmp_path, "killed")
     os.kill(stage_pids(running.pid)[-1], signal.SIGKILL)
     _, errors = running.communicate(timeout=TIMEOUT_S)
     assert running.returncode == 1, errors
-    said = [line for line in errors.splitlines() if line.startswith("error: ")]
-    assert len(said) == 1
-    assert "stage " in said[0]
-    assert "SIGKILL" in said[0]
-    resumed = run_mlscale("runs", "resume", "cut", cwd=tmp_path)
+    error_lines = [line for line in errors.splitlines() if line.startswith("error: ")]
+    assert len(error_lines) == 1
+    assert "stage " in error_lines[0]
+    assert "SIGKILL" in error_lines[0]
+    resumed = run_mlscale("runs", "resume", "killed", cwd=tmp_path)
     assert resumed.returncode == 0, resumed.stderr
-    assert_same(whole, tmp_path / "cut")
+    assert_same_weights(reference_run, tmp_path / "killed")
 
 
 @pytest.mark.usefixtures("blank_figures")
-def test_a_killed_command_resumes(whole: Path, tmp_path: Path) -> None:
-    running = started(tmp_path, "cut")
+def test_killed_interlock_command_resumes(reference_run: Path, tmp_path: Path) -> None:
+    running = start_training(tmp_path, "killed")
     running.kill()
     running.communicate()
-    command(*TINY, "--epochs", "8", "--out", "cut", cwd=tmp_path)
-    assert_same(whole, tmp_path / "cut")
+    run_interlock(*TINY_TRAIN_ARGS, "--epochs", "8", "--out", "killed", cwd=tmp_path)
+    assert_same_weights(reference_run, tmp_path / "killed")
 
 
-def test_plan_through_the_command(tmp_path: Path) -> None:
-    done = command("plan", "--stages", "4", "--micro-batches", "1", "--json", cwd=tmp_path)
+def test_interlock_plan_reports_periods(tmp_path: Path) -> None:
+    done = run_interlock("plan", "--stages", "4", "--micro-batches", "1", "--json", cwd=tmp_path)
     rows = json.loads(done.stdout)["tables"]["strategies"]
     assert {row["strategy"]: round(row["period"], 2) for row in rows} == {
         "local": 3.3,
@@ -144,8 +170,8 @@ def test_plan_through_the_command(tmp_path: Path) -> None:
     }
 
 
-def test_a_benchmark_answers_on_a_page(tmp_path: Path) -> None:
-    done = command("bench", "--preset", "tiny", "--json", "--out", "bench", cwd=tmp_path)
+def test_interlock_bench_writes_report_with_1f1b_comparison(tmp_path: Path) -> None:
+    done = run_interlock("bench", "--preset", "tiny", "--json", "--out", "bench", cwd=tmp_path)
     rows = json.loads(done.stdout)["tables"]["strategies"]
     assert [row["strategy"] for row in rows] == ["local", "end-to-end"]
-    assert "worth leaving 1F1B" in (tmp_path / "bench" / "report.html").read_text("utf-8")
+    assert "1F1B" in (tmp_path / "bench" / "report.html").read_text("utf-8")

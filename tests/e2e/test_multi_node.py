@@ -15,23 +15,23 @@ from runner import TIMEOUT_S, start_mlscale, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
-DECENTRAL = ("decentral", "train", "--preset", "tiny", "--max-train", "256")
-INTERLOCK = ("interlock", "train", "--preset", "tiny", "--max-train", "128")
-PRETRAIN = ("pretrain", "run", "--preset", "tiny", "--corpus", "text.txt")
-TEXT = Path(_pydecimal.__file__).read_text()[:60_000]
+DECENTRAL_ARGS = ("decentral", "train", "--preset", "tiny", "--max-train", "256")
+INTERLOCK_ARGS = ("interlock", "train", "--preset", "tiny", "--max-train", "128")
+PRETRAIN_ARGS = ("pretrain", "run", "--preset", "tiny", "--corpus", "text.txt")
+CORPUS_TEXT = Path(_pydecimal.__file__).read_text()[:60_000]
 
 
 class Launch:
     """Two nodes, each with its own working directory."""
 
-    def __init__(self, folder):
+    def __init__(self, directory):
         self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        self.folders = [folder / f"node{rank}" for rank in range(2)]
-        self.run = self.folders[0] / "run"
+        self.directories = [directory / f"node{rank}" for rank in range(2)]
+        self.run = self.directories[0] / "run"
         self.processes = []
-        for node in self.folders:
+        for node in self.directories:
             node.mkdir()
-            (node / "text.txt").write_text(TEXT)
+            (node / "text.txt").write_text(CORPUS_TEXT)
             (node / "timeout.json").write_text('{"silence_limit_s": 2}')
 
     def start(self, rank, *args, **variables):
@@ -39,7 +39,9 @@ class Launch:
         env |= {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
         env |= {"TORCHELASTIC_RUN_ID": "test", "TORCHELASTIC_USE_AGENT_STORE": "True"}
         env = {**os.environ, **env, **variables}
-        self.processes.append(start_mlscale(*args, "--out", "run", cwd=self.folders[rank], env=env))
+        self.processes.append(
+            start_mlscale(*args, "--out", "run", cwd=self.directories[rank], env=env)
+        )
         return self.processes[-1]
 
     def wait_for_epochs(self, num_epochs, process):
@@ -67,12 +69,16 @@ def assert_exit(code, *processes, message=""):
 @pytest.mark.parametrize(
     ("first", "second", "message"),
     [
-        (DECENTRAL, (*DECENTRAL, "--lr", "0.5", "--seed", "1"), "seed is 1, not 0; lr is 0.5"),
-        (INTERLOCK, (*INTERLOCK, "--epochs", "7"), "epochs is 7"),
-        (PRETRAIN, (*PRETRAIN, "--epochs", "7"), "epochs is 7.0"),
-        (DECENTRAL, INTERLOCK, "the command is `interlock train`, not `decentral train`"),
-        (DECENTRAL, (*DECENTRAL, "--lr", "-1"), "--lr must be more than 0"),
-        (PRETRAIN, (*PRETRAIN, "--device", "cuda:99"), "CUDA"),
+        (
+            DECENTRAL_ARGS,
+            (*DECENTRAL_ARGS, "--lr", "0.5", "--seed", "1"),
+            "seed is 1, not 0; lr is 0.5",
+        ),
+        (INTERLOCK_ARGS, (*INTERLOCK_ARGS, "--epochs", "7"), "epochs is 7"),
+        (PRETRAIN_ARGS, (*PRETRAIN_ARGS, "--epochs", "7"), "epochs is 7.0"),
+        (DECENTRAL_ARGS, INTERLOCK_ARGS, "the command is `interlock train`, not `decentral train`"),
+        (DECENTRAL_ARGS, (*DECENTRAL_ARGS, "--lr", "-1"), "--lr must be greater than 0"),
+        (PRETRAIN_ARGS, (*PRETRAIN_ARGS, "--device", "cuda:99"), "CUDA"),
     ],
 )
 def test_differing_nodes_are_rejected_on_both(launch, first, second, message):
@@ -81,51 +87,56 @@ def test_differing_nodes_are_rejected_on_both(launch, first, second, message):
 
 
 def test_differing_corpus_is_rejected(launch):
-    (launch.folders[1] / "text.txt").write_text(TEXT.replace("decimal", "Decimal"))
-    ranks = [launch.start(rank, *PRETRAIN) for rank in range(2)]
+    (launch.directories[1] / "text.txt").write_text(CORPUS_TEXT.replace("decimal", "Decimal"))
+    ranks = [launch.start(rank, *PRETRAIN_ARGS) for rank in range(2)]
     assert_exit(2, *ranks, message="corpus text.txt")
 
 
 @pytest.mark.parametrize(("edges", "code"), [("0 1\n", 0), ("1 0\n", 2)])
 def test_graph_files_are_compared_by_content(launch, edges, code):
-    (launch.folders[0] / "edges.txt").write_text("0 1\n")
-    (launch.folders[1] / "copy.txt").write_text(edges)
-    leader = launch.start(0, *DECENTRAL, "--graph", "file:edges.txt")
-    follower = launch.start(1, *DECENTRAL, "--graph", "file:copy.txt")
+    (launch.directories[0] / "edges.txt").write_text("0 1\n")
+    (launch.directories[1] / "copy.txt").write_text(edges)
+    leader = launch.start(0, *DECENTRAL_ARGS, "--graph", "file:edges.txt")
+    follower = launch.start(1, *DECENTRAL_ARGS, "--graph", "file:copy.txt")
     assert_exit(code, leader, follower, message="copy.txt" if code else "")
 
 
 def test_paths_and_devices_may_differ(launch):
-    (launch.folders[1] / "text.txt").rename(launch.folders[1] / "copy.txt")
+    (launch.directories[1] / "text.txt").rename(launch.directories[1] / "copy.txt")
     per_host = ("copy.txt", "--device", "cpu", "--threads", "1")
-    assert_exit(0, launch.start(0, *PRETRAIN), launch.start(1, *PRETRAIN[:-1], *per_host))
+    assert_exit(0, launch.start(0, *PRETRAIN_ARGS), launch.start(1, *PRETRAIN_ARGS[:-1], *per_host))
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_rank_that_never_starts_is_named(launch, rank):
-    process = launch.start(rank, *DECENTRAL, "--config", "timeout.json")
+def test_rank_that_never_starts_is_named_in_error(launch, rank):
+    process = launch.start(rank, *DECENTRAL_ARGS, "--config", "timeout.json")
     assert_exit(1, process, message=f"rank {1 - rank} did not join within 2 s")
 
 
-def test_an_unknown_interface_is_named(launch):
-    ranks = launch.start(0, *DECENTRAL), launch.start(1, *DECENTRAL, GLOO_SOCKET_IFNAME="missing0")
+def test_unknown_network_interface_error_suggests_gloo_variable(launch):
+    ranks = (
+        launch.start(0, *DECENTRAL_ARGS),
+        launch.start(1, *DECENTRAL_ARGS, GLOO_SOCKET_IFNAME="missing0"),
+    )
     assert_exit(1, *ranks, message="set GLOO_SOCKET_IFNAME")
 
 
-@pytest.mark.parametrize("command", [DECENTRAL, INTERLOCK], ids=["decentral", "interlock"])
+@pytest.mark.parametrize(
+    "command", [DECENTRAL_ARGS, INTERLOCK_ARGS], ids=["decentral", "interlock"]
+)
 def test_restarts_on_one_store_equal_an_uninterrupted_run(launch, command):
     command = (*command, "--epochs", "12")
     assert_exit(0, launch.start(0, *command), launch.start(1, *command))
-    whole = launch.run.rename(launch.run.with_name("whole"))
+    uninterrupted = launch.run.rename(launch.run.with_name("whole"))
 
     for num_epochs in (2, 4):
         follower = launch.start(1, *command)  # first, so that only stale keys could answer it
         leader = launch.start(0, *command)
         launch.wait_for_epochs(num_epochs, leader)
         follower.send_signal(signal.SIGKILL)
-        assert_exit(1, leader, message="is gone; the checkpoint of epoch")
+        assert_exit(1, leader, message="has exited; the checkpoint of epoch")
     assert_exit(0, launch.start(1, *command), launch.start(0, *command))
 
-    results = [json.loads((run / "result.json").read_text()) for run in (launch.run, whole)]
-    assert any("resumes from" in note for note in results[0]["notes"])
+    results = [json.loads((run / "result.json").read_text()) for run in (launch.run, uninterrupted)]
+    assert any("resuming from" in note for note in results[0]["notes"])
     assert results[0]["metrics"] == results[1]["metrics"]

@@ -1,4 +1,4 @@
-"""`mlscale decentral train` under torchrun: many processes, one run, on one machine or two."""
+"""`mlscale decentral train` under torchrun, with one shared run on one or two nodes."""
 
 import json
 import os
@@ -17,54 +17,56 @@ from mlscale.core.checkpoints import checkpoint_steps
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
-TRAIN = ["decentral", "train", "--max-train", "256", "--batch", "16"]
-LAUNCHED = ["-m", "mlscale", *TRAIN]
-TIMES = ("seconds", "waited_s")
+TRAIN_ARGS = ["decentral", "train", "--max-train", "256", "--batch", "16"]
+MODULE_ARGS = ["-m", "mlscale", *TRAIN_ARGS]
+TIMING_KEYS = ("seconds", "waited_s")
 
 
-def torchrun(*arguments: str, processes: int = 2) -> list[str]:
+def make_torchrun_args(*arguments: str, processes: int = 2) -> list[str]:
     local = [] if "--nnodes" in arguments else ["--standalone"]
     return ["-m", "torch.distributed.run", *local, "--nproc-per-node", str(processes), *arguments]
 
 
-def records(folder: Path) -> list[dict[str, Any]]:
-    lines = (folder / "metrics.jsonl").read_text().splitlines()
+def read_records_without_timing(directory: Path) -> list[dict[str, Any]]:
+    lines = (directory / "metrics.jsonl").read_text().splitlines()
     return [
-        {name: value for name, value in json.loads(line).items() if name not in TIMES}
+        {name: value for name, value in json.loads(line).items() if name not in TIMING_KEYS}
         for line in lines
     ]
 
 
-def result(folder: Path) -> dict[str, Any]:
-    document: dict[str, Any] = json.loads((folder / "result.json").read_text())
+def read_result(directory: Path) -> dict[str, Any]:
+    document: dict[str, Any] = json.loads((directory / "result.json").read_text())
     return document
 
 
-def test_torchrun_trains_as_processes_do(tmp_path: Path, here) -> None:
+def test_torchrun_training_matches_local_processes(tmp_path: Path, here) -> None:
     launched = run_python(
-        *torchrun(*LAUNCHED, "--epochs", "2", "--out", "launched", "--json"),
+        *make_torchrun_args(*MODULE_ARGS, "--epochs", "2", "--out", "launched", "--json"),
         cwd=tmp_path,
         fresh=True,
     )
     assert launched.returncode == 0, launched.stderr
-    assert json.loads(launched.stdout)["config"]["gpus"] == 2  # one document: rank 0's
-    alone = here(*TRAIN, "--epochs", "2", "--gpus", "2", "--out", "own")
-    assert alone.returncode == 0, alone.stderr
-    assert records(tmp_path / "launched") == records(tmp_path / "own")
+    assert json.loads(launched.stdout)["config"]["gpus"] == 2  # only rank 0 prints JSON
+    local = here(*TRAIN_ARGS, "--epochs", "2", "--gpus", "2", "--out", "own")
+    assert local.returncode == 0, local.stderr
+    assert read_records_without_timing(tmp_path / "launched") == read_records_without_timing(
+        tmp_path / "own"
+    )
     models = [load_file(tmp_path / name / "model.safetensors") for name in ("launched", "own")]
     for name, values in models[0].items():
         np.testing.assert_array_equal(values, models[1][name])
 
 
-def free_port() -> int:
+def find_free_port() -> int:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         port: int = listener.getsockname()[1]
         return port
 
 
-def test_two_machines_share_one_run(tmp_path: Path) -> None:
-    meeting = [
+def test_two_torchrun_nodes_share_one_run(tmp_path: Path) -> None:
+    rendezvous = [
         "--nnodes",
         "2",
         "--rdzv-backend",
@@ -72,58 +74,71 @@ def test_two_machines_share_one_run(tmp_path: Path) -> None:
         "--rdzv-id",
         "test",
         "--rdzv-endpoint",
-        f"127.0.0.1:{free_port()}",
+        f"127.0.0.1:{find_free_port()}",
         "--local-addr",
         "127.0.0.1",
     ]
-    command = torchrun(*meeting, *LAUNCHED, "--epochs", "2", "--out", "shared", processes=1)
+    command = make_torchrun_args(
+        *rendezvous, *MODULE_ARGS, "--epochs", "2", "--out", "shared", processes=1
+    )
     agents = [start_python(*command, cwd=tmp_path) for _ in range(2)]
-    said = [agent.communicate(timeout=TIMEOUT_S) for agent in agents]
-    assert [agent.returncode for agent in agents] == [0, 0], said
-    assert sorted(bool(out) for out, _ in said) == [False, True]
-    assert [record["epoch"] for record in records(tmp_path / "shared")] == [1, 2]
+    outputs = [agent.communicate(timeout=TIMEOUT_S) for agent in agents]
+    assert [agent.returncode for agent in agents] == [0, 0], outputs
+    assert sorted(bool(out) for out, _ in outputs) == [False, True]
+    assert [record["epoch"] for record in read_records_without_timing(tmp_path / "shared")] == [
+        1,
+        2,
+    ]
     for rank in range(2):
         assert checkpoint_steps(tmp_path / "shared" / "checkpoints" / f"rank-{rank}") == [1, 2]
 
 
-def test_a_refusal_is_said_once(tmp_path: Path) -> None:
-    done = run_python(*torchrun(*LAUNCHED, "--gpus", "8"), cwd=tmp_path)
+def test_torchrun_user_error_is_printed_once(tmp_path: Path) -> None:
+    done = run_python(*make_torchrun_args(*MODULE_ARGS, "--gpus", "8"), cwd=tmp_path)
     assert done.returncode != 0
     assert done.stderr.count("error: ") == 1
-    assert "error: --gpus 8 is not the 2 processes that torchrun has started\n" in done.stderr
+    assert "error: --gpus 8 does not match" in done.stderr
     assert not (tmp_path / "runs" / "decentral.train").exists() or not any(
         (tmp_path / "runs" / "decentral.train").iterdir()
     )
 
 
-def test_a_divergence_is_heard_and_recorded(tmp_path: Path) -> None:
-    done = run_python(*torchrun(*LAUNCHED, "--lr", "1e30", "--out", "wild"), cwd=tmp_path)
+def test_torchrun_divergence_is_printed_and_recorded(tmp_path: Path) -> None:
+    done = run_python(
+        *make_torchrun_args(*MODULE_ARGS, "--lr", "1e30", "--out", "wild"), cwd=tmp_path
+    )
     assert done.returncode != 0
     assert "training diverged: the loss became" in done.stderr
-    assert result(tmp_path / "wild")["status"] == "failed"
+    assert read_result(tmp_path / "wild")["status"] == "failed"
 
 
-def test_a_killed_rank_ends_the_run_which_goes_on_anywhere(tmp_path: Path, here) -> None:
-    folder = tmp_path / "killed"
-    training = [*LAUNCHED, "--epochs", "40", "--out", str(folder)]
-    launch = start_python(*torchrun(*training, processes=3), cwd=tmp_path)
-    wait_until(lambda: (folder / "metrics.jsonl").exists() and len(records(folder)) >= 2, launch)
+def test_killed_torchrun_rank_fails_run_that_resumes_locally(tmp_path: Path, here) -> None:
+    directory = tmp_path / "killed"
+    training = [*MODULE_ARGS, "--epochs", "40", "--out", str(directory)]
+    launch = start_python(*make_torchrun_args(*training, processes=3), cwd=tmp_path)
+    wait_until(
+        lambda: (
+            (directory / "metrics.jsonl").exists()
+            and len(read_records_without_timing(directory)) >= 2
+        ),
+        launch,
+    )
     os.kill(child_pids(launch.pid)[2], signal.SIGKILL)  # torchrun starts the ranks in order
-    _, said = launch.communicate(timeout=TIMEOUT_S)
+    _, stderr = launch.communicate(timeout=TIMEOUT_S)
     assert launch.returncode != 0
-    # torchrun, which says who was killed, may end rank 0 before it has noticed, recorded or spoken.
-    assert "SIGKILL" in said
-    assert result(folder)["status"] in ("failed", "interrupted", "unfinished")
-    errors = [line for line in said.splitlines() if line.startswith("error: ")]
+    # torchrun reports the killed rank itself, and may stop rank 0 before rank 0 reports it.
+    assert "SIGKILL" in stderr
+    assert read_result(directory)["status"] in ("failed", "interrupted", "unfinished")
+    errors = [line for line in stderr.splitlines() if line.startswith("error: ")]
     assert len(errors) <= 1
     for line in errors:
         assert re.match(
-            "error: ((rank 2|another rank) is gone; the checkpoint of epoch|interrupted; )", line
+            "error: ((rank 2|another rank) has exited; the checkpoint of epoch|interrupted; )", line
         )
 
-    resumed = here("runs", "resume", str(folder))
+    resumed = here("runs", "resume", str(directory))
     assert resumed.returncode == 0, resumed.stderr
-    assert "note: resumes from the checkpoint of epoch" in resumed.stderr
-    whole = here(*TRAIN, "--epochs", "40", "--gpus", "3", "--out", "w")
-    assert whole.returncode == 0, whole.stderr
-    assert records(folder) == records(tmp_path / "w")
+    assert "note: resuming from the checkpoint of epoch" in resumed.stderr
+    uninterrupted = here(*TRAIN_ARGS, "--epochs", "40", "--gpus", "3", "--out", "w")
+    assert uninterrupted.returncode == 0, uninterrupted.stderr
+    assert read_records_without_timing(directory) == read_records_without_timing(tmp_path / "w")

@@ -10,7 +10,7 @@ from two_hosts import two_hosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_figures")]
 
-TRAIN = ("decentral", "train", "--max-train", "256", "--out", "run")
+TRAIN_ARGS = ("decentral", "train", "--max-train", "256", "--out", "run")
 
 
 @pytest.fixture
@@ -29,21 +29,21 @@ def start_ranks(hosts, *args):
     ]
 
 
-def read_files(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def read_files(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def read_test_loss(folder):
-    return json.loads((folder / "result.json").read_text())["metrics"]["test_loss"]["value"]
+def read_test_loss(directory):
+    return json.loads((directory / "result.json").read_text())["metrics"]["test_loss"]["value"]
 
 
 def test_training_equals_one_machine_and_leaves_an_old_run_untouched(hosts):
     alpha, beta = hosts
-    old = run_mlscale(*TRAIN, "--epochs", "2", "--gpus", "2", cwd=beta.disk)
+    old = run_mlscale(*TRAIN_ARGS, "--epochs", "2", "--gpus", "2", cwd=beta.disk)
     assert old.returncode == 0, old.stderr
     old_files = read_files(beta.disk)
 
-    ranks = start_ranks(hosts, *TRAIN, "--epochs", "2")
+    ranks = start_ranks(hosts, *TRAIN_ARGS, "--epochs", "2")
     outputs = [rank.communicate(timeout=TIMEOUT_S)[0] for rank in ranks]
 
     assert [rank.returncode for rank in ranks] == [0, 0], outputs
@@ -56,7 +56,9 @@ def test_training_equals_one_machine_and_leaves_an_old_run_untouched(hosts):
 def test_both_ranks_fail_when_the_link_goes_down(hosts, tmp_path):
     alpha, beta = hosts
     (tmp_path / "timeout.json").write_text('{"silence_limit_s": 15}')
-    ranks = start_ranks(hosts, *TRAIN, "--epochs", "100000", "--config", tmp_path / "timeout.json")
+    ranks = start_ranks(
+        hosts, *TRAIN_ARGS, "--epochs", "100000", "--config", tmp_path / "timeout.json"
+    )
     log = alpha.disk / "run" / "metrics.jsonl"
     wait_until(lambda: log.is_file() and log.read_text(), ranks[0])
 
@@ -64,7 +66,7 @@ def test_both_ranks_fail_when_the_link_goes_down(hosts, tmp_path):
     outputs = [rank.communicate(timeout=TIMEOUT_S)[0] for rank in ranks]
 
     assert [rank.returncode for rank in ranks] == [1, 1], outputs
-    assert "error: rank 1 on beta is late" in outputs[0]
+    assert "error: rank 1 on beta timed out" in outputs[0]
     assert "there is no checkpoint" in outputs[0]
     assert "runs resume" not in outputs[0]
-    assert "error: rank 1: rank 0 on alpha is late" in outputs[1]
+    assert "error: rank 1: rank 0 on alpha timed out" in outputs[1]

@@ -1,4 +1,4 @@
-"""Stages on GPUs, which send over NCCL, learn what one process does on the CPU."""
+"""Pipeline stages on GPUs over NCCL match single-process training on the CPU."""
 
 import json
 import subprocess
@@ -9,17 +9,17 @@ import pytest
 import torch
 
 pytestmark = pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two CUDA devices")
-TRAIN = ("-m", "mlscale", "interlock", "train", "--preset", "tiny", "--json", "--epochs", "1")
+TRAIN_ARGS = ("-m", "mlscale", "interlock", "train", "--preset", "tiny", "--json", "--epochs", "1")
 
 
 @pytest.mark.parametrize("strategy", ["local", "pairwise", "gpipe"])
-def test_two_gpus_learn_what_one_process_does(tmp_path: Path, strategy: str) -> None:
+def test_two_gpu_pipeline_matches_single_process_loss(tmp_path: Path, strategy: str) -> None:
     launched = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     plain = "end-to-end" if strategy == "gpipe" else strategy
     losses = []
     for command in (
-        (*launched, *TRAIN, "--strategy", strategy),
-        (*TRAIN, "--strategy", plain, "--stages", "2", "--engine", "one"),
+        (*launched, *TRAIN_ARGS, "--strategy", strategy),
+        (*TRAIN_ARGS, "--strategy", plain, "--stages", "2", "--engine", "one"),
     ):
         done = subprocess.run(
             [sys.executable, *command], cwd=tmp_path, capture_output=True, text=True, timeout=600

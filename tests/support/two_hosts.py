@@ -1,7 +1,7 @@
 """Two machines as Linux namespaces, joined by a veth pair and without any other route.
 
 Each has its own host name, its own disk at one common path, and Debian's default `/etc/hosts`,
-which maps the host name to 127.0.1.1. Nothing is left behind when their processes have exited.
+which maps the host name to 127.0.1.1. The namespaces disappear when their processes exit.
 """
 
 from __future__ import annotations
@@ -54,16 +54,16 @@ class Host:
         return process
 
     def stop_all(self) -> None:
-        """End the commands that are still running."""
+        """Terminate the commands that are still running."""
         for process in self.processes:
             with process:
                 process.terminate()
 
 
 @contextlib.contextmanager
-def two_hosts(folder: Path) -> Iterator[tuple[Host, Host]]:
+def two_hosts(directory: Path) -> Iterator[tuple[Host, Host]]:
     """Yield the machines alpha and beta. Skip the test if namespaces are unavailable."""
-    (folder / "disk").mkdir()
+    (directory / "disk").mkdir()
     hosts: list[Host] = []
     with contextlib.ExitStack() as stack:
         try:
@@ -73,11 +73,11 @@ def two_hosts(folder: Path) -> Iterator[tuple[Host, Host]]:
                 holder = stack.enter_context(subprocess.Popen([*unshare, *WAIT_FOR_EOF], **pipes))
                 if not holder.stdout.readline():
                     pytest.skip("user namespaces are unavailable")
-                hosts.append(Host(name, folder / name, folder / "disk", holder.pid))
+                hosts.append(Host(name, directory / name, directory / "disk", holder.pid))
                 stack.callback(hosts[-1].stop_all)
             hosts[0].shell(f"ip link add veth0 type veth peer name veth0 netns {hosts[1].pid}")
             for host in hosts:
-                _configure(host, folder / f"{host.name}.hosts")
+                _configure(host, directory / f"{host.name}.hosts")
         except (OSError, subprocess.CalledProcessError) as error:
             pytest.skip(f"network namespaces are unavailable: {error}")
         yield hosts[0], hosts[1]

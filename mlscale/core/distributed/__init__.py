@@ -9,12 +9,15 @@ from mlscale.core.distributed.monitor import (
 )
 from mlscale.core.distributed.session import Session
 
+backend_for = get_backend  # the released name
+
 __all__ = [
     "LateRankError",
     "LostRankError",
     "MissingRankError",
     "RankMonitor",
     "Session",
+    "backend_for",
     "get_backend",
     "join_world",
 ]

@@ -66,7 +66,7 @@ class QuasiGlobalMomentum(GossipMomentum):
 
     def transform_gradient(self, g: Tensor) -> None:
         """Add the quasi-global momentum to the gradient."""
-        super().gradient(g)
+        super().transform_gradient(g)
         g.add_(self._momentum, alpha=MOMENTUM_BETA)
 
     def after_step(self, lr: float) -> None:

@@ -132,7 +132,7 @@ def _build_figure_sections(run: Run, rows: Sequence[Row]) -> list[Section]:
     blocks = []
     for name, plot, metric, title, caption in figures:
         if metric != "neighbours" or any(row["neighbours"] for row in rows):
-            plot_figure = functools.partial(plot, rows=rows, measure=metric, title=title)
+            plot_figure = functools.partial(plot, rows=rows, metric=metric, title=title)
             svg = draw(run, name, plot_figure, height_in=compute_figure_height(rows))
             blocks.append(FigureBlock(svg=svg, caption=caption, alt=caption.split(".")[0]))
     return [Section("Accuracy and consensus", tuple(blocks))]

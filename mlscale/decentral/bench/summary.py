@@ -12,7 +12,7 @@ import numpy as np
 from mlscale.core.comparison import by_seed, curve_over_seeds, difference, over_seeds, spearman
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
-from mlscale.decentral.training.dispersion import BENCH_METRIC_UNITS as DISPERSION
+from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 Row = dict[str, Any]
 CURVE_METRICS = ("accuracy", "disagreement", "gini")
-CORRELATED_METRICS = (*DISPERSION, "disagreement", "neighbours", "sent_bytes_per_step")
+CORRELATED_METRICS = (*DISPERSION_METRICS, "disagreement", "neighbours", "sent_bytes_per_step")
 """The metrics that are correlated with accuracy."""
 MIN_GRAPHS_FOR_CORRELATION = 3
 """With two topologies, the rank correlation is always +1 or -1 and carries no information."""
@@ -132,7 +132,7 @@ def build_tensor_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
         for tensor in dispersions[0] if dispersions else ():
             means = {
                 metric: float(np.mean([item[tensor][metric] for item in dispersions]))
-                for metric in DISPERSION
+                for metric in DISPERSION_METRICS
             }
             rows.append({**cell._asdict(), "label": cell.label, "tensor": tensor, **means})
     return rows

@@ -15,7 +15,7 @@ from mlscale.decentral.algorithms.compatibility import (
     check_optimizer_compatible,
 )
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
-from mlscale.decentral.training.dispersion import BENCH_METRIC_UNITS as DISPERSION
+from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 from mlscale.decentral.training.setup import build_topology_schedule, build_training_setup
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 FINAL_EPOCH_METRICS = ("accuracy", "local_accuracy", "test_loss")
 """Metrics that are taken from the last epoch."""
-EPOCH_AVERAGED_METRICS = ("disagreement", *DISPERSION, "neighbours", "sent_bytes_per_step")
+EPOCH_AVERAGED_METRICS = ("disagreement", *DISPERSION_METRICS, "neighbours", "sent_bytes_per_step")
 """Metrics that are averaged over epochs, since learning rate decay makes the last one atypical."""
 BENCH_METRIC_UNITS = {
     "accuracy": "fraction of test targets, mean model",
@@ -167,7 +167,7 @@ class TrainingRun:
         names = [key.partition("/")[2] for key in self.epochs[-1] if key.startswith("gini/")]
         dispersions = {}
         for name in names:
-            means = {metric: self._mean(f"{metric}/{name}") for metric in DISPERSION}
+            means = {metric: self._mean(f"{metric}/{name}") for metric in DISPERSION_METRICS}
             dispersions[name] = {metric: mean for metric, mean in means.items() if mean is not None}
         return dispersions
 

@@ -137,7 +137,7 @@ class StageCommunicator:
                 )
                 self._inbox.put((task, tensor))
 
-    def take(self, *, block: bool) -> Iterator[ReceivedTensor]:
+    def receive(self, *, block: bool) -> Iterator[ReceivedTensor]:
         """Yield the received tensors. If `block` is set, block until there is at least one.
 
         Raises:
@@ -181,7 +181,7 @@ class StageCommunicator:
             work.wait()
             self.waited_s += time.perf_counter() - start_s
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Wait for all pending sends and receives."""
         with self._monitor.watch():
             for work, _ in self._pending_sends:

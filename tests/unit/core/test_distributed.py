@@ -1,4 +1,4 @@
-"""Who is missing when an exchange fails, and what processes agree on when they meet."""
+"""Identification of missing ranks, rendezvous errors and backend selection."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import torch.distributed as dist
 from mlscale.core.distributed import (
     LateRankError,
     LostRankError,
+    MissingRankError,
     RankMonitor,
     get_backend,
     join_world,
@@ -21,58 +22,94 @@ from mlscale.core.distributed.monitor import REPORT_KEY_PREFIX
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World
 
-CLOSED = RuntimeError("[gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:1")
-TIMED_OUT = RuntimeError("[unbound_buffer.cc:78] Timed out waiting 6000ms for recv operation")
-GONE, LATE = LostRankError, LateRankError
-WAITED = {"begun": 7, "has_waited": True}
+CONNECTION_CLOSED_ERROR = RuntimeError(
+    "[gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:1"
+)
+TIMEOUT_ERROR = RuntimeError("[unbound_buffer.cc:78] Timed out waiting 6000ms for recv operation")
+LOST, LATE = LostRankError, LateRankError
+TIMEOUT_REPORT = {"begun": 7, "has_waited": True}
 
 
 @pytest.fixture
 def store(monkeypatch: pytest.MonkeyPatch) -> dist.HashStore:
-    made = dist.HashStore()
-    monkeypatch.setattr(distributed, "_get_default_store", lambda: made)
+    hash_store = dist.HashStore()
+    monkeypatch.setattr(distributed, "_get_default_store", lambda: hash_store)
     monkeypatch.setattr(distributed, "_report_prefix", REPORT_KEY_PREFIX)
     monkeypatch.setattr(distributed, "REPORT_GRACE_S", 0.0)
     monkeypatch.setattr(distributed, "CLOSED_CONNECTION_GRACE_S", 0.0)
-    return made
+    return hash_store
 
 
 @pytest.mark.parametrize(
-    ("error", "peer", "words", "expected"),
+    ("error", "peer", "reports", "expected"),
     [
-        (CLOSED, 2, {}, (GONE, 2)),
-        (CLOSED, 1, {1: {"lost": 2}}, (GONE, 2)),  # rank 1 ended since it had lost rank 2
-        (CLOSED, None, {1: {"lost": 2}}, (GONE, 2)),
-        (CLOSED, None, {}, (GONE, None)),
-        (TIMED_OUT, 1, {1: WAITED, 3: WAITED}, (LATE, 2)),  # all but rank 2 gave up
-        (CLOSED, 1, {1: WAITED, 3: WAITED}, (LATE, 2)),  # rank 1 gave up first
-        (TIMED_OUT, 1, {1: WAITED, 2: WAITED, 3: {**WAITED, "begun": 5}}, (LATE, 3)),
-        (TIMED_OUT, 1, {1: WAITED, 2: WAITED, 3: WAITED}, (LATE, 1)),
-        (CLOSED, 1, {1: WAITED, 2: WAITED, 3: WAITED}, (LATE, 0)),  # itself
-        (CLOSED, 1, {1: WAITED, 2: {**WAITED, "begun": 8}, 3: WAITED}, (LATE, 0)),  # in a ring
+        (CONNECTION_CLOSED_ERROR, 2, {}, (LOST, 2)),
+        (
+            CONNECTION_CLOSED_ERROR,
+            1,
+            {1: {"lost": 2}},
+            (LOST, 2),
+        ),  # rank 1 exited because it lost rank 2
+        (CONNECTION_CLOSED_ERROR, None, {1: {"lost": 2}}, (LOST, 2)),
+        (CONNECTION_CLOSED_ERROR, None, {}, (LOST, None)),
+        (
+            TIMEOUT_ERROR,
+            1,
+            {1: TIMEOUT_REPORT, 3: TIMEOUT_REPORT},
+            (LATE, 2),
+        ),  # all but rank 2 timed out
+        (
+            CONNECTION_CLOSED_ERROR,
+            1,
+            {1: TIMEOUT_REPORT, 3: TIMEOUT_REPORT},
+            (LATE, 2),
+        ),  # rank 1 timed out first
+        (
+            TIMEOUT_ERROR,
+            1,
+            {1: TIMEOUT_REPORT, 2: TIMEOUT_REPORT, 3: {**TIMEOUT_REPORT, "begun": 5}},
+            (LATE, 3),
+        ),
+        (TIMEOUT_ERROR, 1, {1: TIMEOUT_REPORT, 2: TIMEOUT_REPORT, 3: TIMEOUT_REPORT}, (LATE, 1)),
+        (
+            CONNECTION_CLOSED_ERROR,
+            1,
+            {1: TIMEOUT_REPORT, 2: TIMEOUT_REPORT, 3: TIMEOUT_REPORT},
+            (LATE, 0),
+        ),  # this rank is the straggler
+        (
+            CONNECTION_CLOSED_ERROR,
+            1,
+            {1: TIMEOUT_REPORT, 2: {**TIMEOUT_REPORT, "begun": 8}, 3: TIMEOUT_REPORT},
+            (LATE, 0),
+        ),  # in a ring
     ],
 )
-def test_who_is_missing(
+def test_monitor_identifies_missing_rank(
     error: RuntimeError,
     peer: int | None,
-    words: dict[int, dict[str, int]],
+    reports: dict[int, dict[str, int]],
     expected: tuple[type, int | None],
     store: dist.HashStore,
 ) -> None:
-    for rank, word in words.items():
-        store.set(f"{REPORT_KEY_PREFIX}/{rank}", json.dumps(word))
+    for rank, report in reports.items():
+        store.set(f"{REPORT_KEY_PREFIX}/{rank}", json.dumps(report))
     monitor = RankMonitor(0, 4)
     monitor.begun, monitor.timeout_hint = 7, "wait longer"
-    found = monitor.missing(error, peer)
-    assert (type(found), found.rank) == expected  # type: ignore[attr-defined]
-    assert found.hint == ("wait longer" if expected[0] is LATE else None)
-    assert store.check([f"{REPORT_KEY_PREFIX}/0"])  # for who misses this one next
+    missing = monitor.missing(error, peer)
+    assert (type(missing), missing.rank) == expected  # type: ignore[attr-defined]
+    assert missing.hint == ("wait longer" if expected[0] is LATE else None)
+    assert store.check([f"{REPORT_KEY_PREFIX}/0"])  # this rank left a report for the others
 
 
-def test_without_a_store_a_timeout_is_still_no_loss() -> None:
-    said = [str(RankMonitor(0, 4).missing(error, 3)) for error in (CLOSED, TIMED_OUT)]
-    late = "rank 3 is late: the others waited for it until the time limit"
-    assert said == ["rank 3 is gone", late]
+def diagnose_on_rank(rank: int, error: RuntimeError, peer: int) -> MissingRankError:
+    monitor = RankMonitor(rank, 4)
+    return monitor.missing(error, peer)
+
+
+def test_monitor_distinguishes_timeout_from_exit_without_store() -> None:
+    assert str(diagnose_on_rank(0, CONNECTION_CLOSED_ERROR, 3)) == "rank 3 has exited"
+    assert str(diagnose_on_rank(0, TIMEOUT_ERROR, 3)).startswith("rank 3 timed out")
 
 
 def test_monitor_ignores_reports_of_an_earlier_attempt(
@@ -80,27 +117,27 @@ def test_monitor_ignores_reports_of_an_earlier_attempt(
 ) -> None:
     monkeypatch.setattr(dist, "all_reduce", lambda tensor, op: None)
     for lost in (3, 2):
-        RankMonitor(1, 4).missing(CLOSED, lost)  # rank 1 reports that it has lost a rank
-        assert RankMonitor(0, 4).missing(CLOSED, 1).rank == lost
+        diagnose_on_rank(1, CONNECTION_CLOSED_ERROR, lost)  # rank 1 reports that it has lost a rank
+        assert diagnose_on_rank(0, CONNECTION_CLOSED_ERROR, 1).rank == lost
         RankMonitor(0, 4).renew_report_keys(torch.device("cpu"))
-        assert RankMonitor(0, 4).missing(CLOSED, 1).rank == 1
+        assert diagnose_on_rank(0, CONNECTION_CLOSED_ERROR, 1).rank == 1
 
 
-def test_a_port_in_use_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_world_reports_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("", 0)) as taken:
         port = taken.getsockname()[1]
         settings = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "RANK": 0, "WORLD_SIZE": 1}
         for name, value in settings.items():
             monkeypatch.setenv(name, str(value))
-        alone = World(rank=0, size=1, local_rank=0, local_size=1)
+        world = World(rank=0, size=1, local_rank=0, local_size=1)
         with (
             pytest.raises(UserError, match=rf"^cannot connect to .*{port}.*") as caught,
-            join_world(alone, "study", {}, choose_device=lambda: "cpu", timeout_s=5),
+            join_world(world, "study", {}, choose_device=lambda: "cpu", timeout_s=5),
         ):
             pass
     assert caught.value.hint == "give torchrun a free port with --master-port or --rdzv-endpoint"
 
 
-def test_a_backend_for_each_device() -> None:
+def test_get_backend_selects_nccl_for_cuda() -> None:
     assert get_backend("cpu") == "gloo"
     assert get_backend("cuda:1") == "cpu:gloo,cuda:nccl"

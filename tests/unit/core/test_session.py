@@ -88,7 +88,7 @@ def test_heartbeat_extends_the_wait(monkeypatch):
     assert len(polls) == 7
 
 
-def test_bounded_store_gives_up_on_a_blocked_call():
+def test_bounded_store_times_out_on_blocked_call():
     released, calls = threading.Event(), []
     blocked = SimpleNamespace(check=lambda keys: calls.append(keys) or not released.wait())
     store = BoundedStore(blocked, 0.05)
@@ -127,12 +127,14 @@ def test_check_launches_rejects_another_installation(key):
         check_launches(launches, ["rank 0", "rank 1"])
 
 
-def test_shared_checkpoints_need_the_token(tmp_path, monkeypatch):
+def test_shared_checkpoint_dir_requires_token_on_all_ranks(tmp_path, monkeypatch):
     runs = [Run("study", Seeded(), tmp_path), Run("study", Seeded())]
 
     def find(*, resumes):
         return run_ranks(
-            lambda own, rank: find_shared_checkpoint_dir(runs[rank], own, resumes=resumes)
+            lambda rank_session, rank: find_shared_checkpoint_dir(
+                runs[rank], rank_session, resumes=resumes
+            )
         )
 
     assert find(resumes=True) == [tmp_path.resolve() / "checkpoints"] * 2
@@ -154,17 +156,17 @@ def test_shared_checkpoints_need_the_token(tmp_path, monkeypatch):
         (["rank-0/2", "rank-0/3", "rank-1/2", "rank-1/3"], "the checkpoint of epoch 2 is kept"),
     ],
 )
-def test_explain_failures_agrees_with_the_disk(tmp_path, error, saved, expected):
+def test_explain_failures_names_last_checkpoint_on_disk(tmp_path, error, saved, expected):
     run, leader = Run("study", Seeded(), tmp_path), make_session(dist.HashStore(), 0)
     run.records = [{"epoch": 1}, {"epoch": 2}]
     for name in saved:
         (tmp_path / "checkpoints" / name).mkdir(parents=True)
         (tmp_path / "checkpoints" / name / "state.json").touch()
     if isinstance(error, KeyboardInterrupt):
-        leader.report_failure(WorkFailed("rank 1 is gone"))
+        leader.report_failure(WorkFailed("rank 1 has exited"))
     with pytest.raises(WorkFailed) as caught, explain_failures(run, leader, "rank-"):
         raise error
-    assert caught.value.message == f"rank 1 is gone; {expected}"
+    assert caught.value.message == f"rank 1 has exited; {expected}"
     assert ("runs resume" in (caught.value.hint or "")) == ("is kept" in expected)
 
 
@@ -184,7 +186,7 @@ def test_explain_failures_keeps_an_interrupt_without_a_cause():
 def test_join_world_uses_gpus_only_if_all_ranks_can(devices, expected, monkeypatch):
     store = dist.HashStore()
     monkeypatch.setattr(launch, "_connect", lambda world, timeout_s: store)
-    monkeypatch.setattr(launch, "_init_process_group", lambda own: None)
+    monkeypatch.setattr(launch, "_init_process_group", lambda rank_session: None)
     monkeypatch.setattr(dist, "destroy_process_group", lambda: None)
 
     def join(rank):

@@ -1,10 +1,10 @@
-"""What torchrun says of a process."""
+"""Reading the torchrun environment variables."""
 
 import pytest
 
 from mlscale.core.torchrun import World, follows, get_torchrun_world_size, torchrun_world
 
-VARIABLES = {
+TORCHRUN_ENV = {
     "TORCHELASTIC_RUN_ID": "none",
     "RANK": "5",
     "WORLD_SIZE": "8",
@@ -13,18 +13,18 @@ VARIABLES = {
 }
 
 
-def test_a_process_of_torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in VARIABLES.items():
+def test_torchrun_world_reads_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in TORCHRUN_ENV.items():
         monkeypatch.setenv(name, value)
     assert torchrun_world() == World(rank=5, size=8, local_rank=1, local_size=4)
     assert get_torchrun_world_size() == 8
     assert follows() == 5
 
 
-def test_a_process_on_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in VARIABLES.items():
+def test_torchrun_world_is_none_without_run_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in TORCHRUN_ENV.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.delenv("TORCHELASTIC_RUN_ID")  # clusters set the others by themselves
+    monkeypatch.delenv("TORCHELASTIC_RUN_ID")  # cluster schedulers may set the other variables
     assert torchrun_world() is None
     assert get_torchrun_world_size() is None
     assert follows() == 0

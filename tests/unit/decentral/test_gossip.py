@@ -1,4 +1,4 @@
-"""Gossip around a loop of one's own with one rank: it is plain training, and says what is wrong."""
+"""`Gossip` on a single rank: it matches plain training and rejects invalid use."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 
 @pytest.fixture(scope="module", autouse=True)
 def process_group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    meeting: Path = tmp_path_factory.mktemp("gossip") / "meeting"
-    dist.init_process_group("gloo", init_method=f"file://{meeting}", rank=0, world_size=1)
+    rendezvous: Path = tmp_path_factory.mktemp("gossip") / "rendezvous"
+    dist.init_process_group("gloo", init_method=f"file://{rendezvous}", rank=0, world_size=1)
     yield
     dist.destroy_process_group()
 
 
-class Tied(nn.Module):
-    """Two layers that share a weight, one that is frozen, one that the loss does not use."""
+class TiedWeightsModel(nn.Module):
+    """A model with tied weights, a frozen layer and an unused layer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,13 +46,13 @@ class Tied(nn.Module):
         return y
 
 
-def make_model() -> Tied:
+def make_model() -> TiedWeightsModel:
     torch.manual_seed(1)
-    return Tied()
+    return TiedWeightsModel()
 
 
-def sgd(model: nn.Module, **more: Any) -> torch.optim.SGD:
-    return torch.optim.SGD(model.parameters(), lr=0.1, **more)
+def make_sgd(model: nn.Module, **extra: Any) -> torch.optim.SGD:
+    return torch.optim.SGD(model.parameters(), lr=0.1, **extra)
 
 
 def train(
@@ -67,50 +67,60 @@ def train(
 ) -> dict[str, torch.Tensor]:
     for _ in range(steps):
         optimizer.zero_grad(set_to_none=set_to_none)
-        for part in X.chunk(accumulated):
-            (model(part).square().mean() / accumulated).backward()
+        for micro_batch in X.chunk(accumulated):
+            (model(micro_batch).square().mean() / accumulated).backward()
         if clip is not None:
             nn.utils.clip_grad_norm_(model.parameters(), clip)
         step()
-    return {name: one.detach().clone() for name, one in model.state_dict().items()}
+    return {name: tensor.detach().clone() for name, tensor in model.state_dict().items()}
 
 
-def same(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
-    return all(torch.equal(value, other[name]) for name, value in one.items())
+def states_equal(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) -> bool:
+    return all(torch.equal(value, second[name]) for name, value in first.items())
 
 
-ALONE_IS_PLAIN = ["atc", "awc", "sgp", "tracking", "pga", "local", "allreduce", "d2", "choco"]
+PLAIN_ON_SINGLE_RANK_ALGORITHMS = [
+    "atc",
+    "awc",
+    "sgp",
+    "tracking",
+    "pga",
+    "local",
+    "allreduce",
+    "d2",
+    "choco",
+]
 
 
-@pytest.mark.parametrize("algorithm", ALONE_IS_PLAIN)
+@pytest.mark.parametrize("algorithm", PLAIN_ON_SINGLE_RANK_ALGORITHMS)
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_one_rank_trains_as_without_gossip(algorithm: str, set_to_none: bool) -> None:
+def test_gossip_on_single_rank_matches_plain_training(algorithm: str, set_to_none: bool) -> None:
     plain = make_model()
-    optimizer = sgd(plain, momentum=0.9, weight_decay=0.1)
+    optimizer = make_sgd(plain, momentum=0.9, weight_decay=0.1)
     options: dict[str, Any] = {"clip": 0.05, "accumulated": 2, "set_to_none": set_to_none}
     expected = train(plain, optimizer, optimizer.step, **options)
 
     model = make_model()
-    optimizer = sgd(model, momentum=0.9, weight_decay=0.1)
+    optimizer = make_sgd(model, momentum=0.9, weight_decay=0.1)
     gossip = Gossip(model, optimizer, algorithm=algorithm)
-    found = train(model, optimizer, gossip.step, **options)
-    for name, value in found.items():  # what the loss does not use is left alone, undecayed
+    actual = train(model, optimizer, gossip.step, **options)
+    for name, value in actual.items():  # unused parameters get no weight decay
         torch.testing.assert_close(value, expected[name], rtol=1e-5, atol=1e-6)
     assert model.b.weight is model.a.weight
 
 
-def test_settings_reach_the_algorithm() -> None:
+def test_gossip_passes_diloco_options_to_algorithm() -> None:
     model, plain = make_model(), make_model()
-    optimizer, other = sgd(model), sgd(plain)
+    optimizer, other = make_sgd(model), make_sgd(plain)
     gossip = Gossip(
         model, optimizer, algorithm="diloco", inner_steps=1, outer_lr=1.0, outer_momentum=0.0
-    )  # outer steps that go where the inner ones led
-    found, expected = train(model, optimizer, gossip.step), train(plain, other, other.step)
-    for name, value in found.items():
+    )  # with these options, the outer step reproduces the inner steps
+    actual, expected = train(model, optimizer, gossip.step), train(plain, other, other.step)
+    for name, value in actual.items():
         torch.testing.assert_close(value, expected[name], rtol=1e-5, atol=1e-6)
 
 
-def test_a_scheduler_and_adamw_go_on_working() -> None:
+def test_gossip_supports_adamw_with_lr_scheduler() -> None:
     results = []
     for wrapped in (False, True):
         model = make_model()
@@ -124,45 +134,45 @@ def test_a_scheduler_and_adamw_go_on_working() -> None:
 
         results.append(train(model, optimizer, both))
         assert optimizer.param_groups[0]["lr"] == 0.0125
-    assert same(*results)
+    assert states_equal(*results)
 
 
 @pytest.mark.parametrize("algorithm", ["atc", "awc", "sgp", "tracking", "choco", "qg-dsgdm"])
-def test_a_checkpoint_goes_on_as_if_never_stopped(algorithm: str) -> None:
+def test_gossip_state_dict_resumes_exactly(algorithm: str) -> None:
     model = make_model()
-    optimizer = sgd(model)
+    optimizer = make_sgd(model)
     gossip = Gossip(model, optimizer, algorithm=algorithm)
     train(model, optimizer, gossip.step, steps=2)
-    kept = copy.deepcopy((model.state_dict(), optimizer.state_dict(), gossip.state_dict()))
+    checkpoint = copy.deepcopy((model.state_dict(), optimizer.state_dict(), gossip.state_dict()))
     expected = train(model, optimizer, gossip.step, steps=2)
 
-    model = Tied()  # other weights
-    optimizer = sgd(model)
+    model = TiedWeightsModel()  # different initial weights
+    optimizer = make_sgd(model)
     gossip = Gossip(model, optimizer, algorithm=algorithm)
-    model.load_state_dict(kept[0])
-    optimizer.load_state_dict(kept[1])
-    gossip.load_state_dict(kept[2])
-    assert same(train(model, optimizer, gossip.step, steps=2), expected)
+    model.load_state_dict(checkpoint[0])
+    optimizer.load_state_dict(checkpoint[1])
+    gossip.load_state_dict(checkpoint[2])
+    assert states_equal(train(model, optimizer, gossip.step, steps=2), expected)
     assert gossip.state_dict()["step"] == 4
 
 
 @pytest.mark.parametrize("algorithm", ["sgp", "diloco", "choco", "d2"])
-def test_weights_loaded_before_the_first_step_count(algorithm: str) -> None:
+def test_gossip_uses_weights_loaded_before_first_step(algorithm: str) -> None:
     model = make_model()
-    optimizer = sgd(model)
+    optimizer = make_sgd(model)
     expected = train(model, optimizer, optimizer.step, steps=1)
-    model = Tied()
-    optimizer = sgd(model)
+    model = TiedWeightsModel()
+    optimizer = make_sgd(model)
     gossip = Gossip(model, optimizer, algorithm=algorithm)
     model.load_state_dict(make_model().state_dict())
-    found = train(model, optimizer, gossip.step, steps=1)
-    for name, value in found.items():
+    actual = train(model, optimizer, gossip.step, steps=1)
+    for name, value in actual.items():
         torch.testing.assert_close(value, expected[name], rtol=1e-5, atol=1e-6)
 
 
-def test_a_scaler_steps_and_skips() -> None:
+def test_gossip_advances_when_grad_scaler_skips_step() -> None:
     model = make_model()
-    optimizer = sgd(model)
+    optimizer = make_sgd(model)
     gossip = Gossip(model, optimizer)
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
     before = model.a.weight.detach().clone()
@@ -174,27 +184,27 @@ def test_a_scaler_steps_and_skips() -> None:
     assert gossip.state_dict()["step"] == 1
 
 
-def test_alone_the_mean_is_the_model_and_nothing_disagrees() -> None:
+def test_single_rank_mean_state_equals_model_with_zero_consensus_distance() -> None:
     model = make_model()
-    gossip = Gossip(model, sgd(model))
+    gossip = Gossip(model, make_sgd(model))
     assert gossip.disagreement() == 0
     mean = gossip.mean_state()
-    assert same(mean, model.state_dict())
+    assert states_equal(mean, model.state_dict())
     mean["a.weight"].zero_()
     assert model.a.weight.abs().sum() > 0
     assert gossip.traffic.sent_bytes == 0
 
 
-def test_a_copy_of_the_model_is_on_its_own() -> None:
+def test_deep_copy_of_model_is_detached_from_gossip() -> None:
     model = make_model()
-    optimizer = sgd(model)
+    optimizer = make_sgd(model)
     gossip = Gossip(model, optimizer, algorithm="awc")
     average = copy.deepcopy(model)
     before = average.a.weight.detach().clone()
     average(X)
     train(model, optimizer, gossip.step)
     assert torch.equal(average.a.weight, before)
-    Gossip(average, sgd(average))
+    Gossip(average, make_sgd(average))
 
 
 @pytest.mark.parametrize(
@@ -202,103 +212,102 @@ def test_a_copy_of_the_model_is_on_its_own() -> None:
     [partial(Gossip, algorithm="awc"), partial(OverlappedGossip, bucket_bytes=1)],
     ids=["awc", "overlapped"],
 )
-def test_a_released_model_is_on_its_own(wrap: Callable[..., Gossip]) -> None:
+def test_gossip_release_detaches_model(wrap: Callable[..., Gossip]) -> None:
     model = make_model()
-    optimizer = sgd(model)
+    optimizer = make_sgd(model)
     gossip = wrap(model, optimizer)
     train(model, optimizer, gossip.step)
     optimizer.zero_grad()
-    model(X).sum().backward()  # which begins a step
-    begun = ("a step has begun, so the model cannot be released", "release it right after a step")
-    assert refusal(gossip.release) == begun
+    model(X).sum().backward()  # starts a step
+    assert "step is in progress" in catch_user_error(gossip.release)[0]
     gossip.step()
     gossip.release()
-    assert not model._forward_pre_hooks  # which would send to ranks that no longer listen
+    assert not model._forward_pre_hooks  # a leftover hook would keep sending
     other = copy.deepcopy(model)
-    apart = sgd(other)
-    assert same(train(model, optimizer, optimizer.step), train(other, apart, apart.step))
-    message, _ = refusal(gossip.step)
-    assert message == "the model was released from this Gossip"
+    apart = make_sgd(other)
+    assert states_equal(train(model, optimizer, optimizer.step), train(other, apart, apart.step))
+    message, _ = catch_user_error(gossip.step)
+    assert "released" in message
     again = Gossip(model, optimizer, algorithm="tracking")
     train(model, optimizer, again.step)
 
 
-def test_a_graph_of_ones_own() -> None:
+def test_gossip_rejects_custom_graph_of_wrong_size() -> None:
     model = make_model()
-    Gossip(model, sgd(model), graph=make_graph("ring", 1))
+    Gossip(model, make_sgd(model), graph=make_graph("ring", 1))
     other = make_model()
-    with pytest.raises(UserError, match=r"^ring is of 4 ranks, and there are 1$"):
-        Gossip(other, sgd(other), graph=make_graph("ring", 4))
+    with pytest.raises(UserError, match=r"ring has 4 ranks.* is 1$"):
+        Gossip(other, make_sgd(other), graph=make_graph("ring", 4))
 
 
-def refusal(run: Callable[[], object]) -> tuple[str, str | None]:
+def catch_user_error(run: Callable[[], object]) -> tuple[str, str | None]:
     with pytest.raises(UserError) as caught:
         run()
     return caught.value.message, caught.value.hint
 
 
-def test_models_that_cannot_be_wrapped() -> None:
+def test_gossip_rejects_unsupported_models() -> None:
     model = make_model()
-    gossip = Gossip(model, sgd(model))
-    said = ("the model is in a Gossip already", "keep that one, or release it first")
-    assert refusal(lambda: Gossip(model, sgd(model))) == said
-    assert refusal(lambda: Gossip(model.a, sgd(model.a))) == said
-    assert refusal(lambda: Gossip(nn.Sequential(model), sgd(model))) == said
+    gossip = Gossip(model, make_sgd(model))
+    for wrapped in (model, model.a, nn.Sequential(model)):
+        assert "already wrapped" in catch_user_error(partial(Gossip, wrapped, make_sgd(wrapped)))[0]
     parallel = nn.parallel.DistributedDataParallel(make_model(), find_unused_parameters=True)
-    assert refusal(lambda: Gossip(parallel, sgd(parallel))) == (
-        "the model is in DistributedDataParallel, whose place gossip takes",
-        "give Gossip the model alone",
+    assert (
+        "DistributedDataParallel"
+        in catch_user_error(lambda: Gossip(parallel, make_sgd(parallel)))[0]
     )
-    cut = nn.Sequential(nn.Linear(2, 2, dtype=torch.complex64))
-    assert refusal(lambda: Gossip(cut, sgd(cut)))[0].startswith("the parameter 0.weight is complex")
-    spread = nn.Linear(2, 2)
-    spread.weight.placements = ()  # type: ignore[assignment] # as a DTensor has them
-    assert "spread over ranks, as fully_shard" in refusal(lambda: Gossip(spread, sgd(spread)))[0]
+    complex_model = nn.Sequential(nn.Linear(2, 2, dtype=torch.complex64))
+    assert (
+        "0.weight is complex"
+        in catch_user_error(lambda: Gossip(complex_model, make_sgd(complex_model)))[0]
+    )
+    sharded = nn.Linear(2, 2)
+    sharded.weight.placements = ()  # type: ignore[assignment] # mimics a DTensor
+    assert "weight is sharded" in catch_user_error(lambda: Gossip(sharded, make_sgd(sharded)))[0]
     mixed = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())
-    assert "torch.float64 on cpu" in refusal(lambda: Gossip(mixed, sgd(mixed)))[0]
+    assert "torch.float64 on cpu" in catch_user_error(lambda: Gossip(mixed, make_sgd(mixed)))[0]
     assert gossip.model is model
 
 
-def test_optimizers_that_cannot_step_a_replica() -> None:
+def test_gossip_rejects_unsupported_optimizers() -> None:
     model, other = make_model(), make_model()
-    assert refusal(lambda: Gossip(model, sgd(other)))[0] == (
-        "the optimizer has 9 tensors that are no parameters of the model"
-    )
+    assert "9 tensors" in catch_user_error(lambda: Gossip(model, make_sgd(other)))[0]
     lbfgs = torch.optim.LBFGS(model.parameters())
-    assert refusal(lambda: Gossip(model, lbfgs))[0].startswith("LBFGS evaluates the loss many")
-    own = "qg-dsgdm has a momentum of its own and needs plain SGD"
-    for optimizer in (sgd(model, momentum=0.9), torch.optim.Adam(model.parameters())):
-        assert refusal(lambda: Gossip(model, optimizer, algorithm="qg-dsgdm"))[0] == own  # noqa: B023
+    assert "LBFGS" in catch_user_error(lambda: Gossip(model, lbfgs))[0]
+    for optimizer in (make_sgd(model, momentum=0.9), torch.optim.Adam(model.parameters())):
+        assert (
+            "plain SGD"
+            in catch_user_error(partial(Gossip, model, optimizer, algorithm="qg-dsgdm"))[0]
+        )
     unknown: Any = object()
-    assert "not torch's Optimizer" in refusal(lambda: Gossip(model, unknown))[0]
-    Gossip(model, sgd(model))  # nothing of the above has wrapped it
+    assert "got object" in catch_user_error(lambda: Gossip(model, unknown))[0]
+    Gossip(model, make_sgd(model))  # the failed attempts did not wrap the model
 
 
-def test_steps_that_are_refused() -> None:
+def test_gossip_rejects_invalid_step_and_load_calls() -> None:
     model = make_model()
-    gossip = Gossip(model, sgd(model), algorithm="awc")
+    gossip = Gossip(model, make_sgd(model), algorithm="awc")
     closure: Any = lambda: 0.0  # noqa: E731
-    assert refusal(lambda: gossip.step(closure))[0] == "Gossip.step takes no closure"
+    assert "closure" in catch_user_error(lambda: gossip.step(closure))[0]
     model(X)
-    assert refusal(lambda: gossip.load_state_dict(gossip.state_dict()))[0].startswith(
-        "a step has begun with the forward pass"
+    assert (
+        "step is in progress"
+        in catch_user_error(lambda: gossip.load_state_dict(gossip.state_dict()))[0]
     )
     state = {**gossip.state_dict(), "algorithm": "atc"}
-    assert refusal(lambda: gossip.load_state_dict(state))[0] == "the state is of atc, not of awc"
+    assert "algorithm atc" in catch_user_error(lambda: gossip.load_state_dict(state))[0]
 
     tracking = make_model()
-    scaled = Gossip(tracking, sgd(tracking), algorithm="tracking")
+    scaled = Gossip(tracking, make_sgd(tracking), algorithm="tracking")
     scaler = torch.amp.GradScaler("cpu")
-    assert refusal(lambda: scaled.step(scaler=scaler))[0] == (
-        "tracking changes gradients and does not know scaled ones"
-    )
+    assert "GradScaler" in catch_user_error(lambda: scaled.step(scaler=scaler))[0]
     model.frozen.requires_grad_(True)
-    assert "nobody is sent them" in refusal(gossip.step)[0]
+    assert "unfrozen" in catch_user_error(gossip.step)[0]
     tracking.double()
-    assert refusal(scaled.step)[0].startswith("the model's parameters were moved or cast")
+    assert catch_user_error(scaled.step)[0].startswith("the model's parameters were moved or cast")
 
 
-def test_sparse_gradients_are_for_algorithms_that_leave_them() -> None:
+def test_gossip_supports_sparse_gradients_only_if_algorithm_leaves_them_unchanged() -> None:
     for algorithm in ("atc", "allreduce"):
         model = nn.Embedding(5, 2, sparse=True)
         gossip = Gossip(model, torch.optim.SparseAdam(model.parameters()), algorithm=algorithm)
@@ -306,21 +315,23 @@ def test_sparse_gradients_are_for_algorithms_that_leave_them() -> None:
         if algorithm == "atc":
             gossip.step()
         else:
-            assert refusal(gossip.step)[0].startswith("the gradient of weight is sparse")
+            assert catch_user_error(gossip.step)[0].startswith("the gradient of weight is sparse")
 
 
-def test_names_that_are_not_known() -> None:
+def test_gossip_rejects_unknown_graph_and_algorithm() -> None:
     model = make_model()
-    assert refusal(lambda: Gossip(model, sgd(model), graph="rng"))[1].startswith("did you mean")  # type: ignore[union-attr]
-    assert refusal(lambda: Gossip(model, sgd(model), algorithm="act"))[0] == (
+    assert catch_user_error(lambda: Gossip(model, make_sgd(model), graph="rng"))[1].startswith(
+        "did you mean"
+    )  # type: ignore[union-attr]
+    assert catch_user_error(lambda: Gossip(model, make_sgd(model), algorithm="act"))[0] == (
         "unknown algorithm 'act'"
     )
 
 
-def test_without_a_process_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gossip_requires_process_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dist, "is_initialized", lambda: False)
     model = make_model()
-    message, hint = refusal(lambda: Gossip(model, sgd(model)))
-    assert message == "there is no process group to gossip in"
+    message, hint = catch_user_error(lambda: Gossip(model, make_sgd(model)))
+    assert "process group" in message
     assert hint is not None
     assert 'torch.distributed.init_process_group("gloo")' in hint

@@ -1,4 +1,4 @@
-"""Buckets that are stepped during the backward pass: one rank, which must train as plain."""
+"""`OverlappedGossip` on a single rank: bucketed steps during backward match plain training."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
-TWICE = r"^a gradient came a second time before gossip.step\(\)"
+SECOND_GRADIENT_ERROR = r"second gradient before gossip.step\(\)"
 
 
 @pytest.fixture(scope="module", autouse=True)
 def process_group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    meeting: Path = tmp_path_factory.mktemp("overlap") / "meeting"
-    dist.init_process_group("gloo", init_method=f"file://{meeting}", rank=0, world_size=1)
+    rendezvous: Path = tmp_path_factory.mktemp("overlap") / "rendezvous"
+    dist.init_process_group("gloo", init_method=f"file://{rendezvous}", rank=0, world_size=1)
     yield
     dist.destroy_process_group()
 
 
 class Model(nn.Module):
-    """A weight that is used twice, and a layer that the loss does not use."""
+    """A model with a layer that is applied twice and an unused layer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,13 +42,13 @@ class Model(nn.Module):
         return y
 
 
-def test_buckets_run_from_the_last_tensor_to_the_first() -> None:
+def test_assign_buckets_goes_from_last_tensor_to_first() -> None:
     assert assign_buckets([4, 2, 3, 1], 4) == [
         ParameterBucket(range(2, 4), slice(6, 10)),
         ParameterBucket(range(1, 2), slice(4, 6)),
         ParameterBucket(range(1), slice(0, 4)),
     ]
-    assert assign_buckets([4, 2, 9], 4) == [  # one that is too large is alone
+    assert assign_buckets([4, 2, 9], 4) == [  # an oversized tensor gets its own bucket
         ParameterBucket(range(2, 3), slice(6, 15)),
         ParameterBucket(range(1, 2), slice(4, 6)),
         ParameterBucket(range(1), slice(0, 4)),
@@ -58,7 +58,9 @@ def test_buckets_run_from_the_last_tensor_to_the_first() -> None:
 
 @pytest.mark.parametrize("bucket_bytes", [1, 64, 10**6])
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW])
-def test_one_rank_trains_as_plain(bucket_bytes: int, kind: Any) -> None:
+def test_overlapped_gossip_on_single_rank_matches_plain_training(
+    bucket_bytes: int, kind: Any
+) -> None:
     results = []
     for wrapped in (False, True):
         model = Model()
@@ -88,11 +90,11 @@ def test_one_rank_trains_as_plain(bucket_bytes: int, kind: Any) -> None:
             assert value is None or torch.equal(results[1][1]["state"][number][name], value)
 
 
-def test_what_is_refused() -> None:
+def test_overlapped_gossip_rejects_other_algorithms_scaler_and_second_backward() -> None:
     model = Model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for algorithm in ("tracking", "pga"):
-        with pytest.raises(UserError, match=f"for atc alone, not for {algorithm}$"):
+        with pytest.raises(UserError, match=f"'atc', got '{algorithm}'"):
             OverlappedGossip(model, optimizer, algorithm=algorithm)
     gossip = OverlappedGossip(model, optimizer)
     with pytest.raises(UserError, match="before gradients can be unscaled"):
@@ -101,13 +103,13 @@ def test_what_is_refused() -> None:
     gossip.step()
     optimizer.zero_grad()
     model(X).sum().backward()
-    with pytest.raises(UserError, match=TWICE) as caught:
+    with pytest.raises(UserError, match=SECOND_GRADIENT_ERROR) as caught:
         model(X).sum().backward()
     assert "`with gossip.accumulate():`" in str(caught.value.hint)
 
 
-class Checkpointed(Model):
-    """Keeps no activations of the layer that is used twice."""
+class CheckpointedModel(Model):
+    """Applies activation checkpointing to the reused layer."""
 
     def __init__(self, *, use_reentrant: bool) -> None:
         super().__init__()
@@ -121,34 +123,36 @@ class Checkpointed(Model):
         return y
 
 
-def test_a_layer_in_two_reentrant_checkpoints_is_refused_with_the_way_out() -> None:
+def test_overlapped_gossip_rejects_reused_layer_in_reentrant_checkpoints() -> None:
     def train(*, use_reentrant: bool) -> None:
-        model = Checkpointed(use_reentrant=use_reentrant)
+        model = CheckpointedModel(use_reentrant=use_reentrant)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         gossip = OverlappedGossip(model, optimizer, bucket_bytes=1)
         model(X).sum().backward()
         gossip.step()
 
     train(use_reentrant=False)
-    with pytest.raises(UserError, match=TWICE) as caught:
+    with pytest.raises(UserError, match=SECOND_GRADIENT_ERROR) as caught:
         train(use_reentrant=True)
-    assert str(caught.value.hint).endswith("need use_reentrant=False")
+    assert str(caught.value.hint).endswith("use_reentrant=False")
 
 
-def test_gradients_of_another_loss_are_noticed_before_the_step() -> None:
+def test_overlapped_gossip_detects_stale_gradients_before_stepping() -> None:
     model, generator = Model(), nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    model(X).sum().backward()  # of before
+    model(X).sum().backward()  # leaves stale gradients
     gossip = OverlappedGossip(model, optimizer, bucket_bytes=1)
     before = model.last.weight.detach().clone()
-    old = r"^gradients of an earlier step or of another loss are still there"
+    old = r"^stale gradients"
     with pytest.raises(UserError, match=old):
         model(X).sum().backward()
     with pytest.raises(UserError, match=old):
         gossip.step()
     for set_to_none in (True, False):
         optimizer.zero_grad(set_to_none=set_to_none)
-        model(generator(X)).sum().backward()  # the generator's loss, which leaves the model alone
+        model(
+            generator(X)
+        ).sum().backward()  # the generator's loss, which must not update the model
         assert torch.equal(model.last.weight, before)
         optimizer.zero_grad(set_to_none=set_to_none)
         model(X).sum().backward()
@@ -157,10 +161,10 @@ def test_gradients_of_another_loss_are_noticed_before_the_step() -> None:
         before = model.last.weight.detach().clone()
 
 
-def test_clipping_after_the_steps_is_noticed() -> None:
+def test_overlapped_gossip_detects_clipping_after_backward() -> None:
     model = Model()
     gossip = OverlappedGossip(model, torch.optim.SGD(model.parameters(), lr=0.1), bucket_bytes=1)
     model(X).sum().backward()
     nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-    with pytest.raises(UserError, match=r"^gradients were changed after backward\(\)"):
+    with pytest.raises(UserError, match=r"^gradients were modified after backward\(\)"):
         gossip.step()

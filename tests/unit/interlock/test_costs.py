@@ -1,4 +1,4 @@
-"""What stages keep and send: counted by hand for small layers."""
+"""Activation memory and traffic of pipeline stages, against manual counts for small layers."""
 
 import pytest
 import torch
@@ -9,18 +9,18 @@ from mlscale.interlock.plan.simulation import simulate
 from mlscale.interlock.routing import compute_gradient_routes
 from mlscale.interlock.stage import Stage
 
-FLOAT = 4
+FLOAT_BYTES = 4
 
 
-def test_kept_storages_are_counted_once_and_let_go() -> None:
+def test_activation_tracker_counts_each_storage_once_and_releases_it() -> None:
     layers = nn.Sequential(nn.Linear(6, 10), nn.ReLU(), nn.Linear(10, 3))
-    kept = Kept(layers)
-    with kept.watching():
+    tracker = Kept(layers)
+    with tracker.watching():
         outputs = layers(torch.randn(5, 6))
-        # The first layer's inputs, and those of the last one, which are also what ReLU keeps
-        assert kept.now == 5 * (6 + 10) * FLOAT
+        # The inputs of both linear layers. ReLU saves the same tensor as the second one.
+        assert tracker.now == 5 * (6 + 10) * FLOAT_BYTES
         outputs.sum().backward()
-    assert (kept.now, kept.most) == (0, 5 * (6 + 10) * FLOAT)
+    assert (tracker.now, tracker.most) == (0, 5 * (6 + 10) * FLOAT_BYTES)
 
 
 def make_stages(reach: int, width: int = 6) -> list[Stage]:
@@ -33,43 +33,45 @@ def make_stages(reach: int, width: int = 6) -> list[Stage]:
     ]
 
 
-PARTS = [(torch.randn(5, 6), torch.randn(5, 6)) for _ in range(4)]
-MESSAGE = 5 * 6 * FLOAT
+MICRO_BATCHES = [(torch.randn(5, 6), torch.randn(5, 6)) for _ in range(4)]
+MESSAGE_BYTES = 5 * 6 * FLOAT_BYTES
 
 
-def test_one_f_one_b_keeps_a_micro_batch_for_each_stage_ahead() -> None:
-    kept, sent = play(make_stages(4), one_f_one_b(4, 4), PARTS)
-    # Inputs and outputs of each micro-batch; the fourth stage has one at a time
-    assert kept == [2 * MESSAGE * num for num in (4, 3, 2, 1)]
-    assert sent == [2 * 4 * MESSAGE] * 3
+def test_1f1b_keeps_one_micro_batch_per_remaining_stage() -> None:
+    peak_bytes, sent = play(make_stages(4), one_f_one_b(4, 4), MICRO_BATCHES)
+    # Inputs and outputs of each in-flight micro-batch. The last stage has one at a time.
+    assert peak_bytes == [2 * MESSAGE_BYTES * count for count in (4, 3, 2, 1)]
+    assert sent == [2 * 4 * MESSAGE_BYTES] * 3
 
 
 @pytest.mark.parametrize(
     ("reach", "in_flight", "gradients"), [(1, 1, (0, 0, 0)), (2, 4, (1, 1, 1)), (3, 4, (1, 2, 1))]
 )
-def test_stages_keep_and_send_what_their_losses_ask_for(
+def test_stage_memory_and_traffic_depend_on_reach(
     reach: int, in_flight: int, gradients: tuple[int, ...]
 ) -> None:
     timeline = simulate(4, reach, num_parts=4, num_batches=7)
-    order = [(one.stage, one.task) for one in timeline.done if one.task.batch == 6]
-    kept, sent = play(make_stages(reach), order, PARTS)
-    assert max(kept) == 2 * MESSAGE * in_flight
-    assert sent == [4 * MESSAGE * (1 + num) for num in gradients]
+    order = [(event.stage, event.task) for event in timeline.done if event.task.batch == 6]
+    peak_bytes, sent = play(make_stages(reach), order, MICRO_BATCHES)
+    assert max(peak_bytes) == 2 * MESSAGE_BYTES * in_flight
+    assert sent == [4 * MESSAGE_BYTES * (1 + count) for count in gradients]
 
 
-@pytest.mark.slow  # torch imports much at the first checkpoint
-def test_a_checkpointed_layer_learns_the_same_and_keeps_its_inputs() -> None:
+@pytest.mark.slow  # the first activation checkpoint triggers slow imports
+def test_checkpointed_layer_has_same_gradients_and_saves_only_inputs() -> None:
     layer = nn.Sequential(nn.Linear(6, 50), nn.Tanh(), nn.Linear(50, 6))
-    x, gradients, kept = torch.randn(5, 6), [], []
-    for one in (layer, Recomputed(layer)):
+    x, gradients, saved_bytes = torch.randn(5, 6), [], []
+    for module in (layer, Recomputed(layer)):
         layer.zero_grad()
-        counted = Kept(layer)
-        with counted.watching():
-            outputs = one(x)
-            kept.append(counted.now)
+        tracker = Kept(layer)
+        with tracker.watching():
+            outputs = module(x)
+            saved_bytes.append(tracker.now)
             outputs.square().sum().backward()
         gradients.append([parameter.grad.clone() for parameter in layer.parameters()])
-    assert kept[0] == 5 * (6 + 50) * FLOAT
-    assert kept[1] == 5 * 6 * FLOAT + FLOAT  # and the number that makes torch take gradients
-    for ours, theirs in zip(*gradients, strict=True):
-        torch.testing.assert_close(ours, theirs)
+    assert saved_bytes[0] == 5 * (6 + 50) * FLOAT_BYTES
+    assert (
+        saved_bytes[1] == 5 * 6 * FLOAT_BYTES + FLOAT_BYTES
+    )  # plus a dummy scalar that requires grad
+    for plain, checkpointed in zip(*gradients, strict=True):
+        torch.testing.assert_close(plain, checkpointed)

@@ -1,4 +1,4 @@
-"""Networks cut into stages."""
+"""Partitioning networks into pipeline stages."""
 
 import itertools
 
@@ -21,28 +21,30 @@ from mlscale.interlock.partition import (
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.integers(1, 9), min_size=2, max_size=8), st.data())
-def test_balanced_cuts_are_the_best_there_are(times: list[int], data: st.DataObject) -> None:
+def test_balance_split_points_minimizes_slowest_stage(
+    times: list[int], data: st.DataObject
+) -> None:
     stages = data.draw(st.integers(2, len(times)))
 
-    def slowest(places: tuple[int, ...]) -> int:
-        ends = [0, *places, len(times)]
+    def slowest(split_points: tuple[int, ...]) -> int:
+        ends = [0, *split_points, len(times)]
         return max(sum(times[a:b]) for a, b in itertools.pairwise(ends))
 
-    found = balance_split_points(times, stages)
-    assert len(found) == stages - 1
-    assert all(a < b for a, b in itertools.pairwise([0, *found, len(times)]))
-    every = itertools.combinations(range(1, len(times)), stages - 1)
-    assert slowest(found) == min(map(slowest, every))
+    actual = balance_split_points(times, stages)
+    assert len(actual) == stages - 1
+    assert all(a < b for a, b in itertools.pairwise([0, *actual, len(times)]))
+    candidates = itertools.combinations(range(1, len(times)), stages - 1)
+    assert slowest(actual) == min(map(slowest, candidates))
 
 
-def test_a_small_gpt_is_the_same_in_stages() -> None:
+def test_staged_gpt_matches_original_model() -> None:
     model, x_BT = ByteGPT(16, num_layers=3, width=16), torch.randint(256, (2, 16))
     layers = get_sequential_layers(model)
     stages = split_into_stages(layers, choose_split_points(layers, 3, x_BT))
     torch.testing.assert_close(nn.Sequential(*stages)(x_BT), model(x_BT))
 
 
-def test_heads_fit_images_texts_and_vectors() -> None:
+def test_auxiliary_head_supports_images_sequences_and_vectors() -> None:
     for shape, outputs in (((2, 8, 4, 4), (2, 5)), ((2, 7, 8), (2, 7, 5)), ((2, 8), (2, 5))):
         for layers in (0, 2):
             assert (
@@ -51,14 +53,14 @@ def test_heads_fit_images_texts_and_vectors() -> None:
             )
 
 
-def test_what_cannot_be_cut() -> None:
+def test_partition_rejects_invalid_split_points_models_and_tied_weights() -> None:
     layers = [nn.Linear(4, 4) for _ in range(3)]
     x = torch.zeros(2, 4)
     with pytest.raises(UserError, match="3 layers, too few for 4 stages"):
         choose_split_points(layers, 4, x)
-    with pytest.raises(UserError, match="--cut 2,2 does not cut 3 layers"):
+    with pytest.raises(UserError, match="--split-points 2,2 is invalid"):
         choose_split_points(layers, 3, x, (2, 2))
-    with pytest.raises(UserError, match="ByteLSTM cannot be cut"):
+    with pytest.raises(UserError, match="cannot split ByteLSTM"):
         get_sequential_layers(ByteLSTM())
     layers[2].weight = layers[0].weight
     with pytest.raises(UserError, match=r"layers 1 and 3 share .*: 0.weight and 2.weight"):
@@ -67,5 +69,5 @@ def test_what_cannot_be_cut() -> None:
     tied.head.weight = tied.embed.weight
     with pytest.raises(UserError, match=r"layers 1 and 3 .*: embed.weight and head.weight"):
         get_sequential_layers(tied)
-    tied.head.weight = nn.Parameter(tied.embed.weight.detach().clone())  # the hint
+    tied.head.weight = nn.Parameter(tied.embed.weight.detach().clone())  # as the hint suggests
     assert len(get_sequential_layers(tied)) == 3

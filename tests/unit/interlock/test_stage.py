@@ -1,4 +1,4 @@
-"""Gradients of interlocked stages: four numbers by hand, and plain backpropagation."""
+"""Gradients of interlocking stages, against a manual example and plain backpropagation."""
 
 import copy
 
@@ -11,8 +11,8 @@ from mlscale.interlock.routing import compute_gradient_routes
 from mlscale.interlock.stage import Stage, take_gradients
 
 
-class Times(nn.Module):
-    """Multiplies by its weight."""
+class ScaleLayer(nn.Module):
+    """Multiplies its input by a scalar weight."""
 
     def __init__(self, weight: float) -> None:
         super().__init__()
@@ -22,7 +22,7 @@ class Times(nn.Module):
         return self.weight * x
 
 
-def half_square(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+def half_mse_loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     return 0.5 * (outputs - targets).square().mean()
 
 
@@ -35,11 +35,11 @@ def half_square(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         (4, (6.0, -12.0, 24.0, 4.0)),
     ],
 )
-def test_four_numbers_by_hand(reach: int, expected: tuple[float, ...]) -> None:
+def test_n_wise_gradients_match_manual_computation(reach: int, expected: tuple[float, ...]) -> None:
     """h_k = w_k h_k-1 from h_0 = 1; the loss of a head is (a_k h_k - 1)^2 / 2."""
-    heads = [Times(1.5), Times(0.7), Times(-2.0), None]
+    heads = [ScaleLayer(1.5), ScaleLayer(0.7), ScaleLayer(-2.0), None]
     stages = [
-        Stage(k, route, Times(weight), head if route.has_head else None, half_square, 1)
+        Stage(k, route, ScaleLayer(weight), head if route.has_head else None, half_mse_loss, 1)
         for k, (route, weight, head) in enumerate(
             zip(compute_gradient_routes(4, reach), (2.0, -1.0, 0.5, 3.0), heads, strict=True)
         )
@@ -52,57 +52,66 @@ def test_four_numbers_by_hand(reach: int, expected: tuple[float, ...]) -> None:
             assert float(stage.head.weight.grad) == pytest.approx(gradient)
 
 
-def test_routes_of_five_stages() -> None:
+def test_gradient_routes_by_reach() -> None:
     pairwise = compute_gradient_routes(5, 2)
-    assert [one.training_loss for one in pairwise] == [1, 2, 3, 4, 4]
-    assert [one.relayed_losses for one in pairwise] == [(), (1,), (2,), (3,), (4,)]
-    assert [one.has_head for one in pairwise] == [False, True, True, True, False]
-    assert [one.relayed_losses for one in compute_gradient_routes(4, 3)] == [(), (2,), (2, 3), (3,)]
-    assert all(not one.has_head and one.training_loss == 4 for one in compute_gradient_routes(5, 5))
-    assert all(not one.relayed_losses for one in compute_gradient_routes(5, 1))
+    assert [route.training_loss for route in pairwise] == [1, 2, 3, 4, 4]
+    assert [route.relayed_losses for route in pairwise] == [(), (1,), (2,), (3,), (4,)]
+    assert [route.has_head for route in pairwise] == [False, True, True, True, False]
+    assert [route.relayed_losses for route in compute_gradient_routes(4, 3)] == [
+        (),
+        (2,),
+        (2, 3),
+        (3,),
+    ]
+    assert all(
+        not route.has_head and route.training_loss == 4 for route in compute_gradient_routes(5, 5)
+    )
+    assert all(not route.relayed_losses for route in compute_gradient_routes(5, 1))
 
 
 @pytest.mark.parametrize(("stages", "reach"), [(1, 1), (4, 5), (4, 0)])
-def test_routes_that_do_not_exist(stages: int, reach: int) -> None:
+def test_gradient_routes_reject_invalid_stage_count_or_reach(stages: int, reach: int) -> None:
     with pytest.raises(UserError):
         compute_gradient_routes(stages, reach)
 
 
-def network() -> list[nn.Module]:
+def make_bodies() -> list[nn.Module]:
     torch.manual_seed(0)
     return [nn.Sequential(nn.Linear(6, 6), nn.Tanh()) for _ in range(4)]
 
 
-def make_stages(parts: int, reach: int, bodies: list[nn.Module]) -> list[Stage]:
+def make_stages(num_micro_batches: int, reach: int, bodies: list[nn.Module]) -> list[Stage]:
     torch.manual_seed(1)
-    found = []
+    stages = []
     for k, (route, body) in enumerate(zip(compute_gradient_routes(4, reach), bodies, strict=True)):
         head = nn.Linear(6, 6) if route.has_head else None
-        found.append(Stage(k, route, body, head, half_square, parts))
-    return found
+        stages.append(Stage(k, route, body, head, half_mse_loss, num_micro_batches))
+    return stages
 
 
 @pytest.mark.parametrize("parts", [1, 3])
 def test_end_to_end_equals_plain_backpropagation(parts: int) -> None:
     x, y = torch.randn(12, 6), torch.randn(12, 6)
-    bodies = network()
+    bodies = make_bodies()
     plain = nn.Sequential(*copy.deepcopy(bodies))
-    whole = half_square(plain(x), y)
-    whole.backward()
+    full_loss = half_mse_loss(plain(x), y)
+    full_loss.backward()
     stages = make_stages(parts, 4, bodies)
     take_gradients(stages, list(zip(x.chunk(parts), y.chunk(parts), strict=True)))
     loss = stages[-1].step()
-    assert loss == pytest.approx(whole.item(), rel=1e-5)
-    for ours, theirs in zip(nn.Sequential(*bodies).parameters(), plain.parameters(), strict=True):
-        torch.testing.assert_close(ours.grad, theirs.grad)
+    assert loss == pytest.approx(full_loss.item(), rel=1e-5)
+    for staged, reference in zip(
+        nn.Sequential(*bodies).parameters(), plain.parameters(), strict=True
+    ):
+        torch.testing.assert_close(staged.grad, reference.grad)
 
 
-def test_a_loss_out_of_reach_changes_nothing() -> None:
-    """In pairwise training the first stage follows the second's loss, whatever comes after it."""
+def test_stage_gradient_ignores_layers_beyond_reach() -> None:
+    """In pairwise training, the first stage's gradient depends only on the second stage's loss."""
     x, y = torch.randn(8, 6), torch.randn(8, 6)
     gradients = []
     for scale in (1.0, 100.0):
-        bodies = network()
+        bodies = make_bodies()
         stages = make_stages(1, 2, bodies)
         with torch.no_grad():
             bodies[2][0].weight.mul_(scale)

@@ -1,4 +1,4 @@
-"""GPipe and 1F1B are rejected on versions of torch whose schedules are wrong."""
+"""GPipe and 1F1B are rejected on torch versions with broken pipeline schedules."""
 
 import importlib.metadata
 import tomllib
@@ -25,7 +25,7 @@ def test_train_config_rejects_pipelines_on_old_torch(strategy, old, monkeypatch)
         TrainConfig(strategy=strategy, micro_batches=4)
 
 
-def test_declared_lower_bounds_are_the_tested_versions():
+def test_declared_dependency_lower_bounds_match_tested_versions():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     declared = {req.name: req.specifier for req in map(Requirement, project["dependencies"])}
     lines = (ROOT / "constraints-min.txt").read_text().splitlines()

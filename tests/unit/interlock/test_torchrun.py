@@ -1,4 +1,4 @@
-"""Stages in processes of torchrun: settings that it decides, and where all begin."""
+"""Pipeline training under torchrun: option checks, device choice and shared split points."""
 
 import dataclasses
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ from mlscale.interlock.training.torchrun import broadcast_pipeline, check_torchr
 WORLD = World(rank=3, size=4, local_rank=1, local_size=2)
 
 
-def test_settings_that_torchrun_decides() -> None:
+def test_interlock_rejects_options_that_conflict_with_torchrun() -> None:
     check_torchrun_config(TrainConfig(stages=4), WORLD)
     with pytest.raises(UserError, match=r"--stages 5 .* 4"):
         check_torchrun_config(TrainConfig(stages=5), WORLD)
@@ -25,7 +25,7 @@ def test_settings_that_torchrun_decides() -> None:
 
 
 @pytest.mark.parametrize(("num_gpus", "expected"), [(0, "cpu"), (1, "cpu"), (2, "cuda:1")])
-def test_each_stage_has_a_gpu_or_none_has(
+def test_stage_uses_gpu_only_if_every_local_rank_has_one(
     num_gpus: int, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: num_gpus > 0)
@@ -34,7 +34,7 @@ def test_each_stage_has_a_gpu_or_none_has(
     assert choose_rank_device("auto", WORLD) == expected
 
 
-def test_all_cut_and_begin_where_rank_0_does() -> None:
+def test_all_stages_use_split_points_and_start_epoch_of_rank_0() -> None:
     config = dataclasses.replace(make_tiny_config(), balance="time")
     first, sent = make_pipeline(config, (1, 2, 4)), []
     session = SimpleNamespace(

@@ -183,6 +183,7 @@ def train_rank(
     init_local_process_group(
         payload, device.type, config.silence_limit_s, time_out_early=should_stop
     )
+    mixer: ProcessMixer
     if should_stop:
         mixer = make_mixer(device, rank, num_ranks, setup.get_mixing, seed=config.seed)
     else:

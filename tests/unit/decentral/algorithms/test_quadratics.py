@@ -1,4 +1,4 @@
-"""Every algorithm on f_i(x) = (x - i)^2 / 2 with 8 replicas: fixed points, divergence, means."""
+"""All algorithms on f_i(x) = (x - i)^2 / 2: fixed points, divergence and mean preservation."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
     from mlscale.decentral.algorithms.base import Algorithm
 
-MEAN = 3.5
+OPTIMUM = 3.5
 
 
-def circulant(num_ranks: int, offsets: list[int]) -> MixingMatrix:
-    """Return equal weights for the own value and those some ranks off."""
+def make_circulant(num_ranks: int, offsets: list[int]) -> MixingMatrix:
+    """Build a mixing matrix with uniform weights on each rank and the given offsets."""
     weight = 1 / (len(offsets) + 1)
     return MixingMatrix.from_rows(
         [(rank, weight), *(((rank + offset) % num_ranks, weight) for offset in offsets)]
@@ -30,30 +30,30 @@ def circulant(num_ranks: int, offsets: list[int]) -> MixingMatrix:
     )
 
 
-def torus(rows: int, columns: int) -> MixingMatrix:
-    def neighbours(rank: int) -> set[int]:
+def make_torus(rows: int, columns: int) -> MixingMatrix:
+    def neighbors(rank: int) -> set[int]:
         row, column = divmod(rank, columns)
         near = {((row + d) % rows) * columns + column for d in (-1, 1)}
         return near | {row * columns + (column + d) % columns for d in (-1, 1)}
 
     return MixingMatrix.from_rows(
-        [(other, 1 / (len(neighbours(rank)) + 1)) for other in {rank, *neighbours(rank)}]
+        [(other, 1 / (len(neighbors(rank)) + 1)) for other in {rank, *neighbors(rank)}]
         for rank in range(rows * columns)
     )
 
 
-def lazy(mixing: MixingMatrix) -> MixingMatrix:
+def make_lazy(mixing: MixingMatrix) -> MixingMatrix:
     return mixing_from_dense((np.eye(mixing.num_ranks) + mixing.dense()) / 2)
 
 
-RING = circulant(8, [-1, 1])
-EXP = circulant(8, [-1, -2, -4])
-EXP_SYM = circulant(8, [-1, 1, -2, 2, 4])
-COMPLETE = circulant(8, list(range(1, 8)))
-TORUS = torus(2, 4)
+RING = make_circulant(8, [-1, 1])
+EXP = make_circulant(8, [-1, -2, -4])
+EXP_SYM = make_circulant(8, [-1, 1, -2, 2, 4])
+COMPLETE = make_circulant(8, list(range(1, 8)))
+TORUS = make_torus(2, 4)
 
 
-def descend(
+def minimize_quadratics(
     name: str,
     mixing: MixingMatrix,
     steps: int,
@@ -61,7 +61,7 @@ def descend(
     optimizer: Callable[[list[torch.Tensor]], torch.optim.Optimizer] | None = None,
     **settings: Any,
 ) -> tuple[torch.Tensor, Algorithm]:
-    """Return x (N, 1) after some steps from 0."""
+    """Return the parameters (N, 1) and the algorithm after some steps from 0."""
     num_ranks = mixing.num_ranks
     x = torch.zeros(num_ranks, 1, dtype=torch.float64)
     target = torch.arange(num_ranks, dtype=torch.float64).unsqueeze(1)
@@ -80,7 +80,7 @@ def descend(
     return x, algorithm
 
 
-def xi2(x: torch.Tensor) -> float:
+def consensus_distance(x: torch.Tensor) -> float:
     return float((x - x.mean()).square().mean())
 
 
@@ -93,68 +93,74 @@ def xi2(x: torch.Tensor) -> float:
         (RING, 0.2933326214, 0.4136809985),
     ],
 )
-def test_fixed_points_of_both_orders(mixing: MixingMatrix, atc: float, awc: float) -> None:
+def test_atc_and_awc_reach_known_fixed_points(mixing: MixingMatrix, atc: float, awc: float) -> None:
     for name, expected in (("atc", atc), ("awc", awc)):
-        x, _ = descend(name, mixing, 300)
-        assert xi2(x) == pytest.approx(expected, rel=1e-9, abs=1e-12)
-        assert float(x.mean()) == pytest.approx(MEAN)
+        x, _ = minimize_quadratics(name, mixing, 300)
+        assert consensus_distance(x) == pytest.approx(expected, rel=1e-9, abs=1e-12)
+        assert float(x.mean()) == pytest.approx(OPTIMUM)
 
 
 @pytest.mark.parametrize(("mixing", "expected"), [(RING, 0.2933326214), (EXP, 0.01266923496)])
-def test_local_momentum_ends_where_ten_times_the_rate_does(
+def test_atc_with_momentum_reaches_fixed_point_of_tenfold_lr(
     mixing: MixingMatrix, expected: float
 ) -> None:
-    x, _ = descend("atc", mixing, 800, 0.01, lambda x: torch.optim.SGD(x, lr=0.01, momentum=0.9))
-    assert xi2(x) == pytest.approx(expected, rel=1e-8)
+    x, _ = minimize_quadratics(
+        "atc", mixing, 800, 0.01, lambda x: torch.optim.SGD(x, lr=0.01, momentum=0.9)
+    )
+    assert consensus_distance(x) == pytest.approx(expected, rel=1e-8)
 
 
 @pytest.mark.parametrize(
     ("mixing", "expected"),
     [(RING, 0.005376328110), (TORUS, 4.901480e-04), (EXP_SYM, 4.059884e-05)],
 )
-def test_decentlam_has_less_bias(mixing: MixingMatrix, expected: float) -> None:
-    x, _ = descend("decentlam", mixing, 2_000, 0.01)
-    assert xi2(x) == pytest.approx(expected, rel=1e-6)
-    assert float(x.mean()) == pytest.approx(MEAN)
+def test_decentlam_reaches_fixed_point_with_less_bias(
+    mixing: MixingMatrix, expected: float
+) -> None:
+    x, _ = minimize_quadratics("decentlam", mixing, 2_000, 0.01)
+    assert consensus_distance(x) == pytest.approx(expected, rel=1e-6)
+    assert float(x.mean()) == pytest.approx(OPTIMUM)
 
 
-@pytest.mark.parametrize("mixing", [EXP, lazy(EXP)])
+@pytest.mark.parametrize("mixing", [EXP, make_lazy(EXP)])
 def test_decentlam_diverges_on_directed_graphs(mixing: MixingMatrix) -> None:
-    x, _ = descend("decentlam", mixing, 3_000, 0.01)
+    x, _ = minimize_quadratics("decentlam", mixing, 3_000, 0.01)
     assert not float(x.abs().max()) < 1e6
 
 
 @pytest.mark.parametrize(("mixing", "expected"), [(RING, 0.2933326), (EXP, 0.0126692)])
-def test_quasi_global_momentum_ends_where_sgd_does(mixing: MixingMatrix, expected: float) -> None:
-    x, _ = descend("qg-dsgdm", mixing, 600)
-    assert xi2(x) == pytest.approx(expected, rel=1e-5)
-    assert float(x.mean()) == pytest.approx(MEAN)
+def test_quasi_global_momentum_reaches_fixed_point_of_sgd(
+    mixing: MixingMatrix, expected: float
+) -> None:
+    x, _ = minimize_quadratics("qg-dsgdm", mixing, 600)
+    assert consensus_distance(x) == pytest.approx(expected, rel=1e-5)
+    assert float(x.mean()) == pytest.approx(OPTIMUM)
 
 
 @pytest.mark.parametrize("mixing", [RING, EXP])
-def test_gradient_tracking_ends_at_the_optimum(mixing: MixingMatrix) -> None:
-    x, _ = descend("tracking", mixing, 600)
-    assert float((x - MEAN).abs().max()) < 1e-9
+def test_gradient_tracking_converges_to_optimum(mixing: MixingMatrix) -> None:
+    x, _ = minimize_quadratics("tracking", mixing, 600)
+    assert float((x - OPTIMUM).abs().max()) < 1e-9
 
 
-def test_d2_ends_at_the_optimum_on_a_ring_and_diverges_on_a_directed_graph() -> None:
-    x, _ = descend("d2", RING, 1_200)
-    assert float((x - MEAN).abs().max()) < 1e-9
-    x, _ = descend("d2", EXP, 2_000, 0.01)
+def test_d2_converges_on_ring_and_diverges_on_directed_graph() -> None:
+    x, _ = minimize_quadratics("d2", RING, 1_200)
+    assert float((x - OPTIMUM).abs().max()) < 1e-9
+    x, _ = minimize_quadratics("d2", EXP, 2_000, 0.01)
     assert not float(x.abs().max()) < 1e6
 
 
-def test_d2_needs_the_lazy_form_on_a_torus_of_64() -> None:
-    plain, lazily = torus(8, 8), lazy(torus(8, 8))
-    x, _ = descend("d2", plain, 163)
+def test_d2_converges_on_64_rank_torus_only_in_lazy_form() -> None:
+    plain, lazily = make_torus(8, 8), make_lazy(make_torus(8, 8))
+    x, _ = minimize_quadratics("d2", plain, 163)
     assert float(x.abs().max()) > 1e12
-    x, _ = descend("d2", plain, 150)
+    x, _ = minimize_quadratics("d2", plain, 150)
     assert float(x.abs().max()) < 1e12
-    x, _ = descend("d2", lazily, 1_500)
+    x, _ = minimize_quadratics("d2", lazily, 1_500)
     assert float((x - 31.5).abs().max()) < 1e-6
 
 
-def test_push_sum_averages_over_a_directed_graph() -> None:
+def test_push_sum_averages_over_directed_graph() -> None:
     edges = {0: [1, 2], 1: [2], 2: [3], 3: [0]}
     rows: list[list[tuple[int, float]]] = [[(rank, 1.0)] for rank in range(4)]
     for source, targets in edges.items():
@@ -172,54 +178,56 @@ def test_push_sum_averages_over_a_directed_graph() -> None:
     assert without_weight == pytest.approx([1.38461538, 0.92307692, 1.84615385, 1.84615385])
 
 
-def test_push_sum_on_a_doubly_stochastic_graph_is_adapt_then_combine() -> None:
-    x, _ = descend("sgp", EXP, 200)
-    y, _ = descend("atc", EXP, 200)
+def test_push_sum_equals_atc_on_doubly_stochastic_graph() -> None:
+    x, _ = minimize_quadratics("sgp", EXP, 200)
+    y, _ = minimize_quadratics("atc", EXP, 200)
     assert torch.allclose(x, y, rtol=1e-12)
 
 
-def test_a_complete_graph_is_large_batch_training() -> None:
+def test_atc_on_complete_graph_equals_large_batch_training() -> None:
     def optimizer(x: list[torch.Tensor]) -> torch.optim.Optimizer:
         return torch.optim.SGD(x, lr=0.05, momentum=0.9, nesterov=True, weight_decay=0.01)
 
-    mixed, _ = descend("atc", COMPLETE, 40, 0.05, optimizer)
-    central, _ = descend("allreduce", COMPLETE, 40, 0.05, optimizer)
+    mixed, _ = minimize_quadratics("atc", COMPLETE, 40, 0.05, optimizer)
+    central, _ = minimize_quadratics("allreduce", COMPLETE, 40, 0.05, optimizer)
     assert torch.allclose(mixed, central, rtol=1e-14, atol=1e-14)
-    one = torch.zeros(1, 1, dtype=torch.float64)
-    sgd = optimizer([one])
+    reference = torch.zeros(1, 1, dtype=torch.float64)
+    sgd = optimizer([reference])
     for _ in range(40):
-        one.grad = one - MEAN
+        reference.grad = reference - OPTIMUM
         sgd.step()
-    assert torch.allclose(central, one.expand(8, 1), rtol=1e-14, atol=1e-14)
+    assert torch.allclose(central, reference.expand(8, 1), rtol=1e-14, atol=1e-14)
 
 
-def test_choco_with_a_fine_code_ends_near_adapt_then_combine() -> None:
-    x, _ = descend("choco", EXP, 400)
-    assert float(x.mean()) == pytest.approx(MEAN, abs=0.05)
-    assert xi2(x) < 0.1
+def test_choco_with_8_bit_quantization_converges_near_atc() -> None:
+    x, _ = minimize_quadratics("choco", EXP, 400)
+    assert float(x.mean()) == pytest.approx(OPTIMUM, abs=0.05)
+    assert consensus_distance(x) < 0.1
 
 
 @pytest.mark.parametrize("name", ["local", "pga", "diloco"])
-def test_periodic_averages_leave_all_replicas_equal(name: str) -> None:
-    x, algorithm = descend(name, RING, 32)
+def test_periodic_global_average_makes_replicas_equal(name: str) -> None:
+    x, algorithm = minimize_quadratics(name, RING, 32)
     assert algorithm.step == 32
-    assert xi2(x) == pytest.approx(0, abs=1e-24)
-    x, _ = descend(name, RING, 33)
-    assert xi2(x) > 1e-3
-    x, _ = descend(name, RING, 33, inner_steps=11)
-    assert xi2(x) == pytest.approx(0, abs=1e-24)
+    assert consensus_distance(x) == pytest.approx(0, abs=1e-24)
+    x, _ = minimize_quadratics(name, RING, 33)
+    assert consensus_distance(x) > 1e-3
+    x, _ = minimize_quadratics(name, RING, 33, inner_steps=11)
+    assert consensus_distance(x) == pytest.approx(0, abs=1e-24)
 
 
 @pytest.mark.parametrize(("steps", "lr", "beta"), [(32, 0.7, 0.9), (5, 0.5, 0.2)])
-def test_the_outer_step_of_diloco_by_hand(steps: int, lr: float, beta: float) -> None:
-    own = {"inner_steps": steps, "outer_lr": lr, "outer_momentum": beta}
-    x, _ = descend("diloco", RING, steps, **({} if steps == 32 else own))  # those are the defaults
-    change = -MEAN * (1 - 0.9**steps)  # of the mean replica, which went there from 0
+def test_diloco_outer_step_matches_closed_form(steps: int, lr: float, beta: float) -> None:
+    options = {"inner_steps": steps, "outer_lr": lr, "outer_momentum": beta}
+    x, _ = minimize_quadratics(
+        "diloco", RING, steps, **({} if steps == 32 else options)
+    )  # those are the defaults
+    change = -OPTIMUM * (1 - 0.9**steps)  # the pseudo-gradient of the mean replica
     assert float(x[0]) == pytest.approx(-lr * (change + beta * change))
 
 
 @pytest.mark.parametrize("name", list(ALGORITHMS))
-def test_saved_state_goes_on_as_if_unbroken(name: str) -> None:
+def test_algorithm_state_dict_resumes_exactly(name: str) -> None:
     def steps(x: torch.Tensor, algorithm: Algorithm, count: int) -> None:
         target = torch.arange(8, dtype=torch.float64).unsqueeze(1)
         for _ in range(count):
@@ -235,13 +243,13 @@ def test_saved_state_goes_on_as_if_unbroken(name: str) -> None:
         mixing = ALGORITHMS[name].prepare_mixing(RING)
         return x, make_algorithm(name, x, SimulatedMixer(lambda step: mixing), codec="quantise")
 
-    unbroken, algorithm = fresh()
-    steps(unbroken, algorithm, 40)
+    uninterrupted, algorithm = fresh()
+    steps(uninterrupted, algorithm, 40)
     first, algorithm = fresh()
     steps(first, algorithm, 23)
-    kept, step = {k: v.clone() for k, v in algorithm.state_dict().items()}, algorithm.step
+    state, step = {k: v.clone() for k, v in algorithm.state_dict().items()}, algorithm.step
     second, other = fresh()
     second.copy_(first)
-    other.load(kept, step)
+    other.load_state_dict(state, step)
     steps(second, other, 17)
-    assert torch.equal(unbroken, second)
+    assert torch.equal(uninterrupted, second)

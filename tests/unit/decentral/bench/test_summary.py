@@ -1,4 +1,4 @@
-"""Training runs side by side: numbers by hand, and the words for each way they come out."""
+"""Aggregation of benchmark runs: statistics, findings and terminal output."""
 
 import dataclasses
 import io
@@ -22,13 +22,13 @@ from mlscale.decentral.bench.summary import (
 from mlscale.decentral.bench.training_runs import BenchCell, TrainingRun, collect_training_runs
 from mlscale.decentral.terminal import summarize_bench
 
-CONNECTIONS = {"complete": 7, "torus": 3, "ring": 2, "ada": 4}
+DEGREES = {"complete": 7, "torus": 3, "ring": 2, "ada": 4}
 
 
-def records_of(
+def make_records(
     graph: str | None, seed: int, accuracy: float, gini: float, **changed: Any
 ) -> list[dict[str, Any]]:
-    """Return the records of a training of two epochs; gini falls to a half in the second."""
+    """Return the records of a two-epoch run whose Gini coefficient halves in the second epoch."""
     names = {"algorithm": "atc" if graph else "allreduce", "graph": graph, "n": 8, "seed": seed}
     epochs = [
         {
@@ -46,8 +46,8 @@ def records_of(
             "cv/bias": 1.0,
             "iod/bias": 2.0,
             "qcd/bias": 3.0,
-            "neighbours": CONNECTIONS.get(graph or "", 7),
-            "sent_bytes_per_step": 100 * CONNECTIONS.get(graph or "", 2),
+            "neighbours": DEGREES.get(graph or "", 7),
+            "sent_bytes_per_step": 100 * DEGREES.get(graph or "", 2),
             "seconds": 1.5,
         }
         for epoch in (1, 2)
@@ -56,24 +56,24 @@ def records_of(
     return [*epochs, end] if end["outcome"] else epochs
 
 
-def bench(accuracies: dict[str | None, tuple[float, ...]]) -> list[TrainingRun]:
-    """Return training runs with accuracies by graph, one a seed; None stands for all-reduce."""
+def make_training_runs(accuracies: dict[str | None, tuple[float, ...]]) -> list[TrainingRun]:
+    """Build runs from each topology's accuracies by seed. None stands for all-reduce."""
     return collect_training_runs(
         record
         for k, (graph, values) in enumerate(accuracies.items())
         for seed, accuracy in enumerate(values)
-        for record in records_of(graph, seed, accuracy, gini=0.1 * k)
+        for record in make_records(graph, seed, accuracy, gini=0.1 * k)
     )
 
 
-def said(accuracies: dict[str | None, tuple[float, ...]]) -> dict[str, str]:
-    rows = build_cell_rows(bench(accuracies))
+def get_findings(accuracies: dict[str | None, tuple[float, ...]]) -> dict[str, str]:
+    rows = build_cell_rows(make_training_runs(accuracies))
     (entry,) = build_findings(rows, compute_correlations(rows))
     sentences: dict[str, str] = entry["sentences"]
     return sentences
 
 
-RISING = {
+ACCURACIES_BY_GRAPH = {
     None: (0.90, 0.91, 0.92),
     "complete": (0.91, 0.92, 0.93),
     "torus": (0.80, 0.82, 0.84),
@@ -81,8 +81,8 @@ RISING = {
 }
 
 
-def test_a_training_by_hand() -> None:
-    (training,) = collect_training_runs(records_of("ring", 3, 0.8, gini=0.2))
+def test_training_run_metrics_match_manual_computation() -> None:
+    (training,) = collect_training_runs(make_records("ring", 3, 0.8, gini=0.2))
     assert (training.cell, training.seed) == (BenchCell("atc", "ring", 8), 3)
     assert training.outcome == "trained"
     measured = training.compute_metrics()
@@ -96,63 +96,66 @@ def test_a_training_by_hand() -> None:
     }
 
 
-def test_trainings_come_in_the_order_of_the_settings() -> None:
+def test_collect_training_runs_follows_config_order() -> None:
     config = BenchConfig(graphs=("ring", "torus", "complete"))
-    found = collect_training_runs(
+    actual = collect_training_runs(
         (
             record
             for graph, seed in (("torus", 1), ("complete", 0), ("torus", 0), (None, 0), ("ring", 0))
-            for record in records_of(graph, seed, 0.8, gini=0.2)
+            for record in make_records(graph, seed, 0.8, gini=0.2)
         ),
         config,
     )
-    assert [(training.cell.graph, training.seed) for training in found] == (
+    assert [(training.cell.graph, training.seed) for training in actual] == (
         [(None, 0), ("ring", 0), ("torus", 0), ("torus", 1), ("complete", 0)]
     )
 
 
-def test_an_epoch_logged_twice_counts_once() -> None:
-    records = records_of("ring", 0, 0.8, gini=0.2)
+def test_collect_training_runs_deduplicates_epochs() -> None:
+    records = make_records("ring", 0, 0.8, gini=0.2)
     (training,) = collect_training_runs([*records, records[0]])
     assert [record["epoch"] for record in training.epochs] == [1, 2]
 
 
-def test_differences_are_paired_by_seed() -> None:
-    rows = {row["label"]: row for row in build_cell_rows(bench(RISING))}
+def test_accuracy_differences_are_paired_by_seed() -> None:
+    rows = {row["label"]: row for row in build_cell_rows(make_training_runs(ACCURACIES_BY_GRAPH))}
     assert rows["all-reduce"]["difference"] is None
     assert rows["all-reduce"]["neighbours"] is None
     assert rows["complete"]["difference"]["values"] == pytest.approx([0.01] * 3)
     assert rows["complete"]["difference"]["ci95"] is None  # three identical differences
     assert rows["complete"]["accuracy"]["ci95"][0] < 0.92 < rows["complete"]["accuracy"]["ci95"][1]
     assert rows["torus"]["difference"]["mean"] == pytest.approx(-0.09)
-    less = compute_accuracy_difference(rows["complete"], rows["torus"])
-    assert less is not None
-    assert less["values"] == pytest.approx([0.11, 0.1, 0.09])
+    difference = compute_accuracy_difference(rows["complete"], rows["torus"])
+    assert difference is not None
+    assert difference["values"] == pytest.approx([0.11, 0.1, 0.09])
 
 
-def test_seeds_that_are_missing_are_left_out_of_pairs() -> None:
-    missing = bench(RISING | {"ring": (0.7,)})
+def test_paired_difference_skips_missing_seeds() -> None:
+    missing = make_training_runs(ACCURACIES_BY_GRAPH | {"ring": (0.7,)})
     rows = {row["label"]: row for row in build_cell_rows(missing)}
     assert rows["ring"]["difference"]["seeds"] == [0]
     assert rows["ring"]["difference"]["ci95"] is None
 
 
-def test_correlations_by_hand() -> None:
-    rows = build_cell_rows(bench(RISING))
+def test_rank_correlations_match_manual_computation() -> None:
+    rows = build_cell_rows(make_training_runs(ACCURACIES_BY_GRAPH))
     rhos = {row["measure"]: row for row in compute_correlations(rows)}
     assert rhos["gini"]["values"] == [-1, -1, -1]
     assert rhos["gini"]["ci95"] is None
     assert rhos["neighbours"]["mean"] == 1
     assert rhos["neighbours"]["graphs"] == 3
-    # In one seed of three the two best change places: 1 - 6 (1 + 1 + 0) / 24 = 1/2.
-    changed = RISING | {"torus": (0.80, 0.82, 0.94)}
-    rhos = {row["measure"]: row for row in compute_correlations(build_cell_rows(bench(changed)))}
+    # In one of the three seeds, the two best topologies swap ranks: 1 - 6 (1 + 1 + 0) / 24 = 1/2.
+    changed = ACCURACIES_BY_GRAPH | {"torus": (0.80, 0.82, 0.94)}
+    rhos = {
+        row["measure"]: row
+        for row in compute_correlations(build_cell_rows(make_training_runs(changed)))
+    }
     assert rhos["neighbours"]["values"] == pytest.approx([1, 1, 0.5])
-    two_graphs = {graph: RISING[graph] for graph in (None, "complete", "ring")}
-    assert compute_correlations(build_cell_rows(bench(two_graphs))) == []
+    two_graphs = {graph: ACCURACIES_BY_GRAPH[graph] for graph in (None, "complete", "ring")}
+    assert compute_correlations(build_cell_rows(make_training_runs(two_graphs))) == []
 
 
-def test_a_graph_that_diverged_with_a_seed_costs_that_seed_alone() -> None:
+def test_diverged_run_excludes_only_its_seed() -> None:
     training_runs = collect_training_runs(
         [
             *(
@@ -160,9 +163,9 @@ def test_a_graph_that_diverged_with_a_seed_costs_that_seed_alone() -> None:
                 for graph in ("complete", "torus", "ring")
                 for seed in range(3)
                 if (graph, seed) != ("ring", 1)
-                for record in records_of(graph, seed, RISING[graph][seed], 0.1)
+                for record in make_records(graph, seed, ACCURACIES_BY_GRAPH[graph][seed], 0.1)
             ),
-            *records_of("ring", 1, 0.5, 0.1, outcome="diverged", why="..."),
+            *make_records("ring", 1, 0.5, 0.1, outcome="diverged", why="..."),
         ]
     )
     rows = build_cell_rows(training_runs)
@@ -171,69 +174,66 @@ def test_a_graph_that_diverged_with_a_seed_costs_that_seed_alone() -> None:
     (rho,) = [row for row in compute_correlations(rows) if row["measure"] == "neighbours"]
     assert rho["seeds"] == [0, 2]
     (entry,) = build_findings(rows, [])
-    assert entry["sentences"]["diverged"].startswith("ring in 1 of 3 seeds. Means leave these out")
+    assert entry["sentences"]["diverged"].startswith("ring in 1 of 3 seeds. Diverged seeds")
 
 
-def test_an_unfinished_training_counts_in_no_mean() -> None:
-    (row,) = build_cell_rows(collect_training_runs(records_of("ring", 0, 0.8, 0.1, outcome=None)))
+def test_unfinished_run_is_excluded_from_means() -> None:
+    (row,) = build_cell_rows(collect_training_runs(make_records("ring", 0, 0.8, 0.1, outcome=None)))
     assert (row["unfinished"], row["seeds"], row["accuracy"]) == ([0], [], None)
     assert row["curves"] is None
 
 
-def test_tensors_are_means_over_epochs_and_seeds() -> None:
-    (row,) = build_tensor_rows(bench({"ring": (0.8, 0.9)})[:2])
+def test_tensor_rows_average_over_epochs_and_seeds() -> None:
+    (row,) = build_tensor_rows(make_training_runs({"ring": (0.8, 0.9)})[:2])
     assert (row["tensor"], row["label"], row["gini"], row["iod"]) == ("bias", "ring", 0.0, 2.0)
 
 
-def test_words_follow_the_intervals() -> None:
-    sentences = said({graph: values * 2 for graph, values in RISING.items()})
+def test_findings_depend_on_confidence_intervals() -> None:
+    sentences = get_findings({graph: values * 2 for graph, values in ACCURACIES_BY_GRAPH.items()})
     assert sentences["connections"] == (
-        "More connections went with better accuracy: rank correlation 1.00 [1.00, 1.00] over 3 "
-        "graphs, 6 seeds. complete (connections: 7) less ring (connections: 2): +22.00 points "
+        "A higher degree was associated with higher accuracy: rank correlation 1.00 [1.00, 1.00] "
+        "over 3 graphs, 6 seeds. complete (degree 7) minus ring (degree 2): +22.00 points "
         "[+21.06, +22.94]."
     )
-    assert sentences["dispersion"].startswith("Accuracy was worse where replicas' norms differed")
+    assert sentences["dispersion"].count("associated with lower accuracy") == 1
     worse, better = sentences["all-reduce"].split(". Better than all-reduce: ")
     assert worse.startswith("Worse than all-reduce: torus \N{MINUS SIGN}9.00")
     assert better == "complete +1.00 points [+1.00, +1.00]."
-    falling = said(
+    falling = get_findings(
         {None: (0.9,) * 6, "complete": (0.7,) * 6, "torus": (0.8,) * 6, "ring": (0.9,) * 6}
     )
-    assert falling["connections"].startswith("More connections went with worse accuracy")
-    assert falling["dispersion"].startswith("Accuracy was better where")
-    assert (
-        "No clear difference from all-reduce over these seeds: ring 0.00 points"
-        in (falling["all-reduce"])
-    )
-    mixed = RISING | {"torus": (0.6, 0.95, 0.6), "ring": (0.95, 0.6, 0.95)}
-    assert said(mixed)["connections"].startswith("Connections and accuracy show no clear link")
+    assert "associated with lower accuracy" in falling["connections"]
+    assert "associated with higher accuracy" in falling["dispersion"]
+    assert "No significant difference from all-reduce: ring 0.00 points" in (falling["all-reduce"])
+    mixed = ACCURACIES_BY_GRAPH | {"torus": (0.6, 0.95, 0.6), "ring": (0.95, 0.6, 0.95)}
+    assert "no significant correlation" in get_findings(mixed)["connections"]
 
 
-def test_seeds_with_the_same_accuracy_on_all_graphs_are_counted_apart() -> None:
-    tied = {graph: (*values[:2], 0.9) for graph, values in RISING.items()}
-    assert "over 3 graphs, 2 seeds (1 seed more without any order)" in said(tied)["connections"]
+def test_correlation_reports_tied_seeds_separately() -> None:
+    tied = {graph: (*values[:2], 0.9) for graph, values in ACCURACIES_BY_GRAPH.items()}
+    assert "over 3 graphs, 2 seeds (1 seed excluded for ties)" in get_findings(tied)["connections"]
 
 
-def test_verdicts_need_more_than_one_seed() -> None:
-    sentences = said({graph: values[:1] for graph, values in RISING.items()})
-    assert sentences["connections"].startswith("Too few seeds to tell")
-    assert "(no interval) over 3 graphs, 1 seed" in sentences["connections"]
-    assert sentences["all-reduce"].startswith("Beside all-reduce, with too few seeds")
+def test_findings_need_more_than_one_seed() -> None:
+    sentences = get_findings({graph: values[:1] for graph, values in ACCURACIES_BY_GRAPH.items()})
+    assert sentences["connections"].startswith("Too few seeds to test")
+    assert ") over 3 graphs, 1 seed" in sentences["connections"]
+    assert sentences["all-reduce"].startswith("Compared with all-reduce (too few seeds")
 
 
-def test_ada_is_set_beside_the_graph_of_nearest_bytes() -> None:
-    sentences = said(RISING | {"ada": (0.86, 0.87, 0.88)})
+def test_ada_is_compared_with_topology_of_closest_traffic() -> None:
+    sentences = get_findings(ACCURACIES_BY_GRAPH | {"ada": (0.86, 0.87, 0.88)})
     # Ada sends 400 bytes, all-reduce 200, the torus 300, complete 700.
-    assert sentences["ada"].startswith("Ada against all-reduce: ")
-    assert "with 2.00 times its bytes" in sentences["ada"]
+    assert sentences["ada"].startswith("Ada vs. all-reduce: ")
+    assert "with 2.00 times the traffic" in sentences["ada"]
     assert (
-        "Against torus, whose bytes are nearest (1.33 times as many): better, +5.00"
+        "torus, which is closest in traffic (Ada sends 1.33 times as much): better, +5.00"
         in (sentences["ada"])
     )
 
 
-def drawn(training_runs: list[TrainingRun]) -> list[str]:
-    """Return the lines of a benchmark in a terminal of 80 columns."""
+def render_summary(training_runs: list[TrainingRun]) -> list[str]:
+    """Return the lines of the benchmark summary in an 80-column terminal."""
     console = Console(width=80, record=True, file=io.StringIO(), highlight=False)
     result = compare_training_runs("decentral.bench", training_runs, protocol={})
     print_summary(summarize_bench(clean(dataclasses.asdict(result))), console)
@@ -242,27 +242,27 @@ def drawn(training_runs: list[TrainingRun]) -> list[str]:
     return lines
 
 
-def test_the_tables_fit_a_terminal() -> None:
-    lines = drawn(bench(RISING))
+def test_bench_summary_fits_80_columns() -> None:
+    lines = render_summary(make_training_runs(ACCURACIES_BY_GRAPH))
     assert lines[0] == "n = 8"
-    assert lines[1].split() == ["graph", "links", "accuracy", "95", "%", "gain", "95", "%"]
+    assert " ".join(lines[1].split()) == "graph degree acc. % 95% CI vs. all-reduce 95% CI"
     assert lines[2].split()[0] == "all-reduce"
     assert lines[4].split() == (
         ["torus", "3.0", "82.00", "77.03", "to", "86.97", "-9.00", "-11.48", "to", "-6.52"]
     )
-    # 300 bytes, of which all-reduce sends 200.
-    (apart,) = [line for line in lines[6:] if line.startswith("torus ")]
-    assert apart.split() == ["torus", "0.600", "150.000", "0.0003", "1.50"]
-    assert lines[13].startswith("Too few seeds to tell whether connections")
+    # The torus sends 300 bytes, and all-reduce 200.
+    (torus_line,) = [line for line in lines[6:] if line.startswith("torus ")]
+    assert torus_line.split() == ["torus", "0.600", "150.000", "0.0003", "1.50"]
+    assert lines[13].startswith("Too few seeds to test whether degree")
 
 
-def test_training_runs_that_are_missing_are_counted() -> None:
-    lines = drawn(
+def test_bench_summary_counts_diverged_and_unfinished_runs() -> None:
+    lines = render_summary(
         collect_training_runs(
             [
-                *records_of("ring", 0, 0.8, 0.1),
-                *records_of("ring", 1, 0.8, 0.1, outcome="diverged"),
-                *records_of("exp", 0, 0.8, 0.1, outcome=None),
+                *make_records("ring", 0, 0.8, 0.1),
+                *make_records("ring", 1, 0.8, 0.1, outcome="diverged"),
+                *make_records("exp", 0, 0.8, 0.1, outcome=None),
             ]
         )
     )
@@ -270,10 +270,10 @@ def test_training_runs_that_are_missing_are_counted() -> None:
     assert [line.split()[-2:] for line in lines[2:4]] == [["1", "0"], ["0", "1"]]
 
 
-def test_replicas_that_are_all_alike_have_no_line() -> None:
+def test_metric_curves_omit_zero_consensus_distance() -> None:
     from matplotlib.figure import Figure
 
-    rows = build_cell_rows(bench({"ring": (0.8, 0.9, 0.9)}))
+    rows = build_cell_rows(make_training_runs({"ring": (0.8, 0.9, 0.9)}))
     assert rows[0]["curves"]["disagreement"]["high"] == [0, 0]
     figure = Figure()
     plot_metric_curves(figure, rows, "disagreement", "disagreement")

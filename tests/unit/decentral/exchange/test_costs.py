@@ -1,4 +1,4 @@
-"""Bytes and seconds of a step against numbers by hand and a count from the rounds themselves."""
+"""The communication cost model, against known values and explicit message counts."""
 
 import numpy as np
 import pytest
@@ -20,14 +20,14 @@ from mlscale.decentral.graphs.mixing import MixingMatrix, PeriodicGraph
 RESNET50_MB = 4 * 25_557_032 / 1e6
 
 
-def offsets(num_ranks: int, *steps: int) -> MixingMatrix:
-    """Return the round in which every rank hears those so many places before it."""
+def make_circulant(num_ranks: int, *steps: int) -> MixingMatrix:
+    """Build a mixing matrix in which each rank receives from the given offsets before it."""
     return MixingMatrix.from_rows(
         [[(r, 1.0), *(((r - step) % num_ranks, 1.0) for step in steps)] for r in range(num_ranks)]
     )
 
 
-def star(num_ranks: int) -> MixingMatrix:
+def make_star(num_ranks: int) -> MixingMatrix:
     rows = [[(source, 1.0) for source in range(num_ranks)]]
     return MixingMatrix.from_rows(rows + [[(0, 1.0), (rank, 1.0)] for rank in range(1, num_ranks)])
 
@@ -46,22 +46,22 @@ def test_all_reduce_bytes_of_resnet50(num_ranks: int, megabytes: float) -> None:
 def test_gossip_bytes_of_resnet50(num_ranks: int, exp: float, torus: float) -> None:
     width = {8: 4, 16: 4, 64: 8, 1008: 36}[num_ranks]
     powers = [2**i for i in range((num_ranks - 1).bit_length())]
-    beside = [1, width - 1] if num_ranks == 8 else [1, -1, width]  # as many as on the torus
+    row_offsets = [1, width - 1] if num_ranks == 8 else [1, -1, width]  # same degree as the torus
     for steps, expected in (
         ([1, -1], 204.5),
         (powers, exp),
-        ([*beside, -width], torus),
+        ([*row_offsets, -width], torus),
     ):
-        sends = count_sends(PeriodicGraph("", (offsets(num_ranks, *steps),)))
+        sends = count_sends(PeriodicGraph("", (make_circulant(num_ranks, *steps),)))
         assert round(sends.mean * RESNET50_MB, 1) == expected
         assert sends.mean == sends.maximum == sends.busiest
-    onepeer = PeriodicGraph("onepeer", tuple(offsets(num_ranks, step) for step in powers))
+    onepeer = PeriodicGraph("onepeer", tuple(make_circulant(num_ranks, step) for step in powers))
     assert count_sends(onepeer) == SendCounts(mean=1, maximum=1, busiest=1)
     assert round(count_sends(onepeer).mean * RESNET50_MB, 1) == 102.2
 
 
-def test_a_hub_and_idle_ranks_are_told_from_the_mean() -> None:
-    assert count_sends(PeriodicGraph("star", (star(8),))) == SendCounts(
+def test_count_sends_separates_mean_from_maximum_for_hubs_and_idle_ranks() -> None:
+    assert count_sends(PeriodicGraph("star", (make_star(8),))) == SendCounts(
         mean=14 / 8, maximum=7, busiest=7
     )
     pair = MixingMatrix.from_rows(
@@ -76,46 +76,46 @@ def test_a_hub_and_idle_ranks_are_told_from_the_mean() -> None:
     )
 
 
-def test_a_rank_that_receives_more_than_any_sends_is_waited_for() -> None:
-    listens = MixingMatrix.from_rows([[(0, 0.5), (1, 0.25), (2, 0.25)], [(1, 1.0)], [(2, 1.0)]])
-    assert count_sends(PeriodicGraph("in", (listens,))) == SendCounts(
+def test_count_sends_busiest_includes_receives() -> None:
+    mixing = MixingMatrix.from_rows([[(0, 0.5), (1, 0.25), (2, 0.25)], [(1, 1.0)], [(2, 1.0)]])
+    assert count_sends(PeriodicGraph("in", (mixing,))) == SendCounts(
         mean=2 / 3, maximum=1, busiest=2
     )
 
 
-def test_of_a_graph_without_a_period_some_rounds_count() -> None:
-    class Drawn:
+def test_count_sends_samples_rounds_of_aperiodic_graph() -> None:
+    class AperiodicGraph:
         name, num_ranks, period = "drawn", 4, None
 
         def at(self, step: int) -> MixingMatrix:
-            return offsets(4, *([1] if step % 2 else [1, 2]))
+            return make_circulant(4, *([1] if step % 2 else [1, 2]))
 
-    assert count_sends(Drawn()) == SendCounts(mean=1.5, maximum=2, busiest=1.5)
+    assert count_sends(AperiodicGraph()) == SendCounts(mean=1.5, maximum=2, busiest=1.5)
 
 
 @given(st.integers(1, 12), st.integers(0, 2**32 - 1))
-def test_sends_are_the_targets(num_ranks: int, seed: int) -> None:
+def test_out_degrees_match_target_lists(num_ranks: int, seed: int) -> None:
     rng = np.random.default_rng(seed)
     mixing = mixing_from_dense(rng.random((num_ranks, num_ranks)).round() + np.eye(num_ranks))
     expected = [len(mixing.targets(rank)) for rank in range(num_ranks)]
     assert compute_out_degrees(mixing).tolist() == expected
 
 
-def test_times_by_hand() -> None:
-    wire = {"latency_s": 1e-5, "bandwidth": 1e9}
-    assert estimate_all_reduce_s(1e8, 8, **wire) == pytest.approx(14e-5 + 0.175)
-    assert estimate_all_reduce_s(1e8, 1, **wire) == 0
-    assert estimate_gossip_s(1e8, 3, **wire) == pytest.approx(1e-5 + 0.3)
-    assert estimate_gossip_s(1e8, 1, **wire, ranks_per_nic=8) == pytest.approx(1e-5 + 0.8)
-    assert estimate_gossip_s(1e8, 0, **wire) == 0
-    assert estimate_gossip_s(1e8, 5, **wire, num_waits=5) == pytest.approx(5e-5 + 0.5)
+def test_time_estimates_match_manual_computation() -> None:
+    network = {"latency_s": 1e-5, "bandwidth": 1e9}
+    assert estimate_all_reduce_s(1e8, 8, **network) == pytest.approx(14e-5 + 0.175)
+    assert estimate_all_reduce_s(1e8, 1, **network) == 0
+    assert estimate_gossip_s(1e8, 3, **network) == pytest.approx(1e-5 + 0.3)
+    assert estimate_gossip_s(1e8, 1, **network, ranks_per_nic=8) == pytest.approx(1e-5 + 0.8)
+    assert estimate_gossip_s(1e8, 0, **network) == 0
+    assert estimate_gossip_s(1e8, 5, **network, num_waits=5) == pytest.approx(5e-5 + 0.5)
 
 
 @pytest.mark.parametrize(
     ("num_ranks", "sends", "ranks_per_nic", "waits"),
     [(2, 3, 1, 1), (8, 2, 1, 1), (8, 2, 4, 1), (64, 6, 1, 1), (64, 6, 4, 6), (1008, 10, 1, 10)],
 )
-def test_at_the_break_even_latency_both_take_as_long(
+def test_gossip_beats_all_reduce_only_above_break_even_latency(
     num_ranks: int, sends: int, ranks_per_nic: int, waits: int
 ) -> None:
     shared = {"bandwidth": 3.125e9, "ranks_per_nic": ranks_per_nic, "num_waits": waits}
@@ -128,6 +128,6 @@ def test_at_the_break_even_latency_both_take_as_long(
         assert (gossip < reduced) == is_gossip_faster
 
 
-def test_one_peer_is_faster_at_any_latency() -> None:
+def test_one_peer_gossip_beats_all_reduce_at_any_latency() -> None:
     for num_ranks in (2, 3, 8, 1008):
         assert compute_break_even_latency_s(1e8, num_ranks, 1, bandwidth=1e9) == 0

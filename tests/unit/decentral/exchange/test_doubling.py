@@ -1,4 +1,4 @@
-"""Averages by doubling against plain sums, and which rounds are made so."""
+"""Recursive doubling: correct window sums, and the topologies to which it applies."""
 
 import numpy as np
 import pytest
@@ -17,38 +17,38 @@ from mlscale.decentral.graphs.registry import make_graph
 
 
 @pytest.mark.parametrize(("k", "expected"), [(4, 3), (10, 5), (62, 10), (64, 7), (112, 9), (0, 0)])
-def test_sends_of_published_windows(k: int, expected: int) -> None:
+def test_count_doubling_sends_for_known_window_sizes(k: int, expected: int) -> None:
     assert count_doubling_sends(k + 1) == expected
 
 
 @given(st.integers(1, 80), st.integers(0, 20))
-def test_rounds_give_the_sum_over_the_window_with_so_many_sends(window: int, beyond: int) -> None:
+def test_doubling_rounds_compute_window_sum_with_predicted_sends(window: int, beyond: int) -> None:
     num_ranks = window + beyond
-    own = np.random.default_rng(0).integers(0, 1000, num_ranks)
-    sums, parts, sends = own, np.zeros_like(own), 0
-    for one in plan_doubling_rounds(window):
-        heard = [
+    values = np.random.default_rng(0).integers(0, 1000, num_ranks)
+    sums, parts, sends = values, np.zeros_like(values), 0
+    for step in plan_doubling_rounds(window):
+        received = [
             np.array([sums[source] for source in column])
-            for column in zip(*(one.sources(r, num_ranks) for r in range(num_ranks)), strict=True)
+            for column in zip(*(step.sources(r, num_ranks) for r in range(num_ranks)), strict=True)
         ]
-        for rank in range(num_ranks):  # what is received is what is sent
-            for source in one.sources(rank, num_ranks):
+        for rank in range(num_ranks):  # every receive has a matching send
+            for source in step.sources(rank, num_ranks):
                 assert source != rank
-                assert rank in one.targets(source, num_ranks)
-        sends += len(heard)
-        parts = parts + (heard[1] if len(heard) == 2 else 0)
-        sums = sums + heard[0]
+                assert rank in step.targets(source, num_ranks)
+        sends += len(received)
+        parts = parts + (received[1] if len(received) == 2 else 0)
+        sums = sums + received[0]
     before = (window - 1) // 2
-    expected = sum(np.roll(own, before - place) for place in range(window))
+    expected = sum(np.roll(values, before - offset) for offset in range(window))
     np.testing.assert_array_equal(sums + parts, expected)
     assert sends == count_doubling_sends(window)
     assert len(plan_doubling_rounds(window)) == count_doubling_rounds(window)
 
 
-def test_two_messages_of_a_round_come_from_different_ranks() -> None:
+def test_doubling_round_sources_are_distinct() -> None:
     for window in range(1, 130):
-        for one in plan_doubling_rounds(window):
-            sources = one.sources(0, window)
+        for doubling_round in plan_doubling_rounds(window):
+            sources = doubling_round.sources(0, window)
             assert len(set(sources)) == len(sources)
 
 
@@ -70,7 +70,7 @@ def test_two_messages_of_a_round_come_from_different_ranks() -> None:
         ("complete", 1, "plain", None),
     ],
 )
-def test_which_rounds_are_made_by_doubling(
+def test_find_doubling_plan_applies_only_to_wide_uniform_windows(
     name: str, num_ranks: int, form: str, sends: int | None
 ) -> None:
     mixing = make_graph(name, num_ranks, form=form).at(0)  # type: ignore[arg-type]
@@ -86,7 +86,7 @@ def test_which_rounds_are_made_by_doubling(
         assert weights[num_ranks // 2 + 1] == doubling.weight
 
 
-def test_a_window_whose_weights_differ_is_not() -> None:
+def test_find_doubling_plan_rejects_nonuniform_or_shifted_window() -> None:
     matrix_NN = make_graph("lattice-4", 12).at(0).dense()
     assert find_doubling_plan(mixing_from_dense(matrix_NN)) is not None
     matrix_NN[3, 4] += 0.01

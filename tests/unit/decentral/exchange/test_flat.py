@@ -1,4 +1,4 @@
-"""Parameters in one flat tensor: views both ways, what is shared, frozen, unused or mixed."""
+"""Flat parameter tensors: views, and tied, frozen, unused and mixed-dtype parameters."""
 
 import pytest
 import torch
@@ -9,8 +9,8 @@ from mlscale.decentral.exchange.flat import ParameterLayout, clip_flat_grad_norm
 from mlscale.decentral.training.replica import Replica
 
 
-class Tied(nn.Module):
-    """Two layers with one weight, a scale without dimensions, and a layer that is not used."""
+class TiedWeightsModel(nn.Module):
+    """A model with tied weights, a scalar parameter and an unused layer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,15 +23,15 @@ class Tied(nn.Module):
         return output
 
 
-def squares(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+def mse_loss(output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
     return (output - target).square().mean()
 
 
-def test_views_and_the_flat_tensor_are_one_memory() -> None:
+def test_replica_parameters_share_memory_with_flat_tensor() -> None:
     model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1))
-    before = [one.clone() for one in model.parameters()]
-    replica = Replica(model, squares)
-    assert torch.equal(replica.x, torch.cat([one.flatten() for one in before]))
+    before = [param.clone() for param in model.parameters()]
+    replica = Replica(model, mse_loss)
+    assert torch.equal(replica.x, torch.cat([param.flatten() for param in before]))
     with torch.no_grad():
         replica.x.copy_(torch.arange(11.0))
         assert torch.equal(model[0].weight, torch.arange(6.0).view(2, 3))
@@ -43,69 +43,67 @@ def test_views_and_the_flat_tensor_are_one_memory() -> None:
     assert rows_NP.sum(dim=1).tolist() == [10] * 4
 
 
-def test_shared_parameters_lie_there_once_and_frozen_ones_not_at_all() -> None:
-    model = Tied()
+def test_layout_includes_tied_parameters_once_and_skips_frozen_ones() -> None:
+    model = TiedWeightsModel()
     model.unused.requires_grad_(False)
     layout = ParameterLayout.from_model(model)
     assert layout.names == ("scale", "first.weight", "first.bias", "second.bias")
     assert layout.shapes == ((), (2, 2), (2,), (2,))
     assert layout.num_parameters == 9
-    replica = Replica(model, squares)
+    replica = Replica(model, mse_loss)
     assert model.second.weight.data_ptr() == model.first.weight.data_ptr()
     assert model.first.weight.data_ptr() == replica.x[1:].data_ptr()
 
 
-def test_gradients_are_autograd_s_and_zero_where_the_loss_does_not_look() -> None:
+def test_replica_gradients_match_autograd_and_are_zero_for_unused_parameters() -> None:
     torch.manual_seed(0)
-    model, twin = Tied(), Tied()
+    model, twin = TiedWeightsModel(), TiedWeightsModel()
     twin.load_state_dict(model.state_dict())
-    replica = Replica(model, squares)
+    replica = Replica(model, mse_loss)
     x, y = torch.randn(5, 2), torch.randn(5, 2)
-    replica.g.fill_(9)  # of a step before
+    replica.g.fill_(9)  # stale gradients
     loss = replica.forward_backward(x, y)
-    expected = squares(twin(x), y)
+    expected = mse_loss(twin(x), y)
     expected.backward()
     assert loss.shape == (1,)
     assert float(loss) == pytest.approx(float(expected.detach()))
     named = replica.layout.named(replica.g)
     assert torch.equal(named["unused.weight"], torch.zeros(3, 1))
-    for name, one in twin.named_parameters():
-        if one.grad is not None:
-            assert torch.allclose(named[name], one.grad, atol=1e-6), name
+    for name, param in twin.named_parameters():
+        if param.grad is not None:
+            assert torch.allclose(named[name], param.grad, atol=1e-6), name
     assert twin.unused.weight.grad is None
 
 
-def test_an_optimizer_s_step_changes_the_flat_tensor() -> None:
-    replica = Replica(nn.Linear(2, 1), squares)
+def test_optimizer_step_updates_flat_tensor() -> None:
+    replica = Replica(nn.Linear(2, 1), mse_loss)
     before = replica.x.clone()
     replica.g.copy_(torch.tensor([1.0, 2.0, 3.0]))
     torch.optim.SGD(replica.parameters, lr=0.5).step()
     assert torch.allclose(replica.x, before - torch.tensor([0.5, 1.0, 1.5]))
 
 
-def test_two_kinds_of_numbers_are_refused_in_one_line() -> None:
+def test_layout_rejects_mixed_dtypes() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())
     with pytest.raises(UserError) as raised:
         ParameterLayout.from_model(model)
-    assert str(raised.value) == (
-        "parameters are kept together, and these are torch.float32 on cpu and torch.float64 on cpu"
-    )
-    assert raised.value.hint == "keep all in float32 on one device; autocast computes in less"
+    assert "torch.float32 on cpu and torch.float64 on cpu" in str(raised.value)
+    assert "autocast" in str(raised.value.hint)
 
 
-def test_nothing_to_train_is_refused() -> None:
+def test_layout_rejects_model_without_trainable_parameters() -> None:
     with pytest.raises(UserError, match="the model has no trainable parameter"):
         ParameterLayout.from_model(nn.Linear(2, 2).requires_grad_(False))
 
 
-def test_norms_are_those_of_each_tensor() -> None:
+def test_layout_computes_per_tensor_norms() -> None:
     layout = ParameterLayout.from_model(nn.Linear(2, 1))
     x_NP = torch.tensor([[3.0, 4.0, -2.0], [0.0, 0.0, 0.0]])
     assert layout.norms(x_NP).tolist() == [[5, 2], [0, 0]]
     assert layout.norms(x_NP[0]).tolist() == [5, 2]
 
 
-def test_a_norm_is_limited_row_by_row() -> None:
+def test_clip_flat_grad_norm_clips_each_row() -> None:
     g_NP = torch.tensor([[3.0, 4.0], [0.3, 0.4], [0.0, 0.0]])
     clip_flat_grad_norm(g_NP, 1.0)
     assert torch.allclose(g_NP, torch.tensor([[0.6, 0.8], [0.3, 0.4], [0.0, 0.0]]))

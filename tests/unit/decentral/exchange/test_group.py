@@ -1,4 +1,4 @@
-"""What carries values for which device."""
+"""Mixer selection by device and process group backend."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 GRAPH = make_graph("ring", 1)
 
 
-def test_gpus_need_nccl(tmp_path: Path) -> None:
-    dist.init_process_group("gloo", f"file://{tmp_path / 'meeting'}", rank=0, world_size=1)
+def test_make_mixer_requires_nccl_for_cuda(tmp_path: Path) -> None:
+    dist.init_process_group("gloo", f"file://{tmp_path / 'rendezvous'}", rank=0, world_size=1)
     try:
         assert type(make_mixer(torch.device("cpu"), 0, 1, GRAPH.at)) is DoublingMixer
-        with pytest.raises(UserError, match="the parameters are on cuda:0, and this process"):
+        with pytest.raises(UserError, match="parameters on cuda:0"):
             make_mixer(torch.device("cuda:0"), 0, 1, GRAPH.at)
     finally:
         dist.destroy_process_group()

@@ -1,4 +1,4 @@
-"""Exchanges of a simulation, and whole training runs by it: products, bytes, interruptions."""
+"""The simulated mixer and simulated training runs: products, traffic and interruptions."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from mlscale.decentral.training.observer import compute_consensus_distance
 if TYPE_CHECKING:
     from pathlib import Path
 
-TINY = TrainConfig(gpus=3, epochs=3, batch=16, max_train=96, engine="simulate", graph="ring")
+TINY_CONFIG = TrainConfig(gpus=3, epochs=3, batch=16, max_train=96, engine="simulate", graph="ring")
 
 
 @pytest.mark.parametrize("name", ["ring", "exp", "onepeer", "complete", "star"])
 @pytest.mark.parametrize("num_ranks", [8, 40])
-def test_rows_are_mixed_by_the_matrix(name: str, num_ranks: int) -> None:
+def test_simulated_mixer_multiplies_by_mixing_matrix(name: str, num_ranks: int) -> None:
     graph = make_graph(name, num_ranks)
     mixer = SimulatedMixer(graph.at)
     x_NP = torch.randn(num_ranks, 5, dtype=torch.float64)
@@ -35,19 +35,19 @@ def test_rows_are_mixed_by_the_matrix(name: str, num_ranks: int) -> None:
         expected = torch.from_numpy(graph.at(step).dense()) @ x_NP
         assert torch.allclose(mixer.start(x_NP, step)(), expected, atol=1e-12)
     sends = graph.at(0).degrees.mean() + graph.at(1).degrees.mean()
-    if name == "complete":  # by doubling: log2 8, and 5 + 1 for the two digits of 40
+    if name == "complete":  # by doubling: log2 8, and 5 + 1 for the two set bits of 40
         sends = 2 * {8: 3, 40: 6}[num_ranks]
     assert mixer.traffic.sent_bytes == pytest.approx(40 * sends)
 
 
-def test_the_mean_is_sent_as_all_reduce_sends_it() -> None:
+def test_simulated_mean_counts_all_reduce_traffic() -> None:
     mixer = SimulatedMixer(make_graph("ring", 4).at)
     x_NP = torch.arange(8.0).view(4, 2)
     assert mixer.mean(x_NP).tolist() == [[3, 4]] * 4
     assert mixer.traffic.sent_bytes == 2 * 8 * 3 / 4
 
 
-def test_encoded_rows_depend_on_seed_rank_and_step() -> None:
+def test_simulated_encoding_depends_on_seed_rank_and_step() -> None:
     graph = make_graph("ring", 4)
     x_NP = torch.randn(1, 600).expand(4, 600)
     codec = CODECS["quantise"]
@@ -61,23 +61,23 @@ def test_encoded_rows_depend_on_seed_rank_and_step() -> None:
     assert not torch.equal(q_NP, other_NP)
 
 
-def test_disagreement_by_hand() -> None:
+def test_consensus_distance_matches_manual_computation() -> None:
     x_NP = np.array([[0, 0], [2, 0], [1, 3]], np.float32)
     assert compute_consensus_distance(x_NP) == pytest.approx((2 + 2 + 4) / 3)
 
 
-def test_shared_memory_keeps_rows_apart(tmp_path: Path) -> None:
-    ours, theirs = (SharedParameters(tmp_path / "shared", 3, 2, 1) for _ in range(2))
-    theirs.write(2, np.array([1, 2], np.float32), np.array([3], np.float32))
-    theirs.write(0, np.array([4, 5], np.float32), np.array([6], np.float32))
-    x_NP, norms_NK = ours.read([0, 2])
+def test_shared_parameters_keep_one_row_per_rank(tmp_path: Path) -> None:
+    reader, writer = (SharedParameters(tmp_path / "shared", 3, 2, 1) for _ in range(2))
+    writer.write(2, np.array([1, 2], np.float32), np.array([3], np.float32))
+    writer.write(0, np.array([4, 5], np.float32), np.array([6], np.float32))
+    x_NP, norms_NK = reader.read([0, 2])
     assert (x_NP.tolist(), norms_NK.tolist()) == ([[4, 5], [1, 2]], [[6], [3]])
 
 
-class Stopped(Run):
-    """A run in which Ctrl-C comes in some epoch's middle."""
+class InterruptedRun(Run):
+    """A run that receives Ctrl-C in the middle of an epoch."""
 
-    def stop_in(self, epoch: int) -> Stopped:
+    def stop_in(self, epoch: int) -> InterruptedRun:
         outer = self.reporter
 
         class Reporter:
@@ -92,45 +92,49 @@ class Stopped(Run):
         return self
 
 
-def numbers(folder: Path) -> list[dict[str, Any]]:
+def read_records_without_timing(directory: Path) -> list[dict[str, Any]]:
     return [
         {name: value for name, value in record.items() if name != "seconds"}
-        for record in read_records(folder / "metrics.jsonl")
+        for record in read_records(directory / "metrics.jsonl")
     ]
 
 
-def test_an_interrupted_simulation_goes_on_where_it_was_saved(tmp_path: Path) -> None:
-    whole = open_run("decentral.train", TINY, out=tmp_path / "whole")
-    whole.finish(train.run(TINY, whole))
-    stopped = Stopped("decentral.train", TINY, tmp_path / "stopped")
+def test_interrupted_simulation_resumes_exactly(tmp_path: Path) -> None:
+    uninterrupted = open_run("decentral.train", TINY_CONFIG, out=tmp_path / "whole")
+    uninterrupted.finish(train.run(TINY_CONFIG, uninterrupted))
+    stopped = InterruptedRun("decentral.train", TINY_CONFIG, tmp_path / "stopped")
     (tmp_path / "stopped").mkdir()
     stopped.begin()
     with pytest.raises(KeyboardInterrupt):
-        train.run(TINY, stopped.stop_in(2))
-    stopped.finish(train.build_result(train.build_training_setup(TINY), stopped, "interrupted"))
+        train.run(TINY_CONFIG, stopped.stop_in(2))
+    stopped.finish(
+        train.build_result(train.build_training_setup(TINY_CONFIG), stopped, "interrupted")
+    )
     assert len(read_records(tmp_path / "stopped" / "metrics.jsonl")) == 2
-    resumed = open_run("decentral.train", TINY, out=tmp_path / "stopped")
-    resumed.finish(train.run(TINY, resumed))
-    assert "resumes from the checkpoint of epoch 2" in resumed.notes
-    assert numbers(tmp_path / "stopped") == numbers(tmp_path / "whole")
+    resumed = open_run("decentral.train", TINY_CONFIG, out=tmp_path / "stopped")
+    resumed.finish(train.run(TINY_CONFIG, resumed))
+    assert "resuming from the checkpoint of epoch 2" in resumed.notes
+    assert read_records_without_timing(tmp_path / "stopped") == read_records_without_timing(
+        tmp_path / "whole"
+    )
     models = [(tmp_path / name / "model.safetensors").read_bytes() for name in ("stopped", "whole")]
     assert models[0] == models[1]
 
 
-def test_a_seed_gives_the_same_records_and_another_one_others(tmp_path: Path) -> None:
-    found = []
+def test_simulation_is_deterministic_per_seed(tmp_path: Path) -> None:
+    logs = []
     for name, seed in (("one", 0), ("same", 0), ("other", 1)):
         config = TrainConfig(
             gpus=3, epochs=2, batch=16, max_train=96, engine="simulate", graph="exp", seed=seed
         )
         run = Run("decentral.train", config, None)
         train.run(config, run)
-        found.append(json.dumps([{**one, "seconds": 0} for one in run.records]))
+        logs.append(json.dumps([{**record, "seconds": 0} for record in run.records]))
         assert name
-    assert found[0] == found[1] != found[2]
+    assert logs[0] == logs[1] != logs[2]
 
 
-def test_ada_sends_less_as_it_shrinks() -> None:
+def test_ada_traffic_decreases_as_graph_shrinks() -> None:
     config = TrainConfig(
         gpus=8, epochs=4, batch=4, max_train=96, engine="simulate", graph="ada", k0=7, gamma="2"
     )

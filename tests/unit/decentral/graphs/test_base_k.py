@@ -1,4 +1,4 @@
-"""The base-(k+1) graphs: lengths, degrees, and products that are the exact mean."""
+"""Base-(k+1) graphs: period lengths, degrees and exact consensus."""
 
 import numpy as np
 import pytest
@@ -17,18 +17,18 @@ LENGTHS = {
 }
 
 
-@pytest.mark.parametrize("most", LENGTHS)
-def test_length_of_a_period(most: int) -> None:
-    for num_ranks, length in zip(NUM_RANKS, LENGTHS[most], strict=False):
-        assert len(build_base_k_graph(num_ranks, most)) == length, num_ranks
+@pytest.mark.parametrize("max_degree", LENGTHS)
+def test_base_k_graph_has_known_period_length(max_degree: int) -> None:
+    for num_ranks, length in zip(NUM_RANKS, LENGTHS[max_degree], strict=False):
+        assert len(build_base_k_graph(num_ranks, max_degree)) == length, num_ranks
 
 
 @settings(max_examples=50, deadline=None)
-@given(num_ranks=st.integers(1, 130), most=st.integers(1, 7))
-def test_a_period_is_the_exact_mean(num_ranks: int, most: int) -> None:
+@given(num_ranks=st.integers(1, 130), max_degree=st.integers(1, 7))
+def test_base_k_graph_reaches_exact_mean_in_one_period(num_ranks: int, max_degree: int) -> None:
     product_NN = np.eye(num_ranks)
-    for mixing in build_base_k_graph(num_ranks, most):
-        assert mixing.degrees.max() <= most
+    for mixing in build_base_k_graph(num_ranks, max_degree):
+        assert mixing.degrees.max() <= max_degree
         assert mixing.is_symmetric
         assert mixing.is_row_stochastic
         assert (mixing.weights_E > 0).all()
@@ -36,7 +36,7 @@ def test_a_period_is_the_exact_mean(num_ranks: int, most: int) -> None:
     assert np.abs(product_NN - 1 / num_ranks).max() < 1e-14
 
 
-def test_messages_of_a_period_at_1008_ranks() -> None:
+def test_base_2_graph_message_count_at_1008_ranks() -> None:
     rounds = build_base_k_graph(1008, 1)
     assert sum(int(mixing.degrees.sum()) for mixing in rounds) / 1008 == pytest.approx(
         14.83, abs=0.005
@@ -49,13 +49,13 @@ def test_messages_of_a_period_at_1008_ranks() -> None:
     assert vector_N == pytest.approx(np.full(1008, 503.5), rel=1e-13)
 
 
-def test_five_ranks_of_one_neighbor_by_hand() -> None:
-    # 5 = 4 + 1: the four average in two rounds, rank 4 meets one of them (and of the other three
-    # two meet, though they are equal by then), then the four average again.
+def test_base_2_graph_of_five_ranks_matches_manual_construction() -> None:
+    # 5 = 4 + 1: four ranks average in two rounds, rank 4 exchanges with one of them while two of
+    # the other three average (although already equal), and then the four average again.
     dense = [mixing.dense() for mixing in build_base_k_graph(5, 1)]
     assert dense[0][4].tolist() == [0, 0, 0, 0, 1]
-    meeting = dense[2][4]
-    assert sorted(meeting.tolist()) == pytest.approx([0, 0, 0, 0.2, 0.8])
-    assert meeting[3] == pytest.approx(0.8)
+    exchange_row = dense[2][4]
+    assert sorted(exchange_row.tolist()) == pytest.approx([0, 0, 0, 0.2, 0.8])
+    assert exchange_row[3] == pytest.approx(0.8)
     assert dense[2][:3, :3].tolist() == [[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]]
     assert dense[4][4].tolist() == [0, 0, 0, 0, 1]

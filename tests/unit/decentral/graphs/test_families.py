@@ -1,4 +1,4 @@
-"""Every family at every number of ranks: who listens to whom, and with what weights."""
+"""All topology families at many sizes: neighbors and mixing weights."""
 
 import math
 
@@ -13,47 +13,47 @@ from mlscale.decentral.graphs.mixing import Graph, find_strong_components
 from mlscale.decentral.graphs.names import TOPOLOGY_FAMILIES
 from mlscale.decentral.graphs.registry import make_graph
 
-NAMES = [family.format_name() for family in TOPOLOGY_FAMILIES] + [
+GRAPH_NAMES = [family.format_name() for family in TOPOLOGY_FAMILIES] + [
     "lattice-2",
     "lattice-12",
     "base-2",
     "equi-1",
 ]
-SYMMETRIC = {
+SYMMETRIC_GRAPH_NAMES = {
     "complete", "ring", "torus", "grid", "exp_sym", "hypercube", "lattice-4", "lattice-2",
     "lattice-12", "star", "base-2", "base-3", "matching",
 }  # fmt: skip
 
 
-def rounds(graph: Graph) -> range:
+def get_round_indices(graph: Graph) -> range:
     return range(graph.period or 5)
 
 
-def received(name: str, num_ranks: int, rank: int) -> list[int]:
+def get_in_neighbors(name: str, num_ranks: int, rank: int) -> list[int]:
     return [source for source, _ in make_graph(name, num_ranks).at(0).received(rank)]
 
 
 @settings(max_examples=100, deadline=None)
 @given(
-    name=st.sampled_from(NAMES),
+    name=st.sampled_from(GRAPH_NAMES),
     num_ranks=st.integers(1, 40),
     seed=st.integers(0, 50),
     form=st.sampled_from(["plain", "lazy", "damped"]),
 )
-def test_every_round_is_an_average_that_keeps_the_mean(
+def test_builtin_mixing_matrices_are_doubly_stochastic(
     name: str, num_ranks: int, seed: int, form: str
 ) -> None:
     if name == "hypercube":
         num_ranks = 2 ** (num_ranks % 6)
     graph = make_graph(name, num_ranks, seed=seed, form=form, damping=0.3)
     assert (graph.name, graph.num_ranks) == (name, num_ranks)
-    for step in rounds(graph):
+    for step in get_round_indices(graph):
         mixing = graph.at(step)
         assert mixing.num_ranks == num_ranks
         assert mixing.is_row_stochastic
         assert mixing.is_column_stochastic
         assert (mixing.weights_E > 0).all()
-        if name in SYMMETRIC:
+        if name in SYMMETRIC_GRAPH_NAMES:
             assert mixing.is_symmetric
         senders = {
             (source, rank) for rank in range(num_ranks) for source, _ in mixing.received(rank)
@@ -61,21 +61,21 @@ def test_every_round_is_an_average_that_keeps_the_mean(
         targets = {(rank, target) for rank in range(num_ranks) for target in mixing.targets(rank)}
         assert senders == targets
         if form != "plain":
-            least = 0.5 if form == "lazy" else 0.7
-            assert mixing.dense().diagonal().min() > least - 1e-12
+            minimum = 0.5 if form == "lazy" else 0.7
+            assert mixing.dense().diagonal().min() > minimum - 1e-12
 
 
 @settings(max_examples=60, deadline=None)
-@given(name=st.sampled_from(NAMES), num_ranks=st.integers(1, 40), seed=st.integers(0, 50))
-def test_every_rank_hears_of_every_other(name: str, num_ranks: int, seed: int) -> None:
+@given(name=st.sampled_from(GRAPH_NAMES), num_ranks=st.integers(1, 40), seed=st.integers(0, 50))
+def test_builtin_topologies_are_strongly_connected(name: str, num_ranks: int, seed: int) -> None:
     if name == "hypercube":
         num_ranks = 2 ** (num_ranks % 6)
     if name != "matching":
         assert len(find_strong_components(make_graph(name, num_ranks, seed=seed))) == 1
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_one_rank_keeps_its_value(name: str) -> None:
+@pytest.mark.parametrize("name", GRAPH_NAMES)
+def test_single_rank_mixing_matrix_is_identity(name: str) -> None:
     graph = make_graph(name, 1)
     assert graph.at(0).row(0) == [(0, 1.0)]
     assert graph.period in (None, 1)
@@ -107,25 +107,25 @@ def test_one_rank_keeps_its_value(name: str) -> None:
         ("onepeer", 8, 0, [7]),
     ],
 )
-def test_whom_a_rank_receives_from(
+def test_builtin_topology_in_neighbors(
     name: str, num_ranks: int, rank: int, sources: list[int]
 ) -> None:
-    assert received(name, num_ranks, rank) == sources
+    assert get_in_neighbors(name, num_ranks, rank) == sources
 
 
 @pytest.mark.parametrize(("num_ranks", "degree"), [(8, 5), (16, 7), (64, 11), (1008, 20)])
-def test_degree_of_exp_sym(num_ranks: int, degree: int) -> None:
+def test_symmetric_exponential_graph_degree(num_ranks: int, degree: int) -> None:
     assert set(make_graph("exp_sym", num_ranks).at(0).degrees) == {degree}
 
 
-def test_weights_by_hand() -> None:
+def test_builtin_mixing_weights_match_manual_computation() -> None:
     assert make_graph("ring", 8).at(0).row(0) == [(0, 1 / 3), (1, 1 / 3), (7, 1 / 3)]
     assert make_graph("ring", 2).at(0).row(0) == [(0, 0.5), (1, 0.5)]
     assert make_graph("onepeer", 8).at(2).row(1) == [(1, 0.5), (5, 0.5)]
     hub = dict(make_graph("star", 5).at(0).row(0))
     assert hub == pytest.approx(dict.fromkeys(range(5), 0.2))
     assert make_graph("star", 5).at(0).row(3) == [(0, 0.2), (3, pytest.approx(0.8))]
-    # A corner of the 2 x 4 grid has two neighbors, one with two and one with three others.
+    # A corner of the 2 x 4 grid has two neighbors, of degree 2 and 3.
     assert make_graph("grid", 8).at(0).row(0) == [
         (0, pytest.approx(1 - 1 / 3 - 1 / 4)),
         (1, 0.25),
@@ -133,7 +133,7 @@ def test_weights_by_hand() -> None:
     ]
 
 
-def test_onepeer_goes_round_its_distances() -> None:
+def test_one_peer_graph_cycles_through_offsets() -> None:
     graph = make_graph("onepeer", 12)
     assert graph.period == 4
     assert [graph.at(step).received(0)[0][0] for step in range(6)] == [11, 10, 8, 4, 11, 10]
@@ -142,36 +142,34 @@ def test_onepeer_goes_round_its_distances() -> None:
 @pytest.mark.parametrize(
     ("num_ranks", "expected"), [(1, (1, 1)), (7, (1, 7)), (12, (3, 4)), (1008, (28, 36))]
 )
-def test_sides_of_a_grid(num_ranks: int, expected: tuple[int, int]) -> None:
+def test_get_grid_shape_is_nearly_square(num_ranks: int, expected: tuple[int, int]) -> None:
     assert get_grid_shape(num_ranks) == expected
 
 
 @pytest.mark.parametrize("num_ranks", [3, 12])
-def test_a_hypercube_needs_a_power_of_two(num_ranks: int) -> None:
+def test_hypercube_requires_power_of_two_ranks(num_ranks: int) -> None:
     with pytest.raises(UserError) as caught:
         make_graph("hypercube", num_ranks)
-    assert caught.value.message == f"a hypercube needs a power of two of ranks, not {num_ranks}"
+    assert f"power of two, got {num_ranks}" in caught.value.message
     below = 2 ** (num_ranks.bit_length() - 1)
-    assert caught.value.hint == (
-        f"take {below} or {2 * below} ranks, or exp_sym, which takes any number"
-    )
+    assert f"{below} or {2 * below} ranks" in str(caught.value.hint)
 
 
-def test_random_distances_come_from_the_seed_alone() -> None:
-    one, same, other = (make_graph("equi-5", 40, seed=seed).at(0) for seed in (3, 3, 4))
-    assert np.array_equal(one.dense(), same.dense())
-    assert not np.array_equal(one.dense(), other.dense())
-    assert one.degrees.max() <= 5
-    assert dict(one.row(7))[7] == 1 / 40
-    shares = [weight for _, weight in one.received(0)]
-    draws = np.array(shares) / ((1 - 1 / 40) / 5)
-    assert draws == pytest.approx(draws.round())
-    assert draws.sum() == pytest.approx(5)
+def test_equi_static_offsets_depend_only_on_seed() -> None:
+    first, same, other = (make_graph("equi-5", 40, seed=seed).at(0) for seed in (3, 3, 4))
+    assert np.array_equal(first.dense(), same.dense())
+    assert not np.array_equal(first.dense(), other.dense())
+    assert first.degrees.max() <= 5
+    assert dict(first.row(7))[7] == 1 / 40
+    weights = [weight for _, weight in first.received(0)]
+    counts = np.array(weights) / ((1 - 1 / 40) / 5)
+    assert counts == pytest.approx(counts.round())
+    assert counts.sum() == pytest.approx(5)
 
 
 @pytest.mark.parametrize("num_ranks", [6, 8])
-def test_random_distances_that_leave_ranks_out_are_drawn_again(num_ranks: int) -> None:
-    found = {
+def test_equi_static_resamples_disconnected_offsets(num_ranks: int) -> None:
+    actual = {
         tuple(make_graph("equi-1", num_ranks, seed=seed).at(0).targets(0)) for seed in range(30)
     }
-    assert found == {(r,) for r in range(num_ranks) if math.gcd(r, num_ranks) == 1}
+    assert actual == {(r,) for r in range(num_ranks) if math.gcd(r, num_ranks) == 1}

@@ -1,4 +1,4 @@
-"""Properties of graphs against numbers computed apart from this code, closed forms and sums."""
+"""Spectral properties of topologies, against reference values, closed forms and direct sums."""
 
 import math
 
@@ -10,8 +10,9 @@ from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.graphs.run import compute_graph_properties, count_rounds_to_consensus
 from mlscale.decentral.graphs.spectral import MatrixDecay, compute_consensus_decay
 
-# Ranks, name, degree, rho, gap, rounds to 1e-3, disagreement, effective neighbors at two gammas.
-TABLE = [
+# Ranks, name, degree, rho, gap, rounds to 1e-3, consensus distance, effective neighbors at two
+# gammas.
+REFERENCE_PROPERTIES = [
     (8, "exp", 3, 0.5, 0.5, 10, 0.15470054, 7.1376, 7.9024),
     (8, "exp_sym", 5, 0.3333333333, 0.6666666667, 7, 0.04503676, 7.7240, 7.9713),
     (8, "torus", 3, 0.5, 0.5, 10, 0.16666667, 7.0857, 7.8951),
@@ -40,7 +41,7 @@ TABLE = [
     (1008, "ring", 2, 0.9999870486, 0.0000129514, 533358, 125.43363274, 6.6322, 17.8285),
     (1008, "star", 1007, 0.9990079365, 0.0009920635, 6960, 502.25161192, 1.0209, 1.1997),
 ]
-GAPS = {
+SPECTRAL_GAPS = {
     "exp": {
         12: 0.4,
         24: 0.33333333,
@@ -106,95 +107,97 @@ LATTICE_GAPS = {
         504: 0.3646429180,
     },
 }
-LATTICES_OF_1008 = {
+LATTICE_PROPERTIES_AT_1008_RANKS = {
     10: (8.26121575, 25.31),
     32: (0.88092899, 76.14),
     64: (0.21582335, 150.01),
     112: (0.06607969, 260.76),
     256: (0.00993772, 573.97),
 }
-ONEPEER = {
+ONE_PEER_RHOS = {
     3: 0.25, 5: 0.2022542, 6: 0.2165064, 7: 0.125, 9: 0.1174616, 12: 0.2091291, 24: 0.2073399,
     48: 0.2068960, 96: 0.2067852, 100: 0.1916424,
 }  # fmt: skip
-LEAST = {
+MIN_EIGENVALUES = {
     "torus": {8: -0.5, 16: -0.6, 64: -0.6, 1008: -0.6},
     "ring": {8: -1 / 3, 16: -1 / 3, 64: -1 / 3, 1008: -1 / 3},
     "hypercube": {8: -0.5, 16: -0.6, 64: -0.714286},
 }
 
 
-def slow_sum(graph: Graph, gamma: float, terms: int = 3000) -> float:
+def sum_series_directly(graph: Graph, gamma: float, terms: int = 3000) -> float:
     """Return the mean over starts of 1/N of the sum of gamma^(m-1) || C W ... W ||_F^2."""
     assert graph.period
-    centre_NN = np.eye(graph.num_ranks) - 1 / graph.num_ranks
+    centering_NN = np.eye(graph.num_ranks) - 1 / graph.num_ranks
     total = 0.0
     for start in range(graph.period):
-        product_NN = centre_NN
+        product_NN = centering_NN
         for m in range(terms):
-            product_NN = centre_NN @ graph.at(start + m).dense() @ product_NN
+            product_NN = centering_NN @ graph.at(start + m).dense() @ product_NN
             total += gamma**m * float((product_NN**2).sum())
     return total / graph.period / graph.num_ranks
 
 
-@pytest.mark.parametrize("row", TABLE, ids=lambda row: f"{row[1]}-{row[0]}")
-def test_the_table(row: tuple[int, str, int, float, float, int, float, float, float]) -> None:
-    num_ranks, name, degree, rho, gap, rounds, apart, effective, effective_long = row
-    found = compute_graph_properties(make_graph(name, num_ranks))
-    assert found.degree == degree
-    assert found.rho == found.rho_round == pytest.approx(rho, abs=6e-11)
-    assert found.gap == pytest.approx(gap, abs=6e-11)
-    assert found.rounds == rounds
-    assert found.disagreement == pytest.approx(apart, abs=6e-9)
-    assert found.effective[0.9] == pytest.approx(effective, abs=6e-5)
-    assert found.effective[0.99] == pytest.approx(effective_long, abs=6e-5)
-    assert found.is_symmetric is (name != "exp")
-    assert found.keeps_mean
-    assert found.exact_after is None
+@pytest.mark.parametrize("row", REFERENCE_PROPERTIES, ids=lambda row: f"{row[1]}-{row[0]}")
+def test_graph_properties_match_reference_table(
+    row: tuple[int, str, int, float, float, int, float, float, float],
+) -> None:
+    num_ranks, name, degree, rho, gap, rounds, consensus_distance, effective, effective_long = row
+    props = compute_graph_properties(make_graph(name, num_ranks))
+    assert props.degree == degree
+    assert props.rho == props.rho_round == pytest.approx(rho, abs=6e-11)
+    assert props.gap == pytest.approx(gap, abs=6e-11)
+    assert props.rounds == rounds
+    assert props.disagreement == pytest.approx(consensus_distance, abs=6e-9)
+    assert props.effective[0.9] == pytest.approx(effective, abs=6e-5)
+    assert props.effective[0.99] == pytest.approx(effective_long, abs=6e-5)
+    assert props.is_symmetric is (name != "exp")
+    assert props.keeps_mean
+    assert props.exact_after is None
 
 
 @pytest.mark.parametrize("num_ranks", [1, 2, 8, 250])
-def test_complete_is_exact_at_once(num_ranks: int) -> None:
-    found = compute_graph_properties(make_graph("complete", num_ranks))
-    assert (found.rho, found.gap, found.rounds, found.exact_after) == (0, 1, 1, 1)
-    assert found.disagreement == pytest.approx(0, abs=1e-15)
-    assert found.effective == pytest.approx({0.9: num_ranks, 0.99: num_ranks})
-    assert found.sends == num_ranks - 1
+def test_complete_graph_reaches_consensus_in_one_round(num_ranks: int) -> None:
+    actual = compute_graph_properties(make_graph("complete", num_ranks))
+    assert (actual.rho, actual.gap, actual.rounds, actual.exact_after) == (0, 1, 1, 1)
+    assert actual.disagreement == pytest.approx(0, abs=1e-15)
+    assert actual.effective == pytest.approx({0.9: num_ranks, 0.99: num_ranks})
+    assert actual.sends == num_ranks - 1
 
 
-@pytest.mark.parametrize("name", GAPS)
-def test_gaps_at_other_numbers_of_ranks(name: str) -> None:
-    for num_ranks, gap in GAPS[name].items():
+@pytest.mark.parametrize("name", SPECTRAL_GAPS)
+def test_spectral_gaps_match_reference_at_other_sizes(name: str) -> None:
+    for num_ranks, gap in SPECTRAL_GAPS[name].items():
         decay = compute_consensus_decay(make_graph(name, num_ranks))
         assert 1 - decay.norm == pytest.approx(gap, abs=6e-9), num_ranks
 
 
 @pytest.mark.parametrize(
-    ("num_ranks", "neighbours", "gap"),
+    ("num_ranks", "degree", "gap"),
     [(n, k, gap) for n, gaps in LATTICE_GAPS.items() for k, gap in gaps.items()],
 )
-def test_gaps_of_lattices(num_ranks: int, neighbours: int, gap: float) -> None:
-    decay = compute_consensus_decay(make_graph(f"lattice-{neighbours}", num_ranks))
+def test_lattice_spectral_gaps_match_reference(num_ranks: int, degree: int, gap: float) -> None:
+    decay = compute_consensus_decay(make_graph(f"lattice-{degree}", num_ranks))
     assert 1 - decay.norm == pytest.approx(gap, abs=6e-11)
 
 
-def test_gaps_of_lattices_of_96() -> None:
+def test_lattice_spectral_gaps_at_96_ranks() -> None:
     gaps = {2: 0.001427, 4: 0.004278, 6: 0.008546, 8: 0.014219, 10: 0.021283}
-    for neighbours, gap in gaps.items():
-        decay = compute_consensus_decay(make_graph(f"lattice-{neighbours}", 96))
+    for degree, gap in gaps.items():
+        decay = compute_consensus_decay(make_graph(f"lattice-{degree}", 96))
         assert 1 - decay.norm == pytest.approx(gap, abs=6e-7)
 
 
-@pytest.mark.parametrize("neighbours", LATTICES_OF_1008)
-def test_lattices_of_1008(neighbours: int) -> None:
-    apart, effective = LATTICES_OF_1008[neighbours]
-    found = compute_graph_properties(make_graph(f"lattice-{neighbours}", 1008))
-    assert found.disagreement == pytest.approx(apart, abs=6e-9)
-    assert found.effective[0.9] == pytest.approx(effective, abs=6e-3)
+@pytest.mark.parametrize("degree", LATTICE_PROPERTIES_AT_1008_RANKS)
+def test_lattice_consensus_distance_and_effective_neighbors_at_1008_ranks(degree: int) -> None:
+    consensus_distance, effective = LATTICE_PROPERTIES_AT_1008_RANKS[degree]
+    actual = compute_graph_properties(make_graph(f"lattice-{degree}", 1008))
+    assert actual.disagreement == pytest.approx(consensus_distance, abs=6e-9)
+    assert actual.effective[0.9] == pytest.approx(effective, abs=6e-3)
 
 
 @pytest.mark.parametrize("num_ranks", range(4, 40, 3))
-def test_closed_forms(num_ranks: int) -> None:
+def test_ring_exp_and_lattice_spectra_match_closed_forms(num_ranks: int) -> None:
     ring = compute_graph_properties(make_graph("ring", num_ranks))
     assert ring.gap == pytest.approx(2 / 3 * (1 - math.cos(2 * math.pi / num_ranks)))
     exp = compute_graph_properties(make_graph("exp", 2 * num_ranks))
@@ -208,49 +211,51 @@ def test_closed_forms(num_ranks: int) -> None:
 
 
 @pytest.mark.parametrize("sides", [(3, 3), (3, 4), (3, 5), (5, 7)])
-def test_eigenvalues_of_a_torus(sides: tuple[int, int]) -> None:
+def test_torus_eigenvalues_match_closed_form(sides: tuple[int, int]) -> None:
     p_AB, q_AB = np.indices(sides)
     cosines_AB = np.cos(2 * np.pi * p_AB / sides[0]) + np.cos(2 * np.pi * q_AB / sides[1])
     expected_N = np.sort((1 + 2 * cosines_AB).ravel() / 5)
     torus = make_graph("torus", math.prod(sides))
     assert np.linalg.eigvalsh(torus.at(0).dense()) == pytest.approx(expected_N, abs=1e-12)
-    found = compute_graph_properties(torus)
-    assert found.lambda_min == pytest.approx(expected_N[0])
-    assert found.rho == pytest.approx(max(expected_N[-2], -expected_N[0]))
+    actual = compute_graph_properties(torus)
+    assert actual.lambda_min == pytest.approx(expected_N[0])
+    assert actual.rho == pytest.approx(max(expected_N[-2], -expected_N[0]))
 
 
 @pytest.mark.parametrize("power", range(1, 8))
-def test_hypercubes_and_onepeer_at_powers_of_two(power: int) -> None:
+def test_hypercube_and_one_peer_properties_at_powers_of_two(power: int) -> None:
     num_ranks = 2**power
     cube = compute_graph_properties(make_graph("hypercube", num_ranks))
     assert cube.gap == pytest.approx(2 / (1 + power))
-    found = compute_graph_properties(make_graph("onepeer", num_ranks))
-    assert (found.rho, found.exact_after, found.rounds) == (0, power, power)
-    assert found.disagreement == pytest.approx(1 - (1 + power) / num_ranks)
-    assert (found.degree, found.sends) == (1, 1)
-    assert found.is_symmetric is (power == 1)
+    actual = compute_graph_properties(make_graph("onepeer", num_ranks))
+    assert (actual.rho, actual.exact_after, actual.rounds) == (0, power, power)
+    assert actual.disagreement == pytest.approx(1 - (1 + power) / num_ranks)
+    assert (actual.degree, actual.sends) == (1, 1)
+    assert actual.is_symmetric is (power == 1)
 
 
-@pytest.mark.parametrize("name", LEAST)
-def test_least_eigenvalues(name: str) -> None:
-    for num_ranks, least in LEAST[name].items():
-        found = compute_consensus_decay(make_graph(name, num_ranks)).least
-        assert found == pytest.approx(least, abs=6e-7)
-    assert compute_consensus_decay(make_graph("exp", 8)).least is None
-    assert compute_consensus_decay(make_graph("ring", 8, form="lazy")).least == pytest.approx(1 / 3)
+@pytest.mark.parametrize("name", MIN_EIGENVALUES)
+def test_min_eigenvalues_match_reference(name: str) -> None:
+    for num_ranks, expected in MIN_EIGENVALUES[name].items():
+        actual = compute_consensus_decay(make_graph(name, num_ranks)).min_eigenvalue
+        assert actual == pytest.approx(expected, abs=6e-7)
+    assert compute_consensus_decay(make_graph("exp", 8)).min_eigenvalue is None
+    assert compute_consensus_decay(
+        make_graph("ring", 8, form="lazy")
+    ).min_eigenvalue == pytest.approx(1 / 3)
 
 
-@pytest.mark.parametrize("num_ranks", ONEPEER)
-def test_a_period_of_onepeer(num_ranks: int) -> None:
+@pytest.mark.parametrize("num_ranks", ONE_PEER_RHOS)
+def test_one_peer_contraction_per_period_matches_reference(num_ranks: int) -> None:
     graph = make_graph("onepeer", num_ranks)
     assert graph.period
-    found = compute_graph_properties(graph)
-    assert found.rho == pytest.approx(ONEPEER[num_ranks], abs=6e-8)
-    assert found.rho_round**graph.period == pytest.approx(found.rho)
-    assert found.exact_after is None
+    actual = compute_graph_properties(graph)
+    assert actual.rho == pytest.approx(ONE_PEER_RHOS[num_ranks], abs=6e-8)
+    assert actual.rho_round**graph.period == pytest.approx(actual.rho)
+    assert actual.exact_after is None
 
 
-def test_periods_of_onepeer_at_1008_ranks() -> None:
+def test_one_peer_contraction_over_several_periods_at_1008_ranks() -> None:
     graph = make_graph("onepeer", 1008)
     assert isinstance(graph, PeriodicGraph)
     for periods, rho in [(1, 0.0156185504), (2, 2.439391e-04), (3, 3.809975e-06)]:
@@ -260,7 +265,7 @@ def test_periods_of_onepeer_at_1008_ranks() -> None:
 
 
 @pytest.mark.parametrize("num_ranks", [6, 10, 16])
-def test_single_rounds_of_onepeer(num_ranks: int) -> None:
+def test_one_peer_single_round_contraction(num_ranks: int) -> None:
     graph = make_graph("onepeer", num_ranks)
     for step in range(graph.period or 0):
         single = compute_consensus_decay(PeriodicGraph("one round", (graph.at(step),)))
@@ -272,32 +277,32 @@ def test_single_rounds_of_onepeer(num_ranks: int) -> None:
     ("name", "num_ranks"),
     [("exp", 7), ("grid", 6), ("star", 5), ("onepeer", 6), ("base-2", 6), ("base-3", 7)],
 )
-def test_sums_term_by_term(name: str, num_ranks: int) -> None:
+def test_consensus_distance_matches_direct_series_sum(name: str, num_ranks: int) -> None:
     graph = make_graph(name, num_ranks)
     for decay in (
         compute_consensus_decay(graph),
         MatrixDecay.from_rounds([graph.at(t) for t in range(graph.period or 0)]),
     ):
         for gamma in (0.0, 0.9, 1.0):
-            slow = slow_sum(graph, gamma, terms=400)
-            assert decay.disagreement(gamma) == pytest.approx(slow, rel=1e-9)
-    found = compute_graph_properties(graph, gammas=[0.5])
-    shared = 1 / num_ranks / (1 - 0.5) + slow_sum(graph, 0.5, terms=100)
-    assert found.effective == {0.5: pytest.approx(2 / shared)}
+            slow = sum_series_directly(graph, gamma, terms=400)
+            assert decay.compute_consensus_distance(gamma) == pytest.approx(slow, rel=1e-9)
+    actual = compute_graph_properties(graph, gammas=[0.5])
+    shared = 1 / num_ranks / (1 - 0.5) + sum_series_directly(graph, 0.5, terms=100)
+    assert actual.effective == {0.5: pytest.approx(2 / shared)}
 
 
-def test_links_one_way_that_do_not_keep_the_mean() -> None:
+def test_graph_properties_of_directed_graph_that_does_not_preserve_mean() -> None:
     rows = [[(0, 0.5), (1, 0.5)], [(1, 0.2), (2, 0.3), (0, 0.5)], [(2, 0.4), (0, 0.6)]]
     graph = PeriodicGraph("mine", (MixingMatrix.from_rows(rows),))
-    found = compute_graph_properties(graph)
-    assert not found.keeps_mean
-    assert found.effective == {0.9: None, 0.99: None}
-    assert found.disagreement == pytest.approx(slow_sum(graph, 1.0, terms=300))
-    centre_NN = np.eye(3) - 1 / 3
-    assert found.rho == pytest.approx(np.linalg.norm(centre_NN @ graph.at(0).dense(), 2))
+    actual = compute_graph_properties(graph)
+    assert not actual.keeps_mean
+    assert actual.effective == {0.9: None, 0.99: None}
+    assert actual.disagreement == pytest.approx(sum_series_directly(graph, 1.0, terms=300))
+    centering_NN = np.eye(3) - 1 / 3
+    assert actual.rho == pytest.approx(np.linalg.norm(centering_NN @ graph.at(0).dense(), 2))
 
 
-def test_a_base_graph_in_the_lazy_form_is_not_exact() -> None:
+def test_lazy_base_k_graph_does_not_reach_exact_consensus() -> None:
     plain, lazy = (
         compute_graph_properties(make_graph("base-3", 10, form=form)) for form in ("plain", "lazy")
     )
@@ -310,42 +315,42 @@ def test_a_base_graph_in_the_lazy_form_is_not_exact() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "length"), [("base-2", 15), ("base-3", 10)])
-def test_base_graphs_of_1008(name: str, length: int) -> None:
-    found = compute_graph_properties(make_graph(name, 1008))
-    assert (found.rho, found.exact_after) == (0, length)
-    assert found.is_symmetric
-    assert found.disagreement is not None
-    assert found.effective[0.9] == pytest.approx(10.2 if length == 15 else 12.1, abs=0.05)
+def test_base_k_graph_properties_at_1008_ranks(name: str, length: int) -> None:
+    actual = compute_graph_properties(make_graph(name, 1008))
+    assert (actual.rho, actual.exact_after) == (0, length)
+    assert actual.is_symmetric
+    assert actual.disagreement is not None
+    assert actual.effective[0.9] == pytest.approx(10.2 if length == 15 else 12.1, abs=0.05)
 
 
-def test_ranks_that_never_meet_never_agree() -> None:
-    apart = PeriodicGraph("apart", (MixingMatrix.from_rows([[(0, 1.0)], [(1, 1.0)]]),))
-    for graph in (apart, PeriodicGraph("twice", apart.rounds * 2)):
-        found = compute_graph_properties(graph)
-        assert (found.rho, found.gap, found.rounds, found.disagreement) == (1, 0, None, None)
-        assert found.effective[0.9] == pytest.approx(1)
-    assert MatrixDecay.from_rounds(apart.rounds).disagreement(1.0) == math.inf
+def test_disconnected_graph_has_zero_spectral_gap() -> None:
+    disconnected = PeriodicGraph("apart", (MixingMatrix.from_rows([[(0, 1.0)], [(1, 1.0)]]),))
+    for graph in (disconnected, PeriodicGraph("twice", disconnected.rounds * 2)):
+        actual = compute_graph_properties(graph)
+        assert (actual.rho, actual.gap, actual.rounds, actual.disagreement) == (1, 0, None, None)
+        assert actual.effective[0.9] == pytest.approx(1)
+    assert MatrixDecay.from_rounds(disconnected.rounds).compute_consensus_distance(1.0) == math.inf
 
 
-def test_one_rank() -> None:
-    found = compute_graph_properties(make_graph("ring", 1))
-    assert (found.degree, found.sends, found.rho, found.gap, found.rounds) == (0, 0, 0, 1, 1)
-    assert found.lambda_min == pytest.approx(1)
-    assert found.disagreement == 0
-    assert found.effective == {0.9: pytest.approx(1), 0.99: pytest.approx(1)}
+def test_graph_properties_of_single_rank() -> None:
+    actual = compute_graph_properties(make_graph("ring", 1))
+    assert (actual.degree, actual.sends, actual.rho, actual.gap, actual.rounds) == (0, 0, 0, 1, 1)
+    assert actual.lambda_min == pytest.approx(1)
+    assert actual.disagreement == 0
+    assert actual.effective == {0.9: pytest.approx(1), 0.99: pytest.approx(1)}
 
 
-def test_matchings_in_the_mean_square() -> None:
-    found = compute_graph_properties(make_graph("matching", 8))
+def test_random_matching_properties_match_mean_square_formula() -> None:
+    actual = compute_graph_properties(make_graph("matching", 8))
     square = 1 / 2 - 1 / 14
-    assert found.rho == found.rho_round == pytest.approx(math.sqrt(square))
-    assert found.disagreement == pytest.approx(7 / 8 * square / (1 - square))
-    assert (found.degree, found.sends, found.is_symmetric) == (1, 1, True)
+    assert actual.rho == actual.rho_round == pytest.approx(math.sqrt(square))
+    assert actual.disagreement == pytest.approx(7 / 8 * square / (1 - square))
+    assert (actual.degree, actual.sends, actual.is_symmetric) == (1, 1, True)
     assert compute_graph_properties(make_graph("matching", 7)).sends == pytest.approx(6 / 7)
     assert compute_graph_properties(make_graph("matching", 2)).exact_after == 1
 
 
-def test_matchings_shrink_noise_as_they_should() -> None:
+def test_random_matching_consensus_distance_matches_monte_carlo() -> None:
     graph, rng = make_graph("matching", 8, seed=3), np.random.default_rng(0)
     value_NK, sums = np.zeros((8, 400)), []
     for step in range(120):
@@ -360,5 +365,5 @@ def test_matchings_shrink_noise_as_they_should() -> None:
     ("rho", "rounds"),
     [(0.0, 1), (1e-3, 1), (0.1, 3), (0.5, 10), (10**-0.5, 6), (1.0, None), (0.999, 6905)],
 )
-def test_rounds_to_a_thousandth(rho: float, rounds: int | None) -> None:
+def test_count_rounds_to_consensus(rho: float, rounds: int | None) -> None:
     assert count_rounds_to_consensus(rho) == rounds

@@ -1,4 +1,4 @@
-"""Random matchings: everyone in one pair, anew each step, and as fast as theory says."""
+"""Random matchings: pairing, resampling and expected contraction."""
 
 import numpy as np
 import pytest
@@ -7,7 +7,7 @@ from mlscale.decentral.graphs.random_graphs import RandomMatching
 
 
 @pytest.mark.parametrize("num_ranks", [1, 2, 7, 8])
-def test_everyone_is_in_one_pair(num_ranks: int) -> None:
+def test_random_matching_pairs_each_rank_at_most_once(num_ranks: int) -> None:
     graph = RandomMatching("matching", num_ranks, seed=1)
     assert graph.period is None
     for step in range(20):
@@ -19,7 +19,7 @@ def test_everyone_is_in_one_pair(num_ranks: int) -> None:
             assert dict(mixing.row(rank))[rank] == (0.5 if mixing.degrees[rank] else 1)
 
 
-def test_a_step_is_its_own_draw() -> None:
+def test_random_matching_depends_only_on_seed_and_step() -> None:
     graph = RandomMatching("matching", 10, seed=5)
     later = graph.at(7).dense()
     for step in range(7):
@@ -28,20 +28,22 @@ def test_a_step_is_its_own_draw() -> None:
     assert not np.array_equal(RandomMatching("matching", 10, seed=6).at(7).dense(), later)
 
 
-@pytest.mark.parametrize(("num_ranks", "share"), [(2, 1.0), (7, 1.0), (8, 1.0), (6, 0.4)])
-def test_mean_square_is_the_second_eigenvalue_of_the_expected_square(
-    num_ranks: int, share: float
+@pytest.mark.parametrize(("num_ranks", "damping"), [(2, 1.0), (7, 1.0), (8, 1.0), (6, 0.4)])
+def test_random_matching_mean_square_matches_empirical_second_eigenvalue(
+    num_ranks: int, damping: float
 ) -> None:
-    graph = RandomMatching("matching", num_ranks, seed=0, share=share)
-    draws = 800
-    expected_NN = sum(graph.at(t).dense().T @ graph.at(t).dense() for t in range(draws)) / draws
+    graph = RandomMatching("matching", num_ranks, seed=0, damping=damping)
+    num_samples = 800
+    expected_NN = (
+        sum(graph.at(t).dense().T @ graph.at(t).dense() for t in range(num_samples)) / num_samples
+    )
     second = np.sort(np.linalg.eigvalsh(expected_NN))[:-1]
-    # An entry is a mean of 800 draws; the eigenvalues stray by some of its standard errors.
+    # Each entry averages 800 samples, so the eigenvalues deviate by a few standard errors.
     assert second == pytest.approx(np.full(num_ranks - 1, graph.mean_square), abs=0.1)
     assert second.mean() == pytest.approx(graph.mean_square, abs=1e-9)
 
 
 @pytest.mark.parametrize("num_ranks", [2, 4, 8, 64])
-def test_mean_square_in_closed_form(num_ranks: int) -> None:
+def test_random_matching_mean_square_matches_closed_form(num_ranks: int) -> None:
     closed = 1 / 2 - 1 / (2 * (num_ranks - 1))
     assert RandomMatching("matching", num_ranks).mean_square == pytest.approx(closed)

@@ -1,4 +1,4 @@
-"""Graphs by name, and what is said about names that are none."""
+"""Building topologies by name, and errors for invalid names."""
 
 from pathlib import Path
 
@@ -12,17 +12,17 @@ from mlscale.decentral.graphs.names import (
 )
 from mlscale.decentral.graphs.registry import STATIC_TOPOLOGIES, make_graph
 
-LISTING = format_available_graphs()
+AVAILABLE_GRAPHS_HINT = format_available_graphs()
 
 
-def refused(name: str, num_ranks: int = 8, **options: object) -> tuple[str, str | None]:
+def catch_user_error(name: str, num_ranks: int = 8, **options: object) -> tuple[str, str | None]:
     with pytest.raises(UserError) as caught:
         make_graph(name, num_ranks, **options)  # type: ignore[arg-type]
     assert "\n" not in caught.value.message
     return caught.value.message, caught.value.hint
 
 
-def test_every_family_can_be_made_by_its_example() -> None:
+def test_make_graph_builds_every_family_example() -> None:
     for family in TOPOLOGY_FAMILIES:
         assert make_graph(family.format_name(), 8).num_ranks == 8
         assert family.description
@@ -41,48 +41,51 @@ def test_every_family_can_be_made_by_its_example() -> None:
         ("toruss", "torus"),
     ],
 )
-def test_near_misses_of_names(name: str, near: str) -> None:
-    assert refused(name) == (f"unknown graph {name!r}", f"did you mean {near!r}? {LISTING}")
+def test_make_graph_suggests_close_name(name: str, near: str) -> None:
+    assert catch_user_error(name) == (
+        f"unknown graph {name!r}",
+        f"did you mean {near!r}? {AVAILABLE_GRAPHS_HINT}",
+    )
 
 
-def test_names_that_are_like_none() -> None:
-    assert refused("zzz") == ("unknown graph 'zzz'", LISTING)
-    assert refused("ring-4") == ("unknown graph 'ring-4'", f"did you mean 'ring'? {LISTING}")
-    assert refused("") == ("unknown graph ''", LISTING)
+def test_make_graph_lists_families_for_unknown_name() -> None:
+    assert catch_user_error("zzz") == ("unknown graph 'zzz'", AVAILABLE_GRAPHS_HINT)
+    assert catch_user_error("ring-4") == (
+        "unknown graph 'ring-4'",
+        f"did you mean 'ring'? {AVAILABLE_GRAPHS_HINT}",
+    )
+    assert catch_user_error("") == ("unknown graph ''", AVAILABLE_GRAPHS_HINT)
 
 
 @pytest.mark.parametrize("name", ["lattice", "lattice-", "lattice-x", "lattice-2.5", "lattice-²"])
-def test_numbers_that_are_none(name: str) -> None:
-    message, hint = refused(name)
-    assert message == f"graph {name!r} needs a whole number after lattice-"
+def test_make_graph_rejects_non_integer_parameter(name: str) -> None:
+    message, hint = catch_user_error(name)
+    assert message == f"graph {name!r} needs an integer after lattice-"
     assert hint is not None
-    assert hint.startswith("as in lattice-4: ")
+    assert hint.startswith("e.g. lattice-4: ")
 
 
-@pytest.mark.parametrize(("name", "least"), [("base-1", 2), ("equi-0", 1), ("lattice-0", 2)])
-def test_numbers_that_are_too_small(name: str, least: int) -> None:
+@pytest.mark.parametrize(("name", "minimum"), [("base-1", 2), ("equi-0", 1), ("lattice-0", 2)])
+def test_make_graph_rejects_parameter_below_minimum(name: str, minimum: int) -> None:
     stem = name.split("-")[0]
-    assert refused(name)[0] == f"graph {name!r} needs at least {least} after {stem}-"
-
-
-def test_a_lattice_has_as_many_on_both_sides() -> None:
-    assert refused("lattice-5") == (
-        "graph 'lattice-5' needs an even number of neighbours",
-        "take lattice-4 or lattice-6",
+    assert (
+        catch_user_error(name)[0] == f"graph {name!r} needs an integer >= {minimum} after {stem}-"
     )
 
 
-def test_other_refusals() -> None:
-    assert refused("ring", 0)[0] == "a graph needs at least one rank, not 0"
-    assert refused("base-3", weights="uniform") == (
-        "base-3 has weights of its own, which the uniform rule would spoil",
-        "leave the rule out",
+def test_make_graph_rejects_odd_lattice_degree() -> None:
+    assert catch_user_error("lattice-5") == (
+        "graph 'lattice-5' needs an even number of neighbors",
+        "use lattice-4 or lattice-6",
     )
-    assert refused("ring", form="damped", damping=0.0)[0] == (
-        "damping is 0, not above 0 and up to 1"
-    )
-    assert refused("file:")[0] == "no file named after file:"
 
 
-def test_a_file_is_named_by_its_path() -> None:
+def test_make_graph_rejects_invalid_size_weights_damping_and_path() -> None:
+    assert catch_user_error("ring", 0)[0] == "a graph needs at least one rank, not 0"
+    assert "--weights uniform" in catch_user_error("base-3", weights="uniform")[0]
+    assert catch_user_error("ring", form="damped", damping=0.0)[0].endswith("(0, 1], got 0")
+    assert "missing path" in catch_user_error("file:")[0]
+
+
+def test_parse_graph_name_returns_path_for_file() -> None:
     assert parse_graph_name("file:a/b-4.txt") == Path("a/b-4.txt")

@@ -1,4 +1,4 @@
-"""Ada's lattices against its formula, and which round a step has."""
+"""Ada's lattice schedule, and the mixing matrix of each training step."""
 
 import math
 from fractions import Fraction
@@ -47,12 +47,12 @@ from mlscale.decentral.training.setup import build_topology_schedule
         (2, "5", 3, 2),
     ],
 )
-def test_neighbors_at(k0: int, gamma: str, epoch: int, expected: int) -> None:
+def test_ada_degree_matches_formula(k0: int, gamma: str, epoch: int, expected: int) -> None:
     assert compute_ada_degree(epoch, k0, gamma) == expected
     assert compute_ada_degree(epoch, k0, Fraction(gamma)) == expected
 
 
-def test_the_trap_of_floats_is_there_and_refused() -> None:
+def test_ada_degree_rejects_inexact_float_gamma() -> None:
     assert math.floor(0.29 * 100) == 28
     with pytest.raises(TypeError, match=r"0\.29"):
         compute_ada_degree(100, 100, 0.29)  # type: ignore[arg-type]
@@ -67,7 +67,7 @@ def test_the_trap_of_floats_is_there_and_refused() -> None:
         ("-1", "gamma cannot be negative, got -1"),
     ],
 )
-def test_bad_gamma(gamma: str, message: str) -> None:
+def test_ada_degree_rejects_invalid_gamma(gamma: str, message: str) -> None:
     with pytest.raises(UserError) as caught:
         compute_ada_degree(0, 10, gamma)
     assert caught.value.message == message
@@ -92,11 +92,11 @@ def test_bad_gamma(gamma: str, message: str) -> None:
         (6, 7, 6),
     ],
 )
-def test_lattice_neighbors(k: int, num_ranks: int, expected: int) -> None:
+def test_round_lattice_degree(k: int, num_ranks: int, expected: int) -> None:
     assert round_lattice_degree(k, num_ranks) == expected
 
 
-def test_the_graph_shrinks_in_stages() -> None:
+def test_ada_schedule_lists_shrinking_lattices() -> None:
     assert build_ada_schedule(8, 8, 8, "1") == [
         (0, "complete"),
         (2, "lattice-6"),
@@ -114,7 +114,9 @@ def test_the_graph_shrinks_in_stages() -> None:
 
 
 @given(st.integers(1, 2000), st.integers(1, 300))
-def test_by_default_it_only_shrinks_and_ends_as_a_ring(num_ranks: int, num_epochs: int) -> None:
+def test_default_ada_schedule_shrinks_monotonically_to_ring(
+    num_ranks: int, num_epochs: int
+) -> None:
     k0 = get_default_ada_k0(num_ranks)
     gamma = get_default_ada_gamma(k0, num_epochs)
     counts = [compute_ada_degree(epoch, k0, gamma) for epoch in range(num_epochs + 1)]
@@ -123,7 +125,7 @@ def test_by_default_it_only_shrinks_and_ends_as_a_ring(num_ranks: int, num_epoch
     assert all(count == 2 for count in counts[math.ceil(0.75 * num_epochs) :])
 
 
-def test_default_k0_gives_a_gap_of_a_tenth_among_many() -> None:
+def test_default_ada_k0_gives_spectral_gap_of_one_tenth_at_scale() -> None:
     assert [get_default_ada_k0(n) for n in (1, 2, 4, 8, 9, 16, 32, 64, 1008)] == [
         0,
         1,
@@ -142,11 +144,11 @@ def test_default_k0_gives_a_gap_of_a_tenth_among_many() -> None:
         assert gap == pytest.approx(1 - math.sin(math.pi / 4) / (math.pi / 4), abs=tolerance)
 
 
-def same(one: MixingMatrix, other: MixingMatrix) -> bool:
-    return bool((one.dense() == other.dense()).all())
+def mixings_equal(first: MixingMatrix, second: MixingMatrix) -> bool:
+    return bool((first.dense() == second.dense()).all())
 
 
-def test_ada_goes_from_one_lattice_to_the_next() -> None:
+def test_ada_topology_switches_lattice_by_epoch() -> None:
     config = TrainConfig(graph="ada", gpus=16, k0=10, gamma="1", epochs=12)
     topology = build_topology_schedule(config, steps_per_epoch=5)
     assert [(epoch, graph.name) for epoch, graph in topology.stages] == [
@@ -160,24 +162,24 @@ def test_ada_goes_from_one_lattice_to_the_next() -> None:
         k = round_lattice_degree(compute_ada_degree(step // 5, 10, "1"), 16)
         mixing = topology.at(step)
         assert set(mixing.degrees.tolist()) == {k}
-        assert same(mixing, make_graph(f"lattice-{k}", 16).at(0))
+        assert mixings_equal(mixing, make_graph(f"lattice-{k}", 16).at(0))
 
 
-def test_ada_begins_complete_among_few_ranks_by_itself() -> None:
+def test_default_ada_starts_with_complete_graph_for_few_ranks() -> None:
     topology = build_topology_schedule(TrainConfig(graph="ada", gpus=4, epochs=8), 3)
     assert topology.stages[0][1].name == "complete"
     assert topology.stages[-1][1].name == "lattice-2"
 
 
-def test_a_period_goes_on_over_the_epochs() -> None:
+def test_periodic_graph_continues_across_epoch_boundaries() -> None:
     topology = build_topology_schedule(TrainConfig(graph="onepeer", gpus=8, epochs=4), 5)
     graph = make_graph("onepeer", 8)
     for step in range(20):
         assert topology.at(step) is topology.at(step + 3 if step + 3 < 20 else step - 3)
-        assert same(topology.at(step), graph.at(step % 3))
+        assert mixings_equal(topology.at(step), graph.at(step % 3))
 
 
-def test_prepared_rounds_are_made_once() -> None:
+def test_prepared_mixing_matrices_are_cached() -> None:
     topology = build_topology_schedule(
         TrainConfig(graph="star", gpus=5, weights="uniform", epochs=2), 3
     )
@@ -188,14 +190,14 @@ def test_prepared_rounds_are_made_once() -> None:
 
 
 @pytest.mark.parametrize("more", [{"k0": 4}, {"gamma": "1"}])
-def test_settings_of_ada_are_for_ada(more: dict[str, object]) -> None:
+def test_ada_options_are_rejected_for_other_graphs(more: dict[str, object]) -> None:
     config = TrainConfig(graph="ring", gpus=8, epochs=2, **more)  # type: ignore[arg-type]
-    with pytest.raises(UserError, match="ring does not shrink") as raised:
+    with pytest.raises(UserError, match="do not apply to --graph ring") as raised:
         build_topology_schedule(config, 3)
-    assert raised.value.hint == "k0 and gamma are for --graph ada"
+    assert "--graph ada" in str(raised.value.hint)
 
 
-def test_ada_is_listed_with_the_graphs() -> None:
+def test_unknown_graph_hint_lists_ada() -> None:
     for name, near in (
         ("foo", ""),
         ("adaa", "did you mean 'ada'? "),
@@ -204,12 +206,12 @@ def test_ada_is_listed_with_the_graphs() -> None:
         with pytest.raises(UserError, match=f"unknown graph '{name}'") as raised:
             build_topology_schedule(TrainConfig(graph=name, gpus=4, epochs=2), 3)
         assert raised.value.hint is not None
-        assert raised.value.hint.startswith(f"{near}graphs are complete, ring, ")
+        assert raised.value.hint.startswith(f"{near}available graphs: complete, ring, ")
         assert raised.value.hint.endswith(", matching, ada, file:PATH")
 
 
-def test_ranks_that_never_hear_of_one_another_are_refused(tmp_path: Path) -> None:
+def test_topology_schedule_rejects_disconnected_graph(tmp_path: Path) -> None:
     edges = tmp_path / "edges.txt"
     edges.write_text("0 1\n2 3\n")
-    with pytest.raises(UserError, match="falls into 2 parts: 0-1; 2-3"):
+    with pytest.raises(UserError, match="2 components: 0-1; 2-3"):
         build_topology_schedule(TrainConfig(graph=f"file:{edges}", gpus=4, epochs=2), 3)

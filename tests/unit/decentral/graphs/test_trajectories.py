@@ -1,12 +1,12 @@
-"""Values x_i = i averaged round by round: their spread, and all of them after a few rounds."""
+"""Gossip trajectories from x_i = i: the variance across ranks and individual values."""
 
 import numpy as np
 import pytest
 
 from mlscale.decentral.graphs.registry import make_graph
 
-# Mean square distance to the mean after so many rounds.
-SPREAD = {
+# Consensus distance by number of rounds.
+CONSENSUS_DISTANCES = {
     (8, "exp"): {
         0: 5.25, 1: 0.9375, 2: 0.1875, 3: 0.0390625, 5: 0.00178527832, 10: 9.076902643e-07,
         20: 3.582037e-13,
@@ -49,7 +49,7 @@ SPREAD = {
 }  # fmt: skip
 
 
-def values(name: str, num_ranks: int, num_rounds: int) -> np.ndarray:
+def run_gossip(name: str, num_ranks: int, num_rounds: int) -> np.ndarray:
     graph, value_N = make_graph(name, num_ranks), np.arange(num_ranks, dtype=float)
     for step in range(num_rounds):
         mixing = graph.at(step)
@@ -59,12 +59,12 @@ def values(name: str, num_ranks: int, num_rounds: int) -> np.ndarray:
     return value_N
 
 
-@pytest.mark.parametrize(("num_ranks", "name"), SPREAD)
-def test_spread(num_ranks: int, name: str) -> None:
-    for num_rounds, spread in SPREAD[num_ranks, name].items():
-        value_N = values(name, num_ranks, num_rounds)
-        # Seven digits where the spread is near what rounding leaves of values of this size.
-        assert value_N.var() == pytest.approx(spread, rel=5e-7, abs=1e-24)
+@pytest.mark.parametrize(("num_ranks", "name"), CONSENSUS_DISTANCES)
+def test_gossip_consensus_distance_matches_reference(num_ranks: int, name: str) -> None:
+    for num_rounds, expected in CONSENSUS_DISTANCES[num_ranks, name].items():
+        value_N = run_gossip(name, num_ranks, num_rounds)
+        # Only seven digits, because the smallest distances are close to rounding error.
+        assert value_N.var() == pytest.approx(expected, rel=5e-7, abs=1e-24)
         assert value_N.mean() == pytest.approx((num_ranks - 1) / 2, rel=1e-13)
 
 
@@ -79,5 +79,5 @@ def test_spread(num_ranks: int, name: str) -> None:
         ("onepeer", 3, [3.5] * 8),
     ],
 )
-def test_values_of_eight_ranks(name: str, num_rounds: int, expected: list[float]) -> None:
-    assert values(name, 8, num_rounds) == pytest.approx(np.array(expected))
+def test_gossip_values_at_eight_ranks(name: str, num_rounds: int, expected: list[float]) -> None:
+    assert run_gossip(name, 8, num_rounds) == pytest.approx(np.array(expected))

@@ -1,4 +1,4 @@
-"""Weight rules and forms on small graphs, by hand."""
+"""Weighting rules and mixing matrix forms on small graphs."""
 
 import numpy as np
 import pytest
@@ -15,10 +15,10 @@ from mlscale.decentral.graphs.weights import (
     make_lazy_mixing,
 )
 
-PATH = EdgeSet.from_undirected(3, [0, 1], [1, 2])
+PATH_GRAPH = EdgeSet.from_undirected(3, [0, 1], [1, 2])
 
 
-def test_links_count_once_and_never_to_themselves() -> None:
+def test_edge_set_drops_duplicates_and_self_loops() -> None:
     links = EdgeSet.from_pairs(3, [1, 1, 2, 0], [0, 0, 2, 1])
     assert (links.receivers_E.tolist(), links.senders_E.tolist()) == ([0, 1], [1, 0])
     assert links.degrees.tolist() == [1, 1, 0]
@@ -27,42 +27,40 @@ def test_links_count_once_and_never_to_themselves() -> None:
     assert build_circulant(2, [1, -1]).degrees.tolist() == [1, 1]
 
 
-def test_uniform_shares_by_what_comes_in() -> None:
+def test_uniform_weights_depend_on_in_degree() -> None:
     half, third = 1 / 2, 1 / 3
     expected = [[half, half, 0], [third, third, third], [0, half, half]]
-    assert apply_uniform_weights(PATH).dense().tolist() == expected
+    assert apply_uniform_weights(PATH_GRAPH).dense().tolist() == expected
 
 
-def test_metropolis_shares_by_the_larger_degree() -> None:
+def test_metropolis_weights_depend_on_larger_degree() -> None:
     third = 1 / 3
     expected = np.array([[2 * third, third, 0], [third, third, third], [0, third, 2 * third]])
-    assert apply_metropolis_weights(PATH, "path").dense() == pytest.approx(expected)
+    assert apply_metropolis_weights(PATH_GRAPH, "path").dense() == pytest.approx(expected)
 
 
-def test_metropolis_equals_uniform_where_degrees_are_equal() -> None:
+def test_metropolis_equals_uniform_weights_on_regular_graphs() -> None:
     for name in ("ring", "torus", "exp_sym", "hypercube", "complete", "lattice-4"):
-        one, other = (
+        uniform, metropolis = (
             make_graph(name, 16, weights=w).at(0).dense() for w in ("uniform", "metropolis")
         )
-        assert one == pytest.approx(other, abs=1e-15)
+        assert uniform == pytest.approx(metropolis, abs=1e-15)
 
 
-def test_metropolis_needs_links_both_ways() -> None:
+def test_metropolis_weights_reject_directed_graph() -> None:
     with pytest.raises(UserError) as caught:
         make_graph("exp", 8, weights="metropolis")
-    assert caught.value.message == (
-        "metropolis weights need links both ways, and exp has some that are one way"
-    )
-    assert caught.value.hint == "take the uniform weights, or a graph with links both ways"
+    assert "exp has directed edges" in caught.value.message
+    assert "--weights uniform" in str(caught.value.hint)
 
 
-def test_star_with_uniform_weights_does_not_keep_the_mean() -> None:
+def test_star_with_uniform_weights_does_not_preserve_mean() -> None:
     mixing = make_graph("star", 5, weights="uniform").at(0)
     assert mixing.is_row_stochastic
     assert not mixing.is_column_stochastic
 
 
-def test_lazy_and_damped_forms() -> None:
+def test_lazy_and_damped_forms_interpolate_with_identity() -> None:
     swap = mixing_from_dense(np.array([[0.0, 1.0], [1.0, 0.0]]))
     assert make_lazy_mixing(swap).dense().tolist() == [[0.5, 0.5], [0.5, 0.5]]
     assert make_damped_mixing(swap, 0.25).dense().tolist() == [[0.75, 0.25], [0.25, 0.75]]
@@ -77,7 +75,7 @@ def test_lazy_and_damped_forms() -> None:
     assert half == pytest.approx((np.eye(6) + plain) / 2)
 
 
-def test_entries_may_come_in_any_order() -> None:
+def test_mixing_from_entries_accepts_any_order() -> None:
     dense = np.array([[0.25, 0.0, 0.75], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]])
     rows, sources = (a.ravel() for a in np.indices((3, 3)))
     order = np.random.default_rng(0).permutation(9)

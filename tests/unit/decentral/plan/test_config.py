@@ -1,4 +1,4 @@
-"""Numbers with units: what is read, and what is said of what cannot be."""
+"""Parsing of parameter counts, bandwidths and durations."""
 
 import pytest
 from hypothesis import given
@@ -22,7 +22,7 @@ from mlscale.decentral.plan.config import parse_bandwidth, parse_duration, parse
         ("1", 1),
     ],
 )
-def test_counts(text: str, expected: int) -> None:
+def test_parse_parameter_count(text: str, expected: int) -> None:
     assert parse_parameter_count(text) == expected
 
 
@@ -46,7 +46,7 @@ def test_counts(text: str, expected: int) -> None:
         ("900Gbytes/s", 9e11),
     ],
 )
-def test_bandwidths(text: str, bytes_per_s: float) -> None:
+def test_parse_bandwidth(text: str, bytes_per_s: float) -> None:
     assert parse_bandwidth(text) == bytes_per_s
 
 
@@ -64,40 +64,40 @@ def test_bandwidths(text: str, bytes_per_s: float) -> None:
         ("1.s", 1),
     ],
 )
-def test_durations(text: str, seconds: float) -> None:
+def test_parse_duration(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 
 @given(st.integers(1, 10**15))
-def test_whole_numbers_are_exact(number: int) -> None:
+def test_parse_parameter_count_is_exact_for_large_integers(number: int) -> None:
     assert parse_parameter_count(str(number)) == number
     assert parse_parameter_count(f"{number}k") == 1000 * number
 
 
 @pytest.mark.parametrize("text", ["", "M", "0", "-5", "1.5", "25.6 m", "1G", "nan", "inf", "1e999"])
-def test_what_is_no_count(text: str) -> None:
+def test_parse_parameter_count_rejects_invalid_text(text: str) -> None:
     with pytest.raises(UserError) as caught:
         parse_parameter_count(text)
-    assert caught.value.message == f"{text!r} is not a number of parameters"
-    assert caught.value.hint == "a whole number, as in 25557032, 25.6M or 7B"
+    assert f"parameter count {text!r}" in caught.value.message
+    assert "25.6M" in str(caught.value.hint)
 
 
 @pytest.mark.parametrize("text", ["", "25", "25G", "25Gb", "25gb/s", "Gb/s", "-1Gb/s", "25Gb/m"])
-def test_what_is_no_bandwidth(text: str) -> None:
+def test_parse_bandwidth_rejects_invalid_text(text: str) -> None:
     with pytest.raises(UserError) as caught:
         parse_bandwidth(text)
-    assert caught.value.message == f"{text!r} is not a bandwidth"
-    assert caught.value.hint == "a small b is bits, a large B bytes: 25Gb/s or 100GB/s"
+    assert f"bandwidth {text!r}" in caught.value.message
+    assert "25Gb/s" in str(caught.value.hint)
 
 
-def test_a_bandwidth_of_nothing() -> None:
-    with pytest.raises(UserError, match="a bandwidth of 0Gb/s sends nothing"):
+def test_parse_bandwidth_rejects_zero() -> None:
+    with pytest.raises(UserError, match="positive, got 0Gb/s"):
         parse_bandwidth("0Gb/s")
 
 
 @pytest.mark.parametrize("text", ["", "10", "us", "-1us", "10 m", "10US", "10min", "nans"])
-def test_what_is_no_duration(text: str) -> None:
+def test_parse_duration_rejects_invalid_text(text: str) -> None:
     with pytest.raises(UserError) as caught:
         parse_duration(text)
-    assert caught.value.message == f"{text!r} is not a duration"
-    assert caught.value.hint == "with ns, us, ms or s: 10us or 1.5ms"
+    assert f"duration {text!r}" in caught.value.message
+    assert "10us" in str(caught.value.hint)

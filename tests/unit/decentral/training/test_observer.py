@@ -1,4 +1,4 @@
-"""The mean model, also from checkpoints, and what is measured of all replicas."""
+"""The mean model, averaging of checkpoints, and per-epoch records."""
 
 from pathlib import Path
 
@@ -25,8 +25,8 @@ from mlscale.decentral.training.run import run as train
 from mlscale.decentral.training.setup import build_training_setup
 
 
-class WithNorm(nn.Module):
-    """A norm after the first layer, and a layer that shares its weight."""
+class BatchNormModel(nn.Module):
+    """A model with batch norm and tied weights."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,12 +48,12 @@ def task() -> Task:
         test=digits.test,
         num_classes=10,
         source=digits.source,
-        build=WithNorm,
+        build=BatchNormModel,
         vmap_safe=False,
     )
 
 
-def test_statistics_are_those_of_training_examples_through_the_mean(
+def test_mean_model_recomputes_batch_norm_statistics_from_training_data(
     task: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -68,13 +68,13 @@ def test_statistics_are_those_of_training_examples_through_the_mean(
     with torch.no_grad():
         hidden = x_N.flatten(1) @ state["first.weight"].T + state["first.bias"]
     batches = hidden.split(100)
-    expected = torch.stack([one.mean(dim=0) for one in batches]).mean(dim=0)
+    expected = torch.stack([batch.mean(dim=0) for batch in batches]).mean(dim=0)
     assert torch.allclose(state["norm.running_mean"], expected, atol=1e-4)
-    expected = torch.stack([one.var(dim=0) for one in batches]).mean(dim=0)
+    expected = torch.stack([batch.var(dim=0) for batch in batches]).mean(dim=0)
     assert torch.allclose(state["norm.running_var"], expected, rtol=1e-4)
 
 
-def test_the_file_holds_the_mean_parameters_shared_ones_once(task: Task) -> None:
+def test_mean_model_export_stores_tied_weights_once(task: Task) -> None:
     mean_model = MeanModel(task, seed=1)
     layout = mean_model.layout
     mean_P = np.arange(layout.num_parameters, dtype=np.float32) / 100
@@ -83,30 +83,30 @@ def test_the_file_holds_the_mean_parameters_shared_ones_once(task: Task) -> None
     assert "again.weight" not in state
     flat_P = torch.cat([state[name].flatten() for name in layout.names])
     assert torch.equal(flat_P, torch.from_numpy(mean_P))
-    model = WithNorm()
+    model = BatchNormModel()
     missing = model.load_state_dict(state, strict=False)
     assert missing.missing_keys == ["again.weight"]
     assert torch.equal(model.again.weight, state["last.weight"])
 
 
-def test_the_norm_s_momentum_is_as_before(task: Task) -> None:
+def test_mean_model_restores_batch_norm_momentum(task: Task) -> None:
     mean_model = MeanModel(task, seed=1)
     mean_model.load(np.zeros(mean_model.layout.num_parameters, np.float32))
     assert [norm.momentum for norm in mean_model._norms] == [0.1]
 
 
-def test_the_mean_is_over_the_replicas_that_came_farthest(tmp_path: Path) -> None:
+def test_load_mean_parameters_uses_only_newest_checkpoints(tmp_path: Path) -> None:
     for rank, (step, value) in enumerate([(3, 1.0), (3, 4.0), (2, 100.0)]):
         save_checkpoint(tmp_path / f"rank-{rank}", step, {"x": torch.full((5,), value)}, {})
     assert load_mean_parameters(tmp_path).tolist() == [2.5] * 5
 
 
-def test_the_mean_of_a_simulation_is_over_its_rows(tmp_path: Path) -> None:
+def test_load_mean_parameters_averages_simulation_rows(tmp_path: Path) -> None:
     save_checkpoint(tmp_path, 7, {"x": torch.arange(6.0).reshape(3, 2)}, {})
     assert load_mean_parameters(tmp_path).tolist() == [2.0, 3.0]
 
 
-def test_a_run_resumed_after_its_last_epoch_exports_the_trained_model(tmp_path: Path) -> None:
+def test_run_resumed_after_last_epoch_exports_trained_model(tmp_path: Path) -> None:
     config = TrainConfig(gpus=2, epochs=1, max_train=64, engine="simulate")
 
     def trained() -> bytes:
@@ -121,9 +121,9 @@ def test_a_run_resumed_after_its_last_epoch_exports_the_trained_model(tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("graph", "gpus", "connections"), [("base-3", 6, 1.5), ("ring", 4, 2), ("complete", 4, 3)]
+    ("graph", "gpus", "degree"), [("base-3", 6, 1.5), ("ring", 4, 2), ("complete", 4, 3)]
 )
-def test_an_epoch_by_hand(graph: str, gpus: int, connections: float) -> None:
+def test_epoch_record_matches_manual_computation(graph: str, gpus: int, degree: float) -> None:
     config = TrainConfig(gpus=gpus, graph=graph, max_train=240, batch=8)
     run = Run("decentral.train", config)
     setup = build_training_setup(config)
@@ -139,11 +139,11 @@ def test_an_epoch_by_hand(graph: str, gpus: int, connections: float) -> None:
     ]
     record = observer.log_epoch(0, reports, x_NP, np.ones((gpus, 2), np.float32))
     assert (record["epoch"], record["step"], record["lr"]) == (1, steps, setup.lr(steps - 1))
-    assert record["local_accuracy"] == pytest.approx(gpus / 20)  # of all but the first
+    assert record["local_accuracy"] == pytest.approx(gpus / 20)  # rank 0 was not evaluated
     assert (record["local_accuracy_min"], record["local_accuracy_max"]) == (0.1, (gpus - 1) / 10)
     assert record["sent_bytes_per_step"] == pytest.approx(50 / steps)
     assert (record["waited_s"], record["seconds"]) == (gpus - 1, gpus)
-    assert record["neighbours"] == connections
+    assert record["neighbours"] == degree
     assert record["disagreement"] == pytest.approx(((gpus - 1) ** 2 + (gpus - 1)) / gpus)
     assert record["gini"] == 0
     assert record["train_loss"] == pytest.approx((gpus - 1) / 2)

@@ -1,4 +1,4 @@
-"""Splits over ranks and orders of batches: every example once, sizes, seeds, skew."""
+"""Data partitioning and batch order: coverage, shard sizes, seeding and label skew."""
 
 import numpy as np
 import pytest
@@ -23,7 +23,7 @@ def assert_every_example_once(parts: list[np.ndarray], num_examples: int) -> Non
 
 @given(st.integers(1, 200), st.integers(1, 40), st.integers(0, 9))
 @settings(max_examples=60, deadline=None)
-def test_an_iid_split_has_every_example_once(examples: int, ranks: int, seed: int) -> None:
+def test_iid_partition_covers_each_example_once(examples: int, ranks: int, seed: int) -> None:
     examples = max(examples, ranks)
     parts = partition_iid(examples, ranks, np.random.default_rng(seed))
     assert len(parts) == ranks
@@ -37,7 +37,7 @@ def test_an_iid_split_has_every_example_once(examples: int, ranks: int, seed: in
     st.integers(0, 9),
 )
 @settings(max_examples=100, deadline=None)
-def test_a_skewed_split_has_every_example_once(
+def test_dirichlet_partition_covers_each_example_once(
     labels: list[int], ranks: int, alpha: float, seed: int
 ) -> None:
     ranks = min(ranks, len(labels))
@@ -46,31 +46,31 @@ def test_a_skewed_split_has_every_example_once(
     assert_every_example_once(parts, len(labels))
 
 
-def shares(labels: np.ndarray, parts: list[np.ndarray]) -> np.ndarray:
+def compute_class_fractions(labels: np.ndarray, parts: list[np.ndarray]) -> np.ndarray:
     return np.array([np.bincount(labels[part], minlength=10) / len(part) for part in parts])
 
 
-def test_a_small_alpha_leaves_a_rank_few_classes_and_a_large_one_all_alike() -> None:
+def test_dirichlet_alpha_controls_label_skew() -> None:
     labels = np.random.default_rng(0).permutation(np.repeat(np.arange(10), 500))
     rng = np.random.default_rng(1)
-    skewed = shares(labels, partition_dirichlet(labels, 5, 0.01, rng))
-    assert np.median(skewed.max(axis=1)) > 0.4  # 1,000 of a class that has only 500: two classes
+    skewed = compute_class_fractions(labels, partition_dirichlet(labels, 5, 0.01, rng))
+    assert np.median(skewed.max(axis=1)) > 0.4  # a shard of 1,000 needs two classes of 500
     assert np.median((skewed > 0.01).sum(axis=1)) <= 4
-    even = shares(labels, partition_dirichlet(labels, 5, 1e5, rng))
+    even = compute_class_fractions(labels, partition_dirichlet(labels, 5, 1e5, rng))
     assert abs(even - 0.1).max() < 0.04
 
 
-def test_mixtures_have_the_variance_of_the_dirichlet() -> None:
+def test_dirichlet_partition_has_beta_binomial_variance() -> None:
     labels = np.repeat(np.arange(2), [6_000, 14_000])
     alpha, size = 3.0, 100
     parts = partition_dirichlet(labels, 200, alpha, np.random.default_rng(0))
-    share = [(labels[part] == 0).mean() for part in parts]
-    # Beta-binomial: counts of a class whose share is itself drawn.
+    fractions = [(labels[part] == 0).mean() for part in parts]
+    # Class counts are beta-binomial, because the class probability is itself random.
     expected = 0.3 * 0.7 / size * (1 + (size - 1) / (alpha + 1))
-    assert np.var(share) == pytest.approx(expected, rel=0.2)
+    assert np.var(fractions) == pytest.approx(expected, rel=0.2)
 
 
-def test_splits_depend_on_the_generator_alone() -> None:
+def test_partitions_depend_only_on_generator() -> None:
     labels = np.arange(100) % 10
     for split in (
         lambda rng: partition_iid(100, 4, rng),
@@ -81,7 +81,7 @@ def test_splits_depend_on_the_generator_alone() -> None:
         assert any((a != b).any() for a, b in zip(first, other, strict=True))
 
 
-def test_batches_of_an_epoch_are_the_part_shuffled() -> None:
+def test_batch_indices_shuffle_shard_by_epoch_seed_and_rank() -> None:
     part = np.arange(100, 123)
     batches = make_batch_indices(part, 0, 7, 3, 5)
     assert batches.shape == (4, 5)
@@ -94,22 +94,22 @@ def test_batches_of_an_epoch_are_the_part_shuffled() -> None:
         make_batch_indices(part, 0, 7, 2, 5),
     ):
         assert (other != batches).any()
-    assert part.tolist() == list(range(100, 123))  # left as it was
+    assert part.tolist() == list(range(100, 123))  # the input is not modified
 
 
-def test_what_is_left_out_of_one_epoch_comes_in_others() -> None:
+def test_examples_dropped_in_one_epoch_appear_in_others() -> None:
     part = np.arange(7)
     seen = {int(i) for epoch in range(20) for i in make_batch_indices(part, epoch, 0, 0, 4).ravel()}
     assert seen == set(range(7))
 
 
-def test_a_part_smaller_than_a_batch_is_one_batch() -> None:
+def test_shard_smaller_than_batch_size_forms_one_batch() -> None:
     batches = make_batch_indices(np.array([4, 9, 2]), 0, 0, 0, 8)
     assert batches.shape == (1, 3)
     assert sorted(batches[0].tolist()) == [2, 4, 9]
 
 
-def test_all_ranks_take_as_many_steps_as_the_one_with_the_fewest() -> None:
+def test_steps_per_epoch_are_limited_by_smallest_shard() -> None:
     parts = [np.arange(10), np.arange(9), np.arange(30)]
     assert [compute_batch_size_and_steps(parts, batch) for batch in (3, 5, 10, 50)] == [
         (3, 3),
@@ -119,7 +119,7 @@ def test_all_ranks_take_as_many_steps_as_the_one_with_the_fewest() -> None:
     ]
 
 
-def test_errors_name_both_numbers() -> None:
+def test_partition_errors_name_offending_values() -> None:
     rng = np.random.default_rng(0)
     with pytest.raises(UserError, match=r"^3 training examples cannot be split over 4 ranks$"):
         partition_iid(3, 4, rng)
@@ -131,5 +131,5 @@ def test_errors_name_both_numbers() -> None:
         partition_dirichlet(np.zeros(30, np.int64), 4, 0.0, rng)
     with pytest.raises(UserError, match="at least one rank"):
         partition_iid(3, 0, rng)
-    with pytest.raises(ValueError, match="no batches of 4 from 0"):
+    with pytest.raises(ValueError, match="size 4 from 0"):
         make_batch_indices(np.empty(0, np.int64), 0, 0, 0, 4)

@@ -1,4 +1,4 @@
-"""The epochs of one replica: what it reports of each."""
+"""The epoch loop of a single replica."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +14,7 @@ from mlscale.decentral.training.setup import build_training_setup
 from mlscale.decentral.training.trainer import Trainer
 
 
-def test_every_epoch_is_reported_by_itself() -> None:
+def test_replica_reports_traffic_and_metrics_per_epoch() -> None:
     config = TrainConfig(
         gpus=1, graph="complete", max_train=48, batch=16, epochs=3, judged_every_epochs=2
     )
@@ -24,20 +24,20 @@ def test_every_epoch_is_reported_by_itself() -> None:
     trainer = Trainer(replica, algorithm, torch.optim.SGD(replica.parameters))
     mixer: Any = SimpleNamespace(traffic=SimpleNamespace(sent_bytes=0.0, waited_s=0.0))
     steps, epochs = [], []
-    for said in train_replica_epochs(setup, 0, replica, trainer, mixer, 1):
-        if isinstance(said, FinishedEpoch):
-            epochs.append(said)
+    for event in train_replica_epochs(setup, 0, replica, trainer, mixer, 1):
+        if isinstance(event, FinishedEpoch):
+            epochs.append(event)
         else:
-            steps.append(said)
+            steps.append(event)
             mixer.traffic.sent_bytes += 100.0
             mixer.traffic.waited_s += 0.5
     assert steps == [1, 2, 3, 4, 5, 6]
-    assert [one.epoch for one in epochs] == [1, 2]
-    for one in epochs:
-        assert (one.report.sent_bytes, one.report.waited_s) == (300.0, 1.5)
-        assert one.report.accuracy is not None
-        assert 0 <= one.report.accuracy <= 1
+    assert [item.epoch for item in epochs] == [1, 2]
+    for item in epochs:
+        assert (item.report.sent_bytes, item.report.waited_s) == (300.0, 1.5)
+        assert item.report.accuracy is not None
+        assert 0 <= item.report.accuracy <= 1
     assert epochs[0].report.loss > epochs[1].report.loss > 0
     assert epochs[1].norms_K.tolist() == pytest.approx(
-        [float(one.detach().norm()) for one in replica.model.parameters()]
+        [float(item.detach().norm()) for item in replica.model.parameters()]
     )

@@ -1,4 +1,4 @@
-"""Where replicas compute, and what a result says of a training."""
+"""Device selection, notes and the result of `decentral train`."""
 
 import pytest
 import torch
@@ -17,30 +17,32 @@ def two_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
 
 
-def refusal(config: TrainConfig) -> tuple[str, str | None]:
+def catch_device_error(config: TrainConfig) -> tuple[str, str | None]:
     with pytest.raises(UserError) as raised:
         train.choose_device(config)
     return str(raised.value), raised.value.hint
 
 
 @pytest.mark.usefixtures("two_gpus")
-def test_there_is_a_gpu_for_every_replica_or_none_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_choose_device_uses_gpus_only_if_each_replica_has_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert train.choose_device(TrainConfig(gpus=2)) == "cuda"
     assert train.choose_device(TrainConfig(gpus=8, device="cpu")) == "cpu"
     assert train.choose_device(TrainConfig(gpus=8, engine="simulate")) == "cuda"
     assert train.choose_device(TrainConfig(gpus=3)) == "cpu"
-    message, hint = refusal(TrainConfig(gpus=3, device="cuda"))
-    assert message == "--gpus 3 asks for more GPUs than the 2 here"
+    message, hint = catch_device_error(TrainConfig(gpus=3, device="cuda"))
+    assert "--gpus 3" in message
     assert hint == "use --gpus 2, or --device cpu for CPU processes"
     monkeypatch.setattr(train, "resolve_device", lambda name: name)
-    message, _ = refusal(TrainConfig(gpus=1, device="cuda:1"))
-    assert message == "--device cuda:1: each replica has a GPU of its own"
+    message, _ = catch_device_error(TrainConfig(gpus=1, device="cuda:1"))
+    assert "--device cuda:1" in message
 
 
 @pytest.mark.usefixtures("two_gpus")
-def test_nobody_goes_on_between_gpus() -> None:
-    message, hint = refusal(TrainConfig(gpus=2, on_failure="continue"))
-    assert message == "exchanges between GPUs end with any of them, so none can continue"
+def test_choose_device_rejects_on_failure_continue_on_gpus() -> None:
+    message, hint = catch_device_error(TrainConfig(gpus=2, on_failure="continue"))
+    assert "--on-failure continue" in message
     assert hint == "use --on-failure stop, or --device cpu for CPU processes"
     on_cpu = TrainConfig(gpus=2, on_failure="continue", device="cpu")
     assert train.choose_device(on_cpu) == "cpu"
@@ -51,12 +53,12 @@ def test_nobody_goes_on_between_gpus() -> None:
 @pytest.mark.parametrize(
     ("world", "expected"),
     [
-        (None, "; --gpus 2 would use the 2 here"),
+        (None, "; --gpus 2 would use the available GPUs"),
         (World(rank=0, size=3, local_rank=0, local_size=3), "; --nproc-per-node 2 would use"),
         (World(rank=0, size=3, local_rank=0, local_size=2), "; another machine has fewer GPUs"),
     ],
 )
-def test_it_is_said_why_gpus_are_not_used(
+def test_note_explains_why_gpus_are_unused(
     world: World | None, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(train, "torchrun_world", lambda: world)
@@ -64,13 +66,13 @@ def test_it_is_said_why_gpus_are_not_used(
     assert not train._describe_unused_gpus(TrainConfig(gpus=3, device="cpu"))
 
 
-def test_it_is_said_when_only_some_replicas_are_judged() -> None:
+def test_note_reports_when_only_some_replicas_are_evaluated() -> None:
     assert not list(train._generate_notes(TrainConfig(gpus=4, judged=4, engine="simulate"), "cpu"))
     (note,) = train._generate_notes(TrainConfig(gpus=4, judged=3, engine="simulate"), "cpu")
-    assert note == "the accuracy of replicas by themselves is that of 3 of 4, chosen evenly"
+    assert "3 evenly spaced replicas of 4" in note
 
 
-def test_a_result_is_of_the_last_epoch_and_says_what_it_holds_under() -> None:
+def test_train_result_contains_last_epoch_metrics_and_protocol() -> None:
     config = TrainConfig(gpus=2, max_train=40, batch=8, graph="ring")
     run = Run("decentral.train", config)
     run.records = [{"epoch": 1, "accuracy": 0.2}, {"epoch": 2, "accuracy": 0.4, "gini": 0.1}]

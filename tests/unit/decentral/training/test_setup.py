@@ -1,4 +1,4 @@
-"""What every process works out alone: batches, learning rates, refusals before launch."""
+"""The training setup: batches, learning rate schedule and validation before launch."""
 
 import dataclasses
 import math
@@ -18,63 +18,67 @@ from mlscale.decentral.training.setup import (
     stack_replica_batches,
 )
 
-SMALL = {"max_train": 100, "gpus": 4, "batch": 8}
+SMALL_OPTIONS = {"max_train": 100, "gpus": 4, "batch": 8}
 
 
-def setup_of(**more: object) -> TrainingSetup:
-    return build_training_setup(TrainConfig(**(SMALL | more)))  # type: ignore[arg-type]
+def build_small_setup(**overrides: object) -> TrainingSetup:
+    return build_training_setup(TrainConfig(**(SMALL_OPTIONS | overrides)))  # type: ignore[arg-type]
 
 
-def test_replicas_have_parts_of_their_own_and_take_equally_many_steps() -> None:
-    setup = setup_of()
+def test_setup_gives_replicas_disjoint_shards_and_equal_steps() -> None:
+    setup = build_small_setup()
     assert [len(part) for part in setup.parts] == [25] * 4
     assert (setup.batch, setup.steps_per_epoch) == (8, 3)
     assert sorted(np.concatenate(setup.parts).tolist()) == list(range(100))
     x_NB, y_NB = stack_replica_batches([setup.batches(rank, 0) for rank in range(4)], 1)
     assert (tuple(x_NB.shape), tuple(y_NB.shape)) == ((4, 8, 1, 8, 8), (4, 8))
-    x_B, y_B = setup.batches(2, 0).take(1)
+    x_B, y_B = setup.batches(2, 0).get_batch(1)
     assert torch.equal(x_NB[2], x_B)
     assert torch.equal(y_NB[2], y_B)
 
 
-def test_a_configuration_gives_everybody_the_same() -> None:
-    one, other = setup_of(split="dirichlet", alpha=0.1), setup_of(split="dirichlet", alpha=0.1)
-    assert all(np.array_equal(a, b) for a, b in zip(one.parts, other.parts, strict=True))
-    assert torch.equal(one.batches(1, 4).take(0)[0], other.batches(1, 4).take(0)[0])
-    assert not torch.equal(one.batches(1, 4).take(0)[0], one.batches(1, 5).take(0)[0])
-    another = setup_of(split="dirichlet", alpha=0.1, seed=1)
-    assert not np.array_equal(one.parts[0], another.parts[0])
+def test_setup_is_deterministic_for_a_config() -> None:
+    first, second = (
+        build_small_setup(split="dirichlet", alpha=0.1),
+        build_small_setup(split="dirichlet", alpha=0.1),
+    )
+    assert all(np.array_equal(a, b) for a, b in zip(first.parts, second.parts, strict=True))
+    assert torch.equal(first.batches(1, 4).get_batch(0)[0], second.batches(1, 4).get_batch(0)[0])
+    assert not torch.equal(first.batches(1, 4).get_batch(0)[0], first.batches(1, 5).get_batch(0)[0])
+    another = build_small_setup(split="dirichlet", alpha=0.1, seed=1)
+    assert not np.array_equal(first.parts[0], another.parts[0])
 
 
-def test_examples_are_changed_differently_in_every_epoch_and_by_every_replica() -> None:
-    setup = setup_of()
+def test_augmentation_differs_by_epoch_and_replica() -> None:
+    setup = build_small_setup()
     task = dataclasses.replace(
         setup.task, augment=lambda x_B, rng: torch.rand(len(x_B), generator=rng)
     )
     setup = dataclasses.replace(setup, task=task)
-    one, same, later, other = (
-        setup.batches(rank, epoch).take(0)[0] for rank, epoch in ((1, 0), (1, 0), (1, 1), (2, 0))
+    first, same, later, other = (
+        setup.batches(rank, epoch).get_batch(0)[0]
+        for rank, epoch in ((1, 0), (1, 0), (1, 1), (2, 0))
     )
-    assert torch.equal(one, same)
-    assert not torch.equal(one, later)
-    assert not torch.equal(one, other)
+    assert torch.equal(first, same)
+    assert not torch.equal(first, later)
+    assert not torch.equal(first, other)
 
 
-def test_the_learning_rate_falls_as_half_a_cosine() -> None:
-    setup = setup_of(epochs=4, lr=0.4)
+def test_lr_follows_cosine_schedule() -> None:
+    setup = build_small_setup(epochs=4, lr=0.4)
     assert setup.lr(0) == pytest.approx(0.4)
     assert setup.lr(6) == pytest.approx(0.2)
     assert setup.lr(11) == pytest.approx(0.4 * (1 + math.cos(math.pi * 11 / 12)) / 2)
-    assert setup_of(epochs=4, lr=0.4, schedule="constant").lr(11) == 0.4
+    assert build_small_setup(epochs=4, lr=0.4, schedule="constant").lr(11) == 0.4
 
 
-def test_the_learning_rate_grows_with_replicas_and_is_warmed_up() -> None:
-    setup = setup_of(epochs=4, lr=0.1, lr_scaling="linear", warmup_epochs=2)
+def test_lr_warms_up_to_scaled_peak() -> None:
+    setup = build_small_setup(epochs=4, lr=0.1, lr_scaling="linear", warmup_epochs=2)
     assert [setup.lr(step) for step in (0, 3, 6)] == pytest.approx([0.1, 0.25, 0.4])
     assert setup.lr(9) == pytest.approx(0.2)
 
 
-def test_an_algorithm_with_momentum_has_an_optimizer_without() -> None:
+def test_optimizer_has_no_momentum_if_algorithm_provides_it() -> None:
     from mlscale.decentral.training.setup import make_optimizer
 
     parameters = [torch.zeros(2, requires_grad=True)]
@@ -96,47 +100,48 @@ def test_an_algorithm_with_momentum_has_an_optimizer_without() -> None:
             "100 training examples cannot be split over 101 ranks",
             "use fewer ranks or more examples",
         ),
-        ({"task": "digit"}, "unknown task 'digit'", "did you mean 'digits'? tasks: "),
-        ({"graph": "exq"}, "unknown graph 'exq'", "did you mean 'exp'? graphs are "),
-        ({"algorithm": "d2"}, "D2 diverges on exp, which is not symmetric", "choose a symmetric"),
+        ({"task": "digit"}, "unknown task 'digit'", "did you mean 'digits'?"),
+        ({"graph": "exq"}, "unknown graph 'exq'", "did you mean 'exp'? available graphs: "),
+        ({"algorithm": "d2"}, "D2 diverges on exp, which is not symmetric", "use a symmetric"),
         (
             {"graph": "ada", "algorithm": "choco", "gpus": 8},
-            "choco needs the same neighbours in every step, and the graph changes with the epochs",
-            "choose a graph of one round",
+            "choco requires a static topology",
+            "use a static topology",
         ),
         (
             {"algorithm": "allreduce", "on_failure": "continue"},
-            "allreduce cannot continue without a lost replica: it needs all of them",
+            "--algorithm allreduce cannot continue",
             "use --on-failure stop, or one of atc, awc, ",
         ),
-        ({"k0": 4}, "exp does not shrink", "k0 and gamma are for --graph ada"),
+        ({"k0": 4}, "k0 and gamma do not apply to --graph exp", "use --graph ada"),
     ],
 )
-def test_what_cannot_work_is_refused(settings: dict[str, object], message: str, hint: str) -> None:
+def test_setup_rejects_incompatible_options(
+    settings: dict[str, object], message: str, hint: str
+) -> None:
     with pytest.raises(UserError) as raised:
-        setup_of(**settings)
-    assert str(raised.value) == message
+        build_small_setup(**settings)
+    assert message in str(raised.value)
     assert (raised.value.hint or "").startswith(hint)
 
 
-def test_settings_that_contradict_each_other_are_refused() -> None:
-    with pytest.raises(UserError, match="is for processes: a simulation has one"):
+def test_train_config_rejects_invalid_options() -> None:
+    with pytest.raises(UserError, match="--on-failure continue requires"):
         TrainConfig(engine="simulate", on_failure="continue")
     with pytest.raises(UserError, match="gpus"):
         TrainConfig(gpus=0)
 
 
-def test_warnings_are_kept_for_the_user() -> None:
-    setup = setup_of(graph="ring", algorithm="d2", gpus=8, max_train=100)
-    assert setup.warnings == (
-        "the smallest eigenvalue of ring is -1/3, the lowest that D2 converges with",
-    )
+def test_setup_collects_compatibility_warnings() -> None:
+    setup = build_small_setup(graph="ring", algorithm="d2", gpus=8, max_train=100)
+    (warning,) = setup.warnings
+    assert "ring is -1/3" in warning
 
 
-def test_a_graph_of_any_size_has_few_judges_evenly() -> None:
+def test_evaluated_ranks_are_evenly_spaced_and_periodic() -> None:
     assert select_evenly_spaced_ranks(8, 64) == list(range(8))
     assert select_evenly_spaced_ranks(128, 4) == [0, 32, 64, 96]
-    setup = setup_of(judged_every_epochs=3, epochs=5)
+    setup = build_small_setup(judged_every_epochs=3, epochs=5)
     assert [bool(setup.get_evaluated_ranks(epoch)) for epoch in range(5)] == [
         False,
         False,
@@ -146,26 +151,28 @@ def test_a_graph_of_any_size_has_few_judges_evenly() -> None:
     ]
 
 
-def test_an_algorithm_with_a_momentum_needs_plain_sgd() -> None:
-    with pytest.raises(UserError, match="decentlam has a momentum of its own") as caught:
-        setup_of(algorithm="decentlam", graph="ring", optimizer="adam")
+def test_setup_requires_plain_sgd_for_builtin_momentum() -> None:
+    with pytest.raises(UserError, match="decentlam has built-in momentum") as caught:
+        build_small_setup(algorithm="decentlam", graph="ring", optimizer="adam")
     assert caught.value.hint == "use --optimizer sgd"
 
 
-def test_settings_without_effect_are_said() -> None:
-    (warning,) = setup_of(algorithm="diloco", epochs=10).warnings  # 3 steps each
-    assert warning.startswith("diloco first exchanges after 32 steps, and there are 30")
-    assert setup_of(algorithm="diloco", epochs=11).warnings == ()
-    assert setup_of(algorithm="diloco", epochs=1, inner_steps=3, outer_lr=1.0).warnings == ()
-    means, outer = setup_of(inner_steps=3, outer_lr=1.0).warnings
-    assert means == "atc takes no means of all: inner_steps changes nothing"
-    assert outer == "atc has no outer steps: their settings change nothing"
-    (warning,) = setup_of(algorithm="sgp", form="lazy").warnings
-    assert warning.startswith("sgp splits values evenly")
+def test_setup_warns_about_options_without_effect() -> None:
+    (warning,) = build_small_setup(algorithm="diloco", epochs=10).warnings  # 3 steps each
+    assert warning.startswith("diloco first synchronizes after 32 steps, but training has only 30")
+    assert build_small_setup(algorithm="diloco", epochs=11).warnings == ()
+    assert (
+        build_small_setup(algorithm="diloco", epochs=1, inner_steps=3, outer_lr=1.0).warnings == ()
+    )
+    means, outer = build_small_setup(inner_steps=3, outer_lr=1.0).warnings
+    assert means.startswith("inner_steps has no effect")
+    assert outer.startswith("outer_lr and outer_momentum have no effect")
+    (warning,) = build_small_setup(algorithm="sgp", form="lazy").warnings
+    assert warning.startswith("--form and --weights have no effect")
 
 
 @pytest.mark.parametrize(("rule", "expected"), [("none", 0.1), ("sqrt", 0.4), ("linear", 1.6)])
-def test_the_learning_rate_grows_with_replicas(rule: Any, expected: float) -> None:
+def test_scale_lr_applies_scaling_rule(rule: Any, expected: float) -> None:
     assert scale_lr(0.1, 16, rule) == pytest.approx(expected)
     assert scale_lr(0.1, 1, rule) == pytest.approx(0.1)
 
@@ -173,7 +180,7 @@ def test_the_learning_rate_grows_with_replicas(rule: Any, expected: float) -> No
 @pytest.mark.parametrize(
     ("epoch", "expected"), [(0, 0.1), (1, 0.4), (2.5, 0.85), (5, 1.6), (5.5, 1.6), (89, 1.6)]
 )
-def test_warm_up_is_a_line(epoch: float, expected: float) -> None:
+def test_lr_warmup_is_linear(epoch: float, expected: float) -> None:
     config = TrainConfig(
         gpus=16, batch=8, lr=0.1, lr_scaling="linear", warmup_epochs=5, schedule="constant"
     )

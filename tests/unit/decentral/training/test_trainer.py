@@ -1,4 +1,4 @@
-"""A training step: state goes on bitwise equal from a checkpoint, divergence leaves all as it was.
+"""The training step: bitwise-exact resuming, gradient clipping and divergence handling.
 
 Shape letters: N replicas; P parameters.
 """
@@ -30,15 +30,15 @@ from mlscale.decentral.training.trainer import Trainer, train_epoch
 if TYPE_CHECKING:
     from pathlib import Path
 
-SMALL = TrainConfig(max_train=64, gpus=4, batch=4, graph="ring", engine="simulate")
+SMALL_CONFIG = TrainConfig(max_train=64, gpus=4, batch=4, graph="ring", engine="simulate")
 
 
-def setup_of(**changes: object) -> TrainingSetup:
-    settings = {name: getattr(SMALL, name) for name in TrainConfig.__dataclass_fields__}
+def build_small_setup(**changes: object) -> TrainingSetup:
+    settings = {name: getattr(SMALL_CONFIG, name) for name in TrainConfig.__dataclass_fields__}
     return build_training_setup(TrainConfig(**(settings | changes)))
 
 
-def simulated(setup: TrainingSetup) -> Trainer:
+def build_simulated_trainer(setup: TrainingSetup) -> Trainer:
     task, seed = setup.task, setup.config.seed
     stack = StackedReplicas(
         task.make_model(seed), setup.config.gpus, task.loss, vmap_safe=task.vmap_safe
@@ -46,8 +46,8 @@ def simulated(setup: TrainingSetup) -> Trainer:
     return setup.trainer(stack, SimulatedMixer(setup.get_mixing, seed))
 
 
-def steps(setup: TrainingSetup, trainer: Trainer, first: int, last: int) -> list[list[float]]:
-    """Take steps of the first epoch, again and again, and return their losses."""
+def run_steps(setup: TrainingSetup, trainer: Trainer, first: int, last: int) -> list[list[float]]:
+    """Run steps that cycle through the first epoch's batches, and return their losses."""
     losses = []
     for step in range(first, last):
         batches = [setup.batches(rank, 0) for rank in range(setup.config.gpus)]
@@ -57,9 +57,9 @@ def steps(setup: TrainingSetup, trainer: Trainer, first: int, last: int) -> list
 
 
 @pytest.mark.parametrize("algorithm", ["atc", "awc"])
-def test_a_step_of_no_length_is_a_round_of_the_graph(algorithm: str) -> None:
-    setup = setup_of(algorithm=algorithm)
-    trainer = simulated(setup)
+def test_step_with_zero_lr_applies_mixing_matrix(algorithm: str) -> None:
+    setup = build_small_setup(algorithm=algorithm)
+    trainer = build_simulated_trainer(setup)
     x_NP = trainer.replicas.x
     with torch.no_grad():
         x_NP.add_(torch.randn(x_NP.shape, generator=torch.Generator().manual_seed(0)))
@@ -79,28 +79,28 @@ def test_a_step_of_no_length_is_a_round_of_the_graph(algorithm: str) -> None:
         if optimizer == "sgd" or not kind.has_builtin_momentum
     ],
 )
-def test_a_checkpoint_goes_on_bitwise_as_if_nothing_had_been(
+def test_trainer_resumes_bitwise_from_checkpoint(
     algorithm: str, optimizer: str, tmp_path: Path
 ) -> None:
-    setup = setup_of(algorithm=algorithm, optimizer=optimizer, codec="quantise")
-    first = simulated(setup)
-    steps(setup, first, 0, 5)
+    setup = build_small_setup(algorithm=algorithm, optimizer=optimizer, codec="quantise")
+    first = build_simulated_trainer(setup)
+    run_steps(setup, first, 0, 5)
     save_checkpoint(tmp_path, 5, *first.state_dict())
-    unbroken = steps(setup, first, 5, 9)
-    second = simulated(setup)
-    second.load(*load_checkpoint(tmp_path, 5))
+    uninterrupted = run_steps(setup, first, 5, 9)
+    second = build_simulated_trainer(setup)
+    second.load_state_dict(*load_checkpoint(tmp_path, 5))
     assert second.step_number == 5
-    assert steps(setup, second, 5, 9) == unbroken
+    assert run_steps(setup, second, 5, 9) == uninterrupted
     assert torch.equal(first.replicas.x, second.replicas.x)
     assert not torch.equal(first.replicas.x[0], first.replicas.x[1]) or algorithm == "allreduce"
 
 
-def test_running_statistics_and_plain_values_are_in_a_checkpoint() -> None:
+def test_trainer_state_dict_includes_buffers_and_json_state() -> None:
     def trainer() -> Trainer:
         torch.manual_seed(0)
         model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4), nn.BatchNorm1d(4), nn.Linear(4, 10))
         stack = StackedReplicas(model, 2, F.cross_entropy)
-        mixing = build_training_setup(SMALL).topology.at(0)
+        mixing = build_training_setup(SMALL_CONFIG).topology.at(0)
         algorithm = make_algorithm("local", stack.x.detach(), SimulatedMixer(lambda step: mixing))
         return Trainer(stack, algorithm, torch.optim.Adam(stack.parameters))
 
@@ -108,11 +108,11 @@ def test_running_statistics_and_plain_values_are_in_a_checkpoint() -> None:
     first, second = trainer(), trainer()
     first.step(x_NB, y_NB, 0.01)
     tensors, state = first.state_dict()
-    tensors = {name: one.clone() for name, one in tensors.items()}
+    tensors = {name: item.clone() for name, item in tensors.items()}
     assert tensors["buffers/2.running_mean"].shape == (2, 4)
-    second.load(tensors, json.loads(json.dumps(state)))
-    for one in (first, second):
-        one.step(x_NB, y_NB, 0.01)
+    second.load_state_dict(tensors, json.loads(json.dumps(state)))
+    for item in (first, second):
+        item.step(x_NB, y_NB, 0.01)
     for name, buffer in first.replicas.buffers().items():
         assert torch.equal(buffer, second.replicas.buffers()[name]), name
     assert torch.equal(first.replicas.x, second.replicas.x)
@@ -120,8 +120,10 @@ def test_running_statistics_and_plain_values_are_in_a_checkpoint() -> None:
 
 @pytest.mark.parametrize("max_grad_norm", [None, 0.5])
 @pytest.mark.parametrize("task", ["digits", "digits-cnn"])
-def test_one_replica_trains_as_a_model_on_its_own(task: str, max_grad_norm: float | None) -> None:
-    setup = setup_of(task=task, gpus=1, batch=16, max_grad_norm=max_grad_norm, graph="complete")
+def test_single_replica_matches_plain_training(task: str, max_grad_norm: float | None) -> None:
+    setup = build_small_setup(
+        task=task, gpus=1, batch=16, max_grad_norm=max_grad_norm, graph="complete"
+    )
     replica = Replica(setup.task.make_model(0), setup.task.loss)
     trainer = Trainer(
         replica,
@@ -142,31 +144,33 @@ def test_one_replica_trains_as_a_model_on_its_own(task: str, max_grad_norm: floa
             nn.utils.clip_grad_norm_(model.parameters(), max_grad_norm)
         optimizer.step()
         assert float(loss) == pytest.approx(float(expected.detach()), rel=1e-6)
-    flat = torch.cat([one.detach().flatten() for one in model.parameters()])
+    flat = torch.cat([param.detach().flatten() for param in model.parameters()])
     assert torch.allclose(replica.x, flat, atol=1e-6)
 
 
-def test_all_reduce_clips_the_mean_gradient_as_training_on_large_batches_does() -> None:
+def test_all_reduce_clips_mean_gradient_like_large_batch_training() -> None:
     torch.manual_seed(0)
     model = nn.Linear(10, 3)
     sizes_N = torch.tensor([1.0, 1.0, 1.0, 9.0]).view(4, 1, 1)  # one replica's gradient is larger
     x_NB, y_NB = torch.randn(4, 8, 10) * sizes_N, torch.randint(3, (4, 8))
     F.cross_entropy(model(x_NB.flatten(0, 1)), y_NB.flatten()).backward()
     nn.utils.clip_grad_norm_(model.parameters(), 0.5)
-    expected_P = torch.cat([(one - one.grad).detach().flatten() for one in model.parameters()])  # type: ignore[operator]
+    expected_P = torch.cat(
+        [(param - param.grad).detach().flatten() for param in model.parameters()]
+    )  # type: ignore[operator]
 
     stack = StackedReplicas(model, 4, F.cross_entropy, vmap_safe=True)
-    mixer = SimulatedMixer(build_training_setup(SMALL).get_mixing)
+    mixer = SimulatedMixer(build_training_setup(SMALL_CONFIG).get_mixing)
     algorithm = make_algorithm("allreduce", stack.x.detach(), mixer)
     optimizer = torch.optim.SGD(stack.parameters)
     Trainer(stack, algorithm, optimizer, max_grad_norm=0.5).step(x_NB, y_NB, 1.0)
     torch.testing.assert_close(stack.x.detach(), expected_P.expand(4, -1))
 
 
-def test_a_loss_that_is_not_a_number_stops_before_the_step() -> None:
-    setup = setup_of(algorithm="atc")
-    trainer = simulated(setup)
-    steps(setup, trainer, 0, 2)
+def test_nan_loss_raises_before_updating_parameters() -> None:
+    setup = build_small_setup(algorithm="atc")
+    trainer = build_simulated_trainer(setup)
+    run_steps(setup, trainer, 0, 2)
     before = trainer.replicas.x.detach().clone()
     x_NB, y_NB = stack_replica_batches([setup.batches(rank, 0) for rank in range(4)], 0)
     x_NB[2, 0] = float("nan")
@@ -177,9 +181,9 @@ def test_a_loss_that_is_not_a_number_stops_before_the_step() -> None:
     assert torch.equal(trainer.replicas.x, before)
 
 
-def test_an_epoch_yields_its_steps_and_measures_the_last_one() -> None:
-    setup = setup_of(algorithm="atc")
-    trainer = simulated(setup)
+def test_train_epoch_yields_steps_and_returns_norms_before_gossip() -> None:
+    setup = build_small_setup(algorithm="atc")
+    trainer = build_simulated_trainer(setup)
     batches = [setup.batches(rank, 0) for rank in range(4)]
     epoch = train_epoch(
         trainer, 3, lambda step: stack_replica_batches(batches, step), lambda step: 0.1
@@ -190,6 +194,6 @@ def test_an_epoch_yields_its_steps_and_measures_the_last_one() -> None:
     result = ended.value.value
     assert tuple(result.loss.shape) == (4,)
     assert tuple(result.norms.shape) == (4, len(trainer.replicas.layout.names))
-    # before mixing replicas are further apart than after it
+    # Replicas differ more before gossip than after it.
     after_NK = trainer.replicas.layout.norms(trainer.replicas.x.detach())
     assert result.norms.std(dim=0).sum() > after_NK.std(dim=0).sum()

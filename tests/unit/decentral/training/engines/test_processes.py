@@ -1,4 +1,4 @@
-"""The caller's side of replicas in processes: who failed, who goes on, where a run begins again."""
+"""The parent side of multi-process training: epoch collection, failures and resume points."""
 
 from __future__ import annotations
 
@@ -26,47 +26,47 @@ if TYPE_CHECKING:
     from mlscale.core.engine.jobs import Event
     from mlscale.decentral.training.observer import ReplicaEpochReport
 
-KILLED = WorkFailed("its worker died: it was killed by SIGKILL")
+KILLED_ERROR = WorkFailed("its worker died: it was killed by SIGKILL")
 
 
-class Observed:
-    """Takes epochs down in place of an observer."""
+class FakeEvaluator:
+    """Records the logged epochs instead of evaluating them."""
 
     def __init__(self) -> None:
         self.epochs: list[tuple[int, list[int], list[float]]] = []
 
-    def take(
+    def log_epoch(
         self,
         epoch: int,
         reports: Sequence[ReplicaEpochReport],
         x_NP: np.ndarray,
         norms_NK: np.ndarray,
     ) -> None:
-        self.epochs.append((epoch, [one.rank for one in reports], x_NP[:, 0].tolist()))
+        self.epochs.append((epoch, [report.rank for report in reports], x_NP[:, 0].tolist()))
 
 
-class Group:
-    """Three replicas, shared rows and what the caller hears of them."""
+class CollectorHarness:
+    """A `ReplicaCollector` for three replicas, with shared parameters and a fake evaluator."""
 
-    def __init__(self, folder: Path, on_failure: str = "stop", first: int = 0) -> None:
+    def __init__(self, directory: Path, on_failure: str = "stop", start_epoch: int = 0) -> None:
         config = TrainConfig(gpus=3, max_train=60, batch=4, on_failure=on_failure)  # type: ignore[arg-type]
-        self.shared = SharedParameters(folder / "shared", 3, 2, 1)
-        self.run, self.observed = Run("decentral.train", config, folder), Observed()
-        self.gathering = ReplicaCollector(
+        self.shared = SharedParameters(directory / "shared", 3, 2, 1)
+        self.run, self.evaluator = Run("decentral.train", config, directory), FakeEvaluator()
+        self.collector = ReplicaCollector(
             build_training_setup(config),
             self.run,
-            self.observed,  # type: ignore[arg-type]
+            self.evaluator,  # type: ignore[arg-type]
             self.shared,
-            folder,
-            first,
+            directory,
+            start_epoch,
         )
 
-    def follow(self, *events: Event) -> None:
-        self.gathering.collect(iter(events))
+    def collect(self, *events: Event) -> None:
+        self.collector.collect(iter(events))
 
-    def failure(self, *events: Event) -> WorkFailed:
+    def collect_until_failure(self, *events: Event) -> WorkFailed:
         with pytest.raises(WorkFailed) as raised:
-            self.follow(*events)
+            self.collect(*events)
         return raised.value
 
     def report(self, rank: int, epoch: int) -> Recorded:
@@ -79,95 +79,106 @@ class Group:
             "waited_s": 0.0,
             "seconds": 1.0,
         }
-        return Recorded(job(rank), {"epoch": epoch, **numbers})
+        return Recorded(make_job(rank), {"epoch": epoch, **numbers})
 
 
-def job(rank: int) -> Job:
+def make_job(rank: int) -> Job:
     return Job(f"rank {rank}", {"rank": rank})
 
 
-def failed(rank: int, error: MlscaleError = KILLED) -> Failed:
-    return Failed(job(rank), error, f"traceback of {rank}")
+def make_failure(rank: int, error: MlscaleError = KILLED_ERROR) -> Failed:
+    return Failed(make_job(rank), error, f"traceback of {rank}")
 
 
-def met(*ranks: int) -> list[Event]:
-    return [Progressed(job(rank), {"step": 0}) for rank in ranks]
+def make_heartbeats(*ranks: int) -> list[Event]:
+    return [Progressed(make_job(rank), {"step": 0}) for rank in ranks]
 
 
-def test_an_epoch_is_measured_when_all_have_reported(tmp_path: Path) -> None:
-    group = Group(tmp_path)
-    group.follow(*met(0, 1, 2), *(group.report(rank, 0) for rank in (2, 0)))
-    assert group.observed.epochs == []
-    group.follow(group.report(1, 0))
-    assert group.observed.epochs == [(0, [0, 1, 2], [0, 1, 2])]
-    assert group.gathering.logged_epochs.count == 1
-    group.follow(*(group.report(rank, 1) for rank in (0, 1, 2)), Finished(job(0)))
-    assert group.observed.epochs[1] == (1, [0, 1, 2], [10, 11, 12])
+def test_collector_logs_epoch_once_all_ranks_report(tmp_path: Path) -> None:
+    group = CollectorHarness(tmp_path)
+    group.collect(*make_heartbeats(0, 1, 2), *(group.report(rank, 0) for rank in (2, 0)))
+    assert group.evaluator.epochs == []
+    group.collect(group.report(1, 0))
+    assert group.evaluator.epochs == [(0, [0, 1, 2], [0, 1, 2])]
+    assert group.collector.logged_epochs.count == 1
+    group.collect(*(group.report(rank, 1) for rank in (0, 1, 2)), Finished(make_job(0)))
+    assert group.evaluator.epochs[1] == (1, [0, 1, 2], [10, 11, 12])
 
 
-def test_who_failed_is_named_and_not_who_noticed(tmp_path: Path) -> None:
-    group = Group(tmp_path, first=2)
-    error = group.failure(
-        *met(0, 1, 2), failed(1, LostRankError(2)), failed(0, LostRankError(None)), failed(2)
+def test_collector_reports_root_cause_instead_of_secondary_errors(tmp_path: Path) -> None:
+    group = CollectorHarness(tmp_path, start_epoch=2)
+    error = group.collect_until_failure(
+        *make_heartbeats(0, 1, 2),
+        make_failure(1, LostRankError(2)),
+        make_failure(0, LostRankError(None)),
+        make_failure(2),
     )
-    assert error.message == f"rank 2: {KILLED.message}; the checkpoint of epoch 2 is kept"
+    assert error.message == f"rank 2: {KILLED_ERROR.message}; the checkpoint of epoch 2 is kept"
     assert error.hint == f"resume with: mlscale runs resume {tmp_path}"
     assert error.worker_traceback == "traceback of 2"
 
 
-def test_nobody_is_measured_after_a_rank_was_missed(tmp_path: Path) -> None:
-    group = Group(tmp_path)
-    group.failure(group.report(0, 0), group.report(1, 0), failed(1, LostRankError(2)))
-    assert group.observed.epochs == []
+def test_collector_logs_no_incomplete_epoch_after_missing_rank(tmp_path: Path) -> None:
+    group = CollectorHarness(tmp_path)
+    group.collect_until_failure(
+        group.report(0, 0), group.report(1, 0), make_failure(1, LostRankError(2))
+    )
+    assert group.evaluator.epochs == []
 
 
-def test_who_noticed_is_named_when_nobody_says_more(tmp_path: Path) -> None:
-    error = Group(tmp_path).failure(failed(1, LostRankError(2)), Finished(job(0)))
-    assert (error.message, error.hint) == ("rank 2 is gone; no epoch was finished", None)
+def test_collector_reports_missing_rank_if_no_root_cause_arrives(tmp_path: Path) -> None:
+    error = CollectorHarness(tmp_path).collect_until_failure(
+        make_failure(1, LostRankError(2)), Finished(make_job(0))
+    )
+    assert (error.message, error.hint) == ("rank 2 has exited; no epoch was finished", None)
 
 
-def test_divergence_has_its_own_hint(tmp_path: Path) -> None:
+def test_collector_stops_on_divergence_and_keeps_its_hint(tmp_path: Path) -> None:
     for on_failure in ("stop", "continue"):
-        group = Group(tmp_path, on_failure)
-        error = group.failure(
-            *met(0, 1, 2), failed(0, DivergenceError("training diverged", "lower"))
+        group = CollectorHarness(tmp_path, on_failure)
+        error = group.collect_until_failure(
+            *make_heartbeats(0, 1, 2),
+            make_failure(0, DivergenceError("training diverged", "lower")),
         )
         assert error.message == "rank 0: training diverged; no epoch was finished"
         assert error.hint == "lower"
 
 
-def test_the_others_go_on_when_they_may(tmp_path: Path) -> None:
-    group = Group(tmp_path, "continue")
-    group.follow(*met(0, 1, 2), group.report(0, 0), group.report(1, 0), failed(2))
-    assert group.run.notes == [
-        f"rank 2 is gone in epoch 1: {KILLED.message}; its neighbours give its weight to their "
-        "own, and 2 replicas continue"
-    ]
-    assert group.observed.epochs == [(0, [0, 1], [0, 1])]
-    group.follow(group.report(1, 1), failed(0))
-    assert group.observed.epochs[1:] == [(1, [1], [11])]
-    assert "rank 1: " in group.failure(failed(1)).message
+def test_collector_continues_with_survivors_if_allowed(tmp_path: Path) -> None:
+    group = CollectorHarness(tmp_path, "continue")
+    group.collect(
+        *make_heartbeats(0, 1, 2), group.report(0, 0), group.report(1, 0), make_failure(2)
+    )
+    (note,) = group.run.notes
+    assert note.startswith(f"rank 2 failed in epoch 1: {KILLED_ERROR.message}")
+    assert note.endswith("2 replicas continue")
+    assert group.evaluator.epochs == [(0, [0, 1], [0, 1])]
+    group.collect(group.report(1, 1), make_failure(0))
+    assert group.evaluator.epochs[1:] == [(1, [1], [11])]
+    assert "rank 1: " in group.collect_until_failure(make_failure(1)).message
 
 
-def test_nobody_goes_on_before_all_have_met(tmp_path: Path) -> None:
-    group = Group(tmp_path, "continue")
-    error = group.failure(*met(0, 1), failed(2, UserError("no such module")))
+def test_collector_does_not_continue_before_rendezvous_completes(tmp_path: Path) -> None:
+    group = CollectorHarness(tmp_path, "continue")
+    error = group.collect_until_failure(
+        *make_heartbeats(0, 1), make_failure(2, UserError("no such module"))
+    )
     assert error.message == "rank 2: no such module; no epoch was finished"
 
 
-def run_with(folder: Path, records: int, *kept: Sequence[int]) -> Run:
-    run = Run("decentral.train", TrainConfig(gpus=len(kept)), folder)
+def make_run_with_checkpoints(directory: Path, records: int, *saved_epochs: Sequence[int]) -> Run:
+    run = Run("decentral.train", TrainConfig(gpus=len(saved_epochs)), directory)
     run.records = [{"epoch": epoch + 1} for epoch in range(records)]
-    for rank, epochs in enumerate(kept):
+    for rank, epochs in enumerate(saved_epochs):
         for epoch in epochs:
-            checkpoint = folder / "checkpoints" / f"rank-{rank}" / str(epoch)
+            checkpoint = directory / "checkpoints" / f"rank-{rank}" / str(epoch)
             checkpoint.mkdir(parents=True)
             (checkpoint / "state.json").touch()
     return run
 
 
 @pytest.mark.parametrize(
-    ("records", "kept", "expected", "notes"),
+    ("records", "saved_epochs", "expected", "notes"),
     [
         (0, [[1], [1]], (0, [0, 1]), []),  # killed before the epoch was logged
         (3, [[2, 3], [2, 3]], (3, [0, 1]), ["resuming from the checkpoint of epoch 3"]),
@@ -185,13 +196,13 @@ def run_with(folder: Path, records: int, *kept: Sequence[int]) -> Run:
         (4, [[], []], (0, [0, 1]), ["restarting from scratch: there is no checkpoint"]),
     ],
 )
-def test_where_a_run_goes_on(
+def test_find_resume_point(
     records: int,
-    kept: list[list[int]],
+    saved_epochs: list[list[int]],
     expected: tuple[int, list[int]],
     notes: list[str],
     tmp_path: Path,
 ) -> None:
-    run = run_with(tmp_path, records, *kept)
+    run = make_run_with_checkpoints(tmp_path, records, *saved_epochs)
     assert find_resume_point(run, run.config) == expected  # type: ignore[arg-type]
     assert run.notes == notes

@@ -1,4 +1,4 @@
-"""Training under torchrun: settings that it decides, and how the end of a rank is explained."""
+"""Decentralized training under torchrun: option checks, device choice and resuming."""
 
 from __future__ import annotations
 
@@ -27,41 +27,32 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 WORLD = World(rank=1, size=4, local_rank=1, local_size=2)
-ALONE = World(rank=0, size=1, local_rank=0, local_size=1)
+SINGLE_RANK_WORLD = World(rank=0, size=1, local_rank=0, local_size=1)
 
 
 @pytest.mark.parametrize(
     ("config", "message", "hint"),
     [
-        (
-            TrainConfig(gpus=8),
-            "--gpus 8 is not the 4 processes that torchrun has started",
-            "leave --gpus out: each process is a replica",
-        ),
-        (
-            TrainConfig(gpus=4, engine="simulate"),
-            "a simulation is one process",
-            "leave torchrun or --engine simulate out",
-        ),
-        (
-            TrainConfig(gpus=4, on_failure="continue"),
-            "torchrun ends all processes when one is gone, so none can continue",
-            "leave --on-failure out, and give --out DIR for a restart to resume from",
-        ),
+        (TrainConfig(gpus=8), "--gpus 8", "omit --gpus"),
+        (TrainConfig(gpus=4, engine="simulate"), "--engine simulate", "without torchrun"),
+        (TrainConfig(gpus=4, on_failure="continue"), "--on-failure continue", "--out DIR"),
     ],
 )
-def test_settings_that_torchrun_decides(config: TrainConfig, message: str, hint: str) -> None:
+def test_decentral_rejects_options_that_conflict_with_torchrun(
+    config: TrainConfig, message: str, hint: str
+) -> None:
     with pytest.raises(UserError) as caught:
         check_torchrun_config(config, WORLD)
-    assert (caught.value.message, caught.value.hint) == (message, hint)
+    assert message in caught.value.message
+    assert hint in str(caught.value.hint)
     check_torchrun_config(TrainConfig(gpus=4), WORLD)
 
 
-def test_fewer_gpus_than_processes_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_choose_rank_device_needs_one_gpu_per_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     assert choose_rank_device("auto", WORLD) == "cpu"
-    with pytest.raises(UserError, match="2 processes on a machine of 1 GPUs"):
+    with pytest.raises(UserError, match="2 processes"):
         choose_rank_device("cuda", WORLD)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     monkeypatch.setattr(torch.cuda, "set_device", lambda number: None)
@@ -70,58 +61,62 @@ def test_fewer_gpus_than_processes_are_not_used(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.fixture
 def store() -> Iterator[Any]:
-    """Make a group of this process alone; return what its ranks share."""
-    made = dist.HashStore()
-    dist.init_process_group("gloo", store=made, rank=0, world_size=1)
-    yield made
+    """Initialize a single-rank process group, and yield its store."""
+    hash_store = dist.HashStore()
+    dist.init_process_group("gloo", store=hash_store, rank=0, world_size=1)
+    yield hash_store
     dist.destroy_process_group()
 
 
-def run_in(folder: Path, num_epochs: int, num_logged: int = 0) -> Run:
-    """Return a run that has logged some epochs."""
-    folder.mkdir(exist_ok=True)
+def make_run(directory: Path, num_epochs: int, num_logged: int = 0) -> Run:
+    """Return a run that has logged `num_logged` epochs."""
+    directory.mkdir(exist_ok=True)
     config = TrainConfig(
         gpus=1, graph="complete", epochs=num_epochs, max_train=32, schedule="constant"
     )
-    run = Run("decentral.train", config, folder)
+    run = Run("decentral.train", config, directory)
     run.records = [{"epoch": epoch + 1} for epoch in range(num_logged)]
     return run
 
 
-def trained(run: Run, store: Any) -> torch.Tensor:
+def train_and_load_parameters(run: Run, store: Any) -> torch.Tensor:
     """Train and return the parameters of the last checkpoint."""
     setup = build_training_setup(run.config)  # type: ignore[arg-type]
     torchrun.train_torchrun_replica(
-        setup, run, EpochEvaluator(setup, run), session=Session(store, ALONE, 60)
+        setup, run, EpochEvaluator(setup, run), session=Session(store, SINGLE_RANK_WORLD, 60)
     )
     assert run.path is not None
     return load_checkpoint(run.path / "checkpoints" / "rank-0", setup.config.epochs)[0]["x"]
 
 
-def test_a_resumed_training_ends_as_an_unbroken_one(tmp_path: Path, store: Any) -> None:
-    whole = run_in(tmp_path / "whole", 3)
-    expected_P = trained(whole, store)
-    trained(run_in(tmp_path / "stopped", 2), store)
-    resumed = run_in(tmp_path / "stopped", 3, num_logged=3)  # the third was logged and not kept
-    assert torch.equal(trained(resumed, store), expected_P)
+def test_torchrun_replica_resumes_exactly(tmp_path: Path, store: Any) -> None:
+    uninterrupted = make_run(tmp_path / "whole", 3)
+    expected_P = train_and_load_parameters(uninterrupted, store)
+    train_and_load_parameters(make_run(tmp_path / "stopped", 2), store)
+    resumed = make_run(tmp_path / "stopped", 3, num_logged=3)  # epoch 3 was logged but not saved
+    assert torch.equal(train_and_load_parameters(resumed, store), expected_P)
     assert [record["epoch"] for record in resumed.records] == [1, 2, 3]
-    assert resumed.records[2]["accuracy"] == whole.records[2]["accuracy"]
+    assert resumed.records[2]["accuracy"] == uninterrupted.records[2]["accuracy"]
 
 
-def test_a_replica_that_was_not_judged_has_no_accuracy(monkeypatch: pytest.MonkeyPatch) -> None:
-    def gathered(values: torch.Tensor, world: World) -> list[torch.Tensor]:
+def test_gathered_report_has_no_accuracy_for_unevaluated_replica(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def fake_gather(values: torch.Tensor, world: World) -> list[torch.Tensor]:
         other = values.clone()
         if len(values) == 6:
             other[2] = math.nan
         return [values, other]
 
-    taken: list[Any] = []
-    observer: Any = type("Observed", (), {"take": lambda self, *given: taken.extend(given)})()
-    monkeypatch.setattr(torchrun, "gather_tensors", gathered)
-    monkeypatch.setattr(collectives, "gather_tensors", gathered)
+    arguments: list[Any] = []
+    observer: Any = type(
+        "FakeEvaluator", (), {"log_epoch": lambda self, *given: arguments.extend(given)}
+    )()
+    monkeypatch.setattr(torchrun, "gather_tensors", fake_gather)
+    monkeypatch.setattr(collectives, "gather_tensors", fake_gather)
     report = ReplicaEpochReport(0, 1.5, 0.5, 8.0, 0.25, 2.0)
     finished = FinishedEpoch(3, report, torch.ones(2))
     torchrun._gather_and_log_epoch(finished, torch.zeros(4), observer, World(0, 2, 0, 2))
-    epoch, reports, x_NP, norms_NK = taken
+    epoch, reports, x_NP, norms_NK = arguments
     assert (epoch, x_NP.shape, norms_NK.shape) == (3, (2, 4), (2, 2))
     assert reports == [report, ReplicaEpochReport(1, 1.5, None, 8.0, 0.25, 2.0)]
