@@ -37,7 +37,11 @@ from mlscale.core.data.hub_models import local_model
 from mlscale.quant.linears import find_linears
 from mlscale.quant.loading.load import load_checkpoint
 from mlscale.quant.metrics.outputs import sqnr_db
-from mlscale.quant.runtime.convert import can_be_replaced, make_quantized_linear, quantize_layer
+from mlscale.quant.runtime.convert import (
+    is_layer_replaceable,
+    make_quantized_linear,
+    quantize_layer,
+)
 from mlscale.quant.schemes.quantizers import quantise_rows
 
 Layer: TypeAlias = Callable[[], Tensor]
@@ -94,7 +98,7 @@ def make_model_implementations(name: str, num_tokens: int) -> dict[str, Layer]:
     """Build float32 and W8A8 versions of a checkpoint's model that run on the same tokens."""
     float_model: Any = load_checkpoint(local_model(name)).model
     int8_model = copy.deepcopy(float_model)
-    for linear in filter(can_be_replaced, find_linears(int8_model).linears):
+    for linear in filter(is_layer_replaceable, find_linears(int8_model).linears):
         quantize_layer(int8_model, linear, functools.partial(make_quantized_linear, "w8a8"))
     ids = torch.arange(1000, 1000 + num_tokens)[None]
     return {BASELINE: lambda: float_model(ids)[0], "mlscale w8a8": lambda: int8_model(ids)[0]}

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-TOLERANCE = 1e-4
+EQUIVALENCE_TOLERANCE = 1e-4
 """Maximum relative error of an exact transform: about 1,000 float32 roundoffs, and a hundredth of
 the error of int8 rounding."""
-MASKED_MAGNITUDE = 1e30
+MASKED_LOGIT_MAGNITUDE = 1e30
 """Models mask logits with -inf or the lowest float32; such values would dominate a norm."""
-NUM_TEST_ROWS = 4
+NUM_TEST_INPUTS = 4
 
 
 def relative_error(actual: Tensor, expected: Tensor, *, min_rms: float = 0.0) -> float:
@@ -34,7 +34,7 @@ def relative_error(actual: Tensor, expected: Tensor, *, min_rms: float = 0.0) ->
     """
     if actual.shape != expected.shape:
         return math.inf
-    masked = (expected <= -MASKED_MAGNITUDE) & (actual == expected)
+    masked = (expected <= -MASKED_LOGIT_MAGNITUDE) & (actual == expected)
     error = l2_norm((actual - expected).masked_fill_(masked, 0))
     if error == 0:
         return 0.0
@@ -47,14 +47,17 @@ def l2_norm(values: Tensor) -> float:
     return float(torch.linalg.vector_norm(values.detach(), dtype=torch.float64))
 
 
-def make_test_rows(num_features: int) -> Tensor:
+def make_test_inputs(num_features: int) -> Tensor:
     """Return fixed standard normal inputs (T, I) without touching the global random state."""
-    return torch.randn(NUM_TEST_ROWS, num_features, generator=torch.Generator().manual_seed(0))
+    return torch.randn(NUM_TEST_INPUTS, num_features, generator=torch.Generator().manual_seed(0))
 
 
-def preserves_product(
+def preserves_layer_output(
     w_OI: Tensor, transformed_OI: Tensor, transform_input: Callable[[Tensor], Tensor]
 ) -> bool:
     """Return whether transformed inputs times the transformed weight equal the original product."""
-    x_TI = make_test_rows(w_OI.shape[1]).to(w_OI)
-    return relative_error(transform_input(x_TI) @ transformed_OI.T, x_TI @ w_OI.T) <= TOLERANCE
+    x_TI = make_test_inputs(w_OI.shape[1]).to(w_OI)
+    return (
+        relative_error(transform_input(x_TI) @ transformed_OI.T, x_TI @ w_OI.T)
+        <= EQUIVALENCE_TOLERANCE
+    )

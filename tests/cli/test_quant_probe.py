@@ -179,8 +179,8 @@ def test_probe_reports_bad_input_in_one_line(capsys: Capture, work_dir: Path) ->
         ("--ckpt", "none.pt"): "none.pt",
         ("--ckpt", "nan.pt", "--num-heads", "4"): "model.layers.1.mlp.up_proj.weight",
         (*known, "--text", "empty.txt"): "cannot tokenize empty.txt",
-        (*known, "--text", "ids.npy"): "token id 99, but the model knows 40 only",
-        (*known, "--out", "file"): "file is a file",
+        (*known, "--text", "ids.npy"): "99, but the model's vocabulary size is 40",
+        (*known, "--out", "file"): "is a file",
         (*known, "--seq-len", "1"): "--seq-len must be at least 2",
         (*known, "--model-config", "none.json"): "none.json",
     }.items():

@@ -12,7 +12,7 @@ import pytest
 from mlscale.cli.main import run_command
 from mlscale.cli.render import make_console
 from mlscale.cli.summary import print_summary
-from mlscale.quant.recipe.conditions import Condition
+from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.terminal import summarize_recipe
 
 SCHEMA = json.loads((resources.files("mlscale.core") / "result.schema.json").read_text())
@@ -91,7 +91,7 @@ def make_seed_summary(mean: float) -> dict[str, Any]:
 
 
 def make_condition_row(
-    condition: Condition, mean: float | None, diverged: int = 0
+    condition: RecipeCondition, mean: float | None, diverged: int = 0
 ) -> dict[str, Any]:
     metrics = ("loss", "w8a8_change", "w8a8_kl", "w4_change", "w4_kl")
     return {
@@ -111,9 +111,9 @@ def test_recipe_summary_fits_80_columns_and_counts_diverged_seeds(
     document = {
         "tables": {
             "conditions": [
-                make_condition_row(Condition(0.1, 1.0, 0.0, "bfloat16"), 0.0225),
-                make_condition_row(Condition(0.001, 0.0, 0.4, "float16"), 0.0123, diverged=1),
-                make_condition_row(Condition(0.01, 0.0, 0.0, "float32"), None, diverged=2),
+                make_condition_row(RecipeCondition(0.1, 1.0, 0.0, "bfloat16"), 0.0225),
+                make_condition_row(RecipeCondition(0.001, 0.0, 0.4, "float16"), 0.0123, diverged=1),
+                make_condition_row(RecipeCondition(0.01, 0.0, 0.0, "float32"), None, diverged=2),
             ],
             "verdict": {"W8A8": "Nothing broke."},
         },

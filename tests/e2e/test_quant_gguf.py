@@ -134,7 +134,7 @@ def test_load_gguf_dequantizes_q8_0_weights_and_notes_it(tmp_path: Path) -> None
     error = (weights[name] - model.state_dict()[name]).abs().max()
     assert 0 < error < model.state_dict()[name].abs().max() / 127
     assert {weight.dtype for weight in weights.values()} == {torch.float32}
-    assert checkpoint.weights_note.startswith("dequantised from 8-bit Q8_0 of a GGUF file")
+    assert checkpoint.weights_note.startswith("dequantized from 8-bit Q8_0")
 
 
 def test_load_gguf_reports_missing_tensor(tmp_path: Path) -> None:
@@ -149,9 +149,9 @@ def test_load_gguf_reports_missing_tensor(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [
-        ("block_count", 3, "it says that it has 3 layers, and holds 2"),
-        ("vocab_size", 2**31, "numbers, and the file holds"),
-        ("feed_forward_length", 2**30, "numbers, and the file holds"),
+        ("block_count", 3, "3 layers but contains 2"),
+        ("vocab_size", 2**31, "has only 22,880"),
+        ("feed_forward_length", 2**30, "has only 22,880"),
     ],
 )
 def test_load_gguf_rejects_header_larger_than_file(

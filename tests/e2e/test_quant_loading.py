@@ -61,7 +61,7 @@ def test_load_rxnmapper_albert_matches_transformers(rxnmapper: Path) -> None:
     assert type(checkpoint.model) is transformers.AlbertForMaskedLM
     assert torch.equal(compute_output(checkpoint.model), compute_output(reference))
     assert checkpoint.tokenizer is None
-    assert any("cut by rules of its own" in note for note in checkpoint.notes)
+    assert any("vocab.txt" in note for note in checkpoint.notes)
 
 
 def test_load_rxnmapper_state_dict_needs_head_count_or_config(
@@ -92,7 +92,7 @@ def test_load_checkpoint_rejects_training_args_file(package: str, folder: str) -
     path = find_package_path(package, folder) / "training_args.bin"
     with pytest.raises(UserError, match=r"argparse\.Namespace") as caught:
         load_checkpoint(path)
-    assert (caught.value.hint or "").startswith("it holds settings of a training")
+    assert "training arguments" in (caught.value.hint or "")
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_load_smollm2_gguf_has_plausible_perplexity() -> None:
     checkpoint = load_checkpoint(path)
     assert (checkpoint.kind, checkpoint.family) == ("gguf", "llama")
     assert vocabulary_size(checkpoint) == 49152
-    assert checkpoint.weights_note.startswith("dequantised from 4-bit Q4_1 of a GGUF file")
+    assert checkpoint.weights_note.startswith("dequantized from 4-bit Q4_1")
     ids = checkpoint.tokenizer(PROSE, return_tensors="pt").input_ids
     assert checkpoint.tokenizer.decode(ids[0]) == PROSE
     with torch.no_grad():

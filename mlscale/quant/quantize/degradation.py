@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from mlscale.quant.equivalence import MASKED_MAGNITUDE, relative_error
+from mlscale.quant.equivalence import MASKED_LOGIT_MAGNITUDE, relative_error
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -38,7 +38,7 @@ def compute_logit_error(actual: Output, expected: Output) -> float | None:
 
 
 def _center_logits(logits_NV: Tensor) -> Tensor:
-    masked_NV = logits_NV <= -MASKED_MAGNITUDE
+    masked_NV = logits_NV <= -MASKED_LOGIT_MAGNITUDE
     mean_N1 = logits_NV.masked_fill(masked_NV, float("nan")).nanmean(dim=1, keepdim=True)
     return (logits_NV - mean_N1).masked_fill_(masked_NV, 0)
 

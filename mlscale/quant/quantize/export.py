@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 STAGING_DIR = ".unverified"
 """A process that is killed during export leaves this directory behind instead of `model`."""
-EXPORT_MARKERS = (QUANT_METADATA_FILE, "model.gguf")
+EXPORT_MARKER_FILES = (QUANT_METADATA_FILE, "model.gguf")
 """Every complete export has one of these files."""
 
 
@@ -168,14 +168,16 @@ def _remove_earlier_export(folder: Path) -> None:
     """Delete the model files of an earlier run, which may differ in format or sharding."""
     weights = [f"{stem}*.safetensors*" for stem in WEIGHT_FILE_STEMS.values()]
     with writing(folder):
-        for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *EXPORT_MARKERS):
+        for pattern in (*weights, f"{REMOTE_CODE_MODULE}.py", *EXPORT_MARKER_FILES):
             for path in folder.glob(pattern):
                 path.unlink()
 
 
 def _publish(staging: Path, folder: Path) -> list[str]:
     """Move the verified files into the destination, the marker file last; return their names."""
-    paths = sorted(staging.iterdir(), key=lambda path: (path.name in EXPORT_MARKERS, path.name))
+    paths = sorted(
+        staging.iterdir(), key=lambda path: (path.name in EXPORT_MARKER_FILES, path.name)
+    )
     with writing(folder):
         if folder.exists():
             for path in paths:

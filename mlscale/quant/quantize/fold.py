@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, nn
 
 from mlscale.core.errors import WorkFailed
-from mlscale.quant.equivalence import TOLERANCE, relative_error
+from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, relative_error
 from mlscale.quant.linears import Linear
-from mlscale.quant.quantize.transforms import SkippedLayer, find_failures
+from mlscale.quant.quantize.transforms import SkippedLayer, bisect_failing_items
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -39,10 +39,10 @@ MAX_NORM_GAIN = 2.0**15
 NUM_FOLD_CHUNKS = 8
 """Folds are tested in this many chunks, because a test holds a copy of the chunk's weights."""
 
-NO_PRECEDING_NORM = "no norm with a gain directly precedes the layer"
-NORM_FEEDS_KEPT_LAYER = "the norm also feeds a layer that is kept in 16 bits"
-NORM_NOT_LINEAR_IN_GAIN = "rescaling the norm's parameters does not rescale its output"
-FOLD_CHANGES_OUTPUT = "folding into the norm changes the model's output"
+REASON_NO_PRECEDING_NORM = "no norm with a gain directly precedes the layer"
+REASON_NORM_FEEDS_KEPT_LAYER = "the norm also feeds a layer that is kept in 16 bits"
+REASON_NORM_NOT_LINEAR_IN_GAIN = "rescaling the norm's parameters does not rescale its output"
+REASON_FOLD_CHANGES_OUTPUT = "folding into the norm changes the model's output"
 
 CallArguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -66,8 +66,8 @@ class NormFold:
     @property
     def tensors(self) -> list[Tensor]:
         """The model's tensors that `apply` modifies."""
-        own = [self.norm.get_parameter(name).data for name in self.parameters]
-        return own + [linear.weight for linear in self.linears]
+        norm_params = [self.norm.get_parameter(name).data for name in self.parameters]
+        return norm_params + [linear.weight for linear in self.linears]
 
     @torch.no_grad()
     def apply(self) -> None:
@@ -107,14 +107,14 @@ def plan_norm_folds(
         divisors: SmoothQuant scales (I,) by layer name.
         reference: Output of the unmodified model.
     """
-    reasons = dict.fromkeys((linear.name for linear in layers), NO_PRECEDING_NORM)
+    reasons = dict.fromkeys((linear.name for linear in layers), REASON_NO_PRECEDING_NORM)
     names_by_norm: dict[nn.Module, list[str]] = {}
     for name, norm_name in prober.wiring.fed_by.items():
         if norm_name in prober.wiring.gains:
             names_by_norm.setdefault(prober.model.get_submodule(norm_name), []).append(name)
     for norm, names in list(names_by_norm.items()):
         if not all(name in reasons for name in names):
-            reasons |= dict.fromkeys(reasons.keys() & names, NORM_FEEDS_KEPT_LAYER)
+            reasons |= dict.fromkeys(reasons.keys() & names, REASON_NORM_FEEDS_KEPT_LAYER)
             del names_by_norm[norm]
 
     # Check each norm in isolation, with the arguments that the model passes to it
@@ -123,7 +123,9 @@ def plan_norm_folds(
         names = names_by_norm[norm]
         linears = [prober.linears[name] for name in names]
         fold = _find_fold(norm, call, linears, divisors[names[0]])
-        reasons |= dict.fromkeys(names, FOLD_CHANGES_OUTPUT if fold else NORM_NOT_LINEAR_IN_GAIN)
+        reasons |= dict.fromkeys(
+            names, REASON_FOLD_CHANGES_OUTPUT if fold else REASON_NORM_NOT_LINEAR_IN_GAIN
+        )
         folds += [fold] if fold else []
 
     # Check the whole model
@@ -132,7 +134,7 @@ def plan_norm_folds(
             return reference.is_preserved()
 
     chunks = (folds[start::NUM_FOLD_CHUNKS] for start in range(NUM_FOLD_CHUNKS))
-    failed = {fold for chunk in chunks for fold in find_failures(chunk, passes)}
+    failed = {fold for chunk in chunks for fold in bisect_failing_items(chunk, passes)}
     folds = [fold for fold in folds if fold not in failed]
     folded = {linear.name for fold in folds for linear in fold.linears}
     skipped = [
@@ -143,7 +145,7 @@ def plan_norm_folds(
     return FoldPlan(folds, len(names_by_norm), skipped)
 
 
-def apply_folds(folds: Sequence[NormFold], reference: ReferenceOutput) -> None:
+def apply_norm_folds(folds: Sequence[NormFold], reference: ReferenceOutput) -> None:
     """Apply checked folds to the model.
 
     Raises:
@@ -152,7 +154,7 @@ def apply_folds(folds: Sequence[NormFold], reference: ReferenceOutput) -> None:
     for fold in folds:
         fold.apply()
     error = reference.measure_error()
-    if error > NUM_FOLD_CHUNKS * TOLERANCE:
+    if error > NUM_FOLD_CHUNKS * EQUIVALENCE_TOLERANCE:
         raise WorkFailed(
             f"folding the SmoothQuant scales changed the model's output (relative error "
             f"{error:.2g})",
@@ -189,7 +191,7 @@ def _find_fold(
         parameters, exact_divisor_I = _divide_parameters(norm, divisor_I, offset)
         with torch.inference_mode():
             actual = torch.func.functional_call(norm, parameters, *call)
-            if relative_error(actual * exact_divisor_I, expected) <= TOLERANCE:
+            if relative_error(actual * exact_divisor_I, expected) <= EQUIVALENCE_TOLERANCE:
                 return NormFold(norm, parameters, linears, exact_divisor_I)
     return None
 

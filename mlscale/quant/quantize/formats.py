@@ -17,9 +17,9 @@ from transformers.quantizers import base as quantizers_base
 from mlscale.core.errors import UserError
 from mlscale.core.transformers_models import quiet_transformers
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.equivalence import TOLERANCE
+from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE
 from mlscale.quant.loading.words import listed
-from mlscale.quant.quantize.fold import apply_folds, plan_norm_folds
+from mlscale.quant.quantize.fold import apply_norm_folds, plan_norm_folds
 from mlscale.quant.quantize.gguf import check_gguf
 from mlscale.quant.quantize.layers import calibrate_layers
 from mlscale.quant.quantize.transforms import SkippedLayer
@@ -118,7 +118,7 @@ def _find_model_incompatibility(config: QuantizeConfig, model: Any) -> str:
     return ""
 
 
-def check_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
+def check_export_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> None:
     """Reject a GGUF export that cannot be written, before the model runs.
 
     Raises:
@@ -132,7 +132,7 @@ def check_format(config: QuantizeConfig, checkpoint: Checkpoint, run: Run) -> No
         run.note(note)
 
 
-def select_format(
+def select_export_format(
     config: QuantizeConfig,
     prober: Prober,
     schemes: Mapping[str, str],
@@ -183,7 +183,7 @@ def _find_unsupported_layers(
     if can_export_as_opt(model):
         is_same = (
             reference.measure_error(lambda x: make_forward(_convert_gpt2_to_opt(model))(x))
-            <= TOLERANCE
+            <= EQUIVALENCE_TOLERANCE
         )
         return "" if is_same else f"this {name} computes a different function when written as OPT"
     kinds = sorted(
@@ -257,7 +257,7 @@ def prepare_export(
         1 if config.format == COMPRESSED_TENSORS else max(1, MIN_FOLDED_FRACTION * plan.num_norms)
     )
     if len(plan.folds) >= min_folds:
-        apply_folds(plan.folds, reference)
+        apply_norm_folds(plan.folds, reference)
         return ExportPlan(export_format, "w8a8", plan.skipped)
     reason = f"SmoothQuant scales cannot be folded into the norms of {type(prober.model).__name__}"
     return ExportPlan(_fall_back_to_mlscale_format(config, reason, run), config.scheme)

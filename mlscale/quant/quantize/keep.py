@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from mlscale.quant.analysis.prober import Prober
     from mlscale.quant.linears import Linear
 
-FUSED_WITH_SKIPPED = "the layer is fused with a layer that cannot be replaced"
+REASON_FUSED_WITH_SKIPPED_LAYER = "the layer is fused with a layer that cannot be replaced"
 
 
 def select_layers(
@@ -45,7 +45,7 @@ def select_layers(
     siblings = expand_to_groups(failed, groups)[len(failed) :]
     skipped = [
         *irreplaceable,
-        *(SkippedLayer(name, "replacement", FUSED_WITH_SKIPPED) for name in siblings),
+        *(SkippedLayer(name, "replacement", REASON_FUSED_WITH_SKIPPED_LAYER) for name in siblings),
     ]
     requested = kept_names(keep, names, coverage.heads)
     expanded = expand_to_groups(requested, groups)

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from mlscale.core.errors import WorkFailed
-from mlscale.quant.equivalence import preserves_product
+from mlscale.quant.equivalence import preserves_layer_output
 from mlscale.quant.loading.words import listed
 from mlscale.quant.quantize.sequential import quantize_sequentially
 from mlscale.quant.quantize.transforms import SkippedLayer
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 CALIBRATED_SCHEMES = ("llm-int8", "smoothquant", "gptq")
 """Schemes that need activation statistics from calibration data."""
-SCALES_CHANGE_OUTPUT = "the scales change the layer's output"
+REASON_SCALES_CHANGE_OUTPUT = "the scales change the layer's output"
 
 
 def quantize_layers(
@@ -72,7 +72,7 @@ def quantize_layers(
     for linear in layers:
         if schemes[linear.name] == "smoothquant" and not _can_smooth(linear, divisors[linear.name]):
             divisors[linear.name] = divisors[linear.name].new_ones(linear.weight.shape[1])
-            skipped.append(SkippedLayer(linear.name, "smoothing", SCALES_CHANGE_OUTPUT))
+            skipped.append(SkippedLayer(linear.name, "smoothing", REASON_SCALES_CHANGE_OUTPUT))
 
     def replace(linear: Linear, hessian_II: Tensor | None) -> None:
         scheme, name = schemes[linear.name], linear.name
@@ -105,7 +105,7 @@ def quantize_layers(
 
 def _can_smooth(linear: Linear, divisor_I: Tensor) -> bool:
     w_OI = linear.weight
-    return preserves_product(w_OI, w_OI * divisor_I, lambda x_TI: x_TI / divisor_I)
+    return preserves_layer_output(w_OI, w_OI * divisor_I, lambda x_TI: x_TI / divisor_I)
 
 
 def make_gptq_linear(w_OI: Tensor, bias_O: Tensor | None, *, hessian_II: Tensor) -> Int4Linear:

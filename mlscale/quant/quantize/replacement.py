@@ -14,10 +14,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from mlscale.quant.quantize.transforms import SkippedLayer, find_failures
+from mlscale.quant.quantize.transforms import SkippedLayer, bisect_failing_items
 from mlscale.quant.runtime.convert import (
-    can_be_replaced,
     find_modules_sharing_weight,
+    is_layer_replaceable,
     replace_modules,
 )
 from mlscale.quant.runtime.convolution import QuantizedConv
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from mlscale.quant.linears import Linear
     from mlscale.quant.quantize.transforms import ReferenceOutput
 
-PART_OF_FUSED_MODULE = "the weight is part of a fused module"
-CUSTOM_FORWARD = "the module computes more than a linear map"
-WEIGHT_READ_DIRECTLY = "the model uses the weight without calling the module"
-OUTPUT_CHANGED = "replacing the module changes the model's output"
+REASON_PART_OF_FUSED_MODULE = "the weight is part of a fused module"
+REASON_CUSTOM_FORWARD = "the module computes more than a linear map"
+REASON_WEIGHT_READ_DIRECTLY = "the model uses the weight without calling the module"
+REASON_OUTPUT_CHANGED = "replacing the module changes the model's output"
 
 
 class FloatStandIn(nn.Module):
@@ -61,9 +61,11 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
     """Return the layers that a quantized layer cannot replace. The model is left unchanged."""
     linears = prober.coverage.linears
     reasons = {
-        linear.name: PART_OF_FUSED_MODULE if _is_part_of_module(linear) else CUSTOM_FORWARD
+        linear.name: REASON_PART_OF_FUSED_MODULE
+        if _is_part_of_module(linear)
+        else REASON_CUSTOM_FORWARD
         for linear in linears
-        if not can_be_replaced(linear)
+        if not is_layer_replaceable(linear)
     }
 
     # The search below would find these too, but with several forward passes for each
@@ -71,14 +73,16 @@ def find_irreplaceable_layers(prober: Prober, reference: ReferenceOutput) -> lis
     called = _count_module_calls(prober, candidates, reference)
     for linear in candidates:
         if prober.wiring.calls[linear.name] and not called[linear.name]:
-            reasons[linear.name] = WEIGHT_READ_DIRECTLY
+            reasons[linear.name] = REASON_WEIGHT_READ_DIRECTLY
 
     def passes(subset: Sequence[Linear]) -> bool:
         with _use_stand_ins(prober.model, subset):
             return reference.is_preserved()
 
     candidates = [linear for linear in candidates if linear.name not in reasons]
-    reasons |= {linear.name: OUTPUT_CHANGED for linear in find_failures(candidates, passes)}
+    reasons |= {
+        linear.name: REASON_OUTPUT_CHANGED for linear in bisect_failing_items(candidates, passes)
+    }
     return [
         SkippedLayer(linear.name, "replacement", reasons[linear.name])
         for linear in linears

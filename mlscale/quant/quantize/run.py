@@ -18,10 +18,10 @@ from mlscale.quant.loading.load import read_checkpoint
 from mlscale.quant.quantize.degradation import compute_logit_error, find_severe_degradation
 from mlscale.quant.quantize.export import export_model
 from mlscale.quant.quantize.formats import (
-    check_format,
+    check_export_format,
     exclude_unsupported_layers,
     prepare_export,
-    select_format,
+    select_export_format,
 )
 from mlscale.quant.quantize.gguf import round_as_gguf
 from mlscale.quant.quantize.keep import select_layers
@@ -30,7 +30,7 @@ from mlscale.quant.quantize.mixed_precision import allocate_bits, evaluate_fake_
 from mlscale.quant.quantize.replacement import find_irreplaceable_layers
 from mlscale.quant.quantize.results import QuantizationSummary, build_result, compute_model_bytes
 from mlscale.quant.quantize.task import TaskEvaluator, read_task
-from mlscale.quant.quantize.transforms import ReferenceOutput, note_skipped
+from mlscale.quant.quantize.transforms import ReferenceOutput, report_skipped_layers
 from mlscale.quant.runtime.compressed import COMPRESSED_TENSORS
 from mlscale.quant.runtime.convert import round_unquantized_weights
 from mlscale.quant.runtime.packing import kernel_in_words
@@ -66,7 +66,7 @@ def run(config: QuantizeConfig, run: Run) -> Result:
             f"cannot quantize {config.ckpt} because its model could not be built: "
             f"{checkpoint.why_no_model}"
         )
-    check_format(config, checkpoint, run)
+    check_export_format(config, checkpoint, run)
     task = read_task(config.task, checkpoint, config.length) if config.task else None
     eval_examples, calibration = _load_examples(config, checkpoint, run)
     progress = Steps(run)
@@ -145,7 +145,7 @@ def _quantize_model(
     layers, kept, skipped = select_layers(
         prober, config.keep, find_irreplaceable_layers(prober, reference), run
     )
-    note_skipped(skipped, run)
+    report_skipped_layers(skipped, run)
     layers, excluded = exclude_unsupported_layers(config, prober.model, layers, run)
     kept += excluded
     if config.has_target:
@@ -157,7 +157,7 @@ def _quantize_model(
         schemes = allocate_bits(config, prober, layers, batches, reference_outputs, run)
         kept += [layer.name for layer in layers if layer.name not in schemes]
         layers = [layer for layer in layers if layer.name in schemes]
-    export_format = select_format(config, prober, schemes, reference, run)
+    export_format = select_export_format(config, prober, schemes, reference, run)
     if config.scheme == "smoothquant" and export_format == COMPRESSED_TENSORS:
         progress.total += prober.num_batches()
     export_plan = prepare_export(config, prober, layers, export_format, reference, run)
@@ -190,7 +190,7 @@ def _quantize_model(
         )
         unsmoothed += unscalable
         round_unquantized_weights(prober.model)
-    note_skipped(unsmoothed, run)
+    report_skipped_layers(unsmoothed, run)
     return QuantizationSummary(
         export_format=export_plan.export_format,
         schemes=schemes,

@@ -11,7 +11,7 @@ import torch
 from mlscale.core.errors import WorkFailed
 from mlscale.quant.analysis.intercept import intercepted
 from mlscale.quant.calibration.examples import shortened
-from mlscale.quant.equivalence import TOLERANCE, relative_error
+from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, relative_error
 from mlscale.quant.loading.words import listed
 
 if TYPE_CHECKING:
@@ -30,7 +30,10 @@ T = TypeVar("T")
 MAX_CHECK_TOKENS = 32
 MIN_SCORE_RMS = 0.1
 """A single score can be close to zero by cancellation; its rounding error does not shrink."""
-SKIP_CONSEQUENCES = {"replacement": "kept in 16 bits", "smoothing": "quantized without smoothing"}
+SKIPPED_TRANSFORM_MESSAGES = {
+    "replacement": "kept in 16 bits",
+    "smoothing": "quantized without smoothing",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,13 +51,13 @@ class SkippedLayer:
     reason: str
 
 
-def note_skipped(skipped: Sequence[SkippedLayer], run: Run) -> None:
+def report_skipped_layers(skipped: Sequence[SkippedLayer], run: Run) -> None:
     """Report skipped layers, one note per cause."""
     names_by_cause: dict[tuple[str, str], list[str]] = {}
     for layer in skipped:
         names_by_cause.setdefault((layer.transform, layer.reason), []).append(layer.name)
     for (transform, reason), names in names_by_cause.items():
-        run.note(f"{SKIP_CONSEQUENCES[transform]} because {reason}: {listed(names, 2)}")
+        run.note(f"{SKIPPED_TRANSFORM_MESSAGES[transform]} because {reason}: {listed(names, 2)}")
 
 
 def compute_output_error(actual: Output, expected: Output) -> float:
@@ -104,7 +107,7 @@ class ReferenceOutput:
 
     def is_preserved(self) -> bool:
         """Return whether the model in its current state still computes the same output."""
-        return self.measure_error() <= TOLERANCE
+        return self.measure_error() <= EQUIVALENCE_TOLERANCE
 
     def _locate_overflow(self) -> str:
         names: list[str] = []
@@ -123,11 +126,13 @@ class ReferenceOutput:
         return f"the input of {names[0]}" if names else "the model's output"
 
 
-def find_failures(items: Sequence[T], passes: Callable[[Sequence[T]], bool]) -> list[T]:
+def bisect_failing_items(items: Sequence[T], passes: Callable[[Sequence[T]], bool]) -> list[T]:
     """Return the items that fail a check, by bisection: one call of `passes` if none fails."""
     if not items or passes(items):
         return []
     if len(items) == 1:
         return list(items)
     middle = len(items) // 2
-    return find_failures(items[:middle], passes) + find_failures(items[middle:], passes)
+    return bisect_failing_items(items[:middle], passes) + bisect_failing_items(
+        items[middle:], passes
+    )

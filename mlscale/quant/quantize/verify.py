@@ -27,7 +27,7 @@ from torch.nn import functional as F
 from mlscale.core.allocator import return_freed_memory
 from mlscale.core.errors import MlscaleError, WorkFailed, one_line
 from mlscale.quant.analysis.forward import make_forward
-from mlscale.quant.equivalence import TOLERANCE, l2_norm, relative_error
+from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, l2_norm, relative_error
 from mlscale.quant.loading.words import printable
 from mlscale.quant.quantize.consumers import get_loaders, silence_loaders
 from mlscale.quant.quantize.transforms import compute_output_error, is_finite
@@ -55,7 +55,7 @@ MIN_WEIGHTS_FOR_GC = 10**7
 """A full garbage collection takes longer than verifying a smaller model."""
 
 
-class MismatchError(Exception):
+class ExportMismatchError(Exception):
     """The reloaded model differs from the in-memory model."""
 
 
@@ -130,7 +130,7 @@ def verify_export(
                 error = _compare_reloaded_model(
                     loader.load(folder), model, layers, inputs, expected
                 )
-        except MismatchError as mismatch:
+        except ExportMismatchError as mismatch:
             raise WorkFailed(
                 f"the export differs when loaded by {loader.name}: {mismatch}"
             ) from None
@@ -154,7 +154,7 @@ def _compare_reloaded_model(
     inputs: Inputs,
     expected: Output,
 ) -> float:
-    """Return the relative error of the reloaded model's output, or raise `MismatchError`."""
+    """Return the relative error of the reloaded model's output, or raise `ExportMismatchError`."""
     is_converted_to_opt = can_export_as_opt(model) and type(reloaded) is not type(model)
     if is_converted_to_opt:
         names = map_gpt2_to_opt_names(
@@ -176,7 +176,7 @@ def _compare_reloaded_model(
         _compare_other_tensors(reloaded, model, layers)
     error = compute_output_error(actual, expected)
     if error > OUTPUT_TOLERANCE:
-        raise MismatchError(
+        raise ExportMismatchError(
             f"its output has relative error {error:.2g} (tolerance {OUTPUT_TOLERANCE:g})"
         )
     return error
@@ -225,12 +225,12 @@ def _compare_layer_output(
     name: str, x: Tensor, actual: Tensor, counterpart: ReferenceLayer, w_OI: Tensor
 ) -> None:
     expected = counterpart.select(counterpart.layer.forward(x), -1)
-    limit = TOLERANCE * l2_norm(expected) + _bound_rounding_error(
+    limit = EQUIVALENCE_TOLERANCE * l2_norm(expected) + _bound_rounding_error(
         x, expected, counterpart.layer, w_OI
     )
     if actual.shape != expected.shape or not l2_norm(actual - expected) <= limit:
         error = relative_error(actual, expected)
-        raise MismatchError(f"the output of {name} has relative error {error:.2g}")
+        raise ExportMismatchError(f"the output of {name} has relative error {error:.2g}")
 
 
 def _bound_rounding_error(x: Tensor, output: Tensor, module: nn.Module, w_OI: Tensor) -> float:
@@ -259,7 +259,7 @@ def _compare_weights(name: str, reloaded: nn.Module, weight: Tensor, bias: Tenso
         if actual is not None and expected is not None:
             error = relative_error(actual.detach().float(), expected)
         if error > WEIGHT_TOLERANCE:
-            raise MismatchError(f"{name}.{part} has relative error {error:.2g}")
+            raise ExportMismatchError(f"{name}.{part} has relative error {error:.2g}")
 
 
 def _compare_other_tensors(
@@ -276,4 +276,4 @@ def _compare_other_tensors(
                 continue
             actual = getattr(reloaded.get_submodule(prefix), key, None)
             if not isinstance(actual, Tensor) or not torch.equal(actual, expected):
-                raise MismatchError(f"{f'{prefix}.{key}'.lstrip('.')} has different values")
+                raise ExportMismatchError(f"{f'{prefix}.{key}'.lstrip('.')} has different values")

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from mlscale.quant.recipe.config import RecipeConfig
 
 RECIPE_FACTORS = ("weight_decay", "clip", "dropout", "number_format")
-"""The fields of `Condition`, in table order."""
+"""The fields of `RecipeCondition`, in table order."""
 FACTOR_NAMES = {
     "weight_decay": "weight decay",
     "clip": "clipping",
@@ -28,7 +28,7 @@ DISPLAY_LABELS = {"W4 by column": "W4", "clipping": "gradient clipping", "number
 
 
 @dataclass(frozen=True, slots=True)
-class Condition:
+class RecipeCondition:
     """One training recipe in the sweep.
 
     Args:
@@ -53,12 +53,12 @@ class Condition:
         return asdict(self)
 
 
-def parse_condition(values: Mapping[str, Any]) -> Condition:
-    """Build a `Condition` from the factor values in a log record or job payload."""
-    return Condition(**{name: values[name] for name in RECIPE_FACTORS})
+def parse_condition(values: Mapping[str, Any]) -> RecipeCondition:
+    """Build a `RecipeCondition` from the factor values in a log record or job payload."""
+    return RecipeCondition(**{name: values[name] for name in RECIPE_FACTORS})
 
 
-def label_relative_to_control(condition: Condition, base: Condition) -> str:
+def label_relative_to_control(condition: RecipeCondition, base: RecipeCondition) -> str:
     """Return a short label with the factors that differ from the control recipe, or "control"."""
     differences = [
         label
@@ -68,7 +68,7 @@ def label_relative_to_control(condition: Condition, base: Condition) -> str:
     return ", ".join(differences) or "control"
 
 
-def _get_factor_labels(condition: Condition) -> dict[str, str]:
+def _get_factor_labels(condition: RecipeCondition) -> dict[str, str]:
     """Return a short label for the value of each factor, e.g. "decay 0.1"."""
     return {
         "weight_decay": f"decay {condition.weight_decay:g}",
@@ -86,14 +86,14 @@ def format_factor_level(factor: str, value: Any) -> str:
     return f"{name}{value:g}" if isinstance(value, int | float) else f"{name}{value}"
 
 
-def get_control_condition(config: RecipeConfig) -> Condition:
+def get_control_condition(config: RecipeConfig) -> RecipeCondition:
     """Return the control recipe, which uses the first value of each factor."""
-    return Condition(
+    return RecipeCondition(
         config.weight_decays[0], config.clips[0], config.dropouts[0], config.formats[0]
     )
 
 
-def make_ablation_axes(config: RecipeConfig) -> dict[str, tuple[Condition, ...]]:
+def make_ablation_axes(config: RecipeConfig) -> dict[str, tuple[RecipeCondition, ...]]:
     """Return the conditions of each one-factor ablation in the paper, by name.
 
     Weight decay is varied at the last clipping value (by default, no clipping). Clipping is varied
@@ -105,23 +105,25 @@ def make_ablation_axes(config: RecipeConfig) -> dict[str, tuple[Condition, ...]]
     )
     return {
         "weight decay": tuple(
-            Condition(value, config.clips[-1], dropout, number_format)
+            RecipeCondition(value, config.clips[-1], dropout, number_format)
             for value in config.weight_decays
         ),
         "clipping": tuple(
-            Condition(config.weight_decays[-1], value, dropout, number_format)
+            RecipeCondition(config.weight_decays[-1], value, dropout, number_format)
             for value in config.clips
         ),
-        "dropout": tuple(Condition(decay, clip, value, number_format) for value in config.dropouts),
+        "dropout": tuple(
+            RecipeCondition(decay, clip, value, number_format) for value in config.dropouts
+        ),
         "number format": tuple(
-            Condition(value, clip, dropout, dtype)
+            RecipeCondition(value, clip, dropout, dtype)
             for value in config.weight_decays[:2]
             for dtype in config.formats
         ),
     }
 
 
-def make_conditions(config: RecipeConfig) -> tuple[Condition, ...]:
+def make_conditions(config: RecipeConfig) -> tuple[RecipeCondition, ...]:
     """Return the distinct conditions to train, starting with the control."""
     conditions = [get_control_condition(config)]
     for axis in make_ablation_axes(config).values():
@@ -129,7 +131,7 @@ def make_conditions(config: RecipeConfig) -> tuple[Condition, ...]:
     if config.grid == "full":
         conditions.extend(
             itertools.starmap(
-                Condition,
+                RecipeCondition,
                 itertools.product(
                     config.weight_decays, config.clips, config.dropouts, config.formats
                 ),

@@ -18,7 +18,7 @@ from mlscale.quant.recipe.conditions import parse_condition
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.evaluate import compute_model_statistics, evaluate_quantization
 from mlscale.quant.recipe.text import TokenizedCorpus, load_tokens, read_tokens
-from mlscale.quant.recipe.trainer import Diverged, RecipeTrainer
+from mlscale.quant.recipe.trainer import RecipeTrainer, TrainingDivergedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -78,8 +78,8 @@ def train_job(
             float_model, trainer.get_trained_model(), condition.number_format, windows_WT
         )
         if not math.isfinite(losses["loss"]):
-            raise Diverged(f"the validation loss is {losses['loss']}")
-    except Diverged as error:
+            raise TrainingDivergedError(f"the validation loss is {losses['loss']}")
+    except TrainingDivergedError as error:
         yield {**names, "outcome": "diverged", "why": f"{error} at step {trainer.step}"}
         return
     yield None

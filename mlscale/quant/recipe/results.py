@@ -14,7 +14,7 @@ from mlscale.core.environment import version_of
 from mlscale.core.results import Metric, Result
 from mlscale.quant.recipe.conditions import (
     RECIPE_FACTORS,
-    Condition,
+    RecipeCondition,
     get_control_condition,
     label_relative_to_control,
     make_ablation_axes,
@@ -152,7 +152,7 @@ class TrainingRun:
         last: Final record with the evaluation metrics.
     """
 
-    condition: Condition
+    condition: RecipeCondition
     seed: int
     outcome: str
     why: str
@@ -179,8 +179,8 @@ def collect_training_runs(
     records: Iterable[Mapping[str, Any]], config: RecipeConfig
 ) -> list[TrainingRun]:
     """Group a sweep's log records into training runs, ordered by condition and seed."""
-    curves: dict[tuple[Condition, int], dict[int, Mapping[str, Any]]] = {}
-    final_records: dict[tuple[Condition, int], Mapping[str, Any]] = {}
+    curves: dict[tuple[RecipeCondition, int], dict[int, Mapping[str, Any]]] = {}
+    final_records: dict[tuple[RecipeCondition, int], Mapping[str, Any]] = {}
     for record in records:
         key = parse_condition(record), int(record["seed"])
         curve = curves.setdefault(key, {})
@@ -308,7 +308,7 @@ def _find_matched_pairs(
     rows: Sequence[ConditionRow], factor: str, value: Any, reference: Any
 ) -> list[tuple[ConditionRow, ConditionRow]]:
     """Pair each trained condition at a factor level with its counterpart at the reference level."""
-    trained: Mapping[Condition, ConditionRow] = {
+    trained: Mapping[RecipeCondition, ConditionRow] = {
         parse_condition(row): row for row in rows if row["seeds"]
     }
     pairs = []

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from mlscale.core.engine.jobs import Record
-    from mlscale.quant.recipe.conditions import Condition
+    from mlscale.quant.recipe.conditions import RecipeCondition
     from mlscale.quant.recipe.config import RecipeConfig
     from mlscale.quant.recipe.text import TokenizedCorpus
 
@@ -44,7 +44,7 @@ MIN_LOSS_SCALE = 2.0**-10
 ADAMW_BETA1 = 0.9
 
 
-class Diverged(Exception):
+class TrainingDivergedError(Exception):
     """Raised when the loss or the gradients of a training run are no longer finite."""
 
 
@@ -76,7 +76,7 @@ class RecipeTrainer:
     def __init__(
         self,
         config: RecipeConfig,
-        condition: Condition,
+        condition: RecipeCondition,
         *,
         seed: int,
         tokens: TokenizedCorpus,
@@ -112,7 +112,7 @@ class RecipeTrainer:
         """Run one optimizer step, with gradient accumulation over micro-batches.
 
         Raises:
-            Diverged: The loss is not finite, or the gradients overflow at every loss scale.
+            TrainingDivergedError: The loss is not finite, or gradients overflow at every scale.
         """
         config = self._config
         ids = self._tokens.sample_batch(
@@ -142,9 +142,9 @@ class RecipeTrainer:
     def _check_divergence(self, loss: float) -> None:
         if self._scaler.is_enabled():
             if self._scaler.get_scale() < MIN_LOSS_SCALE:
-                raise Diverged("gradients overflow at every loss scale")
+                raise TrainingDivergedError("gradients overflow at every loss scale")
         elif not math.isfinite(loss):
-            raise Diverged(f"the loss is {loss}")
+            raise TrainingDivergedError(f"the loss is {loss}")
 
     def _optimizer_step(self) -> float | None:
         """Step the optimizer unless the gradients overflowed, and return the gradient norm."""

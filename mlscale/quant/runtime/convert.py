@@ -13,13 +13,13 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from mlscale.core.errors import unknown_name
-from mlscale.quant.equivalence import TOLERANCE, make_test_rows, relative_error
+from mlscale.quant.equivalence import EQUIVALENCE_TOLERANCE, make_test_inputs, relative_error
 from mlscale.quant.metrics.outputs import sqnr_db
 from mlscale.quant.runtime.convolution import QuantizedConv
 from mlscale.quant.runtime.layers import (
     Int4Linear,
     Int8Linear,
-    MixedInt8Linear,
+    LlmInt8Linear,
     SmoothedInt8Linear,
 )
 from mlscale.quant.schemes.plain import group_of
@@ -60,7 +60,7 @@ class QuantizedLayerInfo:
     num_bytes_before: int
 
 
-def can_be_replaced(linear: Linear) -> bool:
+def is_layer_replaceable(linear: Linear) -> bool:
     """Return whether calling the layer's module computes exactly its linear map.
 
     The output projection of `nn.MultiheadAttention` is never called. Some convolutions pad by
@@ -81,13 +81,13 @@ def can_be_replaced(linear: Linear) -> bool:
 @torch.inference_mode()
 def _is_linear_map(linear: Linear, scale: float) -> bool:
     w_OI = linear.weight
-    x_TI = scale * make_test_rows(w_OI.shape[1]).to(w_OI)
+    x_TI = scale * make_test_inputs(w_OI.shape[1]).to(w_OI)
     try:
         actual = linear.module(x_TI)
     except Exception:  # noqa: BLE001 - a subclass may need other arguments or shapes
         return False
     expected = F.linear(x_TI, w_OI, getattr(linear.module, "bias", None))
-    return isinstance(actual, Tensor) and relative_error(actual, expected) <= TOLERANCE
+    return isinstance(actual, Tensor) and relative_error(actual, expected) <= EQUIVALENCE_TOLERANCE
 
 
 def quantize_layer(
@@ -97,7 +97,7 @@ def quantize_layer(
 
     Args:
         model: Modified in place; the float weight is freed.
-        linear: A layer for which `can_be_replaced` is true.
+        linear: A layer for which `is_layer_replaceable` is true.
         make_layer: Builds the quantized layer from the weight (O, I) and the bias (O,) or None.
     """
     w_OI = linear.weight.contiguous()
@@ -218,7 +218,7 @@ def make_quantized_linear(
     if scheme == "w8a8":
         return Int8Linear.from_float(w_OI, bias_O)
     if scheme == "llm-int8":
-        return MixedInt8Linear.from_float_with_outliers(w_OI, maxima_I, bias_O)
+        return LlmInt8Linear.from_float_with_outliers(w_OI, maxima_I, bias_O)
     if scheme == "w4-group":
         return Int4Linear.from_float(w_OI, bias_O, group_of(w_OI.shape[1]))
     if scheme != "smoothquant":

@@ -26,7 +26,7 @@ from mlscale.quant.schemes.quantizers import compute_row_scales
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-CHUNK_VALUES = 1 << 17
+QUANTIZE_CHUNK_NUMEL = 1 << 17
 """Number of values quantized or rescaled at a time, chosen to fit in the CPU cache."""
 MAX_EXACT_ROW_L1_NORM = 2**24 // 127
 """Maximum sum of |int8 weights| in a row for which float32 accumulation is exact."""
@@ -53,7 +53,7 @@ def quantise_tokens(x_TI: Tensor, dtype: torch.dtype = torch.int8) -> tuple[Tens
     if dtype == torch.float32:
         scale_T1 = compute_row_scales(x_TI)
         return (x_TI / scale_T1).round_(), scale_T1
-    if x_TI.numel() <= CHUNK_VALUES:
+    if x_TI.numel() <= QUANTIZE_CHUNK_NUMEL:
         scale_T1 = compute_row_scales(x_TI)
         return (x_TI / scale_T1).round_().to(torch.int8), scale_T1
     codes_TI = torch.empty(x_TI.shape, dtype=torch.int8, device=x_TI.device)
@@ -124,7 +124,7 @@ def rescaled(sums_TO: Tensor, scale_T1: Tensor, scale_O: Tensor, bias_O: Tensor 
         scale_O: (O,) per-channel weight scales.
         bias_O: (O,) bias, or None.
     """
-    if sums_TO.numel() <= CHUNK_VALUES:
+    if sums_TO.numel() <= QUANTIZE_CHUNK_NUMEL:
         y_TO = sums_TO.to(torch.float32, copy=True).mul_(scale_O)
         return apply_token_scales_(y_TO, scale_T1, bias_O)
     y_TO = torch.empty(sums_TO.shape, device=sums_TO.device)
@@ -141,7 +141,7 @@ def apply_token_scales_(y_TO: Tensor, scale_T1: Tensor, bias_O: Tensor | None) -
 
 
 def _split_row_chunks(x_TI: Tensor) -> list[slice]:
-    rows = max(1, CHUNK_VALUES // x_TI.shape[1])
+    rows = max(1, QUANTIZE_CHUNK_NUMEL // x_TI.shape[1])
     return [slice(start, start + rows) for start in range(0, len(x_TI), rows)]
 
 

@@ -136,7 +136,7 @@ class SmoothedInt8Linear(Int8Linear):
         return super()._matmul(x_TI / self.divisor)
 
 
-class MixedInt8Linear(Int8Linear):
+class LlmInt8Linear(Int8Linear):
     """An LLM.int8() linear layer: an int8 matmul plus a float matmul for the outlier features.
 
     Args:
@@ -174,7 +174,7 @@ class MixedInt8Linear(Int8Linear):
         maxima_I: Tensor | None = None,
         bias: Tensor | None = None,
         threshold: float = THRESHOLD,
-    ) -> MixedInt8Linear:
+    ) -> LlmInt8Linear:
         """Quantize a float weight and build the layer, keeping float16 weights for known outliers.
 
         Args:

@@ -28,7 +28,7 @@ from mlscale.quant.runtime.gpt2 import (
     is_exported_as_opt,
     map_gpt2_to_opt_names,
 )
-from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, MixedInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.save import (
     FORMAT_VERSIONS,
     LAYER_KIND_NAMES,
@@ -228,9 +228,9 @@ def _make_layer(layer: Mapping[str, Any], name: str, tensors: Mapping[str, Tenso
     codes = get_tensor("codes")
     if layer_class is SmoothedInt8Linear:
         return SmoothedInt8Linear(codes, scale, _upcast_to_float32(get_tensor("divisor")), bias)
-    if layer_class is MixedInt8Linear:
+    if layer_class is LlmInt8Linear:
         kept_weight = get_tensor("kept_weight")
-        return MixedInt8Linear(
+        return LlmInt8Linear(
             codes, scale, get_tensor("kept"), kept_weight, bias, float(layer["threshold"])
         )
     return Int8Linear(codes, scale, bias)

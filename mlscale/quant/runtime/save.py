@@ -37,7 +37,7 @@ from mlscale.quant.runtime.gpt2 import (
     to_opt_config,
     to_opt_state_dict,
 )
-from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, MixedInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.layers import Int4Linear, Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.standalone import QuantisedModel
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ REMOTE_CODE_MODULE = "modeling_quantised"
 LAYER_KIND_NAMES: dict[type[nn.Module], str] = {
     Int8Linear: "int8",
     SmoothedInt8Linear: "int8 smoothed",
-    MixedInt8Linear: "int8 mixed",
+    LlmInt8Linear: "int8 mixed",
     Int4Linear: "int4 grouped",
 }
 """Value of "kind" in the metadata file, by layer class."""
@@ -218,7 +218,7 @@ def _get_layer_metadata(module: Any) -> dict[str, Any]:
         "in": module.in_features,
         "out": module.out_features,
     }
-    if isinstance(module, MixedInt8Linear):
+    if isinstance(module, LlmInt8Linear):
         metadata |= {"threshold": module.threshold, "kept_features": module.kept.tolist()}
     if isinstance(module, Int4Linear):
         metadata["group"] = module.group

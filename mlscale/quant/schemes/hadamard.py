@@ -20,7 +20,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from mlscale.quant.equivalence import preserves_product
+from mlscale.quant.equivalence import preserves_layer_output
 from mlscale.quant.schemes.plain import W8A8, FakeInt8Linear
 from mlscale.quant.schemes.quantizers import round_trip_rows
 
@@ -66,7 +66,7 @@ class Rotated:
         """Return the rotated weight (O, I), or None if rotation changes the unrounded product."""
         transform = make_rotation(w_OI.shape[1], self.seed).apply
         rotated_OI = transform(w_OI)
-        return rotated_OI if preserves_product(w_OI, rotated_OI, transform) else None
+        return rotated_OI if preserves_layer_output(w_OI, rotated_OI, transform) else None
 
 
 MAX_PALEY_ORDER = 512

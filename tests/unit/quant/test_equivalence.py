@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from mlscale.quant.equivalence import preserves_product, relative_error
+from mlscale.quant.equivalence import preserves_layer_output, relative_error
 from mlscale.quant.schemes import hadamard
 from mlscale.quant.schemes.plain import W8A8
 
@@ -36,8 +36,8 @@ def test_relative_error_edge_cases(
 
 def test_preserves_product_needs_matching_transforms() -> None:
     w_OI, scale_I = torch.randn(5, 8), torch.arange(1.0, 9.0)
-    assert preserves_product(w_OI, w_OI * scale_I, lambda x: x / scale_I)
-    assert not preserves_product(w_OI, w_OI * scale_I, lambda x: x / (scale_I + 0.01))
+    assert preserves_layer_output(w_OI, w_OI * scale_I, lambda x: x / scale_I)
+    assert not preserves_layer_output(w_OI, w_OI * scale_I, lambda x: x / (scale_I + 0.01))
 
 
 def test_rotation_is_skipped_if_it_is_not_orthogonal(monkeypatch: pytest.MonkeyPatch) -> None:

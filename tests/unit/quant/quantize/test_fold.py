@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.analysis.prober import Prober
 
-    Make = Callable[[str], Any]
+    MakeModel = Callable[[str], Any]
     MakeProber = Callable[[Any], Prober]
 
 IDS = torch.arange(40).view(2, 20)
@@ -39,19 +39,21 @@ def fold_and_compare(prober: Prober, keep: str = "nothing") -> dict[str, str]:
     reference = ReferenceOutput(prober)
     plan = fold.plan_norm_folds(prober, chosen, prober.calibrate().scales, reference)
     assert all(torch.equal(tensor, state[name]) for name, tensor in model.state_dict().items())
-    fold.apply_folds(plan.folds, reference)
+    fold.apply_norm_folds(plan.folds, reference)
     with torch.no_grad():
         torch.testing.assert_close(model(IDS).logits, expected, rtol=1e-4, atol=1e-4)
     reasons = {layer.name: layer.reason for layer in plan.skipped}
     for linear in chosen:
         is_unchanged = torch.equal(linear.tensor, state[f"{linear.name}.weight"])
         assert is_unchanged == (linear.name in reasons)
-    return {name: reason for name, reason in reasons.items() if reason != fold.NO_PRECEDING_NORM}
+    return {
+        name: reason for name, reason in reasons.items() if reason != fold.REASON_NO_PRECEDING_NORM
+    }
 
 
 @pytest.mark.parametrize("name", ["llama", "gpt2", "gemma3"])
 def test_norm_folds_cover_every_norm_of_pre_norm_model(
-    name: str, make_model: Make, make_prober: MakeProber
+    name: str, make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     prober = make_prober(perturb_norms(make_model(name)))
     assert len(prober.wiring.gains) == 4
@@ -59,23 +61,25 @@ def test_norm_folds_cover_every_norm_of_pre_norm_model(
 
 
 def test_norm_folds_skip_norms_that_feed_residual_stream(
-    make_model: Make, make_prober: MakeProber
+    make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     reasons = fold_and_compare(make_prober(perturb_norms(make_model("bert"))))
-    assert list(reasons.values()) == [fold.FOLD_CHANGES_OUTPUT] * 8
+    assert list(reasons.values()) == [fold.REASON_FOLD_CHANGES_OUTPUT] * 8
 
 
 def test_norm_folds_skip_only_norm_with_side_branch(
-    make_model: Make, make_prober: MakeProber
+    make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     model = perturb_norms(make_model("llama"))
     model.model.layers[1].mlp.register_forward_hook(lambda _, args, output: output + 0.1 * args[0])
     names = [f"model.layers.1.mlp.{part}_proj" for part in ("gate", "up")]
-    assert fold_and_compare(make_prober(model)) == dict.fromkeys(names, fold.FOLD_CHANGES_OUTPUT)
+    assert fold_and_compare(make_prober(model)) == dict.fromkeys(
+        names, fold.REASON_FOLD_CHANGES_OUTPUT
+    )
 
 
 def test_norm_folds_skip_norm_that_is_nonlinear_in_its_weight(
-    make_model: Make, make_prober: MakeProber
+    make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     class ExpNorm(nn.RMSNorm):
         def forward(self, x: Tensor) -> Tensor:
@@ -85,31 +89,31 @@ def test_norm_folds_skip_norm_that_is_nonlinear_in_its_weight(
     model.model.layers[0].input_layernorm = ExpNorm(32)
     names = [f"model.layers.0.self_attn.{part}_proj" for part in "qkv"]
     assert fold_and_compare(make_prober(model)) == dict.fromkeys(
-        names, fold.NORM_NOT_LINEAR_IN_GAIN
+        names, fold.REASON_NORM_NOT_LINEAR_IN_GAIN
     )
 
 
 def test_norm_folds_skip_layers_with_tied_weights(
-    make_model: Make, make_prober: MakeProber
+    make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     model = perturb_norms(make_model("llama"))
     first, second = model.model.layers
     second.mlp.up_proj.weight = first.mlp.up_proj.weight
     reasons = fold_and_compare(make_prober(model))
-    assert reasons["model.layers.0.mlp.up_proj"] == fold.FOLD_CHANGES_OUTPUT
+    assert reasons["model.layers.0.mlp.up_proj"] == fold.REASON_FOLD_CHANGES_OUTPUT
     assert not any("self_attn" in name for name in reasons)
 
 
 def test_norm_folds_skip_norm_that_feeds_unquantized_layer(
-    make_model: Make, make_prober: MakeProber
+    make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     reasons = fold_and_compare(make_prober(make_model("llama")), keep="0.mlp.up_proj")
-    assert reasons == {"model.layers.0.mlp.gate_proj": fold.NORM_FEEDS_KEPT_LAYER}
+    assert reasons == {"model.layers.0.mlp.gate_proj": fold.REASON_NORM_FEEDS_KEPT_LAYER}
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma3"])
 def test_folded_norms_are_exact_in_both_16_bit_dtypes(
-    name: str, make_model: Make, make_prober: MakeProber
+    name: str, make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     model = perturb_norms(make_model(name))
     layer = model.model.layers[0]

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    Quantise = Callable[..., tuple[Any, Any]]
+    RunQuantize = Callable[..., tuple[Any, Any]]
 
 
 def test_compute_layer_bytes_includes_scales() -> None:
@@ -63,7 +63,7 @@ def test_rank_upgrades_treats_fused_group_as_one_unit() -> None:
     assert (second.names, 2 * second.num_bytes) == (("b",), first.num_bytes)
 
 
-def test_target_mb_bounds_model_size(run_quantize: Quantise, tmp_path: Path) -> None:
+def test_target_mb_bounds_model_size(run_quantize: RunQuantize, tmp_path: Path) -> None:
     all_int8, _ = run_quantize("llama", "whole", scheme="w8a8")
     all_int4, _ = run_quantize("llama", "four", scheme="gptq")
     min_mb, max_mb = (bound.metrics["bytes"].value / 1e6 for bound in (all_int4, all_int8))
@@ -80,7 +80,7 @@ def test_target_mb_bounds_model_size(run_quantize: Quantise, tmp_path: Path) -> 
     assert load_quantized(tmp_path / "target") is not None
 
 
-def test_target_kl_trades_size_for_kl_divergence(run_quantize: Quantise) -> None:
+def test_target_kl_trades_size_for_kl_divergence(run_quantize: RunQuantize) -> None:
     runs = [run_quantize("llama", f"run {target}", target_kl=target) for target in (0.003, 0.03)]
     (small, _), (large, _) = runs
     assert small.metrics["kl"].value < large.metrics["kl"].value
@@ -90,7 +90,7 @@ def test_target_kl_trades_size_for_kl_divergence(run_quantize: Quantise) -> None
         assert is_above == any("exceeds --target-kl" in note for note in run.notes)
 
 
-def test_unreachable_target_error_suggests_nearest_value(run_quantize: Quantise) -> None:
+def test_unreachable_target_error_suggests_nearest_value(run_quantize: RunQuantize) -> None:
     with pytest.raises(UserError, match=r"--target-mb 0\.001 is too small") as caught:
         run_quantize("llama", target_mb=0.001)
     assert "at least --target-mb" in str(caught.value.hint)

@@ -11,15 +11,15 @@ from torch import Tensor, nn
 from mlscale.core.runs import Run
 from mlscale.quant.quantize import replacement
 from mlscale.quant.quantize.config import PRESETS
-from mlscale.quant.quantize.keep import FUSED_WITH_SKIPPED, select_layers
-from mlscale.quant.quantize.transforms import ReferenceOutput, find_failures
+from mlscale.quant.quantize.keep import REASON_FUSED_WITH_SKIPPED_LAYER, select_layers
+from mlscale.quant.quantize.transforms import ReferenceOutput, bisect_failing_items
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from mlscale.quant.analysis.prober import Prober
 
-    Make = Callable[[str], Any]
+    MakeModel = Callable[[str], Any]
     MakeProber = Callable[[Any], Prober]
 
 
@@ -51,34 +51,34 @@ class Parent(nn.Module):
 CASES: dict[str, tuple[type[nn.Linear], Callable[[Any, Tensor], Tensor], str | None]] = {
     "plain subclass": (MatmulLinear, lambda layer, x: layer(x), None),
     "reads dtype": (nn.Linear, lambda layer, x: layer(x.to(layer.weight.dtype)), None),
-    "scaled": (ScaledLinear, lambda layer, x: layer(x), replacement.CUSTOM_FORWARD),
-    "clipped": (ClippedLinear, lambda layer, x: layer(x), replacement.CUSTOM_FORWARD),
+    "scaled": (ScaledLinear, lambda layer, x: layer(x), replacement.REASON_CUSTOM_FORWARD),
+    "clipped": (ClippedLinear, lambda layer, x: layer(x), replacement.REASON_CUSTOM_FORWARD),
     "never called": (
         nn.Linear,
         lambda layer, x: (layer.weight @ x.mT).mT,
-        replacement.WEIGHT_READ_DIRECTLY,
+        replacement.REASON_WEIGHT_READ_DIRECTLY,
     ),
     "einsum": (
         nn.Linear,
         lambda layer, x: torch.einsum("bti,oi->bto", x, layer.weight),
-        replacement.OUTPUT_CHANGED,
+        replacement.REASON_OUTPUT_CHANGED,
     ),
     "called and read": (
         nn.Linear,
         lambda layer, x: layer(x) / layer.weight.norm(),
-        replacement.OUTPUT_CHANGED,
+        replacement.REASON_OUTPUT_CHANGED,
     ),
     "attribute": (
         nn.Linear,
         lambda layer, x: layer(x) * layer.custom_scale,
-        replacement.OUTPUT_CHANGED,
+        replacement.REASON_OUTPUT_CHANGED,
     ),
 }
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_find_irreplaceable_layers_reports_only_the_unusual_layer(
-    case: str, make_model: Make, make_prober: MakeProber
+    case: str, make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     layer_class, compute, reason = CASES[case]
     model = make_model("llama")
@@ -92,7 +92,7 @@ def test_find_irreplaceable_layers_reports_only_the_unusual_layer(
 
 
 def test_select_layers_keeps_fused_group_of_irreplaceable_layer(
-    make_model: Make, make_prober: MakeProber
+    make_model: MakeModel, make_prober: MakeProber
 ) -> None:
     model = make_model("llama")
     model.model.layers[0].self_attn.k_proj = ScaledLinear(32, 32)
@@ -101,10 +101,10 @@ def test_select_layers_keeps_fused_group_of_irreplaceable_layer(
     run = Run("quant.quantize", PRESETS["tiny"]())
     chosen, kept, skipped = select_layers(prober, ["*.0.self_attn.k_proj"], irreplaceable, run)
     assert kept == [f"model.layers.0.self_attn.{part}_proj" for part in "qkv"]
-    assert [layer.reason for layer in skipped[1:]] == [FUSED_WITH_SKIPPED] * 2
+    assert [layer.reason for layer in skipped[1:]] == [REASON_FUSED_WITH_SKIPPED_LAYER] * 2
     assert len(chosen) == 11
 
 
 @pytest.mark.parametrize("bad", [[], [0], [3, 4], list(range(7))])
 def test_find_failures_returns_the_failing_items(bad: list[int]) -> None:
-    assert find_failures(range(7), lambda items: not set(items) & set(bad)) == bad
+    assert bisect_failing_items(range(7), lambda items: not set(items) & set(bad)) == bad

@@ -26,7 +26,7 @@ from mlscale.quant.probe.advice import TOOLS, settings_of
 from mlscale.quant.quantize import run as quantize
 from mlscale.quant.quantize.config import PRESETS, QuantizeConfig
 from mlscale.quant.quantize.keep import kept_names
-from mlscale.quant.runtime.layers import Int8Linear, MixedInt8Linear, SmoothedInt8Linear
+from mlscale.quant.runtime.layers import Int8Linear, LlmInt8Linear, SmoothedInt8Linear
 from mlscale.quant.runtime.restore import load_quantized, read_quant_metadata
 from mlscale.quant.schemes.smoothquant import smoothing_scale
 
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
 
-    Quantise = Callable[..., tuple[Result, Run]]
-    Make = Callable[[str], Any]
+    RunQuantize = Callable[..., tuple[Result, Run]]
+    MakeModel = Callable[[str], Any]
 
 
 def compute_logits(model: Any, ids: Path, num_sequences: int = 4) -> torch.Tensor:
@@ -51,7 +51,12 @@ def compute_logits(model: Any, ids: Path, num_sequences: int = 4) -> torch.Tenso
 @pytest.mark.parametrize("name", ["llama", "gpt2"])
 @pytest.mark.parametrize("scheme", ["w8a8", "llm-int8", "smoothquant", "w4-group", "gptq"])
 def test_exported_model_reproduces_reported_kl(
-    make_model: Make, name: str, scheme: str, run_quantize: Quantise, ids_file: Path, tmp_path: Path
+    make_model: MakeModel,
+    name: str,
+    scheme: str,
+    run_quantize: RunQuantize,
+    ids_file: Path,
+    tmp_path: Path,
 ) -> None:
     result, run = run_quantize(name, scheme=scheme)
     restored = load_quantized(tmp_path / "run")
@@ -76,7 +81,7 @@ def test_exported_model_reproduces_reported_kl(
 
 
 def test_load_checkpoint_reads_quantize_run_directory(
-    run_quantize: Quantise, tmp_path: Path
+    run_quantize: RunQuantize, tmp_path: Path
 ) -> None:
     result, run = run_quantize("llama", scheme="w4-group")
     run.finish(result)
@@ -86,7 +91,7 @@ def test_load_checkpoint_reads_quantize_run_directory(
 
 
 def test_load_checkpoint_prefers_top_level_weights_to_model_subdir(
-    make_model: Make, tmp_path: Path
+    make_model: MakeModel, tmp_path: Path
 ) -> None:
     make_model("gpt2").save_pretrained(tmp_path)
     (tmp_path / "model").mkdir()
@@ -95,12 +100,12 @@ def test_load_checkpoint_prefers_top_level_weights_to_model_subdir(
 
 
 def test_llm_int8_stores_calibrated_outlier_features(
-    run_quantize: Quantise, tmp_path: Path
+    run_quantize: RunQuantize, tmp_path: Path
 ) -> None:
     run_quantize("gpt2", scheme="llm-int8")
     model = load_quantized(tmp_path / "run")
     module = model.get_submodule("transformer.h.1.mlp.c_proj")
-    assert isinstance(module, MixedInt8Linear)
+    assert isinstance(module, LlmInt8Linear)
     metadata = read_quant_metadata(tmp_path / "run" / "model")
     layer = metadata["layers"]["transformer.h.1.mlp.c_proj"]
     assert layer["kept_features"] == module.kept.tolist()
@@ -109,7 +114,7 @@ def test_llm_int8_stores_calibrated_outlier_features(
 
 
 def test_smoothquant_shares_scales_among_layers_fed_by_one_norm(
-    make_model: Make, run_quantize: Quantise, ids_file: Path, tmp_path: Path
+    make_model: MakeModel, run_quantize: RunQuantize, ids_file: Path, tmp_path: Path
 ) -> None:
     run_quantize("llama", scheme="smoothquant", alpha=0.7, format="mlscale")
     model, original = load_quantized(tmp_path / "run"), make_model("llama")
@@ -128,7 +133,7 @@ def test_smoothquant_shares_scales_among_layers_fed_by_one_norm(
 
 
 def test_kept_layers_are_rounded_to_16_bits(
-    make_model: Make, run_quantize: Quantise, tmp_path: Path
+    make_model: MakeModel, run_quantize: RunQuantize, tmp_path: Path
 ) -> None:
     result, _ = run_quantize("llama", keep=("*.down_proj", "model.layers.0.mlp.up_proj"))
     model, original = load_quantized(tmp_path / "run"), make_model("llama")
@@ -144,7 +149,7 @@ def test_kept_layers_are_rounded_to_16_bits(
 
 
 def test_mostly_unquantized_export_is_no_larger_than_float16(
-    make_model: Make, run_quantize: Quantise, tmp_path: Path
+    make_model: MakeModel, run_quantize: RunQuantize, tmp_path: Path
 ) -> None:
     result, _ = run_quantize("llama", keep=("*.self_attn.*", "*.up_proj"))
     model = make_model("llama")
@@ -156,7 +161,7 @@ def test_mostly_unquantized_export_is_no_larger_than_float16(
 
 
 def test_export_on_full_disk_fails_cleanly_without_partial_model(
-    run_quantize: Quantise, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run_quantize: RunQuantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail_with_enospc(tensors: object, path: Path, **kwargs: object) -> None:
         path.write_bytes(b"half")
@@ -169,7 +174,7 @@ def test_export_on_full_disk_fails_cleanly_without_partial_model(
     assert not [path for path in (tmp_path / "run").iterdir() if path.is_dir()]
 
 
-def test_keeping_more_layers_lowers_kl(run_quantize: Quantise) -> None:
+def test_keeping_more_layers_lowers_kl(run_quantize: RunQuantize) -> None:
     kl_values = []
     for keep in ((), ("model.layers.0",), ("model.layers.0", "model.layers.1.mlp")):
         result, _ = run_quantize("llama", f"run {len(keep)}", keep=keep, scheme="w4-group")
@@ -179,7 +184,7 @@ def test_keeping_more_layers_lowers_kl(run_quantize: Quantise) -> None:
 
 
 def test_quantize_writes_shards_without_evaluation(
-    run_quantize: Quantise, tmp_path: Path, ids_file: Path
+    run_quantize: RunQuantize, tmp_path: Path, ids_file: Path
 ) -> None:
     result, run = run_quantize("llama", shard_gb=1e-5, check_sequences=0)
     assert "kl" not in result.metrics
@@ -188,7 +193,7 @@ def test_quantize_writes_shards_without_evaluation(
     assert compute_logits(load_quantized(tmp_path / "run"), ids_file).shape == (4, 24, 40)
 
 
-def test_quantize_rejects_keeping_every_layer(run_quantize: Quantise) -> None:
+def test_quantize_rejects_keeping_every_layer(run_quantize: RunQuantize) -> None:
     with pytest.raises(UserError, match="no layer is left to quantize"):
         run_quantize("llama", keep=("*",))
 
@@ -201,7 +206,7 @@ def test_quantize_rejects_weights_without_architecture(tmp_path: Path) -> None:
 
 
 def test_quantize_without_run_directory_writes_nothing(
-    make_model: Make, tmp_path: Path, ids_file: Path
+    make_model: MakeModel, tmp_path: Path, ids_file: Path
 ) -> None:
     make_model("llama").save_pretrained(tmp_path / "llama")
     config = QuantizeConfig(ckpt=tmp_path / "llama", text=str(ids_file), length=24)
@@ -210,7 +215,7 @@ def test_quantize_without_run_directory_writes_nothing(
     assert run.artifacts == []
 
 
-def test_quantize_protocol_records_model_and_token_counts(run_quantize: Quantise) -> None:
+def test_quantize_protocol_records_model_and_token_counts(run_quantize: RunQuantize) -> None:
     assert PRESETS["tiny"]().sequences == 2
     result, _ = run_quantize("gpt2", scheme="smoothquant")
     protocol = json.loads(json.dumps(result.protocol))
@@ -219,7 +224,7 @@ def test_quantize_protocol_records_model_and_token_counts(run_quantize: Quantise
     assert protocol["calibration"]["num_tokens"] == 48
 
 
-def test_short_text_is_reused_for_calibration_and_evaluation(run_quantize: Quantise) -> None:
+def test_short_text_is_reused_for_calibration_and_evaluation(run_quantize: RunQuantize) -> None:
     result, run = run_quantize("gpt2", scheme="smoothquant", check_sequences=4)
     assert result.protocol["calibration"]["num_tokens"] == 96
     assert any("too short to hold out" in note for note in run.notes)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    Make = Callable[[str], Any]
+    MakeModel = Callable[[str], Any]
 
 
 def make_checkpoint(model: Any, path: Path) -> Any:
@@ -35,7 +35,7 @@ def write_table(tmp_path: Path, text: str) -> Path:
     return tmp_path / "task.csv"
 
 
-def test_task_evaluator_measures_classifier_accuracy(make_model: Make, tmp_path: Path) -> None:
+def test_task_evaluator_measures_classifier_accuracy(make_model: MakeModel, tmp_path: Path) -> None:
     model = make_model("bert")
     model.config.id2label = {0: "Bad", 1: "Good", 2: "LABEL_2"}
     rows = "1;w5 w6;good\n2;w7;2\n3;;bad\n4;w1 w2 w4; Bad \n5;w9;GOOD\n"
@@ -58,7 +58,7 @@ def test_task_evaluator_measures_classifier_accuracy(make_model: Make, tmp_path:
 
 
 def test_task_evaluator_measures_language_model_perplexity(
-    make_model: Make, tmp_path: Path
+    make_model: MakeModel, tmp_path: Path
 ) -> None:
     model = make_model("llama")
     path = write_table(tmp_path, "text\nw5 w6 w7\nw8 w9\n")
@@ -76,7 +76,7 @@ def test_task_evaluator_measures_language_model_perplexity(
 
 
 def test_task_evaluator_measures_seq2seq_target_perplexity(
-    make_model: Make, tmp_path: Path
+    make_model: MakeModel, tmp_path: Path
 ) -> None:
     model = make_model("t5")
     path = write_table(tmp_path, "question,answer\nw5 w6 w7,w8 w9\n")
@@ -99,7 +99,7 @@ def test_task_evaluator_measures_seq2seq_target_perplexity(
     ],
 )
 def test_read_task_rejects_unsuitable_table(
-    name: str, text: str, message: str, make_model: Make, tmp_path: Path
+    name: str, text: str, message: str, make_model: MakeModel, tmp_path: Path
 ) -> None:
     with pytest.raises(UserError, match=message):
         read_task(write_table(tmp_path, text), make_checkpoint(make_model(name), tmp_path), 20)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    Quantize = Callable[..., tuple[Any, Any]]
+    RunQuantize = Callable[..., tuple[Any, Any]]
     Fault = Callable[[Path], object]
 
 UP, DOWN = "model.layers.1.mlp.up_proj", "model.layers.1.mlp.down_proj"
@@ -132,7 +132,7 @@ def inject_after_saving(monkeypatch: pytest.MonkeyPatch, fault: Fault) -> None:
 
 @pytest.mark.parametrize("case", FAULTS)
 def test_verification_catches_a_corrupted_export(
-    case: str, run_quantize: Quantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    case: str, run_quantize: RunQuantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings, fault, cause = FAULTS[case]
     if settings["format"] == COMPRESSED["format"]:
@@ -145,7 +145,7 @@ def test_verification_catches_a_corrupted_export(
 
 
 def test_verification_falls_back_to_load_quantized_without_compressed_tensors(
-    run_quantize: Quantize, monkeypatch: pytest.MonkeyPatch
+    run_quantize: RunQuantize, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "compressed_tensors", None)
     result, run = run_quantize()
@@ -158,7 +158,7 @@ def test_verification_falls_back_to_load_quantized_without_compressed_tensors(
 
 
 def test_verification_leaves_no_remote_code_in_the_cache_or_the_process(
-    run_quantize: Quantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run_quantize: RunQuantize, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dynamic_module_utils, "HF_MODULES_CACHE", str(tmp_path / "cache"))
     path, modules = list(sys.path), set(sys.modules)
@@ -170,7 +170,7 @@ def test_verification_leaves_no_remote_code_in_the_cache_or_the_process(
 
 
 def test_gpt2_is_not_written_as_opt_if_that_changes_its_output(
-    run_quantize: Quantize, make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
+    run_quantize: RunQuantize, make_model: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpt2, "REQUIRED_GPT2_CONFIG", {})  # as if the setting were new and unknown
     model = make_model("gpt2")
@@ -182,7 +182,7 @@ def test_gpt2_is_not_written_as_opt_if_that_changes_its_output(
 
 @pytest.mark.parametrize(("factor", "cause"), [(1e10, "GPTQ Hessian"), (1e22, "input")])
 def test_quantize_overflow_error_names_the_layer(
-    factor: float, cause: str, run_quantize: Quantize, make_model: Callable[[str], Any]
+    factor: float, cause: str, run_quantize: RunQuantize, make_model: Callable[[str], Any]
 ) -> None:
     model = make_model("llama")
     mlp = model.model.layers[0].mlp

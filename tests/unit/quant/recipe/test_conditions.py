@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 from mlscale.quant.recipe.conditions import (
-    Condition,
+    RecipeCondition,
     format_factor_level,
     get_control_condition,
     label_relative_to_control,
@@ -38,7 +38,7 @@ def test_default_conditions_include_all_recipes_of_the_paper() -> None:
     assert (
         conditions[0]
         == get_control_condition(RecipeConfig())
-        == Condition(0.1, 1.0, 0.0, "bfloat16")
+        == RecipeCondition(0.1, 1.0, 0.0, "bfloat16")
     )
     assert len(set(conditions)) == len(conditions) == 13
 
@@ -47,7 +47,7 @@ def test_ablation_axes_vary_only_their_own_factors() -> None:
     for name, members in make_ablation_axes(RecipeConfig()).items():
         varied = [
             field.name
-            for field in dataclasses.fields(Condition)
+            for field in dataclasses.fields(RecipeCondition)
             if len({getattr(condition, field.name) for condition in members}) > 1
         ]
         expected = {
@@ -75,20 +75,20 @@ def test_single_valued_factors_give_only_the_control_condition() -> None:
 
 
 def test_condition_label_and_dict_round_trip() -> None:
-    condition = Condition(0.001, 0.0, 0.4, "float16")
+    condition = RecipeCondition(0.001, 0.0, 0.4, "float16")
     assert condition.label == "decay 0.001, no clipping, dropout 0.4, float16"
     assert parse_condition({**condition.to_dict(), "seed": 3}) == condition
 
 
 def test_relative_label_lists_factors_that_differ_from_control() -> None:
-    base = Condition(0.1, 1.0, 0.0, "bfloat16")
+    base = RecipeCondition(0.1, 1.0, 0.0, "bfloat16")
     assert label_relative_to_control(base, base) == "control"
     assert (
-        label_relative_to_control(Condition(0.01, 0.0, 0.0, "bfloat16"), base)
+        label_relative_to_control(RecipeCondition(0.01, 0.0, 0.0, "bfloat16"), base)
         == "decay 0.01, no clipping"
     )
     assert (
-        label_relative_to_control(Condition(0.1, 1.0, 0.4, "float16"), base)
+        label_relative_to_control(RecipeCondition(0.1, 1.0, 0.4, "float16"), base)
         == "dropout 0.4, float16"
     )
 

@@ -11,13 +11,13 @@ import pytest
 from mlscale.core.checkpoints import checkpoint_steps
 from mlscale.core.engine.jobs import Progress
 from mlscale.quant.recipe import job
-from mlscale.quant.recipe.conditions import Condition
+from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.quantities import ACTIVATION_SITES, METRIC_SPECS, TRAINING_METRICS
 from mlscale.quant.recipe.results import FINAL_RECORD_METRICS
 from mlscale.quant.recipe.run import make_jobs
 from mlscale.quant.recipe.text import load_tokens, write_tokens
-from mlscale.quant.recipe.trainer import Diverged, RecipeTrainer, StepMetrics
+from mlscale.quant.recipe.trainer import RecipeTrainer, StepMetrics, TrainingDivergedError
 
 CONTROL = {"weight_decay": 0.1, "clip": 1.0, "dropout": 0.0, "number_format": "bfloat16", "seed": 0}
 
@@ -92,7 +92,7 @@ def test_train_job_records_divergence_as_outcome(
     def train_step(trainer: RecipeTrainer) -> StepMetrics:
         trainer.step += 1
         if trainer.step == 3:
-            raise Diverged("the loss is nan")
+            raise TrainingDivergedError("the loss is nan")
         return StepMetrics(5.0, 1.5)
 
     monkeypatch.setattr(RecipeTrainer, "train_step", train_step)
@@ -147,6 +147,6 @@ def test_make_jobs_creates_one_job_per_condition_and_seed(config: RecipeConfig) 
     jobs = make_jobs(config, folder=Path("f"), models=None, vocab_size=256, devices=["cpu"])
     assert len({item.key for item in jobs}) == len(jobs) == 13 * 2
     assert len({item.payload["folder"] for item in jobs}) == len(jobs)
-    assert jobs[0].key == f"{Condition(0.1, 1.0, 0.0, 'bfloat16').label}, seed 0"
+    assert jobs[0].key == f"{RecipeCondition(0.1, 1.0, 0.0, 'bfloat16').label}, seed 0"
     assert all(item.payload["config"] == jobs[0].payload["config"] for item in jobs)
     assert np.unique([item.payload["names"]["seed"] for item in jobs]).tolist() == [0, 1]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from mlscale.quant.recipe.conditions import Condition, make_conditions
+from mlscale.quant.recipe.conditions import RecipeCondition, make_conditions
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.results import (
     FINAL_RECORD_METRICS,
@@ -22,16 +22,16 @@ GRID = RecipeConfig(
     weight_decays=(0.1, 0.001), clips=(1.0, 0.0), dropouts=(0.0,), formats=("bfloat16",)
 )
 A, B, C, D = (
-    Condition(0.1, 1.0, 0.0, "bfloat16"),
-    Condition(0.1, 0.0, 0.0, "bfloat16"),
-    Condition(0.001, 0.0, 0.0, "bfloat16"),
-    Condition(0.001, 1.0, 0.0, "bfloat16"),
+    RecipeCondition(0.1, 1.0, 0.0, "bfloat16"),
+    RecipeCondition(0.1, 0.0, 0.0, "bfloat16"),
+    RecipeCondition(0.001, 0.0, 0.0, "bfloat16"),
+    RecipeCondition(0.001, 1.0, 0.0, "bfloat16"),
 )
 KL = {A: [1.0, 2.0, 3.0], B: [2.0, 3.5, 4.0], C: [5.0, 6.0, 7.5], D: [4.0, 5.0, 6.0]}
 CREST = {A: [4.0, 4.0, 4.0], B: [5.0, 5.0, 3.0], C: [7.0, 7.0, 7.0], D: [6.0, 6.0, 6.0]}
 
 
-def make_records(condition: Condition, seed: int, **metrics: Any) -> list[dict[str, Any]]:
+def make_records(condition: RecipeCondition, seed: int, **metrics: Any) -> list[dict[str, Any]]:
     names = {**condition.to_dict(), "seed": seed}
     periodic = {
         "steps": 5,

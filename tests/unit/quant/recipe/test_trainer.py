@@ -8,20 +8,20 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from mlscale.quant.recipe.conditions import Condition
+from mlscale.quant.recipe.conditions import RecipeCondition
 from mlscale.quant.recipe.config import RecipeConfig
 from mlscale.quant.recipe.model import compute_logits
 from mlscale.quant.recipe.plan import compute_learning_rate, sum_learning_rates
 from mlscale.quant.recipe.text import TokenizedCorpus
-from mlscale.quant.recipe.trainer import Diverged, RecipeTrainer
+from mlscale.quant.recipe.trainer import RecipeTrainer, TrainingDivergedError
 
-UNREGULARIZED = Condition(0.0, 0.0, 0.0, "float32")
+UNREGULARIZED = RecipeCondition(0.0, 0.0, 0.0, "float32")
 
 
 def make_trainer(
     config: RecipeConfig,
     tokens: TokenizedCorpus,
-    condition: Condition = UNREGULARIZED,
+    condition: RecipeCondition = UNREGULARIZED,
     seed: int = 0,
 ) -> RecipeTrainer:
     return RecipeTrainer(config, condition, seed=seed, tokens=tokens, vocab_size=256, device="cpu")
@@ -54,7 +54,7 @@ def test_first_train_step_matches_adamw_and_decays_only_matrices(
     config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     config = dataclasses.replace(config, warmup_frac=0.0, final_lr_frac=1.0)
-    trainer = make_trainer(config, tokens, Condition(0.5, 0.0, 0.0, "float32"))
+    trainer = make_trainer(config, tokens, RecipeCondition(0.5, 0.0, 0.0, "float32"))
     before = copy_weights(trainer)
     model = trainer.build_float32_model()
     ids = torch.from_numpy(tokens.sample_batch(0, seed=0, batch=4, length=16))
@@ -79,13 +79,14 @@ def test_gradient_clipping_changes_updates_only_above_threshold(
     config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     unclipped, clipped = (
-        make_trainer(config, tokens, Condition(0.0, clip, 0.0, "float32")) for clip in (0.0, 0.05)
+        make_trainer(config, tokens, RecipeCondition(0.0, clip, 0.0, "float32"))
+        for clip in (0.0, 0.05)
     )
     norms = [[trainer.train_step().grad_norm for _ in range(3)] for trainer in (unclipped, clipped)]
     assert norms[0][0] == norms[1][0]  # reported before clipping
     assert not weights_equal(copy_weights(unclipped), copy_weights(clipped))
     # A limit that no gradient reaches changes nothing.
-    loose = make_trainer(config, tokens, Condition(0.0, 1e6, 0.0, "float32"))
+    loose = make_trainer(config, tokens, RecipeCondition(0.0, 1e6, 0.0, "float32"))
     for _ in range(3):
         loose.train_step()
     assert weights_equal(copy_weights(unclipped), copy_weights(loose))
@@ -101,7 +102,7 @@ def test_16_bit_training_tracks_float32_loss(
     tokens, _, _ = load_tokens(config)
     losses = {}
     for name in ("float32", number_format):
-        trainer = make_trainer(config, tokens, Condition(0.1, 1.0, 0.0, name))
+        trainer = make_trainer(config, tokens, RecipeCondition(0.1, 1.0, 0.0, name))
         losses[name] = [trainer.train_step().loss for _ in range(30)]
     assert losses[number_format][-1] < losses[number_format][0] - 1
     assert losses[number_format] == pytest.approx(losses["float32"], rel=0.02)
@@ -123,7 +124,7 @@ def test_initial_weights_depend_on_seed_not_condition(
     config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
     first = copy_weights(make_trainer(config, tokens))
-    other = Condition(0.1, 1.0, 0.5, "bfloat16")
+    other = RecipeCondition(0.1, 1.0, 0.5, "bfloat16")
     assert weights_equal(first, copy_weights(make_trainer(config, tokens, other)))
     assert not weights_equal(first, copy_weights(make_trainer(config, tokens, seed=1)))
 
@@ -131,13 +132,13 @@ def test_initial_weights_depend_on_seed_not_condition(
 @pytest.mark.parametrize(
     "condition",
     [
-        Condition(0.1, 1.0, 0.2, "float32"),
-        Condition(0.1, 1.0, 0.2, "bfloat16"),
-        Condition(0.1, 0.0, 0.2, "float16"),
+        RecipeCondition(0.1, 1.0, 0.2, "float32"),
+        RecipeCondition(0.1, 1.0, 0.2, "bfloat16"),
+        RecipeCondition(0.1, 0.0, 0.2, "float16"),
     ],
 )
 def test_trainer_resume_matches_uninterrupted_training(
-    config: RecipeConfig, tokens: TokenizedCorpus, tmp_path: Path, condition: Condition
+    config: RecipeConfig, tokens: TokenizedCorpus, tmp_path: Path, condition: RecipeCondition
 ) -> None:
     uninterrupted = make_trainer(config, tokens, condition)
     steps = [uninterrupted.train_step() for _ in range(6)]
@@ -169,7 +170,7 @@ def test_train_step_raises_diverged_on_nan_loss(
     )
     with torch.no_grad():
         next(trainer.get_trained_model().parameters()).fill_(math.nan)
-    with pytest.raises(Diverged, match="the loss is nan"):
+    with pytest.raises(TrainingDivergedError, match="the loss is nan"):
         trainer.train_step()
 
 
@@ -188,7 +189,7 @@ def test_float16_trainer_skips_overflowed_steps_until_loss_scale_collapses(
         trainer._master.accumulate_gradients = lambda: _move_gradients(trainer, copies)  # type: ignore[method-assign]
     for _ in range(27):
         assert trainer.train_step().grad_norm is None
-    with pytest.raises(Diverged, match="gradients overflow"):
+    with pytest.raises(TrainingDivergedError, match="gradients overflow"):
         trainer.train_step()
     assert weights_equal(before, copy_weights(trainer))
 
@@ -202,7 +203,7 @@ def _move_gradients(trainer: RecipeTrainer, copies: list[torch.Tensor]) -> None:
 def test_dropout_applies_only_during_training(
     config: RecipeConfig, tokens: TokenizedCorpus
 ) -> None:
-    trainer = make_trainer(config, tokens, Condition(0.0, 0.0, 0.5, "float32"))
+    trainer = make_trainer(config, tokens, RecipeCondition(0.0, 0.0, 0.5, "float32"))
     trainer.train_step()
     ids = torch.zeros(1, 4, dtype=torch.long)
     for model in (trainer.get_trained_model(), trainer.build_float32_model()):
@@ -210,5 +211,5 @@ def test_dropout_applies_only_during_training(
     plain = make_trainer(config, tokens)
     assert (
         plain.train_step().loss
-        != make_trainer(config, tokens, Condition(0.0, 0.0, 0.5, "float32")).train_step().loss
+        != make_trainer(config, tokens, RecipeCondition(0.0, 0.0, 0.5, "float32")).train_step().loss
     )

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    Make = Callable[[str], Any]
+    MakeModel = Callable[[str], Any]
 
 
 def quantize_and_save(folder: Path, model: Any, schemes: dict[str, str]) -> None:
@@ -44,7 +44,7 @@ SCHEME_MIXES = [{"": "w8a8"}, {"": "w4-group"}, {"mlp": "w4-group", "q_proj": "w
 
 @pytest.mark.parametrize("schemes", SCHEME_MIXES)
 def test_compressed_tensors_export_round_trips(
-    schemes: dict[str, str], make_model: Make, tmp_path: Path, ids: torch.Tensor
+    schemes: dict[str, str], make_model: MakeModel, tmp_path: Path, ids: torch.Tensor
 ) -> None:
     model = make_model("llama")
     quantize_and_save(tmp_path, model, schemes)
@@ -85,7 +85,7 @@ def test_quantization_config_lists_groups_and_ignored_layers() -> None:
 @pytest.mark.parametrize("schemes", SCHEME_MIXES)
 @pytest.mark.parametrize("name", ["llama", "bert"])
 def test_transformers_loads_compressed_export_with_matching_outputs(
-    schemes: dict[str, str], name: str, make_model: Make, tmp_path: Path, ids: torch.Tensor
+    schemes: dict[str, str], name: str, make_model: MakeModel, tmp_path: Path, ids: torch.Tensor
 ) -> None:
     pytest.importorskip("compressed_tensors")
     from compressed_tensors.quantization import QuantizationConfig

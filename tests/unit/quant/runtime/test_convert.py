@@ -14,7 +14,7 @@ from torch.nn import functional as F
 from mlscale.quant.linears import find_linears
 from mlscale.quant.runtime.convert import (
     RUNTIME_SCHEMES,
-    can_be_replaced,
+    is_layer_replaceable,
     replace_module,
 )
 from mlscale.quant.runtime.layers import Int8Linear
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from mlscale.quant.schemes.registry import Scheme
 
-    Make = Callable[[str], Any]
+    MakeModel = Callable[[str], Any]
 
 RecordedCalls = list[tuple[str, torch.Tensor, torch.Tensor]]
 
@@ -73,7 +73,7 @@ def calibrate_and_quantize(model: nn.Module, scheme: str, ids: torch.Tensor) -> 
 @pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
 @pytest.mark.parametrize("name", ["llama", "gpt2", "bert", "albert"])
 def test_quantized_model_layers_match_fake_quantization(
-    make_model: Make, name: str, scheme: str, ids: torch.Tensor
+    make_model: MakeModel, name: str, scheme: str, ids: torch.Tensor
 ) -> None:
     model = make_model(name)
     linears = find_linears(model).linears
@@ -99,7 +99,7 @@ def test_quantized_model_layers_match_fake_quantization(
 
 @pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
 def test_quantized_model_stays_close_to_original_and_generates(
-    make_model: Make, scheme: str, ids: torch.Tensor
+    make_model: MakeModel, scheme: str, ids: torch.Tensor
 ) -> None:
     model = make_model("gpt2")
     with torch.inference_mode():
@@ -111,7 +111,9 @@ def test_quantized_model_stays_close_to_original_and_generates(
     assert model.generate(ids, max_new_tokens=3, do_sample=False).shape == (2, 23)
 
 
-def test_quantized_layer_info_reports_sizes_and_sqnr(make_model: Make, ids: torch.Tensor) -> None:
+def test_quantized_layer_info_reports_sizes_and_sqnr(
+    make_model: MakeModel, ids: torch.Tensor
+) -> None:
     model = make_model("gpt2")
     (info, *_) = [
         row
@@ -124,7 +126,7 @@ def test_quantized_layer_info_reports_sizes_and_sqnr(make_model: Make, ids: torc
     assert 35 < info.weight_sqnr_db < 50
 
 
-def test_quantize_layer_frees_float_weights(make_model: Make, ids: torch.Tensor) -> None:
+def test_quantize_layer_frees_float_weights(make_model: MakeModel, ids: torch.Tensor) -> None:
     model = make_model("llama")
     linears = find_linears(model).linears
     quantize_model(model, linears, "w8a8", maxima={}, divisors={})
@@ -150,7 +152,9 @@ def test_quantize_layer_replaces_all_modules_sharing_a_weight() -> None:
 def test_can_be_replaced_rejects_multihead_attention_projections() -> None:
     model = nn.ModuleDict({"a": nn.MultiheadAttention(8, 2), "b": nn.Conv2d(2, 3, 2)})
     model["c"] = nn.Linear(4, 4)
-    replaceable = {linear.name: can_be_replaced(linear) for linear in find_linears(model).linears}
+    replaceable = {
+        linear.name: is_layer_replaceable(linear) for linear in find_linears(model).linears
+    }
     assert replaceable == {
         "a.q": False,
         "a.k": False,
@@ -193,7 +197,7 @@ def test_can_be_replaced_rejects_convolutions_with_custom_padding() -> None:
 
     reflecting = nn.Conv1d(2, 2, 3, padding=1, padding_mode="reflect")
     model = nn.ModuleList([nn.Conv1d(2, 2, 3), reflecting, Padded(2, 2, 2)])
-    assert [can_be_replaced(linear) for linear in find_linears(model).linears] == [
+    assert [is_layer_replaceable(linear) for linear in find_linears(model).linears] == [
         True,
         False,
         False,

@@ -86,7 +86,7 @@ def test_int8_matmul_avoids_slow_kernel(monkeypatch: pytest.MonkeyPatch) -> None
 def test_quantize_per_token_matches_quantize_rows(
     chunk: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kernels, "CHUNK_VALUES", chunk)
+    monkeypatch.setattr(kernels, "QUANTIZE_CHUNK_NUMEL", chunk)
     x_TI = torch.randn(9, 40, generator=torch.Generator().manual_seed(0)) ** 3
     codes_TI, scale_T1 = quantise_tokens(x_TI)
     expected = quantise_rows(x_TI)
@@ -99,7 +99,7 @@ def test_quantize_per_token_matches_quantize_rows(
 def test_dequantize_accumulators_applies_scales_and_bias(
     chunk: int, kind: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kernels, "CHUNK_VALUES", chunk)
+    monkeypatch.setattr(kernels, "QUANTIZE_CHUNK_NUMEL", chunk)
     sums_TO = torch.tensor([[1, -2, 3], [40, 50, 60]], dtype=kind)
     scale_T1, scale_O = torch.tensor([[0.5], [2.0]]), torch.tensor([1.0, 10.0, 100.0])
     expected = torch.tensor([[0.5, -10, 150], [80, 1000, 12000]])

@@ -17,7 +17,7 @@ from mlscale.quant.runtime.convert import RUNTIME_SCHEMES, make_quantized_linear
 from mlscale.quant.runtime.layers import (
     Int4Linear,
     Int8Linear,
-    MixedInt8Linear,
+    LlmInt8Linear,
     pack_int4,
     unpack_int4,
 )
@@ -158,10 +158,10 @@ def test_quantized_linear_confines_non_finite_input_to_its_row(scheme: str, brok
 def test_llm_int8_linear_stores_float16_weights_only_for_calibrated_outliers() -> None:
     maxima_I = torch.ones(64)
     maxima_I[[7, 40]] = 6.0
-    layer = MixedInt8Linear.from_float_with_outliers(randn(9, 64), maxima_I)
+    layer = LlmInt8Linear.from_float_with_outliers(randn(9, 64), maxima_I)
     assert layer.kept.tolist() == [7, 40]
     assert layer.kept_weight.dtype == torch.float16
-    assert not len(MixedInt8Linear.from_float_with_outliers(randn(9, 64)).kept)
+    assert not len(LlmInt8Linear.from_float_with_outliers(randn(9, 64)).kept)
 
 
 def test_llm_int8_linear_uses_int8_weights_for_uncalibrated_outliers() -> None:
@@ -169,16 +169,16 @@ def test_llm_int8_linear_uses_int8_weights_for_uncalibrated_outliers() -> None:
     x_TI[:, 5] = 50.0
     exact_TO = x_TI @ w_OI.T
     seen = sqnr_db(
-        exact_TO, MixedInt8Linear.from_float_with_outliers(w_OI, x_TI.abs().amax(dim=0))(x_TI)
+        exact_TO, LlmInt8Linear.from_float_with_outliers(w_OI, x_TI.abs().amax(dim=0))(x_TI)
     )
-    unseen = sqnr_db(exact_TO, MixedInt8Linear.from_float_with_outliers(w_OI)(x_TI))
+    unseen = sqnr_db(exact_TO, LlmInt8Linear.from_float_with_outliers(w_OI)(x_TI))
     plain = sqnr_db(exact_TO, Int8Linear.from_float(w_OI)(x_TI))
     assert seen > unseen + 3 > plain + 6
 
 
 def test_llm_int8_linear_stores_float32_weights_if_float16_overflows() -> None:
     w_OI = torch.tensor([[1e6, 1.0]])
-    layer = MixedInt8Linear.from_float_with_outliers(w_OI, torch.tensor([9.0, 1.0]))
+    layer = LlmInt8Linear.from_float_with_outliers(w_OI, torch.tensor([9.0, 1.0]))
     assert layer.kept_weight.dtype == torch.float32
     y_TO = layer(torch.tensor([[10.0, 0.5], [8.0, 0.5]]))
     assert y_TO[:, 0].tolist() == pytest.approx([1e7, 8e6], rel=1e-4)

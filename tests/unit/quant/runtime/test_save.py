@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    Make = Callable[[str], Any]
+    MakeModel = Callable[[str], Any]
 
 
 def quantize_and_save(
@@ -42,7 +42,7 @@ def quantize_and_save(
 
 
 @pytest.fixture
-def saved_dir(make_model: Make, tmp_path: Path) -> Path:
+def saved_dir(make_model: MakeModel, tmp_path: Path) -> Path:
     quantize_and_save(tmp_path / "model", make_model("llama"), "w8a8")
     return tmp_path / "model"
 
@@ -56,7 +56,7 @@ def compute_outputs(model: Any, ids: torch.Tensor) -> torch.Tensor:
 @pytest.mark.parametrize("scheme", RUNTIME_SCHEMES)
 @pytest.mark.parametrize("name", ["llama", "gpt2", "bert", "bert without a pooler", "albert"])
 def test_save_and_load_quantized_round_trip(
-    make_model: Make, name: str, scheme: str, tmp_path: Path, ids: torch.Tensor
+    make_model: MakeModel, name: str, scheme: str, tmp_path: Path, ids: torch.Tensor
 ) -> None:
     model = make_model(name)
     quantize_and_save(tmp_path, model, scheme)
@@ -78,7 +78,7 @@ def test_save_and_load_quantized_round_trip(
 
 
 def test_save_quantized_splits_weights_into_bounded_shards(
-    make_model: Make, tmp_path: Path, ids: torch.Tensor
+    make_model: MakeModel, tmp_path: Path, ids: torch.Tensor
 ) -> None:
     model = make_model("llama")
     names = quantize_and_save(tmp_path, model, "w8a8", shard_bytes=6_000)
@@ -94,7 +94,7 @@ def test_save_quantized_splits_weights_into_bounded_shards(
 
 
 def test_save_quantized_removes_earlier_weight_files(
-    make_model: Make, tmp_path: Path, ids: torch.Tensor
+    make_model: MakeModel, tmp_path: Path, ids: torch.Tensor
 ) -> None:
     quantize_and_save(tmp_path, make_model("llama"), "w8a8", shard_bytes=6_000)
     model = make_model("gpt2")
@@ -104,7 +104,7 @@ def test_save_quantized_removes_earlier_weight_files(
 
 
 def test_save_quantized_stores_bfloat16_values_in_bfloat16(
-    make_model: Make, tmp_path: Path
+    make_model: MakeModel, tmp_path: Path
 ) -> None:
     model = make_model("llama")
     model.to(torch.bfloat16).to(torch.float32)
@@ -115,7 +115,7 @@ def test_save_quantized_stores_bfloat16_values_in_bfloat16(
     assert load_quantized(tmp_path).model.embed_tokens.weight.dtype == torch.float32
 
 
-def test_save_quantized_stores_tied_tensors_once(make_model: Make, tmp_path: Path) -> None:
+def test_save_quantized_stores_tied_tensors_once(make_model: MakeModel, tmp_path: Path) -> None:
     quantize_and_save(tmp_path, make_model("gpt2"), "w8a8")
     tensors = load_file(tmp_path / "quantised.safetensors")
     assert [name for name in tensors if name in {"lm_head.weight", "transformer.wte.weight"}] == [
@@ -233,7 +233,9 @@ def test_load_quantized_rejects_config_with_mismatched_sizes(saved_dir: Path) ->
     assert "incomplete or corrupt" in get_load_error(saved_dir)
 
 
-def test_shard_index_cannot_point_outside_model_directory(make_model: Make, tmp_path: Path) -> None:
+def test_shard_index_cannot_point_outside_model_directory(
+    make_model: MakeModel, tmp_path: Path
+) -> None:
     folder = tmp_path / "model"
     quantize_and_save(folder, make_model("llama"), "w8a8", shard_bytes=6_000)
     index = folder / "quantised.safetensors.index.json"

@@ -203,7 +203,7 @@ def test_verify_gguf_reports_what_was_not_checked(tmp_path: Path) -> None:
         ("tokenizer.ggml.eos_token_id", IM_END, "special_ids"),
         ("llama.rope.scaling.factor", 4.01, "RoPE frequencies"),
         ("llama.attention.layer_norm_rms_epsilon", 1e-3, "logits in transformers"),
-        ("llama.block_count", 3, "cannot be read"),
+        ("llama.block_count", 3, "3 layers"),
     ],
 )
 def test_verify_gguf_detects_corrupt_metadata(
