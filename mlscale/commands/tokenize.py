@@ -9,13 +9,11 @@ from mlscale.commands.state_files import (
     TOKEN_ID_FILES,
 )
 from mlscale.core.run_files import RunPolicy
-from mlscale.tokenize.compare.config import PRESETS as COMPARE_PRESETS
-from mlscale.tokenize.compare.config import CompareConfig
+from mlscale.tokenize.compare.config import COMPARE_PRESETS, CompareConfig
 from mlscale.tokenize.encoding.config import EncodeConfig, resolve_output_path
 from mlscale.tokenize.evaluation.config import EvalConfig
 from mlscale.tokenize.tokenizer.export_config import ExportConfig
-from mlscale.tokenize.train.config import PRESETS as TRAIN_PRESETS
-from mlscale.tokenize.train.config import TrainConfig
+from mlscale.tokenize.train.config import TRAIN_PRESETS, TrainConfig
 
 
 def _resolve_output_file(invocation: Invocation[EncodeConfig]) -> Invocation[EncodeConfig]:

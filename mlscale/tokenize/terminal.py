@@ -24,7 +24,8 @@ from mlscale.tokenize.evaluation.report import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-Row = dict[str, Any]
+    from mlscale.tokenize.compare.results import FindingRow
+    from mlscale.tokenize.evaluation.results import TokenizerRow
 
 
 def summarize_train(document: Document) -> Iterator[SummaryBlock]:
@@ -103,7 +104,9 @@ def summarize_eval(document: Document) -> Iterator[SummaryBlock]:
 
 
 def _summarize_rates(
-    rows: Sequence[Row], rates: Sequence[Mapping[str, Any]], changes: Sequence[Mapping[str, Any]]
+    rows: Sequence[TokenizerRow],
+    rates: Sequence[Mapping[str, Any]],
+    changes: Sequence[Mapping[str, Any]],
 ) -> Iterator[SummaryBlock]:
     """Summarize each tokenizer's metrics and their differences from the first tokenizer."""
     yield short_table(build_boundary_table(rows, rates))
@@ -112,7 +115,7 @@ def _summarize_rates(
 
 
 def _summarize_text(
-    rows: Sequence[Row], protocol: Document, baseline: str
+    rows: Sequence[TokenizerRow], protocol: Document, baseline: str
 ) -> Iterator[SummaryBlock]:
     """Summarize the corpus metrics; `baseline` describes what token counts are relative to."""
     for stream, title in STREAM_LABELS.items():
@@ -124,7 +127,7 @@ def _summarize_text(
     yield f"Shan., Renyi: Shannon and Renyi efficiency, alpha {protocol['renyi_alpha']:g}"
 
 
-def _summarize_languages(rows: Sequence[Row]) -> Iterator[SummaryBlock]:
+def _summarize_languages(rows: Sequence[TokenizerRow]) -> Iterator[SummaryBlock]:
     first, *others = rows[0]["languages"]["kept"]["parity"]
     cells = [
         (
@@ -166,7 +169,7 @@ def summarize_compare(document: Document) -> Iterator[SummaryBlock]:
     yield f"\n{protocol['meaning']}"
 
 
-def _summarize_finding(finding: Row) -> Iterator[SummaryBlock]:
+def _summarize_finding(finding: FindingRow) -> Iterator[SummaryBlock]:
     yield f"\n{finding['model']} without word-boundary markers, vocabulary size {finding['size']:,}"
     table = TextTable([TextColumn(), TextColumn()], show_header=False)
     for key, sentence in finding["sentences"].items():

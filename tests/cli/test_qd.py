@@ -74,8 +74,8 @@ def test_qd_study_table_fits_80_columns() -> None:
         Console(file=stream, width=80),
     )
     title, line = stream.getvalue().splitlines()
-    assert " ".join(title.split()) == "batch QD-score coverage, % difference, % to verdict seconds"
-    assert " ".join(line.split()) == "131,072 3,189 80.5 -21.49 -20.02 same within 1 % 110.66"
+    assert " ".join(title.split()) == "batch QD-score coverage % diff. % low high verdict time (s)"
+    assert " ".join(line.split()) == "131,072 3,189 80.5 -21.49 -20.02 same within 1% 110.66"
 
 
 def test_qd_quadruped_task_selects_its_own_preset(capsys: pytest.CaptureFixture[str]) -> None:

@@ -75,7 +75,7 @@ def test_encode_json_output_and_default_run_directory(folder: Path, capsys: Capt
         (b"", [], "error: the corpus is empty"),
         (b" \n\n", [], "error: the corpus is empty"),
         (b"\xc3\xa9\n\xe9\n", [], "error: text.txt, line 2"),
-        (b"abc\0", [], "error: text.txt is a binary file: byte 3 is 0"),
+        (b"abc\0", [], "error: text.txt is a binary file: byte 3"),
         (b"a", ["--format", "parquet", "--out", "a.bin"], "error: --format parquet conflicts"),
         (b"a", ["--tokenizer", "none"], "error: tokenizer not found: none"),
     ],

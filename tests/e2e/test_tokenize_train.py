@@ -119,7 +119,7 @@ def test_sigint_stops_training_promptly_and_prints_resume_command(
         ("a" * 2_000, [], "corpus a.txt contains no words"),
         ("abc def\n", ["--vocab-size", "8"], "--vocab-size 8 is too small for the 5 special"),
         ("abc\n", ["--model", "bpe,unigramm"], "'unigramm'"),
-        ("a\0b\n", [], "a.txt is a binary file: byte 1 is 0"),
+        ("a\0b\n", [], "a.txt is a binary file: byte 1"),
     ],
 )
 def test_train_invalid_input_prints_error_and_creates_no_run(

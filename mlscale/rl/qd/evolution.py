@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from mlscale.rl.qd.config import RunConfig
     from mlscale.rl.qd.emitters.base import Emitter
-    from mlscale.rl.qd.tasks.base import Task, TaskEvaluation
+    from mlscale.rl.qd.tasks.base import QdTask, TaskEvaluation
 
 CHECKPOINTED_COUNTERS = ("step", "generation", "num_dropped", "num_outside")
 POINT_INIT_SIGMA = 0.01
@@ -40,7 +40,7 @@ class Evolution:
     def __init__(
         self,
         config: RunConfig,
-        task: Task,
+        task: QdTask,
         emitter: Emitter,
         device: str = "cpu",
         on_generation: Callable[[Evolution], None] = lambda _: None,

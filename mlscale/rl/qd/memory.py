@@ -8,7 +8,7 @@ from mlscale.core.devices import machine_bytes
 from mlscale.core.errors import UserError
 
 if TYPE_CHECKING:
-    from mlscale.rl.qd.tasks.base import Task
+    from mlscale.rl.qd.tasks.base import QdTask
 
 BYTES_PER_GB = 1e9
 FLOAT32_BYTES = 4
@@ -18,7 +18,7 @@ NUM_BATCH_COPIES = 5
 """Batch-sized tensors alive at once: parents, directions, noise, offspring and task scratch."""
 
 
-def check_memory(task: Task, num_cells: int, batch: int, device: str) -> None:
+def check_memory(task: QdTask, num_cells: int, batch: int, device: str) -> None:
     """Check that the archive and one batch fit in the device's memory.
 
     Raises:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.rl.qd.archive import Archive
-    from mlscale.rl.qd.tasks.base import Task
+    from mlscale.rl.qd.tasks.base import QdTask
 
 CURVE_PANELS = (
     Panel("QD-score", {"qd_score": "QD-score"}),
@@ -30,7 +30,7 @@ genomes, fitness = solutions.get_field("solution"), solutions.get_field("objecti
 archive.add(genomes, fitness, solutions.get_field("measures"))  # any pyribs archive"""
 
 
-def write_report(run: Run, result: Result, archive: Archive, task: Task) -> None:
+def write_report(run: Run, result: Result, archive: Archive, task: QdTask) -> None:
     """Write `report.html` into the run's directory."""
     blocks: list[Block] = [build_heatmap_widget(archive, task)]
     records = [{name: record[name] for name in CURVE_KEYS} for record in run.records]

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.rl.qd.config import RunConfig
     from mlscale.rl.qd.emitters.base import Emitter
-    from mlscale.rl.qd.tasks.base import Task
+    from mlscale.rl.qd.tasks.base import QdTask
 
 NUM_LOG_RECORDS = 100
 """Approximate number of log records written per run."""
@@ -72,7 +72,7 @@ def make_evolution(
     return Evolution(config, task, make_emitter(config, task), device, on_generation)
 
 
-def make_emitter(config: RunConfig, task: Task) -> Emitter:
+def make_emitter(config: RunConfig, task: QdTask) -> Emitter:
     """Build the emitter selected by `--search`."""
     if config.search == "random":
         from mlscale.rl.qd.emitters.random import RandomEmitter

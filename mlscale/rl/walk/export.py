@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from mlscale.rl.walk.trained import TrainedPolicy
 
 ONNX_FILE = "policy.onnx"
-OPSET, IR_VERSION = 17, 10
+ONNX_OPSET, ONNX_IR_VERSION = 17, 10
 """ONNX opset and IR versions, kept old enough for the runtimes deployed on robots."""
 
 
@@ -103,8 +103,8 @@ def policy_to_onnx(trained: TrainedPolicy, metadata: dict[str, str]) -> bytes:
         [helper.make_tensor_value_info("action", dtype, ["batch", NUM_ACTIONS])],
         weights,
     )
-    opsets = [helper.make_opsetid("", OPSET)]
-    model = helper.make_model(graph, opset_imports=opsets, ir_version=IR_VERSION)
+    opsets = [helper.make_opsetid("", ONNX_OPSET)]
+    model = helper.make_model(graph, opset_imports=opsets, ir_version=ONNX_IR_VERSION)
     helper.set_model_props(model, metadata)
     onnx.checker.check_model(model)
     return bytes(model.SerializeToString())

@@ -80,4 +80,4 @@ def paper_preset() -> CompareConfig:
     return CompareConfig(models=("bpe", "unigram"), vocab_size=(16_000,))
 
 
-PRESETS = {"tiny": tiny_preset, "paper": paper_preset}
+COMPARE_PRESETS = {"tiny": tiny_preset, "paper": paper_preset}

@@ -13,15 +13,16 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-Row = dict[str, Any]
+PlotRow = dict[str, Any]
+"""A tokenizer's result row, extended with the values to plot."""
 MAX_PLOTTED_TOKEN_CHARS = 14
 """Tokens of this length or longer are pooled into one point."""
 OTHER_TOKENIZERS_PANEL = "other tokenizers"
 
 
-def group_rows_by_panel(rows: Sequence[Row]) -> dict[str, list[Row]]:
+def group_rows_by_panel(rows: Sequence[PlotRow]) -> dict[str, list[PlotRow]]:
     """Group rows by subword model, with a separate panel for tokenizers trained elsewhere."""
-    panels: dict[str, list[Row]] = {}
+    panels: dict[str, list[PlotRow]] = {}
     for row in rows:
         panels.setdefault(
             OTHER_TOKENIZERS_PANEL if row["size"] is None else row["kind"], []
@@ -29,7 +30,7 @@ def group_rows_by_panel(rows: Sequence[Row]) -> dict[str, list[Row]]:
     return panels
 
 
-def plot_f1_by_tokenizer(figure: Figure, rows: Sequence[Row]) -> None:
+def plot_f1_by_tokenizer(figure: Figure, rows: Sequence[PlotRow]) -> None:
     """Plot each tokenizer's boundary F1 with its confidence interval, one per row."""
     axes = figure.subplots()
     kinds = list(dict.fromkeys(row["spaces"] for row in rows))
@@ -45,7 +46,7 @@ def plot_f1_by_tokenizer(figure: Figure, rows: Sequence[Row]) -> None:
     bare(axes, grid="x")
 
 
-def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[Row]) -> None:
+def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[PlotRow]) -> None:
     """Plot boundary F1 with confidence intervals against vocabulary size, one panel per model."""
     panels = group_rows_by_panel(rows)
     all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]
@@ -69,7 +70,7 @@ def plot_f1_by_vocab_size(figure: Figure, rows: Sequence[Row]) -> None:
     add_legend(figure, list(handles.values()))
 
 
-def _plot_f1_line(axes: Axes, rows: Sequence[Row], k: int, label: str) -> Any:
+def _plot_f1_line(axes: Axes, rows: Sequence[PlotRow], k: int, label: str) -> Any:
     style, sizes = look(k), [row["size"] for row in rows]
     for row in rows:
         if row["f1_ci95"]:
@@ -85,7 +86,7 @@ def _plot_f1_line(axes: Axes, rows: Sequence[Row], k: int, label: str) -> Any:
     return handle
 
 
-def plot_token_lengths(figure: Figure, rows: Sequence[Row]) -> None:
+def plot_token_lengths(figure: Figure, rows: Sequence[PlotRow]) -> None:
     """Plot the distribution of token lengths in characters, one panel per model."""
     panels = group_rows_by_panel(rows)
     all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]

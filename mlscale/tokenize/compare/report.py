@@ -28,9 +28,11 @@ if TYPE_CHECKING:
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.tokenize.compare.results import FindingRow, PairChangeRow
+    from mlscale.tokenize.compare.segmentations import DisagreementRow
+    from mlscale.tokenize.evaluation.results import TokenizerRow
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-Row = dict[str, Any]
 EXAMPLE_SENTENCE = "The unhappy tokenizer reinitialized its hyperparameters."
 NUM_EXAMPLES = 5
 FIGURE_HEIGHT_IN, FIGURE_MARGIN_IN, ROW_HEIGHT_IN = 3.1, 0.8, 0.3
@@ -79,7 +81,7 @@ def write_report(run: Run, result: Result, tokenizers: Sequence[Tokenizer]) -> N
     write_page(run, report)
 
 
-def _build_finding_section(finding: Row) -> Section:
+def _build_finding_section(finding: FindingRow) -> Section:
     """Build the section that summarizes the effect of removing one model's markers."""
     title = f"{MODEL_TITLES[finding['model']]} without markers, vocabulary size {finding['size']:,}"
     sentences = {FINDING_LABELS.get(key, key): text for key, text in finding["sentences"].items()}
@@ -102,10 +104,14 @@ def _build_explorer_section(
     )
 
 
-def _build_f1_figure(run: Run, gold: str, rows: Sequence[Row]) -> FigureBlock:
+def _build_f1_figure(run: Run, gold: str, rows: Sequence[TokenizerRow]) -> FigureBlock:
     """Plot F1 against vocabulary size, or per tokenizer if there is only one size."""
-    shown = [
-        row | {"f1": row["golds"][gold]["f1"]["value"], "f1_ci95": row["golds"][gold]["f1"]["ci95"]}
+    shown: list[dict[str, Any]] = [
+        {
+            **row,
+            "f1": row["golds"][gold]["f1"]["value"],
+            "f1_ci95": row["golds"][gold]["f1"]["ci95"],
+        }
         for row in rows
     ]
     trained = [row for row in shown if row["size"] is not None]
@@ -125,16 +131,18 @@ def _build_f1_figure(run: Run, gold: str, rows: Sequence[Row]) -> FigureBlock:
     return FigureBlock(svg=svg, caption=caption, alt="F1 against vocabulary size")
 
 
-def _build_boundary_table(gold: str, rows: Sequence[Row]) -> SortableTable:
+def _build_boundary_table(gold: str, rows: Sequence[TokenizerRow]) -> SortableTable:
     rates = [row["golds"][gold] for row in rows]
     return build_boundary_table(
         rows, rates, f"Morpheme boundary metrics on {rates[0]['f1']['n']:,} {gold} words."
     )
 
 
-def _build_lengths_section(run: Run, lengths: Sequence[Row], rows: Sequence[Row]) -> Section:
+def _build_lengths_section(
+    run: Run, lengths: Sequence[Mapping[str, Any]], rows: Sequence[TokenizerRow]
+) -> Section:
     by_name = {row["name"]: row for row in reversed(rows)}  # the largest size comes first
-    plotted = [by_name[entry["name"]] | {"tokens": entry["tokens"]} for entry in lengths]
+    plotted = [{**by_name[entry["name"]], "tokens": entry["tokens"]} for entry in lengths]
     svg = draw(
         run,
         "token_lengths",
@@ -145,7 +153,9 @@ def _build_lengths_section(run: Run, lengths: Sequence[Row], rows: Sequence[Row]
     return Section("Token length", (FigureBlock(svg=svg, caption=caption, alt="Tokens by length"),))
 
 
-def _build_cards(changes: Sequence[Row], findings: Sequence[Row]) -> tuple[Card, ...]:
+def _build_cards(
+    changes: Sequence[PairChangeRow], findings: Sequence[FindingRow]
+) -> tuple[Card, ...]:
     sizes = {row["size"] for row in findings}
     return tuple(
         Card(
@@ -177,7 +187,7 @@ def _describe_setup(protocol: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def build_example_words_table(rows: Sequence[Row]) -> SortableTable:
+def build_example_words_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
     """Build the table of each tokenizer's segmentation of the example words."""
     names = list(rows[0]["cuts"])
     return SortableTable(
@@ -187,7 +197,7 @@ def build_example_words_table(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def build_disagreement_section(rows: Sequence[Row]) -> Section:
+def build_disagreement_section(rows: Sequence[DisagreementRow]) -> Section:
     """Build the section on pairwise disagreement: a heatmap and the most frequent examples."""
     return Section(
         "Segmentation differences",
@@ -196,7 +206,7 @@ def build_disagreement_section(rows: Sequence[Row]) -> Section:
     )
 
 
-def _build_disagreement_heatmap(rows: Sequence[Row]) -> HeatMap:
+def _build_disagreement_heatmap(rows: Sequence[DisagreementRow]) -> HeatMap:
     names = list(dict.fromkeys(name for row in rows for name in (row["first"], row["second"])))
     fractions = {frozenset((row["first"], row["second"])): row["share"] for row in rows}
     largest = max(fractions.values()) or 1.0
@@ -224,7 +234,7 @@ def _build_heatmap_cell(fractions: Any, first: str, second: str, largest: float)
     return HeatCell(percent(fraction, 2), fraction / largest, text)
 
 
-def _build_disagreement_table(rows: Sequence[Row]) -> SortableTable:
+def _build_disagreement_table(rows: Sequence[DisagreementRow]) -> SortableTable:
     return SortableTable(
         caption=(
             "Most frequent words that each pair segments differently. Filter by two tokenizer "

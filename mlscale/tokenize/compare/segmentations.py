@@ -6,7 +6,7 @@ Shape suffixes: N distinct words; T tokens of all words, concatenated; L token l
 from __future__ import annotations
 
 import itertools
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 import numpy as np
 
@@ -104,6 +104,15 @@ def compute_disagreement(
     )
 
 
+class DisagreementRow(TypedDict):
+    """Row of the `differences` table: how often two tokenizers disagree, with example words."""
+
+    first: str
+    second: str
+    share: float
+    words: list[dict[str, Any]]
+
+
 def build_segmentation_tables(
     tokenizers: Sequence[Tokenizer], words: Words, example_words: Sequence[str]
 ) -> dict[str, Any]:
@@ -118,7 +127,7 @@ def build_segmentation_tables(
     frequent = select_frequent_words(words.count_plain(), MAX_DISTINCT_WORDS)
     segmentations = {tokenizer.name: segment_words(tokenizer, frequent) for tokenizer in tokenizers}
     by_name = {tokenizer.name: tokenizer for tokenizer in tokenizers}
-    differences = []
+    differences: list[DisagreementRow] = []
     for first, second in itertools.combinations(by_name, 2):
         disagreement = compute_disagreement(
             segmentations[first], segmentations[second], frequent, MAX_DISAGREEMENT_EXAMPLES

@@ -119,7 +119,7 @@ def _check_binary(chunk: bytes, position: int, name: str) -> None:
     index = chunk.find(b"\0")
     if index >= 0:
         raise UserError(
-            f"{name} is a binary file: byte {position + index:,} is 0",
+            f"{name} is a binary file: byte {position + index:,} is NUL",
             "a corpus must be UTF-8 text; compressed files must end in .gz or .zst",
         )
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from mlscale.tokenize.gold.base import GoldSet
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
-Interval = tuple[float, float]
+ConfidenceInterval = tuple[float, float]
 BootstrapMetrics = dict[str, NDArray[np.float64]]
 """(B,) bootstrap values of each metric, by name."""
 CountSums: TypeAlias = NDArray[np.float64]
@@ -103,7 +103,7 @@ class MetricDifference(NamedTuple):
     """
 
     value: float
-    ci95: Interval | None
+    ci95: ConfidenceInterval | None
 
 
 def count_boundary_matches(tokenizer: Tokenizer, gold: GoldSet) -> BoundaryCounts:
@@ -172,17 +172,17 @@ def compare_boundaries(pieces: Sequence[str], parts: Sequence[str]) -> tuple[int
     return len(predicted & gold), len(predicted - gold), len(gold - predicted)
 
 
-def precision(true_positives: CountSums, false_positives: CountSums) -> CountSums:
+def boundary_precision(true_positives: CountSums, false_positives: CountSums) -> CountSums:
     """Compute the fraction of predicted boundaries that are gold boundaries."""
     return safe_divide(true_positives, true_positives + false_positives)
 
 
-def recall(true_positives: CountSums, false_negatives: CountSums) -> CountSums:
+def boundary_recall(true_positives: CountSums, false_negatives: CountSums) -> CountSums:
     """Compute the fraction of gold boundaries that are predicted."""
     return safe_divide(true_positives, true_positives + false_negatives)
 
 
-def f1(
+def boundary_f1(
     true_positives: CountSums, false_positives: CountSums, false_negatives: CountSums
 ) -> CountSums:
     """Compute the harmonic mean of boundary precision and recall."""
@@ -214,9 +214,9 @@ def compute_boundary_metrics(sums_BK: NDArray[np.float64]) -> dict[str, NDArray[
     """Compute each (B,) boundary metric from (B, K) summed counts; undefined values are NaN."""
     words, tp, fp, fn, exact, scored, score = np.asarray(sums_BK, np.float64).T
     return {
-        "f1": f1(tp, fp, fn),
-        "precision": precision(tp, fp),
-        "recall": recall(tp, fn),
+        "f1": boundary_f1(tp, fp, fn),
+        "precision": boundary_precision(tp, fp),
+        "recall": boundary_recall(tp, fn),
         "exact": safe_divide(exact, words),
         "morph_score": safe_divide(score, scored),
     }

@@ -9,7 +9,8 @@ from mlscale.core.report.blocks import Column, SortableTable
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-Row = dict[str, Any]
+    from mlscale.tokenize.evaluation.results import TokenizerRow
+
 STREAM_LABELS = {"kept": "with", "removed": "without"}
 FINDING_LABELS = {
     "boundaries, F1": "boundary F1",
@@ -48,7 +49,7 @@ TEXT_COLUMNS = {
 
 
 def build_boundary_table(
-    rows: Sequence[Row], rates: Sequence[Mapping[str, Any]], caption: str = ""
+    rows: Sequence[TokenizerRow], rates: Sequence[Mapping[str, Any]], caption: str = ""
 ) -> SortableTable:
     """Build the table of F1 with its confidence interval and the other available metrics.
 
@@ -88,7 +89,7 @@ def _half_width(ci95: Sequence[float] | None) -> float | None:
 
 
 def build_text_metrics_table(
-    rows: Sequence[Row], streams: Iterable[str] = STREAM_LABELS, caption: str = ""
+    rows: Sequence[TokenizerRow], streams: Iterable[str] = STREAM_LABELS, caption: str = ""
 ) -> SortableTable:
     """Build the table of corpus metrics, with one row per tokenizer and stream.
 

@@ -81,4 +81,4 @@ def paper_preset() -> TrainConfig:
     return TrainConfig(model=(ALL_CHOICE,), spaces=(ALL_CHOICE,), vocab_size=16_000)
 
 
-PRESETS = {"tiny": tiny_preset, "paper": paper_preset}
+TRAIN_PRESETS = {"tiny": tiny_preset, "paper": paper_preset}

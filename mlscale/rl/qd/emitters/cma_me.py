@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.archive import Archive
-    from mlscale.rl.qd.tasks.base import Task
+    from mlscale.rl.qd.tasks.base import QdTask
 
 OFFSPRING_PER_STRATEGY = 32
 """Population size of each evolution strategy."""
@@ -53,7 +53,7 @@ class CmaMeEmitter(Emitter):
     Behavior Space"; Hansen 2016, "The CMA Evolution Strategy: A Tutorial".
     """
 
-    def __init__(self, task: Task, batch: int, sigma: float) -> None:
+    def __init__(self, task: QdTask, batch: int, sigma: float) -> None:
         if task.num_genes > MAX_GENES:
             raise UserError(
                 f"--search cma-me supports at most {MAX_GENES} genes, but {task.name} has "

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.archive import Archive
-    from mlscale.rl.qd.tasks.base import Task
+    from mlscale.rl.qd.tasks.base import QdTask
 
 
 class IsoLineEmitter(Emitter):
@@ -25,7 +25,7 @@ class IsoLineEmitter(Emitter):
     Interspecies Correlation".
     """
 
-    def __init__(self, task: Task, iso_sigma: float, line_sigma: float) -> None:
+    def __init__(self, task: QdTask, iso_sigma: float, line_sigma: float) -> None:
         self._bounds = task.gene_bounds
         self._iso_sigma, self._line_sigma = iso_sigma * task.gene_range, line_sigma
 

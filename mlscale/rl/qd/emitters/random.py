@@ -10,13 +10,13 @@ if TYPE_CHECKING:
     from torch import Generator, Tensor
 
     from mlscale.rl.qd.archive import Archive
-    from mlscale.rl.qd.tasks.base import Task
+    from mlscale.rl.qd.tasks.base import QdTask
 
 
 class RandomEmitter(Emitter):
     """Baseline emitter that samples every solution from the task's initial distribution."""
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: QdTask) -> None:
         self._task = task
 
     def ask(self, archive: Archive, num: int, generator: Generator) -> Tensor:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from mlscale.rl.qd.archive import Archive, Elites
-    from mlscale.rl.qd.tasks.base import Task
+    from mlscale.rl.qd.tasks.base import QdTask
 
 WIDGET_NAME = "archive"
 NUM_COLORS = 33
@@ -28,7 +28,7 @@ MAX_EMBEDDED_GENOME_BYTES = 2_000_000
 """Size limit for genomes embedded in the report; above it they are only in archive.csv."""
 
 
-def build_heatmap_widget(archive: Archive, task: Task) -> Widget:
+def build_heatmap_widget(archive: Archive, task: QdTask) -> Widget:
     """Build the interactive heatmap widget for a non-empty archive."""
     visualization = task.build_visualization(archive.elites())
     script = visualization.script if visualization else "const createViewer = null;"
@@ -42,7 +42,7 @@ def build_heatmap_widget(archive: Archive, task: Task) -> Widget:
     )
 
 
-def serialize_archive(archive: Archive, task: Task) -> dict[str, Any]:
+def serialize_archive(archive: Archive, task: QdTask) -> dict[str, Any]:
     """Serialize an archive for the heatmap script, with arrays as little-endian base64."""
     elites, cells = archive.elites(), archive.cells
     fitness_F = elites.fitness_F.cpu().numpy()
@@ -70,7 +70,7 @@ def serialize_archive(archive: Archive, task: Task) -> dict[str, Any]:
     }
 
 
-def _select_initial_cell(elites: Elites, task: Task) -> int:
+def _select_initial_cell(elites: Elites, task: QdTask) -> int:
     """Choose the cell that is selected when the report opens.
 
     The fittest elite is often uninteresting (e.g. a robot standing still), so pick the elite in the

@@ -6,7 +6,7 @@ import math
 from typing import TYPE_CHECKING
 
 from mlscale.core.report.assets import read_asset
-from mlscale.rl.qd.tasks.base import Descriptor, EliteVisualization, Task, TaskEvaluation
+from mlscale.rl.qd.tasks.base import BehaviorDescriptor, EliteVisualization, QdTask, TaskEvaluation
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -18,7 +18,7 @@ EVAL_CHUNK_SIZE = 4096
 """Number of solutions evaluated at a time, chosen to fit in the CPU cache."""
 
 
-class ArmTask(Task):
+class ArmTask(QdTask):
     """Planar arm with equal-length links; genes in [0, 1] map to joint angles in [-pi, pi].
 
     The descriptor is the end-effector position. The base is at (0.5, 0.5) and the arm is 0.5 long.
@@ -28,7 +28,7 @@ class ArmTask(Task):
     """
 
     name = "arm"
-    descriptors = (Descriptor("hand x", 0.0, 1.0), Descriptor("hand y", 0.0, 1.0))
+    descriptors = (BehaviorDescriptor("hand x", 0.0, 1.0), BehaviorDescriptor("hand y", 0.0, 1.0))
     offset = -1.0
     always_in_bounds = True
     fitness = "negative standard deviation of the joint angles"

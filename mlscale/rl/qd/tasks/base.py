@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from mlscale.rl.qd.archive import Elites
 
 
-class Descriptor(NamedTuple):
+class BehaviorDescriptor(NamedTuple):
     """One dimension of the behavior space (a "measure" in pyribs).
 
     Attributes:
@@ -46,7 +46,7 @@ class EliteVisualization(NamedTuple):
     motions: list[Any] | None = None
 
 
-class Task(ABC):
+class QdTask(ABC):
     """Quality-diversity problem: a genome space, a fitness function and behavior descriptors.
 
     Attributes:
@@ -63,7 +63,7 @@ class Task(ABC):
     name: str
     num_genes: int
     gene_bounds: tuple[float, float] | None = (0.0, 1.0)
-    descriptors: tuple[Descriptor, ...]
+    descriptors: tuple[BehaviorDescriptor, ...]
     offset: float = 0.0
     always_in_bounds: bool = False
     fitness: str = "fitness"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.errors import UserError, nearest, one_line
 from mlscale.core.user_code import import_user_module
 from mlscale.rl.qd.cells import parse_cells
-from mlscale.rl.qd.tasks.base import Descriptor, Task, TaskEvaluation
+from mlscale.rl.qd.tasks.base import BehaviorDescriptor, QdTask, TaskEvaluation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -22,7 +22,7 @@ SIGNATURE_HINT = (
 )
 
 
-class CustomTask(Task):
+class CustomTask(QdTask):
     """Task that wraps a user-supplied evaluation function.
 
     Args:
@@ -109,7 +109,7 @@ def load_custom_task(config: RunConfig) -> CustomTask:
     return CustomTask(config, function, wants_tensors=wants_tensors)
 
 
-def _build_descriptors(cells: str, bounds: Sequence[float]) -> tuple[Descriptor, ...]:
+def _build_descriptors(cells: str, bounds: Sequence[float]) -> tuple[BehaviorDescriptor, ...]:
     """Build a custom task's descriptors, inferring their number from `--cells` or `--bounds`."""
     pairs = list(zip(bounds[::2], bounds[1::2], strict=True))
     shape = parse_cells(cells)
@@ -125,7 +125,7 @@ def _build_descriptors(cells: str, bounds: Sequence[float]) -> tuple[Descriptor,
             "give one pair for all descriptors, or one pair per descriptor",
         )
     pairs = pairs * num if len(pairs) == 1 else pairs
-    return tuple(Descriptor(f"descriptor {k}", *pair) for k, pair in enumerate(pairs))
+    return tuple(BehaviorDescriptor(f"descriptor {k}", *pair) for k, pair in enumerate(pairs))
 
 
 def _import_function(name: str) -> tuple[Callable[[Any], Any], ModuleType]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from mlscale.rl.qd.tasks.base import Descriptor, EliteVisualization, Task, TaskEvaluation
+from mlscale.rl.qd.tasks.base import BehaviorDescriptor, EliteVisualization, QdTask, TaskEvaluation
 from mlscale.rl.robots.motion import PLAYER_SCRIPT, PLAYER_STYLE, pack_motion
 from mlscale.rl.robots.observations import compute_body_frame_state, has_fallen
 from mlscale.rl.robots.physics import CpuPhysics
@@ -44,7 +44,7 @@ function createViewer(element) {
 """
 
 
-class QuadrupedTask(Task):
+class QuadrupedTask(QdTask):
     """Quadruped locomotion task whose genes are the weights and biases of an MLP controller.
 
     Fitness is the fraction of time upright minus 0.1 times the mean squared action. The controller
@@ -67,11 +67,12 @@ class QuadrupedTask(Task):
         self._is_gait = descriptor == "gait"
         self.descriptors = (
             tuple(
-                Descriptor(f"{foot.replace('_', ' ')} down", 0.0, 1.0) for foot in self._robot.feet
+                BehaviorDescriptor(f"{foot.replace('_', ' ')} down", 0.0, 1.0)
+                for foot in self._robot.feet
             )
             if self._is_gait
             else tuple(
-                Descriptor(f"end {axis} (m)", -MAX_DISPLACEMENT_M, MAX_DISPLACEMENT_M)
+                BehaviorDescriptor(f"end {axis} (m)", -MAX_DISPLACEMENT_M, MAX_DISPLACEMENT_M)
                 for axis in "xy"
             )
         )

@@ -8,18 +8,18 @@ from mlscale.core.errors import unknown_name
 
 if TYPE_CHECKING:
     from mlscale.rl.qd.config import RunConfig
-    from mlscale.rl.qd.tasks.base import Task
+    from mlscale.rl.qd.tasks.base import QdTask
 
 BUILTIN_TASKS = ("arm", "quadruped")
 
 
-def make_task(config: RunConfig) -> Task:
+def make_task(config: RunConfig) -> QdTask:
     """Build the task selected by `--task`.
 
     Raises:
         UserError: The task is unknown, or the custom function cannot be loaded.
     """
-    task: Task
+    task: QdTask
     if config.task == "arm":
         from mlscale.rl.qd.tasks.arm import ArmTask
 

@@ -52,7 +52,7 @@ def test_iter_line_blocks_reports_file_offset_of_invalid_byte() -> None:
         read("ab\ncd\nef\xe9\n".encode("latin-1").replace(b"ef", b"efg"))
     assert "--errors replace" in str(caught.value.hint)
     assert read(b"caf\xe9\n", rules=TextReadOptions(errors="replace")) == ["caf\ufffd\n"]
-    with pytest.raises(UserError, match=r"a\.txt is a binary file: byte 7 is 0"):
+    with pytest.raises(UserError, match=r"a\.txt is a binary file: byte 7"):
         read(b"ab\ncdef\0")
 
 

@@ -120,7 +120,7 @@ def test_corpus_progress_reaches_total_bytes_and_hash_covers_text(tmp_path: Path
         (
             "a.gz",
             gzip.compress(b"text\n" * 9, mtime=0)[:-9],
-            r"a\.gz is (corrupt|damaged)",
+            r"a\.gz.*corrupt",
         ),
         ("a.txt", b"one \xc3\xa9\xc3\xa9\ntwo \xe9\n", "line 2.*UTF-8"),
         ("a.csv", b"a,b\nc,d\n", "a.csv has no text in column 'text'"),

@@ -8,13 +8,13 @@ import pytest
 from mlscale.tokenize.evaluation.boundaries import (
     BOUNDARY_METRICS,
     WORD_COUNT_FIELDS,
+    boundary_f1,
+    boundary_precision,
+    boundary_recall,
     compare_boundaries,
     compute_boundary_metrics,
     count_word_matches,
-    f1,
     get_boundaries,
-    precision,
-    recall,
 )
 
 
@@ -30,13 +30,13 @@ def test_compare_boundaries_counts_tp_fp_and_fn() -> None:
 
 def test_precision_recall_and_f1_from_summed_counts() -> None:
     tp, fp, fn = np.array([3.0]), np.array([1.0]), np.array([2.0])
-    assert precision(tp, fp) == pytest.approx([3 / 4])
-    assert recall(tp, fn) == pytest.approx([3 / 5])
-    assert f1(tp, fp, fn) == pytest.approx([2 * 0.75 * 0.6 / (0.75 + 0.6)])
+    assert boundary_precision(tp, fp) == pytest.approx([3 / 4])
+    assert boundary_recall(tp, fn) == pytest.approx([3 / 5])
+    assert boundary_f1(tp, fp, fn) == pytest.approx([2 * 0.75 * 0.6 / (0.75 + 0.6)])
 
 
 def test_precision_is_nan_without_predicted_boundaries() -> None:
-    assert np.isnan(precision(np.zeros(1), np.zeros(1))).all()
+    assert np.isnan(boundary_precision(np.zeros(1), np.zeros(1))).all()
 
 
 def test_boundary_metrics_match_reference_on_four_words() -> None:

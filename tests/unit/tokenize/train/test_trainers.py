@@ -105,7 +105,7 @@ def test_train_vocabulary_rejects_size_below_alphabet(words: Words) -> None:
     variant = Variant(model="bpe", spaces="prime")
     with pytest.raises(UserError, match="--vocab-size 20 is too small for the 5 special") as caught:
         train_vocabulary(variant, words, 20)
-    min_size = int(str(caught.value.hint).split()[3])
+    min_size = int(str(caught.value.hint).split()[3].rstrip(","))
     assert len(train_vocabulary(variant, words, min_size).pieces) == min_size
     with pytest.raises(UserError, match="256 bytes"):
         train_vocabulary(Variant(model="bpe", spaces="prime", byte_level=True), words, 260)
