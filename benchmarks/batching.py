@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from mlscale.batching.controllers.schedules import Fixed
+from mlscale.batching.controllers.schedules import FixedBatchSize
 from mlscale.batching.loop import Batching
 from mlscale.core.tasks.registry import make_task
 
@@ -33,7 +33,7 @@ def make_batching(task: Task, micro_batch: int, *, measures: bool, every: int = 
     return Batching(
         model,
         optimizer,
-        controller=Fixed(measures=measures),
+        controller=FixedBatchSize(measures=measures),
         micro_batch=micro_batch,
         first_batch=MICRO_BATCHES_PER_STEP * micro_batch,
         measure_every=every,

@@ -86,8 +86,9 @@ class BatchingTrainer(Trainer):
     Args:
         *args: Positional arguments of `Trainer`.
         controller: A `Controller`, or a name with an optional parameter, e.g. "noise-scale:2".
-        first_batch: Initial global batch size in examples. Default: two micro-batches.
-        min_batch: Minimum global batch size. Default: two micro-batches.
+        first_batch: Initial global batch size in examples. Default: `min_batch`.
+        min_batch: Minimum global batch size. Default: two micro-batches, or one if the
+            controller does not measure gradient noise.
         max_batch: Maximum global batch size. Default: 64 times the initial batch size.
         lr_rule: Learning rate scaling rule: none, root (or sqrt), linear or adascale.
         keep_beta2: Whether to rescale Adam's beta2 to keep its half-life in samples constant.

@@ -75,8 +75,9 @@ class Batching:
         controller: A `Controller`, or a name with an optional parameter, e.g. "noise-scale:2".
         micro_batch: Nominal number of samples per micro-batch. At 1, all batch sizes count
             micro-batches.
-        first_batch: Initial global batch size. Default: two micro-batches.
-        min_batch: Minimum global batch size. Default: two micro-batches.
+        first_batch: Initial global batch size. Default: `min_batch`.
+        min_batch: Minimum global batch size. Default: two micro-batches, or one if the
+            controller does not measure gradient noise.
         max_batch: Maximum global batch size. Default: 64 times the initial batch size.
         lr_rule: Learning rate scaling rule: none, root (or sqrt), linear or adascale.
         keep_beta2: Whether to rescale Adam's beta2 to keep its half-life in samples constant.

@@ -195,8 +195,7 @@ class GradientNoise:
         if self._group is not None:
             dist.all_reduce(totals, group=self._group)
         reduced_squared_total, *sums = totals.tolist()
-        # Each rank holds the mean gradient across ranks, and the all-reduce summed its squared
-        # norm.
+        # Every rank holds the mean gradient, so the all-reduce summed its squared norm.
         return estimate_gradient_noise(
             MicroBatchSums(*sums), reduced_squared_total * self.num_ranks
         )

@@ -15,12 +15,10 @@ from mlscale.commands.state_files import (
 )
 from mlscale.core.report.panels import Panel
 from mlscale.core.run_files import RunPolicy
-from mlscale.pretrain.finetune.config import PRESETS as FINETUNE_PRESETS
-from mlscale.pretrain.finetune.config import FinetuneConfig
+from mlscale.pretrain.finetune.config import FINETUNE_PRESETS, FinetuneConfig
 from mlscale.pretrain.predict.config import FillConfig, PredictConfig, set_output_file
-from mlscale.pretrain.study.config import PRESETS as STUDY_PRESETS
-from mlscale.pretrain.study.config import StudyConfig
-from mlscale.pretrain.training.config import PRESETS, RunConfig
+from mlscale.pretrain.study.config import STUDY_PRESETS, StudyConfig
+from mlscale.pretrain.training.config import PRETRAIN_PRESETS, RunConfig
 
 _CORPUS_FILES = (*TOKEN_ID_FILES, "chars.npy", "text.json")
 
@@ -53,7 +51,7 @@ RUN = Command(
     config_type=RunConfig,
     run="mlscale.pretrain.training.run:run",
     summarize="mlscale.pretrain.terminal:summarize_run",
-    presets=PRESETS,
+    presets=PRETRAIN_PRESETS,
     label=lambda config: f"{config.scale}-{config.boundary}",
     distributed=True,
     policy=RunPolicy(state=_get_pretraining_state(), copies_inputs=True),

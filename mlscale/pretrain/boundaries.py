@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from mlscale.tokenize.tokenizer.tokenizer import Tokenizer
 
 TokenizerRequirement = Literal["marks", "spaces", "neither"]
-"""What a method requires of the tokenizer: boundary markers, space tokens, or just no markers."""
+"""Tokenizer feature that a method needs: boundary markers, space tokens, or just no markers."""
 MAX_WORD_INDEX = 511
 """Word indices from this value upward share one embedding."""
 MAX_SUBWORD_INDEX = 15

@@ -24,7 +24,6 @@ from mlscale.pretrain.study.report import build_cells_table
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-Row = dict[str, Any]
 MAX_PRINTED_ROWS = 20
 """Maximum number of texts, or of labels for one text, that are printed."""
 MAX_PRINTED_CLASSES = 10
@@ -143,7 +142,7 @@ def summarize_predict(document: Document) -> Iterator[SummaryBlock]:
         yield f"wrote {total:,} predictions to {visible(protocol['file'])}"
 
 
-def _summarize_single_prediction(row: Row) -> Iterator[SummaryBlock]:
+def _summarize_single_prediction(row: dict[str, Any]) -> Iterator[SummaryBlock]:
     """Summarize the prediction for one text: label probabilities, spans, or a number."""
     predicted = row["predicted"]
     if "probabilities" in row:

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from mlscale.batching.controllers.schedules import Fixed
+from mlscale.batching.controllers.schedules import FixedBatchSize
 from mlscale.batching.loop import Batching
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
@@ -19,7 +19,7 @@ def measure_cosines(dtype: torch.dtype | None) -> list[float]:
     batching = Batching(
         model,
         torch.optim.SGD(model.parameters(), lr=0.0),
-        controller=Fixed(measures=True),
+        controller=FixedBatchSize(measures=True),
         micro_batch=32,
         first_batch=128,
         scaler=scaler,

@@ -5,8 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mlscale.batching.controllers.noise_scale import NoiseScale
-from mlscale.batching.controllers.schedules import Doubling, Fixed, Seesaw
-from mlscale.batching.controllers.simigrad import SimiGrad
+from mlscale.batching.controllers.schedules import (
+    DoublingBatchSchedule,
+    FixedBatchSize,
+    SeesawBatchSchedule,
+)
+from mlscale.batching.controllers.simigrad import SimiGradController
 from mlscale.core.errors import UserError, unknown_name
 
 if TYPE_CHECKING:
@@ -16,10 +20,10 @@ if TYPE_CHECKING:
 
 CONTROLLERS: dict[str, Callable[..., Controller]] = {
     "noise-scale": NoiseScale,
-    "simigrad": SimiGrad,
-    "fixed": Fixed,
-    "doubling": Doubling,
-    "seesaw": Seesaw,
+    "simigrad": SimiGradController,
+    "fixed": FixedBatchSize,
+    "doubling": DoublingBatchSchedule,
+    "seesaw": SeesawBatchSchedule,
 }
 
 

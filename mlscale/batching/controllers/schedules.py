@@ -14,7 +14,7 @@ MAX_DOUBLINGS = 64
 """Exceeds any batch size limit, and keeps long runs from overflowing a float."""
 
 
-class Fixed(Controller):
+class FixedBatchSize(Controller):
     """Keeps the batch size constant.
 
     Args:
@@ -31,7 +31,7 @@ class Fixed(Controller):
         return self.multiple * state.first_batch
 
 
-class Doubling(Controller):
+class DoublingBatchSchedule(Controller):
     """Doubles the batch size every `every` samples.
 
     This follows AdaBatch (Devarakonda et al. 2017, arXiv 1712.02029), which counts in epochs.
@@ -48,7 +48,7 @@ class Doubling(Controller):
         return float(state.first_batch * 2 ** min(int(state.samples / self.every), MAX_DOUBLINGS))
 
 
-class Seesaw(Controller):
+class SeesawBatchSchedule(Controller):
     """Seesaw schedule: replaces part of the learning rate decay with batch size growth.
 
     When the schedule halves the learning rate, the batch size doubles and the effective learning

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 BATCH_GROWTH_FACTOR, BATCH_SHRINK_FACTOR = 1.1, 0.9
 
 
-class SimiGrad(Controller):
+class SimiGradController(Controller):
     """Grows the batch by 10% if half-batch gradient similarity is below target, else shrinks it.
 
     The batch size oscillates around 2 * target / (1 - target) times the gradient noise scale.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.config import TrainConfig
-from mlscale.batching.controllers.schedules import Fixed
+from mlscale.batching.controllers.schedules import FixedBatchSize
 from mlscale.batching.probe.results import build_probe_result
 from mlscale.batching.training.trainer import Trainer
 from mlscale.core.config import to_dict
@@ -55,7 +55,7 @@ def run(config: ProbeConfig, run: Run) -> Result:
         run.reporter.progress(record["step"], trainer.last_step, message)
 
     settings = make_train_config(config)
-    trainer = Trainer(settings, task, device, log, Fixed(measures=True))
+    trainer = Trainer(settings, task, device, log, FixedBatchSize(measures=True))
     run.reporter.note(choice_in_words("float32", run.device))
     train(trainer, run, trainer.last_step, every_s=60.0, unit="sample")
 
@@ -93,7 +93,7 @@ def run_branches(
     no extra checkpoint.
     """
     settings = make_train_config(config)
-    trunk = Trainer(settings, task, device, lambda _: None, Fixed(measures=False))
+    trunk = Trainer(settings, task, device, lambda _: None, FixedBatchSize(measures=False))
     trunk.until = branch_point = _round_to_micro_batches(config.branch_at * trunk.last_step, config)
     while trunk.step < trunk.until:
         trunk.advance()
@@ -103,7 +103,7 @@ def run_branches(
     sizes = (1, *config.branches)
     pairs = [(size, order) for order in range(config.branch_seeds) for size in sizes]
     for number, (size, order) in enumerate(pairs, start=1):
-        trainer = Trainer(settings, task, device, lambda _: None, Fixed(size))
+        trainer = Trainer(settings, task, device, lambda _: None, FixedBatchSize(size))
         trainer.load(*state)
         trainer.order = Order(len(task.train), derive_seed(config.seed, "branch", order))
         trainer.batching.plan.batch = float(size * config.batch)

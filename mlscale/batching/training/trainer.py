@@ -10,7 +10,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from mlscale.batching.controllers.registry import make_controller
-from mlscale.batching.controllers.schedules import Doubling
+from mlscale.batching.controllers.schedules import DoublingBatchSchedule
 from mlscale.batching.loop import Batching
 from mlscale.core.errors import UserError, WorkFailed
 from mlscale.core.seeding import derive_seed
@@ -208,7 +208,7 @@ def last_sample(config: TrainConfig, task: Task) -> int:
 def chosen_controller(name: str, last_step: int) -> Controller:
     """Create the named controller. Without an interval, `doubling` spaces its doublings evenly."""
     return (
-        Doubling(last_step / (DEFAULT_NUM_DOUBLINGS + 1))
+        DoublingBatchSchedule(last_step / (DEFAULT_NUM_DOUBLINGS + 1))
         if name == "doubling"
         else make_controller(name)
     )

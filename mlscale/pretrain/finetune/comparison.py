@@ -133,10 +133,21 @@ class TaskScores:
             for models in zip(*matched, strict=True)
         )
         if any(statistics is None for statistics in (*first, *second)):
-            return {"seeds": seeds, **summary}
+            return {
+                "seeds": seeds,
+                "values": values,
+                "mean": summary["mean"],
+                "ci95": summary["ci95"],
+            }
         resampled = resample_difference(self._task, self._task.eval_split, first, second)
         ci95 = with_texts(summary, resampled.variance, resampled.num_texts)
-        return {"seeds": seeds, **summary, "ci95": ci95, "p_texts": resampled.p}
+        return {
+            "seeds": seeds,
+            "values": values,
+            "mean": summary["mean"],
+            "ci95": ci95,
+            "p_texts": resampled.p,
+        }
 
 
 def get_significant_sign(difference: ScoreDifference) -> int | None:

@@ -162,4 +162,4 @@ def make_paper_config() -> FinetuneConfig:
     return FinetuneConfig(ckpt=Path("run"), task="sst2", epochs=20, lr=2e-5)
 
 
-PRESETS = {"tiny": make_tiny_config, "paper": make_paper_config}
+FINETUNE_PRESETS = {"tiny": make_tiny_config, "paper": make_paper_config}

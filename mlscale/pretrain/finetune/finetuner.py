@@ -52,8 +52,7 @@ class TokenizedExamples:
         texts: The model input of each example.
         targets: Targets in the format of `Task.targets`.
         first_token_indices: For tagging, each example's (W,) index of the first token of each word,
-            or -1 for
-            truncated words. Empty for other tasks.
+            or -1 for truncated words. Empty for other tasks.
     """
 
     texts: list[TokenizedInput]

@@ -208,4 +208,4 @@ def make_laptop_config() -> StudyConfig:
     )
 
 
-PRESETS = {"tiny": make_tiny_config, "laptop": make_laptop_config}
+STUDY_PRESETS = {"tiny": make_tiny_config, "laptop": make_laptop_config}

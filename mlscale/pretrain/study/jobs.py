@@ -80,9 +80,8 @@ def run_cell_job(
 
     Args:
         payload: Contains `to_record` (added to every record), `pretraining` (the config, run
-            directory,
-            corpus directory and character count; None for the bag-of-words job) and `tunings`
-            (payloads of `run_finetune_job`, each with its character count).
+            directory, corpus directory and character count; None for the bag-of-words job) and
+            `tunings` (payloads of `run_finetune_job`, each with its character count).
         finished: Records from earlier attempts of this job.
 
     Raises:
@@ -196,13 +195,13 @@ class StudySetup:
     def jobs(self) -> list[Job]:
         """Return the bag-of-words job, then one job per seed and cell, in seed-major order."""
         seeds = range(self.config.seed, self.config.seed + self.config.seeds)
-        trainings = enumerate(itertools.product(seeds, self.cells))
+        runs = enumerate(itertools.product(seeds, self.cells))
         devices = self.devices
         return [
             self._make_bag_of_words_job(),
             *(
                 self._make_cell_job(cell, seed, devices[n % len(devices)])
-                for n, (seed, cell) in trainings
+                for n, (seed, cell) in runs
             ),
         ]
 

@@ -298,4 +298,4 @@ def make_paper_config() -> RunConfig:
     )
 
 
-PRESETS = {"tiny": make_tiny_config, "paper": make_paper_config}
+PRETRAIN_PRESETS = {"tiny": make_tiny_config, "paper": make_paper_config}

@@ -8,7 +8,7 @@ from batching_cases import Case, check_case, make_cases
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from mlscale.batching.controllers.schedules import Fixed
+from mlscale.batching.controllers.schedules import FixedBatchSize
 from mlscale.batching.loop import Batching
 
 SPLITS = (slice(0, 2), slice(2, 11), slice(11, 16))
@@ -34,7 +34,11 @@ def assert_matches_plain_loop(
         optimizers = make_optimizers(network)
         if use_batching:
             batching = Batching(
-                network, optimizers, controller=Fixed(measures=True), first_batch=3, **options
+                network,
+                optimizers,
+                controller=FixedBatchSize(measures=True),
+                first_batch=3,
+                **options,
             )
         for step, x in enumerate(data):
             if before_step is not None:

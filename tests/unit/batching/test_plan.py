@@ -8,8 +8,12 @@ import pytest
 from mlscale.batching.controllers.base import Controller
 from mlscale.batching.controllers.noise_scale import NoiseScale
 from mlscale.batching.controllers.registry import make_controller
-from mlscale.batching.controllers.schedules import Doubling, Fixed, Seesaw
-from mlscale.batching.controllers.simigrad import SimiGrad
+from mlscale.batching.controllers.schedules import (
+    DoublingBatchSchedule,
+    FixedBatchSize,
+    SeesawBatchSchedule,
+)
+from mlscale.batching.controllers.simigrad import SimiGradController
 from mlscale.batching.noise import MicroBatchSums, NoiseEstimate, estimate_gradient_noise
 from mlscale.batching.plan import BatchPlan
 from mlscale.core.errors import UserError
@@ -53,7 +57,7 @@ def test_controllers_converge_to_predicted_batch_size(target: float) -> None:
     expected = 2 * target / (1 - target) * 200
     actual = simulate_mean_batch(NoiseScale.for_cosine(target), 200, 20_000, 400)
     assert actual == pytest.approx(expected, rel=0.05)
-    actual = simulate_mean_batch(SimiGrad(target), 200, 20_000, 400)
+    actual = simulate_mean_batch(SimiGradController(target), 200, 20_000, 400)
     assert actual == pytest.approx(expected, rel=0.10)
 
 
@@ -65,7 +69,7 @@ def test_noise_scale_controller_converges_with_low_dimensional_noise() -> None:
 def test_simigrad_follows_released_update_rule() -> None:
     """Growing from 128 to 78,000 takes 68 updates, and shrinking removes 10%."""
     plan, measured = (
-        BatchPlan(SimiGrad(0.8), first_batch=128, max_batch=10**6),
+        BatchPlan(SimiGradController(0.8), first_batch=128, max_batch=10**6),
         NoiseEstimate(0.0, 1.0, 2),
     )
     updates = 0
@@ -96,10 +100,10 @@ def test_lr_factor_follows_each_scaling_rule() -> None:
 
 
 def test_doubling_and_seesaw_follow_their_schedules() -> None:
-    plan = BatchPlan(Doubling(100), micro_batch=10, first_batch=20)
+    plan = BatchPlan(DoublingBatchSchedule(100), micro_batch=10, first_batch=20)
     sizes = [plan.record_step(plan.parts * 10, None, lr=1.0)["batch"] for _ in range(9)]
     assert sizes == [20, 20, 20, 20, 20, 40, 40, 40, 80]
-    plan = BatchPlan(Seesaw(), micro_batch=10, first_batch=20)
+    plan = BatchPlan(SeesawBatchSchedule(), micro_batch=10, first_batch=20)
     for lr, batch, factor in ((0.5, 20, 1), (1.0, 20, 1), (0.5, 40, 2**0.5), (0.25, 80, 2)):
         plan.record_step(20, None, lr=lr)
         assert (plan.parts * 10, plan.lr_factor()) == pytest.approx((batch, factor))
@@ -129,7 +133,9 @@ def test_batch_plan_resumes_exactly_from_state_dict() -> None:
 def test_batch_plan_rejects_inconsistent_bounds(settings: dict[str, float], message: str) -> None:
     with pytest.raises(UserError, match=message):
         BatchPlan(NoiseScale(), micro_batch=8, **settings)
-    assert BatchPlan(Fixed(), micro_batch=8, min_batch=8).parts == 1  # Fixed measures no noise
+    assert (
+        BatchPlan(FixedBatchSize(), micro_batch=8, min_batch=8).parts == 1
+    )  # Fixed measures no noise
 
 
 @pytest.mark.parametrize(

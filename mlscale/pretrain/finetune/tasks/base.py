@@ -116,8 +116,7 @@ def make_task(
     Args:
         name: Name of the task.
         splits: Examples by split; "train" is required. With "dev" but no "test", the test labels
-            are
-            assumed not to be public.
+            are assumed not to be public.
         origin: Where the data came from: a directory, a file, a package or the Hub.
         kind: The task type. `resolve_labels` can infer it.
         classes: Class names in index order, which determines the positive class of binary F1.
@@ -135,7 +134,7 @@ def make_task(
         tuple(splits.get(split_name, ())) for split_name in ("train", "dev", "test")
     )
     if not dev:
-        train, dev, rest = split(train, has_test=bool(test))
+        train, dev, rest = split_examples(train, has_test=bool(test))
         test = test or rest
         notes += _note_leakage(train, (*dev, *rest))
     if not train or not dev:
@@ -174,7 +173,7 @@ def make_task(
     )
 
 
-def split(
+def split_examples(
     examples: Sequence[Example], *, has_test: bool
 ) -> tuple[tuple[Example, ...], tuple[Example, ...], tuple[Example, ...]]:
     """Split examples deterministically into training, validation and test splits.

@@ -59,8 +59,7 @@ def load_hub_task(
 
     Args:
         dataset: The dataset. If it names a split, only that split is used; if it names a column,
-            that
-            is the text column.
+            that is the text column.
         columns: Column names given by the user. A column of word lists makes a tagging task.
         name: Name of the task. Default: the dataset ID.
         primary_metric: The primary metric. Default: that of the task type.

@@ -54,10 +54,10 @@ def test_validation_documents_are_spread_across_corpus(
     tokenizer = make_tokenizer("prime")
     text = load_tokenized_corpus(config, tokenizer, "kept", Run("", config), tmp_path / "text")
     assert len(text.held_out) == 20  # out of 200 candidates
-    assert np.histogram([int(one) for one in text.held_out], 4, (10_000, 20_000))[0].min() > 0
+    assert np.histogram([int(doc) for doc in text.held_out], 4, (10_000, 20_000))[0].min() > 0
     assert list(text.held_out) == sorted(text.held_out)
     read = text.read(np.arange(len(text.chars_D)))
-    letters = "".join(tokenizer.surface(one) for one in read.ids_N.tolist())
+    letters = "".join(tokenizer.surface(token) for token in read.ids_N.tolist())
     trained = [letters[begin : begin + 5] for begin in range(0, len(letters), 5)]
     assert sorted([*trained, *text.held_out]) == lines
 

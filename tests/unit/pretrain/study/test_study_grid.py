@@ -177,11 +177,11 @@ def test_study_keeps_original_dtype_when_resumed(
         )
         run_study(config, tmp_path / "study")
     payloads = [
-        one
+        payload
         for job in submitted_jobs
-        for one in (job.payload["pretraining"], *job.payload["tunings"])
+        for payload in (job.payload["pretraining"], *job.payload["tunings"])
     ]
-    assert {one["config"]["number_format"] for one in payloads if one} == {"bfloat16"}
+    assert {payload["config"]["number_format"] for payload in payloads if payload} == {"bfloat16"}
 
 
 def test_study_job_payloads_use_absolute_paths(

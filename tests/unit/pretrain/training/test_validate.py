@@ -107,5 +107,7 @@ def test_validation_metrics_are_per_character_and_per_word(
     nats = len(odd) * np.log(250 * np.e + 250) - (1 - odd).sum()
     assert score is not None
     assert score.nll_per_char == pytest.approx(nats / sum(map(len, words)), rel=1e-5)
-    assert score.word_accuracy == pytest.approx(np.mean([(one % 2 == 0).all() for one in ids]))
+    assert score.word_accuracy == pytest.approx(
+        np.mean([(word_ids % 2 == 0).all() for word_ids in ids])
+    )
     assert score.num_words == len(words)
