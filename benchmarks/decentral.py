@@ -1,19 +1,20 @@
-"""Time of a step: decentralized training against DDP's all-reduce, over gloo on one machine.
+"""Benchmark the step time of gossip against DDP's all-reduce, over gloo on one machine.
 
 Run: python benchmarks/decentral.py [--ranks 2,4,8] [--params 1M,25M] [--rounds 7] [--steps 5]
 
-Three tables, each with all contenders in turns within a round and ratios within a round:
+There are three tables. Methods are interleaved within each round, and ratios are computed per
+round.
 
-step: forward, backward, optimizer and averaging of a perceptron with two hidden layers, batches of
-16 random examples, SGD with momentum, one thread a process. The peer is torch's
-DistributedDataParallel with its default buckets; mlscale's contenders are `Gossip` (adapt, then
-combine) on each graph. More processes than cores take turns on them.
+step: forward, backward, optimizer step and averaging for an MLP with two hidden layers, with
+batches of 16 random examples, SGD with momentum, and one thread per process. The baseline is
+DistributedDataParallel with its default buckets, compared with `Gossip` (adapt-then-combine) on
+each topology. If there are more processes than cores, they share the cores.
 
-exchange: averaging alone, of as many values in one flat tensor, against dist.all_reduce of the same
-tensor. The last column is the share of bytes, d n / (2 (n - 1)): what a wire alone would give. On
-one machine there is no wire, and copying costs CPU time; decentral_link.py has one.
+exchange: only the averaging of one flat tensor of the same size, against dist.all_reduce. The last
+column is the traffic ratio, d n / (2 (n - 1)), which a bandwidth-limited link would give. On one
+machine, copying costs CPU time instead. decentral_link.py uses rate-limited links.
 
-overhead: one rank, `Gossip` against the plain loop. What averages nothing should cost nothing.
+overhead: `Gossip` against a plain loop on a single rank, where it should cost nothing.
 """
 
 from __future__ import annotations
@@ -45,199 +46,211 @@ from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.plan.config import parse_parameter_count
 
 GRAPHS = ("onepeer", "ring", "exp")
-PEER = "DDP all-reduce"
-BATCH = 16
-PATIENCE_S = 240
-FEATURES = 64
+BASELINE_NAME = "DDP all-reduce"
+BATCH_SIZE = 16
+TIMEOUT_S = 240
+NUM_FEATURES = 64
 
-Act: TypeAlias = Callable[[], None]
-Times: TypeAlias = dict[str, list[float]]
-"""Seconds of a contender in each round."""
+StepFunction: TypeAlias = Callable[[], None]
+TimesByMethod: TypeAlias = dict[str, list[float]]
+"""Each method's seconds per step in each round."""
 
 
-def perceptron(num_params: int) -> nn.Module:
-    """Return a network of about so many parameters, the same on all ranks."""
+def build_mlp(num_params: int) -> nn.Module:
+    """Build an MLP with about `num_params` parameters, identical on all ranks."""
     torch.manual_seed(0)
-    width = round((-FEATURES + (FEATURES**2 + 4 * num_params) ** 0.5) / 2)
-    layers = [nn.Linear(FEATURES, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU()]
+    width = round((-NUM_FEATURES + (NUM_FEATURES**2 + 4 * num_params) ** 0.5) / 2)
+    layers = [nn.Linear(NUM_FEATURES, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU()]
     return nn.Sequential(*layers, nn.Linear(width, 10))
 
 
-def stepping(model: nn.Module, step: Act, zero: Act) -> Act:
-    """Return what takes a training step."""
-    x, y = torch.randn(BATCH, FEATURES), torch.randint(10, (BATCH,))
+def make_training_step(
+    model: nn.Module, step: StepFunction, zero_grad: StepFunction
+) -> StepFunction:
+    """Return a function that runs one training step."""
+    x, y = torch.randn(BATCH_SIZE, NUM_FEATURES), torch.randint(10, (BATCH_SIZE,))
 
-    def act() -> None:
-        zero()
+    def run_step() -> None:
+        zero_grad()
         nn.functional.cross_entropy(model(x), y).backward()
         step()
 
-    return act
+    return run_step
 
 
-def sgd(model: nn.Module) -> torch.optim.Optimizer:
-    """Return the optimizer that all use."""
+def make_sgd(model: nn.Module) -> torch.optim.Optimizer:
+    """Build the optimizer that all methods use."""
     return torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9)
 
 
-def plain(num_params: int) -> Act:
-    """Return a step of the plain loop."""
-    model = perceptron(num_params)
-    optimizer = sgd(model)
-    return stepping(model, optimizer.step, optimizer.zero_grad)
+def make_plain_step(num_params: int) -> StepFunction:
+    """Return a training step without communication."""
+    model = build_mlp(num_params)
+    optimizer = make_sgd(model)
+    return make_training_step(model, optimizer.step, optimizer.zero_grad)
 
 
-def ddp(num_params: int) -> Act:
-    """Return a step of DistributedDataParallel."""
-    model = DistributedDataParallel(perceptron(num_params))
-    optimizer = sgd(model)
-    return stepping(model, optimizer.step, optimizer.zero_grad)
+def make_ddp_step(num_params: int) -> StepFunction:
+    """Return a training step with DistributedDataParallel."""
+    model = DistributedDataParallel(build_mlp(num_params))
+    optimizer = make_sgd(model)
+    return make_training_step(model, optimizer.step, optimizer.zero_grad)
 
 
-def gossip(num_params: int, graph: str, algorithm: str = "atc") -> Act:
-    """Return a step of `Gossip`."""
-    model = perceptron(num_params)
-    optimizer = sgd(model)
-    made = Gossip(model, optimizer, graph=graph, algorithm=algorithm)
-    return stepping(model, made.step, optimizer.zero_grad)
+def make_gossip_step(num_params: int, graph: str, algorithm: str = "atc") -> StepFunction:
+    """Return a training step with `Gossip`."""
+    model = build_mlp(num_params)
+    optimizer = make_sgd(model)
+    wrapper = Gossip(model, optimizer, graph=graph, algorithm=algorithm)
+    return make_training_step(model, wrapper.step, optimizer.zero_grad)
 
 
-def exchange(num_params: int, graph: str) -> Act:
-    """Return a round of averaging of a flat tensor."""
+def make_gossip_exchange(num_params: int, graph: str) -> StepFunction:
+    """Return a function that runs one gossip round on a flat tensor."""
     x_P = torch.randn(num_params)
-    mixer = make_mixer(x_P.device, dist.get_rank(), dist.get_world_size(), made_graph(graph).at)
+    mixer = make_mixer(
+        x_P.device, dist.get_rank(), dist.get_world_size(), make_world_graph(graph).at
+    )
     steps = iter(range(10**9))
 
-    def act() -> None:
+    def run_exchange() -> None:
         mixer.start(x_P, next(steps))(into=x_P)
 
-    return act
+    return run_exchange
 
 
-def made_graph(name: str) -> Any:
-    """Return the graph among all processes."""
+def make_world_graph(name: str) -> Any:
+    """Build a topology for the current world size."""
     return make_graph(name, dist.get_world_size())
 
 
-def all_reduce(num_params: int) -> Act:
-    """Return an all-reduce of a flat tensor."""
+def make_all_reduce_exchange(num_params: int) -> StepFunction:
+    """Return a function that averages a flat tensor with all-reduce."""
     x_P = torch.zeros(num_params)
 
-    def act() -> None:
+    def run_exchange() -> None:
         dist.all_reduce(x_P)
         x_P.div_(dist.get_world_size())
 
-    return act
+    return run_exchange
 
 
-def step_contenders(num_params: int) -> dict[str, Act]:
-    """Return who steps."""
-    return {PEER: ddp(num_params)} | {name: gossip(num_params, name) for name in GRAPHS}
-
-
-def exchange_contenders(num_params: int) -> dict[str, Act]:
-    """Return who averages."""
-    return {"all-reduce": all_reduce(num_params)} | {
-        name: exchange(num_params, name) for name in GRAPHS
+def build_step_methods(num_params: int) -> dict[str, StepFunction]:
+    """Return the methods of the "step" table."""
+    return {BASELINE_NAME: make_ddp_step(num_params)} | {
+        name: make_gossip_step(num_params, name) for name in GRAPHS
     }
 
 
-def overhead_contenders(num_params: int) -> dict[str, Act]:
-    """Return who trains alone."""
+def build_exchange_methods(num_params: int) -> dict[str, StepFunction]:
+    """Return the methods of the "exchange" table."""
+    return {"all-reduce": make_all_reduce_exchange(num_params)} | {
+        name: make_gossip_exchange(num_params, name) for name in GRAPHS
+    }
+
+
+def build_overhead_methods(num_params: int) -> dict[str, StepFunction]:
+    """Return the methods of the "overhead" table."""
     return {
-        "plain loop": plain(num_params),
-        "Gossip atc": gossip(num_params, "exp"),
-        "Gossip awc": gossip(num_params, "exp", "awc"),
+        "plain loop": make_plain_step(num_params),
+        "Gossip atc": make_gossip_step(num_params, "exp"),
+        "Gossip awc": make_gossip_step(num_params, "exp", "awc"),
     }
 
 
-TABLES: dict[str, Callable[[int], dict[str, Act]]] = {
-    "step": step_contenders,
-    "exchange": exchange_contenders,
-    "overhead": overhead_contenders,
+TABLES: dict[str, Callable[[int], dict[str, StepFunction]]] = {
+    "step": build_step_methods,
+    "exchange": build_exchange_methods,
+    "overhead": build_overhead_methods,
 }
 
 
-def timed(contenders: dict[str, Act], rounds: int, steps: int) -> Times:
-    """Return the seconds of a step of each contender in each round."""
-    for act in contenders.values():
-        act()
-        act()
-    times: Times = {name: [] for name in contenders}
-    for number in range(rounds):
-        order = list(contenders.items())
-        for name, act in order if number % 2 else reversed(order):
+def time_methods(methods: dict[str, StepFunction], rounds: int, steps: int) -> TimesByMethod:
+    """Measure each method's seconds per step in each round."""
+    for method in methods.values():
+        method()
+        method()
+    times: TimesByMethod = {name: [] for name in methods}
+    for round_index in range(rounds):
+        order = list(methods.items())
+        for name, method in order if round_index % 2 else reversed(order):
             dist.barrier()
-            began_s = time.perf_counter()
+            start_s = time.perf_counter()
             for _ in range(steps):
-                act()
+                method()
             dist.barrier()
-            times[name].append((time.perf_counter() - began_s) / steps)
+            times[name].append((time.perf_counter() - start_s) / steps)
     return times
 
 
-def work(
-    rank: int, size: int, meeting: str, table: str, settings: dict[str, int], results: Any
+def run_rank(
+    rank: int, size: int, rendezvous: str, table: str, settings: dict[str, int], results: Any
 ) -> None:
-    """Be one rank of a measurement, and put rank 0's times where the caller reads them."""
+    """Run one rank of a measurement. Rank 0 puts its times in the results queue."""
     torch.set_num_threads(1)
-    faulthandler.dump_traceback_later(PATIENCE_S - 20)
-    dist.init_process_group("gloo", init_method=f"file://{meeting}", rank=rank, world_size=size)
-    contenders = TABLES[table](settings["params"])
-    times = timed(contenders, settings["rounds"], settings["steps"])
+    faulthandler.dump_traceback_later(TIMEOUT_S - 20)
+    dist.init_process_group("gloo", init_method=f"file://{rendezvous}", rank=rank, world_size=size)
+    methods = TABLES[table](settings["params"])
+    times = time_methods(methods, settings["rounds"], settings["steps"])
     if rank == 0:
         results.put(times)
     dist.destroy_process_group()
 
 
-def measure(table: str, size: int, **settings: int) -> Times:
-    """Return the times of a measurement with so many processes."""
+def measure_table(table: str, size: int, **settings: int) -> TimesByMethod:
+    """Measure one table with `size` processes."""
     context = multiprocessing.get_context("fork")
     results = context.Queue()
-    with tempfile.TemporaryDirectory() as folder:
-        meeting = str(Path(folder, "meeting"))
+    with tempfile.TemporaryDirectory() as directory:
+        rendezvous = str(Path(directory, "rendezvous"))
         ranks = [
-            context.Process(target=work, args=(rank, size, meeting, table, settings, results))
+            context.Process(
+                target=run_rank, args=(rank, size, rendezvous, table, settings, results)
+            )
             for rank in range(size)
         ]
-        for one in ranks:
-            one.start()
+        for process in ranks:
+            process.start()
         try:
-            times: Times = results.get(timeout=PATIENCE_S)
+            times: TimesByMethod = results.get(timeout=TIMEOUT_S)
         except queue.Empty:
-            sys.exit(f"no times after {PATIENCE_S} s; each rank said above where it was")
+            sys.exit(f"no result after {TIMEOUT_S} s; see each rank's stack trace above")
         finally:
-            for one in ranks:
-                one.join(10)
-                one.kill()
+            for process in ranks:
+                process.join(10)
+                process.kill()
     return times
 
 
-def rows(times: Times, shares: dict[str, float]) -> list[str]:
-    """Return a Markdown table, ratios to the first contender."""
+def format_rows(times: TimesByMethod, traffic_ratios: dict[str, float]) -> list[str]:
+    """Format Markdown table rows, with ratios relative to the first method."""
     base = next(iter(times.values()))
     lines = []
-    for name, own in times.items():
-        ratios = [mine / its for mine, its in zip(own, base, strict=True)]
+    for name, method_times in times.items():
+        ratios = [
+            seconds / baseline_s for seconds, baseline_s in zip(method_times, base, strict=True)
+        ]
         ratio = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        share = f"{shares[name]:.2f}" if name in shares else "-"
-        lines.append(f"| {name} | {1e3 * statistics.median(own):.1f} | {ratio} | {share} |")
+        traffic = f"{traffic_ratios[name]:.2f}" if name in traffic_ratios else "-"
+        lines.append(
+            f"| {name} | {1e3 * statistics.median(method_times):.1f} | {ratio} | {traffic} |"
+        )
     return lines
 
 
-def byte_shares(size: int) -> dict[str, float]:
-    """Return what each graph sends, as a share of what all-reduce sends."""
-    shares = {}
+def compute_traffic_ratios(size: int) -> dict[str, float]:
+    """Return each topology's traffic relative to all-reduce."""
+    ratios = {}
     for name in GRAPHS if size > 1 else ():
         graph = make_graph(name, size)
         sends = sum(count_sends_per_rank(graph.at(step)) for step in range(graph.period or 1))
         mean = sends / (graph.period or 1)
-        shares[name] = mean / count_all_reduce_bytes(1, size)
-    return shares
+        ratios[name] = mean / count_all_reduce_bytes(1, size)
+    return ratios
 
 
 def main() -> None:
-    """Measure and print."""
+    """Run the benchmarks and print their tables."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", default="2,4,8")
     parser.add_argument("--params", default="1M,25M")
@@ -249,7 +262,7 @@ def main() -> None:
     for table in args.tables.split(","):
         for size in [1] if table == "overhead" else map(int, args.ranks.split(",")):
             for params in args.params.split(","):
-                times = measure(
+                times = measure_table(
                     table,
                     size,
                     params=parse_parameter_count(params),
@@ -257,9 +270,9 @@ def main() -> None:
                     steps=args.steps,
                 )
                 print(f"\n{table}, {size} ranks, {params} parameters, {args.rounds} rounds\n")
-                print("| contender | ms, median | ratio, median (min to max) | bytes |")
+                print("| method | ms, median | ratio, median (min to max) | bytes |")
                 print("| --- | ---: | ---: | ---: |")
-                print("\n".join(rows(times, byte_shares(size))))
+                print("\n".join(format_rows(times, compute_traffic_ratios(size))))
                 sys.stdout.flush()
 
 

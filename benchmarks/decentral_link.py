@@ -1,26 +1,25 @@
-"""Averaging over links of a known bandwidth: does what `plan` predicts hold?
+"""Validate the predictions of `decentral plan` over links with a known bandwidth.
 
 Run as root: python benchmarks/decentral_link.py [--ranks 4] [--rate 200] [--params 1M]
 
-Every rank is a process in a network namespace of its own, joined to a bridge by a virtual cable
-that lets through --rate Mbit/s each way (tc tbf). Delay cannot be had from the kernel here (netem
-is rarely built in), so a message's latency is slept before it is sent: once in a round of gossip,
-2 (n - 1) times in a ring all-reduce that is written out below, since gloo's has no place for it.
-Without latency that ring is set beside gloo's own all-reduce.
+Each rank runs in its own network namespace, connected to a bridge by a veth pair that is limited to
+--rate Mbit/s in each direction (tc tbf). Because netem is rarely available, latency is emulated by
+sleeping before each send: once per gossip round, and 2 (n - 1) times in the ring all-reduce below,
+since gloo's implementation has no hook for it. At zero latency, that ring is also compared with
+gloo's all-reduce.
 
-crossover: averages take longer and longer latencies; where the straight lines through the times of
-all-reduce and of a graph meet is the measured crossover, beside the one that `plan` predicts from
-the nominal rate.
+crossover: averaging is timed at increasing latencies. The measured break-even latency is where the
+fitted lines of all-reduce and a topology intersect. It is compared with the prediction of `plan`
+for the nominal rate.
 
-overlap: two ranks train with `Gossip` (waiting), `OverlappedGossip` (hides behind the backward
-pass) and `Gossip(algorithm="awc")` (hides behind the whole gradient), the batch chosen so that
-computing takes as long as the exchange. Hidden is the share of the exchange by which a step is
-shorter than when waiting.
+overlap: two ranks train with `Gossip` (blocking), `OverlappedGossip` (overlaps the backward pass)
+and `Gossip(algorithm="awc")` (overlaps both passes). The batch size is chosen so that computation
+takes as long as the exchange. "Hidden" is the time saved against the blocking step, as a fraction
+of the exchange time.
 
-Namespaces, cables and the bridge are called mlsb* and are removed at the end. Within them TCP uses
-Reno, which any kernel lets a namespace choose. For the crossover it has small buffers as well:
-acknowledgements wait behind the data that a rank has handed to its cable, which slows ranks that
-send to each other.
+The namespaces, links and bridge are named mlsb* and are removed at the end. TCP uses Reno, which
+any kernel allows in a namespace. The crossover measurement also uses small socket buffers, because
+otherwise ACKs queue behind outgoing data and slow down ranks that send to each other.
 """
 
 from __future__ import annotations
@@ -58,209 +57,224 @@ from mlscale.decentral.overlap import OverlappedGossip
 from mlscale.decentral.plan.config import parse_parameter_count
 
 GRAPHS = ("onepeer", "ring", "exp")
-CROSSING = ("ring", "exp")
-"""Graphs that send more than all-reduce, and so are faster only where messages take long."""
+CROSSOVER_GRAPHS = ("ring", "exp")
+"""Topologies that send more than all-reduce, and are therefore faster only at high latency."""
 BRIDGE, ADDRESS = "mlsbr", "10.77.77"
-FEATURES = 256
+NUM_FEATURES = 256
 SOCKET_BYTES = 131_072
 
-Act: TypeAlias = Callable[[], None]
+StepFunction: TypeAlias = Callable[[], None]
 
 
-def shell(*command: str) -> None:
+def run_checked(*command: str) -> None:
     """Run a command that must succeed."""
     subprocess.run(command, check=True, capture_output=True, text=True)
 
 
 @contextlib.contextmanager
-def namespaces(num_ranks: int, rate_mbit: float, socket_bytes: int | None) -> Iterator[None]:
-    """Make a namespace for each rank, all on a bridge by cables of a bandwidth each way.
+def create_namespaces(num_ranks: int, rate_mbit: float, socket_bytes: int | None) -> Iterator[None]:
+    """Create one network namespace per rank, connected to a bridge by rate-limited links.
 
     Args:
-        num_ranks: How many.
-        rate_mbit: Of every cable each way, in Mbit/s.
-        socket_bytes: What TCP may keep for a connection each way; None for the kernel's choice.
+        num_ranks: The number of namespaces.
+        rate_mbit: The bandwidth of each link in each direction, in Mbit/s.
+        socket_bytes: The TCP buffer size per direction, or None for the kernel's default.
     """
     limit = ("root", "tbf", "rate", f"{rate_mbit}mbit", "burst", "20kb", "latency", "200ms")
-    remove(num_ranks)  # what a run that was killed left behind
+    remove_namespaces(num_ranks)  # clean up after a killed run
     try:
-        shell("ip", "link", "add", BRIDGE, "type", "bridge")
-        shell("ip", "link", "set", BRIDGE, "up")
+        run_checked("ip", "link", "add", BRIDGE, "type", "bridge")
+        run_checked("ip", "link", "set", BRIDGE, "up")
         for rank in range(num_ranks):
-            inner, outer, space = f"mlsbi{rank}", f"mlsbo{rank}", f"mlsb{rank}"
-            shell("ip", "netns", "add", space)
-            shell("ip", "link", "add", outer, "type", "veth", "peer", "name", inner)
-            for end in (outer, inner):  # what tbf lets through whole costs little CPU time
-                shell("ip", "link", "set", end, "gso_max_size", "16000")
-            shell("ip", "link", "set", inner, "netns", space)
-            shell("ip", "link", "set", outer, "master", BRIDGE, "up")
-            inside = ("ip", "netns", "exec", space)
-            shell(*inside, "ip", "addr", "add", f"{ADDRESS}.{rank + 1}/24", "dev", inner)
-            shell(*inside, "ip", "link", "set", inner, "up")
-            shell(*inside, "ip", "link", "set", "lo", "up")
-            shell(*inside, "sysctl", "-w", "net.ipv4.tcp_congestion_control=reno")
+            inner, outer, namespace = f"mlsbi{rank}", f"mlsbo{rank}", f"mlsb{rank}"
+            run_checked("ip", "netns", "add", namespace)
+            run_checked("ip", "link", "add", outer, "type", "veth", "peer", "name", inner)
+            for end in (outer, inner):  # segments that tbf need not split cost less CPU time
+                run_checked("ip", "link", "set", end, "gso_max_size", "16000")
+            run_checked("ip", "link", "set", inner, "netns", namespace)
+            run_checked("ip", "link", "set", outer, "master", BRIDGE, "up")
+            inside = ("ip", "netns", "exec", namespace)
+            run_checked(*inside, "ip", "addr", "add", f"{ADDRESS}.{rank + 1}/24", "dev", inner)
+            run_checked(*inside, "ip", "link", "set", inner, "up")
+            run_checked(*inside, "ip", "link", "set", "lo", "up")
+            run_checked(*inside, "sysctl", "-w", "net.ipv4.tcp_congestion_control=reno")
             for buffer in ("rmem", "wmem") if socket_bytes else ():
-                sizes = f"4096 {socket_bytes} {socket_bytes}"  # least, default, most
-                shell(*inside, "sysctl", "-w", f"net.ipv4.tcp_{buffer}={sizes}")
-            shell("tc", "qdisc", "add", "dev", outer, *limit)
-            shell(*inside, "tc", "qdisc", "add", "dev", inner, *limit)
+                sizes = f"4096 {socket_bytes} {socket_bytes}"  # minimum, default, maximum
+                run_checked(*inside, "sysctl", "-w", f"net.ipv4.tcp_{buffer}={sizes}")
+            run_checked("tc", "qdisc", "add", "dev", outer, *limit)
+            run_checked(*inside, "tc", "qdisc", "add", "dev", inner, *limit)
         yield
     finally:
-        remove(num_ranks)
+        remove_namespaces(num_ranks)
 
 
-def remove(num_ranks: int) -> None:
-    """Remove the namespaces, the cables and the bridge, those that there are."""
+def remove_namespaces(num_ranks: int) -> None:
+    """Remove the namespaces, links and bridge, if they exist."""
     for rank in range(num_ranks):
         for kind, name in (("link", f"mlsbo{rank}"), ("netns", f"mlsb{rank}")):
-            quiet("ip", kind, "del", name)
-    quiet("ip", "link", "del", BRIDGE)
+            run_unchecked("ip", kind, "del", name)
+    run_unchecked("ip", "link", "del", BRIDGE)
 
 
-def quiet(*command: str) -> None:
+def run_unchecked(*command: str) -> None:
     """Run a command that may fail."""
     subprocess.run(command, check=False, capture_output=True)
 
 
 def ring_all_reduce(x_P: torch.Tensor, latency_s: float) -> None:
-    """Sum over all ranks in place, in 2 (n - 1) steps that each wait for a message's latency."""
+    """Sum over all ranks in place, in 2 (n - 1) steps that each pay the message latency."""
     rank, size = dist.get_rank(), dist.get_world_size()
-    pieces = list(x_P.chunk(size))
-    buffer = torch.empty_like(pieces[0])
+    chunks = list(x_P.chunk(size))
+    buffer = torch.empty_like(chunks[0])
     for step in range(2 * (size - 1)):
-        own, coming = pieces[(rank - step) % size], pieces[(rank - step - 1) % size]
+        outgoing, incoming = chunks[(rank - step) % size], chunks[(rank - step - 1) % size]
         time.sleep(latency_s)
-        into = buffer[: len(coming)] if step < size - 1 else coming
-        receiving, sending = dist.irecv(into, (rank - 1) % size), dist.isend(own, (rank + 1) % size)
+        into = buffer[: len(incoming)] if step < size - 1 else incoming
+        receiving, sending = (
+            dist.irecv(into, (rank - 1) % size),
+            dist.isend(outgoing, (rank + 1) % size),
+        )
         receiving.wait()
         sending.wait()
         if step < size - 1:
-            coming.add_(into)
+            incoming.add_(into)
 
 
-def averaging(num_params: int, latency_s: float) -> dict[str, Act]:
-    """Return who averages a flat tensor, by name."""
+def build_averaging_methods(num_params: int, latency_s: float) -> dict[str, StepFunction]:
+    """Return the methods that average a flat tensor, by name."""
     x_P = torch.zeros(num_params)
     size = dist.get_world_size()
 
-    def along(name: str) -> Act:
+    def make_gossip(name: str) -> StepFunction:
         mixer = make_mixer(x_P.device, dist.get_rank(), size, make_graph(name, size).at)
         steps = iter(range(10**9))
 
-        def act() -> None:
+        def run_exchange() -> None:
             time.sleep(latency_s)
             mixer.start(x_P, next(steps))(into=x_P)
 
-        return act
+        return run_exchange
 
-    acts: dict[str, Act] = {"all-reduce": lambda: ring_all_reduce(x_P, latency_s)}
-    acts |= {name: along(name) for name in GRAPHS}
+    methods: dict[str, StepFunction] = {"all-reduce": lambda: ring_all_reduce(x_P, latency_s)}
+    methods |= {name: make_gossip(name) for name in GRAPHS}
     if not latency_s:
-        acts["gloo all-reduce"] = lambda: dist.all_reduce(x_P)
-    return acts
+        methods["gloo all-reduce"] = lambda: dist.all_reduce(x_P)
+    return methods
 
 
-def timed(acts: dict[str, Act], rounds: int, repeats: int) -> dict[str, list[float]]:
-    """Return the seconds of each in each round; a barrier costs what the quickest link allows."""
-    times: dict[str, list[float]] = {name: [] for name in acts}
-    for act in acts.values():
-        act()
+def time_methods(
+    methods: dict[str, StepFunction], rounds: int, repeats: int
+) -> dict[str, list[float]]:
+    """Measure each method's seconds per call in each round, starting from a barrier."""
+    times: dict[str, list[float]] = {name: [] for name in methods}
+    for method in methods.values():
+        method()
     for _ in range(rounds):
-        for name, act in acts.items():
+        for name, method in methods.items():
             dist.barrier()
-            began_s = time.perf_counter()
+            start_s = time.perf_counter()
             for _ in range(repeats):
-                act()
-            times[name].append((time.perf_counter() - began_s) / repeats)
+                method()
+            times[name].append((time.perf_counter() - start_s) / repeats)
     return times
 
 
-def crossover(args: argparse.Namespace) -> dict[str, object]:
-    """Return the times of averages at several latencies."""
-    found = {}
+def measure_crossover(args: argparse.Namespace) -> dict[str, object]:
+    """Time the averaging methods at several latencies."""
+    times = {}
     for latency_ms in args.latencies:
-        acts = averaging(parse_parameter_count(args.params), latency_ms / 1e3)
-        found[str(latency_ms)] = timed(acts, args.rounds, 2)
-    return found
+        methods = build_averaging_methods(parse_parameter_count(args.params), latency_ms / 1e3)
+        times[str(latency_ms)] = time_methods(methods, args.rounds, 2)
+    return times
 
 
-def training(kind: str, num_params: int, batch: int) -> tuple[Act, Act]:
-    """Return a step of training with exchanges, and one without."""
+def make_training_steps(
+    kind: str, num_params: int, batch: int
+) -> tuple[StepFunction, StepFunction]:
+    """Return a training step with gossip and one without."""
     torch.manual_seed(0)
-    depth = 8  # so that backward comes to many layers
+    depth = 8  # enough layers for several buckets to overlap
     width = round((num_params / depth) ** 0.5)
-    layers: list[nn.Module] = [nn.Linear(FEATURES, width)]
+    layers: list[nn.Module] = [nn.Linear(NUM_FEATURES, width)]
     for _ in range(depth):
         layers += [nn.ReLU(), nn.Linear(width, width)]
     model = nn.Sequential(*layers)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-5)
-    x, y = torch.randn(batch, FEATURES), torch.randint(width, (batch,))
+    x, y = torch.randn(batch, NUM_FEATURES), torch.randint(width, (batch,))
 
     def backward() -> None:
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x), y).backward()
 
-    def alone() -> None:
+    def local_step() -> None:
         backward()
         optimizer.step()
 
-    if kind == "alone":
-        return alone, alone
+    if kind == "local":
+        return local_step, local_step
     if kind == "OverlappedGossip":
-        made: Gossip = OverlappedGossip(model, optimizer, graph="onepeer", bucket_bytes=500_000)
+        wrapper: Gossip = OverlappedGossip(model, optimizer, graph="onepeer", bucket_bytes=500_000)
     else:
-        made = Gossip(model, optimizer, graph="onepeer", algorithm=kind.split()[-1])
+        wrapper = Gossip(model, optimizer, graph="onepeer", algorithm=kind.split()[-1])
 
-    def together() -> None:
+    def gossip_step() -> None:
         backward()
-        made.step()
+        wrapper.step()
 
-    return together, alone
+    return gossip_step, local_step
 
 
-def overlap(args: argparse.Namespace) -> dict[str, object]:
-    """Return the times of steps, computing as long as the exchange takes."""
+def measure_overlap(args: argparse.Namespace) -> dict[str, object]:
+    """Time training steps whose computation takes as long as the exchange."""
     num_params = parse_parameter_count(args.params)
-    exchange = averaging(num_params, 0.0)["onepeer"]
-    exchange_s = statistics.median(timed({"": exchange}, 3, 2)[""])
+    exchange = build_averaging_methods(num_params, 0.0)["onepeer"]
+    exchange_s = statistics.median(time_methods({"": exchange}, 3, 2)[""])
     batch = 64
     for _ in range(3):
-        alone = training("alone", num_params, batch)[0]
-        seconds = torch.tensor(statistics.median(timed({"": alone}, 3, 2)[""]))
+        local_step = make_training_steps("local", num_params, batch)[0]
+        seconds = torch.tensor(statistics.median(time_methods({"": local_step}, 3, 2)[""]))
         dist.all_reduce(seconds, op=dist.ReduceOp.MAX)
         batch = max(1, round(batch * exchange_s / float(seconds)))
         agreed = torch.tensor(batch)
         dist.broadcast(agreed, 0)
         batch = int(agreed)
     names = ("Gossip atc", "OverlappedGossip", "Gossip awc")
-    acts = {"computing": training("alone", num_params, batch)[0]}
-    acts |= {name: training(name, num_params, batch)[0] for name in names}
-    return {"batch": batch, "times": timed({"exchange": exchange, **acts}, args.rounds, 3)}
+    methods = {"computing": make_training_steps("local", num_params, batch)[0]}
+    methods |= {name: make_training_steps(name, num_params, batch)[0] for name in names}
+    return {
+        "batch": batch,
+        "times": time_methods({"exchange": exchange, **methods}, args.rounds, 3),
+    }
 
 
-def work(args: argparse.Namespace) -> None:
-    """Be one rank."""
+def run_rank(args: argparse.Namespace) -> None:
+    """Run one rank of a measurement."""
     torch.set_num_threads(1)
     cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, {cores[args.rank % len(cores)]})  # two ranks on one would share it
+    os.sched_setaffinity(0, {cores[args.rank % len(cores)]})  # pin ranks to different cores
     keep_freed_memory()
     os.environ["GLOO_SOCKET_IFNAME"] = f"mlsbi{args.rank}"
     dist.init_process_group(
         "gloo", init_method=f"tcp://{ADDRESS}.1:29577", rank=args.rank, world_size=args.ranks
     )
-    found = {"crossover": crossover, "overlap": overlap}[args.measure](args)
+    results = {"crossover": measure_crossover, "overlap": measure_overlap}[args.measure](args)
     if args.rank == 0:
-        Path(args.results).write_text(json.dumps(found))
+        Path(args.results).write_text(json.dumps(results))
     dist.barrier()
     dist.destroy_process_group()
 
 
-def measure(what: str, args: argparse.Namespace, num_ranks: int, latencies: list[float]) -> dict:
-    """Return what rank 0 found, each rank in its namespace."""
-    socket_bytes = SOCKET_BYTES if what == "crossover" else None
-    with tempfile.TemporaryDirectory() as folder, namespaces(num_ranks, args.rate, socket_bytes):
-        results = Path(folder, "results.json")
-        command = [sys.executable, __file__, "--measure", what, "--ranks", str(num_ranks)]
+def launch_measurement(
+    table: str, args: argparse.Namespace, num_ranks: int, latencies: list[float]
+) -> dict:
+    """Run each rank in its namespace, and return rank 0's results."""
+    socket_bytes = SOCKET_BYTES if table == "crossover" else None
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        create_namespaces(num_ranks, args.rate, socket_bytes),
+    ):
+        results = Path(directory, "results.json")
+        command = [sys.executable, __file__, "--measure", table, "--ranks", str(num_ranks)]
         command += ["--params", args.params, "--rounds", str(args.rounds)]
         command += ["--results", str(results), "--latencies", ",".join(map(str, latencies))]
         ranks = [
@@ -269,79 +283,85 @@ def measure(what: str, args: argparse.Namespace, num_ranks: int, latencies: list
             )
             for rank in range(num_ranks)
         ]
-        if any(one.wait() for one in ranks):
+        if any(process.wait() for process in ranks):
             sys.exit("a rank failed")
-        found: dict = json.loads(results.read_text())
-        return found
+        measured: dict = json.loads(results.read_text())
+        return measured
 
 
 def report_crossover(args: argparse.Namespace) -> None:
-    """Measure and print where a graph becomes faster than all-reduce."""
+    """Measure and print the latency at which each topology beats all-reduce."""
     size, bandwidth = 4 * parse_parameter_count(args.params), args.rate * 1e6 / 8
     sends = {name: count_sends(make_graph(name, args.ranks)).busiest for name in GRAPHS}
     predicted = {
         name: 1e3 * compute_break_even_latency_s(size, args.ranks, sends[name], bandwidth=bandwidth)
-        for name in CROSSING
+        for name in CROSSOVER_GRAPHS
     }
-    most = max(predicted.values())
-    latencies = [0.0, *(round(share * most, 2) for share in (0.5, 1, 1.5, 2))]
-    found = measure("crossover", args, args.ranks, latencies)
-    base = statistics.median(found["0.0"]["gloo all-reduce"])
+    max_latency = max(predicted.values())
+    latencies = [
+        0.0,
+        *(round(ratio_of_bytes * max_latency, 2) for ratio_of_bytes in (0.5, 1, 1.5, 2)),
+    ]
+    times = launch_measurement("crossover", args, args.ranks, latencies)
+    base = statistics.median(times["0.0"]["gloo all-reduce"])
     print(f"\nexchange, {args.ranks} ranks, {args.params} parameters, {args.rate} Mbit/s\n")
-    print("| contender | ms, median | ratio to gloo's, median (min to max) | bytes |")
+    print("| method | ms, median | ratio to gloo's, median (min to max) | bytes |")
     print("| --- | ---: | ---: | ---: |")
-    for name, own in found["0.0"].items():
-        pairs = zip(own, found["0.0"]["gloo all-reduce"], strict=True)
-        ratios = [mine / its for mine, its in pairs]
-        share = sends[name] / count_all_reduce_bytes(1, args.ranks) if name in sends else 1
+    for name, method_times in times["0.0"].items():
+        pairs = zip(method_times, times["0.0"]["gloo all-reduce"], strict=True)
+        ratios = [seconds / baseline_s for seconds, baseline_s in pairs]
+        ratio_of_bytes = sends[name] / count_all_reduce_bytes(1, args.ranks) if name in sends else 1
         spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-        ratio = statistics.median(own) / base
-        milliseconds = 1e3 * statistics.median(own)
-        print(f"| {name} | {milliseconds:.0f} | {ratio:.2f} ({spread}) | {share:.2f} |")
+        ratio = statistics.median(method_times) / base
+        milliseconds = 1e3 * statistics.median(method_times)
+        print(f"| {name} | {milliseconds:.0f} | {ratio:.2f} ({spread}) | {ratio_of_bytes:.2f} |")
     print("\n| crossover | predicted, ms | measured, ms (by round) | measured / predicted |")
     print("| --- | ---: | ---: | ---: |")
-    for name in CROSSING:
-        each = [crossing(found, name, number) for number in range(args.rounds)]
-        middle = statistics.median(each)
+    for name in CROSSOVER_GRAPHS:
+        crossovers = [fit_crossover(times, name, round_index) for round_index in range(args.rounds)]
+        median_ms = statistics.median(crossovers)
         print(
-            f"| {name} | {predicted[name]:.2f} | {middle:.2f} ({min(each):.2f} to {max(each):.2f}) "
-            f"| {middle / predicted[name]:.2f} |"
+            f"| {name} | {predicted[name]:.2f} | {median_ms:.2f} ({min(crossovers):.2f} to "
+            f"{max(crossovers):.2f}) "
+            f"| {median_ms / predicted[name]:.2f} |"
         )
 
 
-def crossing(found: dict, name: str, number: int) -> float:
-    """Return the latency in ms where the lines of all-reduce and of a graph meet, in one round."""
-    latencies = sorted(map(float, found))
+def fit_crossover(times: dict, name: str, round_index: int) -> float:
+    """Return the latency in ms at which the fitted times of a topology and all-reduce intersect."""
+    latencies = sorted(map(float, times))
     lines = [
-        np.polyfit(latencies, [found[str(one)][who][number] for one in latencies], 1)
-        for who in (name, "all-reduce")
+        np.polyfit(
+            latencies, [times[str(latency)][method][round_index] for latency in latencies], 1
+        )
+        for method in (name, "all-reduce")
     ]
-    (slope, start), (its_slope, its_start) = lines
-    return float((start - its_start) / (its_slope - slope))
+    (slope, start), (baseline_slope, baseline_start) = lines
+    return float((start - baseline_start) / (baseline_slope - slope))
 
 
 def report_overlap(args: argparse.Namespace) -> None:
     """Measure and print how much of the exchange is hidden."""
-    found = measure("overlap", args, 2, [])
-    times = found["times"]
-    wire = f"{args.params} parameters, {args.rate} Mbit/s"
-    print(f"\noverlap, 2 ranks, {wire}, batches of {found['batch']}\n")
+    results = launch_measurement("overlap", args, 2, [])
+    times = results["times"]
+    setup = f"{args.params} parameters, {args.rate} Mbit/s"
+    print(f"\noverlap, 2 ranks, {setup}, batch size {results['batch']}\n")
     print("| step | ms, median | exchange hidden, median (min to max) |")
     print("| --- | ---: | ---: |")
-    for name, own in times.items():
+    for name, method_times in times.items():
         hidden = [
-            (waiting - mine) / exchange
-            for mine, waiting, exchange in zip(
-                own, times["Gossip atc"], times["exchange"], strict=True
+            (waiting - seconds) / exchange
+            for seconds, waiting, exchange in zip(
+                method_times, times["Gossip atc"], times["exchange"], strict=True
             )
         ]
         shown = f"{statistics.median(hidden):.0%} ({min(hidden):.0%} to {max(hidden):.0%})"
         shown = "-" if name in {"computing", "exchange"} else shown
-        print(f"| {name} | {1e3 * statistics.median(own):.0f} | {shown} |")
+        print(f"| {name} | {1e3 * statistics.median(method_times):.0f} | {shown} |")
 
 
 def main() -> None:
-    """Measure and print, or be one rank of a measurement."""
+    """Run the benchmarks, or one rank of a measurement if --measure is given."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", type=int, default=4)
     parser.add_argument("--rate", type=float, default=200, help="Mbit/s")
@@ -353,16 +373,18 @@ def main() -> None:
     parser.add_argument("--results", help=argparse.SUPPRESS)
     parser.add_argument("--latencies", default="", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    args.latencies = [float(one) for one in args.latencies.split(",") if one]
+    args.latencies = [float(latency) for latency in args.latencies.split(",") if latency]
     if args.measure:
-        work(args)
+        run_rank(args)
         return
     if "crossover" in args.tables and args.ranks < 3:
-        parser.error("a crossover needs --ranks 3 or more: between two, all send the same bytes")
+        parser.error(
+            "crossover requires --ranks 3 or more: with two ranks, all methods send the same bytes"
+        )
     if os.geteuid():
         sys.exit("network namespaces need root")
     print(f"Python {platform.python_version()}, torch {torch.__version__}, {platform.machine()}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that what was made is removed
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ensures that the namespaces are removed
     for name in args.tables.split(","):
         {"crossover": report_crossover, "overlap": report_overlap}[name](args)
 

@@ -1,11 +1,11 @@
-"""How fast pipelines turn: measured in real processes, beside what `interlock plan` predicts.
+"""Measure pipeline periods in real processes, and compare them with `interlock plan`.
 
-Stages are padded by sleeps, so that two cores can show eight of them: a forward pass of a batch
-takes `--unit` seconds, a backward pass twice that, a gradient that is only passed on as long as a
-forward pass, a head 0.3 of it. GPipe and 1F1B are torch's own, padded alike, in the same run.
+Stages sleep instead of computing, so that two cores can emulate eight stages. A forward pass of a
+batch takes `--unit` seconds, a backward pass twice that, a relayed gradient one unit, and an
+auxiliary head 0.3 units. PyTorch's GPipe and 1F1B run with the same sleeps.
 
-With `--rounds` two stages of a small GPT compute, without sleeps, beside one process that trains
-all of it; strategies take turns.
+With `--rounds`, two stages of a small GPT compute without sleeps, and are compared with a single
+process. The strategies are interleaved.
 
     python benchmarks/interlock.py --stages 4,8 --micro-batches 1,4
     python benchmarks/interlock.py --rounds 5
@@ -41,200 +41,226 @@ from mlscale.interlock.training.worker import train_stage_epochs
 if TYPE_CHECKING:
     from torch import Tensor
 
-HEAD = 0.3
-WIDTH = 64
-BATCHES, WARM_UP = 14, 5
+HEAD_TIME = 0.3
+HIDDEN_SIZE = 64
+NUM_BATCHES, NUM_WARMUP_BATCHES = 14, 5
 
 
-class Sleeps(torch.autograd.Function):
-    """Passes values on, taking its time forwards and twice that backwards."""
+class SleepingIdentity(torch.autograd.Function):
+    """An identity function that sleeps in forward, and twice as long in backward."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, seconds: float) -> Tensor:
-        """Return the same values."""
+        """Sleep, and return a copy of the input."""
         ctx.seconds = seconds
         time.sleep(seconds)
         return x.clone()
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
-        """Return the same gradient."""
+        """Sleep, and return the gradient unchanged."""
         time.sleep(2 * ctx.seconds)
         return gradients[0], None
 
 
-class Padded(nn.Module):
-    """A stage of an ordinary pipeline that takes its time."""
+class SleepingModule(nn.Module):
+    """Adds an emulated compute time to a GPipe or 1F1B stage."""
 
     def __init__(self, body: nn.Module, seconds: float) -> None:
         super().__init__()
         self.body, self.seconds = body, seconds
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return what the stage gives."""
-        found: Tensor = Sleeps.apply(self.body(x), self.seconds)
-        return found
+        """Run the stage, and then sleep."""
+        output: Tensor = SleepingIdentity.apply(self.body(x), self.seconds)
+        return output
 
 
-class PaddedStage(Stage):
-    """A stage that takes its time; `unit_s` is that of a forward pass of a micro-batch."""
+class SleepingStage(Stage):
+    """A stage with emulated compute times. `unit_s` is the forward time of a micro-batch."""
 
     unit_s = 0.0
 
-    def forward(self, part: int, inputs: Tensor) -> Tensor:
-        """Return what the next stage takes."""
+    def forward(self, micro_batch: int, inputs: Tensor) -> Tensor:
+        """Sleep, and then run the forward pass."""
         time.sleep(self.unit_s)
-        return super().forward(part, inputs)
+        return super().forward(micro_batch, inputs)
 
-    def learn_head(self, part: int, targets: Tensor) -> None:
-        """Take the own loss."""
-        time.sleep(HEAD * self.unit_s if self.head is not None else 0)
-        super().learn_head(part, targets)
+    def learn_head(self, micro_batch: int, targets: Tensor) -> None:
+        """Sleep if the stage has an auxiliary head, and then compute its loss."""
+        time.sleep(HEAD_TIME * self.unit_s if self.head is not None else 0)
+        super().learn_head(micro_batch, targets)
 
-    def back(self, part: int, loss: int, gradient: Tensor | None = None) -> Tensor | None:
-        """Take a loss's gradient through the stage."""
+    def back(self, micro_batch: int, loss: int, gradient: Tensor | None = None) -> Tensor | None:
+        """Sleep, and then backpropagate a loss's gradient through the stage."""
         time.sleep(self.unit_s * (2 if loss == self.route.training_loss else 1))
-        return super().back(part, loss, gradient)
+        return super().back(micro_batch, loss, gradient)
 
 
-def make_layers(num: int) -> nn.Module:
-    """Return a perceptron of so many layers on 8 x 8 digits."""
-    between = [
-        nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.LayerNorm(WIDTH), nn.ReLU())
-        for _ in range(num - 1)
+def build_mlp(num_layers: int) -> nn.Module:
+    """Build an MLP with `num_layers` layers for 8 x 8 digits."""
+    hidden_layers = [
+        nn.Sequential(nn.Linear(HIDDEN_SIZE, HIDDEN_SIZE), nn.LayerNorm(HIDDEN_SIZE), nn.ReLU())
+        for _ in range(num_layers - 1)
     ]
-    return nn.Sequential(nn.Flatten(), *between, nn.Linear(WIDTH, 10))
+    return nn.Sequential(nn.Flatten(), *hidden_layers, nn.Linear(HIDDEN_SIZE, 10))
 
 
-def pipeline_of(config: TrainConfig, *, computes: bool) -> Pipeline:
-    """Return two halves of a small GPT that compute, or small layers to be padded."""
+def build_benchmark_pipeline(config: TrainConfig, *, computes: bool) -> Pipeline:
+    """Build a two-stage GPT if `computes` is set, and otherwise a tiny MLP for emulated times."""
     if computes:
-        text = make_task("text-gpt", max_train=BATCHES * config.batch)
+        text = make_task("text-gpt", max_train=NUM_BATCHES * config.batch)
         return Pipeline(
             config, dataclasses.replace(text, build=partial(ByteGPT, 128, num_layers=4)), (3,)
         )
-    digits = make_task("digits", max_train=BATCHES * config.batch)
-    task = dataclasses.replace(digits, build=partial(make_layers, config.stages))
+    digits = make_task("digits", max_train=NUM_BATCHES * config.batch)
+    task = dataclasses.replace(digits, build=partial(build_mlp, config.stages))
     return Pipeline(config, task, tuple(range(1, config.stages)))
 
 
-def run_stage(number: int, config: TrainConfig, unit_s: float, meeting: str, sent: Any) -> None:
-    """Train a stage and send when each batch ended, by the clock and in CPU time."""
+def run_stage(
+    stage_index: int, config: TrainConfig, unit_s: float, rendezvous: str, results: Any
+) -> None:
+    """Train one stage, and report the wall-clock and CPU time at the end of each batch."""
     torch.set_num_threads(1)
-    pipeline = pipeline_of(config, computes=not unit_s)
-    learner = Learner(pipeline, number, None)
+    pipeline = build_benchmark_pipeline(config, computes=not unit_s)
+    learner = Learner(pipeline, stage_index, None)
     dist.init_process_group(
         "gloo",
-        init_method=f"file://{meeting}",
-        rank=number,
+        init_method=f"file://{rendezvous}",
+        rank=stage_index,
         world_size=config.stages,
         timeout=timedelta(minutes=5),
     )
     if unit_s and config.strategy in BASELINE_STRATEGIES:
-        learner.stage.body = Padded(learner.stage.body, unit_s)
+        learner.stage.body = SleepingModule(learner.stage.body, unit_s)
     elif unit_s:
-        learner.stage.__class__ = PaddedStage
+        learner.stage.__class__ = SleepingStage
         learner.stage.unit_s = unit_s  # type: ignore[attr-defined]
     reports = train_stage_epochs(pipeline, learner, 0)
-    sent.put([(time.time(), time.process_time()) for *_, report in reports if report is None])
+    results.put([(time.time(), time.process_time()) for *_, report in reports if report is None])
     dist.destroy_process_group()
 
 
-def run_all(config: TrainConfig, sent: Any) -> None:
-    """Train all stages in one process, and send the same."""
+def run_single_process(config: TrainConfig, results: Any) -> None:
+    """Train all stages in one process, and report the times like `run_stage`."""
     torch.set_num_threads(1)
-    pipeline = pipeline_of(config, computes=True)
-    learners = [Learner(pipeline, number, None) for number in range(config.stages)]
+    pipeline = build_benchmark_pipeline(config, computes=True)
+    learners = [Learner(pipeline, index, None) for index in range(config.stages)]
     ends = []
-    for batch in range(BATCHES):
-        take_gradients([one.stage for one in learners], [learners[0].examples(0, batch, 0)])
+    for batch in range(NUM_BATCHES):
+        take_gradients([learner.stage for learner in learners], [learners[0].examples(0, batch, 0)])
         for learner in learners:
             learner.step(0, batch)
         ends.append((time.time(), time.process_time()))
-    sent.put(ends)
+    results.put(ends)
 
 
-def period_s(config: TrainConfig, unit_s: float) -> tuple[float, float, float]:
-    """Return the time from batch to batch once the rhythm is steady.
+def measure_period_s(config: TrainConfig, unit_s: float) -> tuple[float, float, float]:
+    """Return the steady-state wall time, total CPU time and largest stage CPU time per batch.
 
-    Beside it the CPU time of all stages, and of the one that takes the most: no pipeline turns
-    faster, whatever else the machine does.
+    The busiest stage's CPU time is a lower bound on the period, regardless of other load.
     """
     context = multiprocessing.get_context("fork")
-    with tempfile.TemporaryDirectory() as folder:
-        sent = context.Queue()
-        meeting = str(Path(folder, "meeting"))
+    with tempfile.TemporaryDirectory() as directory:
+        results = context.Queue()
+        rendezvous = str(Path(directory, "rendezvous"))
         processes = [
-            context.Process(target=run_stage, args=(number, config, unit_s, meeting, sent))
-            for number in range(config.stages)
+            context.Process(
+                target=run_stage, args=(stage_index, config, unit_s, rendezvous, results)
+            )
+            for stage_index in range(config.stages)
         ]
         if config.engine == "one":
-            processes = [context.Process(target=run_all, args=(config, sent))]
+            processes = [context.Process(target=run_single_process, args=(config, results))]
         for process in processes:
             process.start()
-        ends = [sent.get(timeout=300) for _ in processes]
+        ends = [results.get(timeout=300) for _ in processes]
         for process in processes:
             process.join()
-    whole = [max(stage[batch][0] for stage in ends) for batch in range(BATCHES)]
-    used = [stage[-1][1] - stage[WARM_UP][1] for stage in ends]
-    num = BATCHES - 1 - WARM_UP
-    return (whole[-1] - whole[WARM_UP]) / num, sum(used) / num, max(used) / num
+    batch_ends = [max(stage[batch][0] for stage in ends) for batch in range(NUM_BATCHES)]
+    cpu_times = [stage[-1][1] - stage[NUM_WARMUP_BATCHES][1] for stage in ends]
+    num_timed = NUM_BATCHES - 1 - NUM_WARMUP_BATCHES
+    return (
+        (batch_ends[-1] - batch_ends[NUM_WARMUP_BATCHES]) / num_timed,
+        sum(cpu_times) / num_timed,
+        max(cpu_times) / num_timed,
+    )
 
 
-def compare_computing(num_rounds: int) -> None:
-    """Print how long two stages of a small GPT take for a batch, strategy by strategy."""
-    whole = TrainConfig(
+def compare_real_compute(num_rounds: int) -> None:
+    """Print each strategy's time per batch for a two-stage GPT."""
+    single_process = TrainConfig(
         strategy="end-to-end", stages=2, batch=16, micro_batches=1, epochs=1, lr=0.01, engine="one"
     )
-    settings = {"one process": whole}
+    settings = {"one process": single_process}
     for name in ("local", "end-to-end", "gpipe", "1f1b"):
         settings[name] = dataclasses.replace(
-            whole, strategy=name, micro_batches=4, engine="processes"
+            single_process, strategy=name, micro_batches=4, engine="processes"
         )
-    found: dict[str, list[tuple[float, float, float]]] = {name: [] for name in settings}
+    periods: dict[str, list[tuple[float, float, float]]] = {name: [] for name in settings}
     for _ in range(num_rounds):
         for name, config in settings.items():
-            found[name].append(period_s(config, 0))
+            periods[name].append(measure_period_s(config, 0))
     print("| strategy | ms | CPU ms | busier stage | speed over 1F1B | predicted |")
     print("| --- | ---: | ---: | ---: | --- | ---: |")
-    for name, times in found.items():
-        ratios = [other[0] / own[0] for own, other in zip(times, found["1f1b"], strict=True)]
-        period = {"one process": 6.0, "local": simulate(2, 1, num_parts=4, head=HEAD).period}
+    for name, times in periods.items():
+        ratios = [
+            other[0] / times_of_round[0]
+            for times_of_round, other in zip(times, periods["1f1b"], strict=True)
+        ]
+        period = {"one process": 6.0, "local": simulate(2, 1, num_parts=4, head=HEAD_TIME).period}
         predicted = pipeline_period(2, 4) / period.get(name, pipeline_period(2, 4))
-        wall, used, most = (1e3 * median(column) for column in zip(*times, strict=True))
+        wall, cpu_ms, busiest_ms = (1e3 * median(column) for column in zip(*times, strict=True))
         spread = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        print(f"| {name} | {wall:.0f} | {used:.0f} | {most:.0f} | {spread} | {predicted:.2f} |")
+        print(
+            f"| {name} | {wall:.0f} | {cpu_ms:.0f} | {busiest_ms:.0f} | {spread} | "
+            f"{predicted:.2f} |"
+        )
 
 
 def main() -> None:
     """Print measured and predicted periods."""
-    parser = argparse.ArgumentParser(description="How fast pipelines turn.")
+    parser = argparse.ArgumentParser(
+        description="Compare measured pipeline periods with predictions."
+    )
     parser.add_argument("--stages", default="4,8")
     parser.add_argument("--micro-batches", default="1,4")
-    parser.add_argument("--unit", type=float, default=0.1, help="seconds of a forward pass")
-    parser.add_argument("--rounds", type=int, default=0, help="of two stages that compute")
+    parser.add_argument("--unit", type=float, default=0.1, help="Emulated forward time in seconds.")
+    parser.add_argument(
+        "--rounds", type=int, default=0, help="Rounds of the real two-stage GPT benchmark."
+    )
     arguments = parser.parse_args()
     if arguments.rounds:
-        compare_computing(arguments.rounds)
+        compare_real_compute(arguments.rounds)
         return
     print("| stages | strategy | micro-batches | measured | predicted | ratio |")
     print("| ---: | --- | ---: | ---: | ---: | ---: |")
-    for stages, parts in itertools.product(
+    for stages, num_micro_batches in itertools.product(
         map(int, arguments.stages.split(",")), map(int, arguments.micro_batches.split(","))
     ):
         names = [get_strategy_name(reach, stages) for reach in (1, 2, 3, stages)] + ["gpipe"]
-        names += ["1f1b"] if parts >= stages else []
+        names += ["1f1b"] if num_micro_batches >= stages else []
         for name in names:
             config = TrainConfig(
-                strategy=name, stages=stages, micro_batches=parts, batch=32, epochs=1, lr=0.01
+                strategy=name,
+                stages=stages,
+                micro_batches=num_micro_batches,
+                batch=32,
+                epochs=1,
+                lr=0.01,
             )
-            measured = period_s(config, arguments.unit / parts)[0] / arguments.unit
-            predicted = pipeline_period(stages, parts)
+            measured = (
+                measure_period_s(config, arguments.unit / num_micro_batches)[0] / arguments.unit
+            )
+            predicted = pipeline_period(stages, num_micro_batches)
             if name not in BASELINE_STRATEGIES:
                 reach = reach_of(name, stages)
-                predicted = simulate(stages, reach, num_parts=parts, head=HEAD).period
+                predicted = simulate(
+                    stages, reach, num_parts=num_micro_batches, head=HEAD_TIME
+                ).period
             row = f"{measured:.2f} | {predicted:.2f} | {measured / predicted:.2f}"
-            print(f"| {stages} | {name} | {parts} | {row} |", flush=True)
+            print(f"| {stages} | {name} | {num_micro_batches} | {row} |", flush=True)
 
 
 if __name__ == "__main__":

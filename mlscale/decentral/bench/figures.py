@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.figures import INK, add_legend, look, short
 from mlscale.core.report.numbers import tick
 from mlscale.decentral.bench.summary import find_baseline_row, group_comparable_rows
+from mlscale.decentral.rows import CellRow, get_cell, get_metric_summary
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +19,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-Row = dict[str, Any]
+    from mlscale.core.comparison import SeedSummary
+
 PANELS_PER_ROW = 2
 PANEL_HEIGHT_IN = 2.7
 LEGEND_HEIGHT_IN = 0.5
@@ -26,7 +28,7 @@ MIN_PLOTTED_DISTANCE = 1e-9
 """Smaller distances are float32 rounding error and are not plotted."""
 
 
-def compute_figure_height(rows: Sequence[Row]) -> float:
+def compute_figure_height(rows: Sequence[CellRow]) -> float:
     """Return the height in inches of a figure with one panel per comparison group."""
     return (
         PANEL_HEIGHT_IN * -(-max(1, len(group_comparable_rows(rows))) // PANELS_PER_ROW)
@@ -34,12 +36,14 @@ def compute_figure_height(rows: Sequence[Row]) -> float:
     )
 
 
-def plot_accuracy_vs_metric(figure: Figure, rows: Sequence[Row], metric: str, title: str) -> None:
+def plot_accuracy_vs_metric(
+    figure: Figure, rows: Sequence[CellRow], metric: str, title: str
+) -> None:
     """Plot accuracy against a metric, with small markers for seeds and large ones for means."""
 
     # One topology: its seeds, and its mean with confidence intervals.
-    def plot_row(axes: Axes, row: Row, k: int) -> Any:
-        style, x, y = look(k), row[metric], row["accuracy"]
+    def plot_row(axes: Axes, row: CellRow, k: int) -> Any:
+        style, x, y = look(k), get_metric_summary(row, metric), get_metric_summary(row, "accuracy")
         axes.plot(
             x["values"], y["values"], style.marker, color=style.color, alpha=0.35, markersize=3.5
         )
@@ -66,7 +70,7 @@ def plot_accuracy_vs_metric(figure: Figure, rows: Sequence[Row], metric: str, ti
             axes.set_xscale("log", base=2)
             axes.xaxis.set_major_formatter(lambda value, _: f"{value:g}")
         baseline = find_baseline_row(variant, n, rows)
-        if baseline is not None:
+        if baseline is not None and baseline["accuracy"] is not None:
             line = axes.axhline(
                 baseline["accuracy"]["mean"],
                 color=INK,
@@ -80,15 +84,15 @@ def plot_accuracy_vs_metric(figure: Figure, rows: Sequence[Row], metric: str, ti
     _add_legend_if_any(figure, handles)
 
 
-def plot_metric_curves(figure: Figure, rows: Sequence[Row], metric: str, title: str) -> None:
+def plot_metric_curves(figure: Figure, rows: Sequence[CellRow], metric: str, title: str) -> None:
     """Plot a metric over epochs on a log scale, with confidence bands if available.
 
     Values within rounding error of zero are omitted. `title` is the y-axis label.
     """
 
-    def plot_row(axes: Axes, row: Row, k: int) -> Any:
-        style, curve = look(k), row["curves"][metric]
-        epochs = row["curves"]["epoch"]
+    def plot_row(axes: Axes, row: CellRow, k: int) -> Any:
+        style, curve = look(k), get_cell(row, "curves")[metric]
+        epochs = get_cell(row, "curves")["epoch"]
         shown = [y is not None and y > MIN_PLOTTED_DISTANCE for y in curve["mean"]]
         if curve["low"] is not None and any(shown):
             # Clip the band, since a bound below zero would stretch the log axis.
@@ -120,8 +124,8 @@ def plot_metric_curves(figure: Figure, rows: Sequence[Row], metric: str, title: 
 
 def _plot_panels(
     figure: Figure,
-    rows: Sequence[Row],
-    plot_row: Callable[[Axes, Row, int], Any],
+    rows: Sequence[CellRow],
+    plot_row: Callable[[Axes, CellRow, int], Any],
     required_metrics: Sequence[str],
 ) -> dict[str, Any]:
     """Plot each row in its group's panel, and return the legend handles by label."""
@@ -135,19 +139,19 @@ def _plot_panels(
     for axes, group_rows, (variant, n, algorithm) in _iter_panels(figure, rows):
         axes.set_title(", ".join(filter(None, (f"n = {n}", algorithm, variant))))
         for row in group_rows:
-            if all(row[name] is not None for name in required_metrics):
+            if all(get_cell(row, name) is not None for name in required_metrics):
                 handles[row["label"]] = plot_row(axes, row, labels.index(row["label"]))
     return handles
 
 
 def _iter_panels(
-    figure: Figure, rows: Sequence[Row]
-) -> Iterator[tuple[Axes, list[Row], tuple[str, int, str]]]:
+    figure: Figure, rows: Sequence[CellRow]
+) -> Iterator[tuple[Axes, list[CellRow], tuple[str, int, str]]]:
     for axes, (key, group_rows) in zip(figure.axes, group_comparable_rows(rows), strict=False):
         yield axes, group_rows, key
 
 
-def _get_error_bars(summary: Row) -> list[list[float]] | None:
+def _get_error_bars(summary: SeedSummary) -> list[list[float]] | None:
     """Return the distances from the mean to the lower and upper confidence bounds."""
     if summary["ci95"] is None:
         return None

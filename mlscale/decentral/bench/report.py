@@ -34,9 +34,8 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.decentral.graphs.mixing import Graph
+    from mlscale.decentral.rows import CellRow, CorrelationRow
     from mlscale.decentral.training.config import TrainConfig
-
-Row = dict[str, Any]
 
 
 def write_report(
@@ -44,7 +43,7 @@ def write_report(
 ) -> None:
     """Write `report.html`, including plots of the topologies in `plotted_configs`."""
     tables = result.tables
-    rows: Sequence[Row] = tables["cells"]
+    rows: Sequence[CellRow] = tables["cells"]
     sections = [*_build_figure_sections(run, rows), *_build_finding_sections(tables["verdict"])]
     sections.append(
         Section(
@@ -89,7 +88,7 @@ def _describe_group(entry: Mapping[str, Any]) -> str:
     return f"at n = {entry['n']} with {entry['algorithm']}{variant}"
 
 
-def _build_figure_sections(run: Run, rows: Sequence[Row]) -> list[Section]:
+def _build_figure_sections(run: Run, rows: Sequence[CellRow]) -> list[Section]:
     if not group_comparable_rows(rows):
         return []
     legend_note = (
@@ -138,7 +137,7 @@ def _build_figure_sections(run: Run, rows: Sequence[Row]) -> list[Section]:
     return [Section("Accuracy and consensus", tuple(blocks))]
 
 
-def _build_cards(rows: Sequence[Row], correlated: Sequence[Row]) -> tuple[Card, ...]:
+def _build_cards(rows: Sequence[CellRow], correlated: Sequence[CorrelationRow]) -> tuple[Card, ...]:
     baselines = (
         Card(
             name=f"{row['label']}, n = {row['n']}: accuracy",

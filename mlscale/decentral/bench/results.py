@@ -23,6 +23,7 @@ from mlscale.decentral.bench.summary import (
     group_comparable_rows,
 )
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
+from mlscale.decentral.rows import CellRow, CorrelationRow, get_cell, get_metric_summary
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from mlscale.decentral.bench.config import BenchConfig
     from mlscale.decentral.bench.training_runs import TrainingLength, TrainingRun
 
-Row = dict[str, Any]
 HEADLINE_METRICS = ("accuracy", "local_accuracy", "disagreement", "gini", "sent_bytes_per_step")
 METRIC_DEFINITIONS = {
     "accuracy": "test accuracy of the mean model after the last epoch",
@@ -87,11 +87,11 @@ def compare_training_runs(
     correlated = compute_correlations(rows)
     metrics = {
         f"{row['algorithm']}/{row['label']}/n{row['n']}/{name}": Metric(
-            row[name]["mean"], BENCH_METRIC_UNITS[name], len(row["seeds"]), row[name]["ci95"]
+            summary["mean"], BENCH_METRIC_UNITS[name], len(row["seeds"]), summary["ci95"]
         )
         for row in rows
         for name in HEADLINE_METRICS
-        if row[name] is not None
+        if (summary := get_cell(row, name)) is not None
     }
     return Result(
         study=study,
@@ -108,7 +108,9 @@ def compare_training_runs(
     )
 
 
-def build_findings(rows: Sequence[Row], correlated: Sequence[Row]) -> list[dict[str, Any]]:
+def build_findings(
+    rows: Sequence[CellRow], correlated: Sequence[CorrelationRow]
+) -> list[dict[str, Any]]:
     """Summarize each group of compared topologies in a sentence or two per topic."""
     findings = []
     for (variant, n, algorithm), group_rows in group_comparable_rows(rows):
@@ -116,7 +118,7 @@ def build_findings(rows: Sequence[Row], correlated: Sequence[Row]) -> list[dict[
         rhos = {
             row["measure"]: row
             for row in correlated
-            if all(row[name] == value for name, value in names.items())
+            if all(get_cell(row, name) == value for name, value in names.items())
         }
         baseline = find_baseline_row(variant, n, rows)
         sentences = {
@@ -131,7 +133,7 @@ def build_findings(rows: Sequence[Row], correlated: Sequence[Row]) -> list[dict[
     return findings
 
 
-def _format_correlation(row: Row) -> str:
+def _format_correlation(row: CorrelationRow) -> str:
     seeds = counted(len(row["seeds"]), "seed")
     if row["tied_seeds"]:
         seeds += f" ({counted(len(row['tied_seeds']), 'seed')} excluded for ties)"
@@ -142,7 +144,7 @@ def _format_points(summary: Mapping[str, Any]) -> str:
     return estimate(summary, functools.partial(points, digits=2), " points")
 
 
-def _describe_degree_effect(group_rows: Sequence[Row], rho: Row | None) -> str:
+def _describe_degree_effect(group_rows: Sequence[CellRow], rho: CorrelationRow | None) -> str:
     if rho is None:
         return _explain_missing_correlation(group_rows, "degree")
     words = {
@@ -152,7 +154,9 @@ def _describe_degree_effect(group_rows: Sequence[Row], rho: Row | None) -> str:
         None: "Too few seeds to test whether degree and accuracy are correlated",
     }
     sentence = f"{words[side(rho['ci95'])]}: {_format_correlation(rho)}."
-    ordered = sorted(group_rows, key=lambda row: float(row["neighbours"]["mean"]))
+    ordered = sorted(
+        group_rows, key=lambda row: float(get_metric_summary(row, "neighbours")["mean"])
+    )
     sparsest, densest = ordered[0], ordered[-1]
     gap = compute_accuracy_difference(densest, sparsest)
     if gap is None:
@@ -163,17 +167,17 @@ def _describe_degree_effect(group_rows: Sequence[Row], rho: Row | None) -> str:
     )
 
 
-def _format_label_with_degree(row: Row) -> str:
-    return f"{row['label']} (degree {row['neighbours']['mean']:.3g})"
+def _format_label_with_degree(row: CellRow) -> str:
+    return f"{row['label']} (degree {get_metric_summary(row, 'neighbours')['mean']:.3g})"
 
 
-def _explain_missing_correlation(group_rows: Sequence[Row], metric: str) -> str:
+def _explain_missing_correlation(group_rows: Sequence[CellRow], metric: str) -> str:
     if len(group_rows) < MIN_GRAPHS_FOR_CORRELATION:
         return ""
     return f"No rank correlation: accuracy or {metric} was identical on all topologies."
 
 
-def _describe_dispersion_effect(group_rows: Sequence[Row], rho: Row | None) -> str:
+def _describe_dispersion_effect(group_rows: Sequence[CellRow], rho: CorrelationRow | None) -> str:
     if rho is None:
         return _explain_missing_correlation(group_rows, "dispersion")
     words = {
@@ -187,8 +191,10 @@ def _describe_dispersion_effect(group_rows: Sequence[Row], rho: Row | None) -> s
     return f"{words[side(rho['ci95'])]}: Gini {_format_correlation(rho)}."
 
 
-def _describe_baseline_differences(group_rows: Sequence[Row]) -> str:
-    compared = [row for row in group_rows if row["difference"] is not None]
+def _describe_baseline_differences(group_rows: Sequence[CellRow]) -> str:
+    compared = [
+        (row["label"], row["difference"]) for row in group_rows if row["difference"] is not None
+    ]
     if not compared:
         return ""
     parts = []
@@ -199,16 +205,16 @@ def _describe_baseline_differences(group_rows: Sequence[Row]) -> str:
         (None, "Compared with all-reduce (too few seeds for a CI)"),
     ):
         entries = [
-            f"{row['label']} {_format_points(row['difference'])}"
-            for row in compared
-            if side(row["difference"]["ci95"]) == sign
+            f"{label} {_format_points(difference)}"
+            for label, difference in compared
+            if side(difference["ci95"]) == sign
         ]
         if entries:
             parts.append(f"{words}: {'; '.join(entries)}.")
     return " ".join(parts)
 
 
-def _describe_ada(group_rows: Sequence[Row], baseline: Row | None) -> str:
+def _describe_ada(group_rows: Sequence[CellRow], baseline: CellRow | None) -> str:
     """Compare Ada with all-reduce, and with the topology whose traffic is closest to Ada's.
 
     That topology is chosen by cost, not accuracy, because picking the best would bias the result.
@@ -218,20 +224,23 @@ def _describe_ada(group_rows: Sequence[Row], baseline: Row | None) -> str:
             break
     else:
         return ""
-    num_bytes = ada["sent_bytes_per_step"]["mean"]
+    num_bytes = get_metric_summary(ada, "sent_bytes_per_step")["mean"]
     parts = []
     if baseline is not None and ada["difference"] is not None:
-        traffic_ratio = num_bytes / baseline["sent_bytes_per_step"]["mean"]
+        traffic_ratio = num_bytes / get_metric_summary(baseline, "sent_bytes_per_step")["mean"]
         parts.append(
             f"Ada vs. all-reduce: {_format_points(ada['difference'])} with {traffic_ratio:.2f} "
             "times the traffic."
         )
     others = [row for row in group_rows if row is not ada]
     if others:
-        nearest = min(others, key=lambda row: abs(row["sent_bytes_per_step"]["mean"] - num_bytes))
+        nearest = min(
+            others,
+            key=lambda row: abs(get_metric_summary(row, "sent_bytes_per_step")["mean"] - num_bytes),
+        )
         gap = compute_accuracy_difference(ada, nearest)
         if gap is not None:
-            nearest_ratio = num_bytes / nearest["sent_bytes_per_step"]["mean"]
+            nearest_ratio = num_bytes / get_metric_summary(nearest, "sent_bytes_per_step")["mean"]
             parts.append(
                 f"Ada vs. {nearest['label']}, which is closest in traffic (Ada sends "
                 f"{nearest_ratio:.2f} times as much): {BETTER[side(gap['ci95'])]}, "
@@ -240,9 +249,7 @@ def _describe_ada(group_rows: Sequence[Row], baseline: Row | None) -> str:
     return " ".join(parts)
 
 
-def _describe_divergence(
-    rows: Sequence[Mapping[str, Any]], variant: str, n: int, algorithm: str
-) -> str:
+def _describe_divergence(rows: Sequence[CellRow], variant: str, n: int, algorithm: str) -> str:
     entries = [
         f"{row['label']} in {len(row['diverged'])} of "
         f"{len(row['diverged']) + len(row['seeds']) + len(row['unfinished'])} seeds"

@@ -5,13 +5,14 @@ Shape letters: R seeds; K epochs.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from mlscale.core.comparison import by_seed, curve_over_seeds, difference, over_seeds, spearman
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
 from mlscale.decentral.bench.training_runs import BENCH_METRIC_UNITS
+from mlscale.decentral.rows import CellRow, CorrelationRow, TensorRow, get_cell
 from mlscale.decentral.training.dispersion import DISPERSION_METRICS
 
 if TYPE_CHECKING:
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from mlscale.core.comparison import Difference
     from mlscale.decentral.bench.training_runs import TrainingRun
 
-Row = dict[str, Any]
 CURVE_METRICS = ("accuracy", "disagreement", "gini")
 CORRELATED_METRICS = (*DISPERSION_METRICS, "disagreement", "neighbours", "sent_bytes_per_step")
 """The metrics that are correlated with accuracy."""
@@ -28,7 +28,7 @@ MIN_GRAPHS_FOR_CORRELATION = 3
 """With two topologies, the rank correlation is always +1 or -1 and carries no information."""
 
 
-def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
+def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[CellRow]:
     """Build one row per configuration, with its seeds, metrics, CIs and curves.
 
     Diverged and unfinished runs are listed but excluded from the means.
@@ -38,7 +38,7 @@ def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
         cell_runs = [training for training in training_runs if training.cell == cell]
         trained = [item for item in cell_runs if item.outcome == "trained" and item.epochs]
         trained.sort(key=lambda training: training.seed)
-        row: Row = {
+        row: dict[str, Any] = {
             **cell._asdict(),
             "label": cell.label,
             "seeds": [training.seed for training in trained],
@@ -51,16 +51,16 @@ def build_cell_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
         if cell.graph is None:
             row["neighbours"] = None  # global averaging has no degree
         row["curves"] = _average_curves(trained)
-        rows.append(row)
-    for row in rows:
-        baseline = find_baseline_row(row["variant"], row["n"], rows)
-        row["difference"] = None
-        if baseline is not None and row is not baseline:
-            row["difference"] = compute_accuracy_difference(row, baseline)
+        rows.append(cast("CellRow", row))
+    for cell_row in rows:
+        baseline = find_baseline_row(cell_row["variant"], cell_row["n"], rows)
+        cell_row["difference"] = None
+        if baseline is not None and cell_row is not baseline:
+            cell_row["difference"] = compute_accuracy_difference(cell_row, baseline)
     return rows
 
 
-def compute_accuracy_difference(first: Row, second: Row) -> Difference | None:
+def compute_accuracy_difference(first: CellRow, second: CellRow) -> Difference | None:
     """Return the first configuration's accuracy minus the second's, paired by seed."""
     first_by_seed, second_by_seed = (
         by_seed(row["seeds"], row["accuracy"]) for row in (first, second)
@@ -68,9 +68,11 @@ def compute_accuracy_difference(first: Row, second: Row) -> Difference | None:
     return difference(first_by_seed, second_by_seed)
 
 
-def group_comparable_rows(rows: Sequence[Row]) -> list[tuple[tuple[str, int, str], list[Row]]]:
+def group_comparable_rows(
+    rows: Sequence[CellRow],
+) -> list[tuple[tuple[str, int, str], list[CellRow]]]:
     """Group the topology rows that are compared with each other, by variant, n and algorithm."""
-    grouped: dict[tuple[str, int, str], list[Row]] = {}
+    grouped: dict[tuple[str, int, str], list[CellRow]] = {}
     for row in rows:
         if row["graph"] is not None and row["seeds"]:
             key = row["variant"], row["n"], row["algorithm"]
@@ -78,17 +80,16 @@ def group_comparable_rows(rows: Sequence[Row]) -> list[tuple[tuple[str, int, str
     return list(grouped.items())
 
 
-def find_baseline_row(variant: str, n: int, rows: Sequence[Row]) -> Row | None:
+def find_baseline_row(variant: str, n: int, rows: Sequence[CellRow]) -> CellRow | None:
     """Return the all-reduce row of a variant and world size, or None."""
     for row in rows:
-        if (row["variant"], row["n"], row["algorithm"]) == (variant, n, BASELINE_ALGORITHM) and row[
-            "seeds"
-        ]:
+        key = row["variant"], row["n"], row["algorithm"]
+        if key == (variant, n, BASELINE_ALGORITHM) and row["seeds"]:
             return row
     return None
 
 
-def compute_correlations(rows: Sequence[Row]) -> list[Row]:
+def compute_correlations(rows: Sequence[CellRow]) -> list[CorrelationRow]:
     """Correlate each metric with accuracy across topologies per seed, and average over seeds.
 
     Only seeds that finished on every topology are used. A seed is excluded if the metric is
@@ -101,7 +102,7 @@ def compute_correlations(rows: Sequence[Row]) -> list[Row]:
         accuracy = [by_seed(row["seeds"], row["accuracy"]) for row in group_rows]
         common = [seed for seed in accuracy[0] if all(seed in entry for entry in accuracy)]
         for name in CORRELATED_METRICS:
-            metric = [by_seed(row["seeds"], row[name]) for row in group_rows]
+            metric = [by_seed(row["seeds"], get_cell(row, name)) for row in group_rows]
             rho_by_seed = {
                 seed: spearman(
                     [entry[seed] for entry in metric], [entry[seed] for entry in accuracy]
@@ -115,11 +116,11 @@ def compute_correlations(rows: Sequence[Row]) -> list[Row]:
                 names = {"variant": variant, "n": n, "algorithm": algorithm, "measure": name}
                 tied = [seed for seed, entry in rho_by_seed.items() if entry is None]
                 counts = {"graphs": len(group_rows), "seeds": list(defined), "tied_seeds": tied}
-                results.append({**names, **counts, **rho})
+                results.append(cast("CorrelationRow", {**names, **counts, **rho}))
     return results
 
 
-def build_tensor_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
+def build_tensor_rows(training_runs: Sequence[TrainingRun]) -> list[TensorRow]:
     """Return each tensor's dispersion per configuration, averaged over epochs and seeds."""
     rows = []
     for cell in dict.fromkeys(training.cell for training in training_runs):
@@ -134,16 +135,17 @@ def build_tensor_rows(training_runs: Sequence[TrainingRun]) -> list[Row]:
                 metric: float(np.mean([item[tensor][metric] for item in dispersions]))
                 for metric in DISPERSION_METRICS
             }
-            rows.append({**cell._asdict(), "label": cell.label, "tensor": tensor, **means})
+            row = {**cell._asdict(), "label": cell.label, "tensor": tensor, **means}
+            rows.append(cast("TensorRow", row))
     return rows
 
 
-def _average_curves(training_runs: Sequence[TrainingRun]) -> Row | None:
+def _average_curves(training_runs: Sequence[TrainingRun]) -> dict[str, Any] | None:
     """Return the mean curves over seeds, with a CI at each epoch."""
     if not training_runs:
         return None
     epochs = list(zip(*(training.epochs for training in training_runs), strict=False))
-    curves: Row = {"epoch": [records[0]["epoch"] for records in epochs]}
+    curves: dict[str, Any] = {"epoch": [records[0]["epoch"] for records in epochs]}
     for name in CURVE_METRICS:
         curves[name] = curve_over_seeds(
             np.transpose([[record[name] for record in records] for records in epochs])

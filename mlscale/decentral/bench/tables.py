@@ -5,16 +5,16 @@ This module does not import NumPy, so that stored results display quickly.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, SortableTable
 from mlscale.core.report.numbers import interval_of, mean_of
 from mlscale.decentral.bench.config import BASELINE_ALGORITHM
+from mlscale.decentral.rows import CellKeys, CellRow, CorrelationRow, TensorRow, get_cell
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
-Row = dict[str, Any]
 DISPERSION_KEYS = ("gini", "cv", "iod", "qcd")
 """The keys of the metrics in `training.dispersion`."""
 KEY_COLUMNS = (Column("graph", short="graph"), Column("n", "number", 0), Column("algorithm"))
@@ -29,9 +29,11 @@ METRIC_LABELS = {
 }
 
 
-def build_accuracy_table(rows: Sequence[Row]) -> SortableTable:
+def build_accuracy_table(rows: Sequence[CellRow]) -> SortableTable:
     """Build the table of mean-model accuracies and their differences from all-reduce."""
-    missing = [name for name in ("diverged", "unfinished") if any(row[name] for row in rows)]
+    missing = [
+        name for name in ("diverged", "unfinished") if any(get_cell(row, name) for row in rows)
+    ]
     return SortableTable(
         caption=(
             "Means over seeds. Differences from all-reduce are in percentage points, paired by "
@@ -58,14 +60,14 @@ def build_accuracy_table(rows: Sequence[Row]) -> SortableTable:
                 interval_of(row["difference"], factor=100),
                 mean_of(row["local_accuracy"]),
                 len(row["seeds"]),
-                *(len(row[name]) for name in missing),
+                *(len(get_cell(row, name)) for name in missing),
             )
             for row in rows
         ),
     )
 
 
-def build_traffic_table(rows: Sequence[Row]) -> SortableTable:
+def build_traffic_table(rows: Sequence[CellRow]) -> SortableTable:
     """Build the table of consensus distance, dispersion, traffic and training time."""
     baseline_bytes = {
         (row["variant"], row["n"]): mean_of(row["sent_bytes_per_step"])
@@ -73,7 +75,7 @@ def build_traffic_table(rows: Sequence[Row]) -> SortableTable:
         if row["algorithm"] == BASELINE_ALGORITHM
     }
 
-    def traffic_ratio(row: Row) -> float | None:
+    def traffic_ratio(row: CellRow) -> float | None:
         sent, baseline = (
             mean_of(row["sent_bytes_per_step"]),
             baseline_bytes.get((row["variant"], row["n"])),
@@ -106,7 +108,7 @@ def build_traffic_table(rows: Sequence[Row]) -> SortableTable:
             (
                 *_get_key_cells(row),
                 mean_of(row["disagreement"]),
-                *(mean_of(row[name], 1e3) for name in DISPERSION_KEYS),
+                *(mean_of(get_cell(row, name), 1e3) for name in DISPERSION_KEYS),
                 mean_of(row["sent_bytes_per_step"], 1e-6),
                 traffic_ratio(row),
                 mean_of(row["seconds"]),
@@ -116,7 +118,7 @@ def build_traffic_table(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def build_correlations_table(rows: Sequence[Row]) -> SortableTable:
+def build_correlations_table(rows: Sequence[CorrelationRow]) -> SortableTable:
     """Build the table of rank correlations between each metric and accuracy."""
     return SortableTable(
         caption="Spearman rank correlation with accuracy across topologies, averaged over seeds.",
@@ -145,7 +147,7 @@ def build_correlations_table(rows: Sequence[Row]) -> SortableTable:
     )
 
 
-def build_tensors_table(rows: Sequence[Row]) -> SortableTable:
+def build_tensors_table(rows: Sequence[TensorRow]) -> SortableTable:
     """Build the table of each parameter tensor's dispersion across replicas."""
     return SortableTable(
         caption=(
@@ -161,14 +163,14 @@ def build_tensors_table(rows: Sequence[Row]) -> SortableTable:
             (
                 *_get_key_cells(row),
                 row["tensor"],
-                *(1e3 * row[name] for name in DISPERSION_KEYS),
+                *(1e3 * get_cell(row, name) for name in DISPERSION_KEYS),
             )
             for row in rows
         ),
     )
 
 
-def build_training_length_table(rows: Sequence[Row]) -> SortableTable:
+def build_training_length_table(rows: Sequence[Mapping[str, int]]) -> SortableTable:
     """Build the table of batch size, steps, epochs and examples at each world size."""
     names = {
         "n": "n",
@@ -189,5 +191,5 @@ def get_metric_label(metric: str) -> str:
     return METRIC_LABELS.get(metric, metric.replace("_", " "))
 
 
-def _get_key_cells(row: Row) -> tuple[str, int, str]:
+def _get_key_cells(row: CellKeys) -> tuple[str, int, str]:
     return row["label"], row["n"], row["algorithm"]

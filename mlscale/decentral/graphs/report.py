@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mlscale.core.report.blocks import Column, Facts, FigureBlock, Section, SortableTable
+from mlscale.decentral.rows import GraphRow, get_cell
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,12 +28,12 @@ PROPERTY_COLUMNS = {
 }
 
 
-def build_properties_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
+def build_properties_table(rows: Sequence[GraphRow]) -> SortableTable:
     """Build the table of topology properties from the result's "graphs" rows."""
     return SortableTable(
         caption="Mixing properties of each topology, by number of ranks.",
         columns=tuple(PROPERTY_COLUMNS.values()),
-        rows=tuple(tuple(row[name] for name in PROPERTY_COLUMNS) for row in rows),
+        rows=tuple(tuple(get_cell(row, name) for name in PROPERTY_COLUMNS) for row in rows),
     )
 
 

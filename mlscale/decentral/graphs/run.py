@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from mlscale.core.errors import UserError
 from mlscale.core.results import Result
@@ -25,12 +25,13 @@ if TYPE_CHECKING:
     from mlscale.core.runs import Run
     from mlscale.decentral.graphs.config import GraphsConfig
     from mlscale.decentral.graphs.mixing import Graph, MixingMatrix
+    from mlscale.decentral.rows import GraphRow
 
 CONSENSUS_TOLERANCE = 1e-3
 NOISE_DECAY_RATES = (0.9, 0.99)
 COLUMN_DEFINITIONS = {
     "degree": "maximum in-degree of any rank in any gossip round",
-    "gap": "spectral gap: minimum fraction of the distance to the mean removed per round",
+    "gap": "spectral gap, the minimum fraction of the deviation removed per round",
     "rounds": "gossip rounds to shrink the distance to the mean 1,000-fold (-: never)",
     "disagreement": "steady-state consensus distance under unit noise (-: unbounded)",
     "effective": "effective number of neighbors at a decay rate of 0.9",
@@ -80,7 +81,7 @@ def _iter_graphs(config: GraphsConfig, run: Run) -> Iterator[Graph]:
             yield graph
 
 
-def _build_row(graph: Graph) -> dict[str, Any]:
+def _build_row(graph: Graph) -> GraphRow:
     props = compute_graph_properties(graph)
     return {
         "n": graph.num_ranks,

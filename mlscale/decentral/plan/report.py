@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any
 from mlscale.core.report.blocks import Column, Facts, Section, SortableTable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
+    from mlscale.decentral.rows import PlanRow
 
 COST_COLUMNS = {
     "graph": Column("graph", short="graph"),
@@ -38,14 +39,14 @@ COST_COLUMNS = {
 }
 
 
-def build_cost_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
+def build_cost_table(rows: Sequence[PlanRow]) -> SortableTable:
     """Build the communication cost table from the result rows of one world size."""
-    rows = [{**row, "megabytes": row["bytes"] / 1e6} for row in rows]
-    present = [name for name in COST_COLUMNS if any(row[name] is not None for row in rows)]
+    cells: list[dict[str, Any]] = [{**row, "megabytes": row["bytes"] / 1e6} for row in rows]
+    present = [name for name in COST_COLUMNS if any(row[name] is not None for row in cells)]
     return SortableTable(
         caption="Predicted cost per step of each topology and of all-reduce, fastest first.",
         columns=tuple(COST_COLUMNS[name] for name in present),
-        rows=tuple(tuple(row[name] for name in present) for row in rows),
+        rows=tuple(tuple(row[name] for name in present) for row in cells),
     )
 
 

@@ -21,10 +21,11 @@ from mlscale.decentral.graphs.registry import make_graph
 from mlscale.decentral.plan.report import write_report
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from mlscale.core.runs import Run
     from mlscale.decentral.plan.config import PlanConfig
+    from mlscale.decentral.rows import PlanRow
 
 ALL_REDUCE_LABEL = "all-reduce"
 TRAFFIC_RATIO_TOLERANCE = 1e-9
@@ -40,7 +41,7 @@ COST_MODEL_SCOPE = "traffic and time per step only, not how fast a topology reac
 
 def run(config: PlanConfig, run: Run) -> Result:
     """Predict the communication cost per step at each world size, and summarize it."""
-    rows: list[dict[str, Any]] = []
+    rows: list[PlanRow] = []
     sentences = []
     for num_ranks in config.n:
         size_rows = build_cost_rows(config, num_ranks, run)
@@ -70,7 +71,7 @@ def run(config: PlanConfig, run: Run) -> Result:
     return result
 
 
-def build_cost_rows(config: PlanConfig, num_ranks: int, run: Run) -> list[dict[str, Any]]:
+def build_cost_rows(config: PlanConfig, num_ranks: int, run: Run) -> list[PlanRow]:
     """Build a cost row for all-reduce and for each topology, fastest first."""
     names = config.graph or [family.format_name() for family in TOPOLOGY_FAMILIES]
     size, bandwidth = config.model_bytes, config.bandwidth_bytes_per_s
@@ -121,7 +122,7 @@ def _get_window_size(name: str, num_ranks: int) -> int | None:
 
 def _build_gossip_row(
     config: PlanConfig, num_ranks: int, name: str, sends: SendCounts, *, num_waits: int = 1
-) -> dict[str, Any]:
+) -> PlanRow:
     size = config.model_bytes
     network: dict[str, Any] = {
         "bandwidth": config.bandwidth_bytes_per_s,
@@ -130,7 +131,7 @@ def _build_gossip_row(
     }
     seconds = estimate_gossip_s(size, sends.busiest, latency_s=config.latency_s, **network)
     row = _build_row(config, num_ranks, name, sends.mean * size, seconds)
-    row |= {"sends": sends.mean, "most_sends": sends.maximum}
+    row["sends"], row["most_sends"] = sends.mean, sends.maximum
     if num_ranks > 1:
         row["faster_from_us"] = 1e6 * compute_break_even_latency_s(
             size, num_ranks, sends.busiest, **network
@@ -140,7 +141,7 @@ def _build_gossip_row(
 
 def _build_row(
     config: PlanConfig, num_ranks: int, name: str, num_bytes: float, seconds: float
-) -> dict[str, Any]:
+) -> PlanRow:
     """Build a row with the communication time and the sequential and overlapped step times."""
     ms, compute_ms = 1e3 * seconds, config.compute_ms
     baseline_bytes = count_all_reduce_bytes(config.model_bytes, num_ranks)
@@ -160,7 +161,7 @@ def _build_row(
     }
 
 
-def summarize_costs(rows: Sequence[Mapping[str, Any]], latency_us: float) -> list[str]:
+def summarize_costs(rows: Sequence[PlanRow], latency_us: float) -> list[str]:
     """Summarize the cost rows of one world size in a few sentences.
 
     Args:
@@ -189,32 +190,36 @@ def format_latency(us: float) -> str:
     return f"{headline(us)} us" if us < 1000 else f"{headline(us / 1000)} ms"
 
 
-def _describe_ring(row: Mapping[str, Any]) -> str:
+def _get_traffic_ratio(row: PlanRow) -> float:
+    return row["share"] or 0.0  # None only for a single rank, which has no comparison
+
+
+def _describe_ring(row: PlanRow) -> str:
     return (
         f"A static ring saves no bytes: {format_megabytes(row['bytes'])} per step, "
         f"{_compare_with_all_reduce(row)}."
     )
 
 
-def _describe_exp(row: Mapping[str, Any]) -> str:
+def _describe_exp(row: PlanRow) -> str:
     sent = format_megabytes(row["bytes"])
-    if row["share"] > 1 + TRAFFIC_RATIO_TOLERANCE:
+    if _get_traffic_ratio(row) > 1 + TRAFFIC_RATIO_TOLERANCE:
         return f"exp sends more bytes than all-reduce: {sent}, {_compare_with_all_reduce(row)}."
     return f"exp saves no bytes at this world size: {sent}, {_compare_with_all_reduce(row)}."
 
 
-def _describe_one_peer(row: Mapping[str, Any]) -> str:
+def _describe_one_peer(row: PlanRow) -> str:
     sent = format_megabytes(row["bytes"])
-    if row["share"] > 1 - TRAFFIC_RATIO_TOLERANCE:
+    if _get_traffic_ratio(row) > 1 - TRAFFIC_RATIO_TOLERANCE:
         return f"onepeer saves no bytes with two ranks: {sent}; with many ranks it saves half."
-    saved = f"{100 * (1 - row['share']):.0f}%"
+    saved = f"{100 * (1 - _get_traffic_ratio(row)):.0f}%"
     if saved == "50%":
         return f"onepeer saves half of the bytes: {sent}."
     return f"onepeer saves {saved} of the bytes here, and half with many ranks: {sent}."
 
 
-def _compare_with_all_reduce(row: Mapping[str, Any]) -> str:
-    ratio = row["share"]
+def _compare_with_all_reduce(row: PlanRow) -> str:
+    ratio = _get_traffic_ratio(row)
     if abs(ratio - 1) <= TRAFFIC_RATIO_TOLERANCE:
         return "the same as all-reduce"
     if ratio < 2:
@@ -222,13 +227,11 @@ def _compare_with_all_reduce(row: Mapping[str, Any]) -> str:
     return f"{ratio:.3g} times as much as all-reduce"
 
 
-def _describe_latency(
-    graphs: Sequence[Mapping[str, Any]], baseline: Mapping[str, Any], latency_us: float
-) -> list[str]:
+def _describe_latency(graphs: Sequence[PlanRow], baseline: PlanRow, latency_us: float) -> list[str]:
     """Describe which topologies beat all-reduce at this latency, and the next break-even point."""
     faster = [row for row in graphs if row["ms"] < baseline["ms"]]
     others = [row for row in graphs if row["ms"] >= baseline["ms"]]
-    by_latency = [row["graph"] for row in faster if row["faster_from_us"] > 0]
+    by_latency = [row["graph"] for row in faster if row["faster_from_us"]]
     listed = ", ".join(row["graph"] for row in faster) or "none"
     if faster and not others:
         listed = "all listed topologies"
@@ -237,7 +240,7 @@ def _describe_latency(
     times = f"{2 * (baseline['n'] - 1):,} times"
     latency_sentence = f"All-reduce pays the message latency {times} per step, and gossip once"
     if others:
-        break_even_us = min(row["faster_from_us"] for row in others)
+        break_even_us = min(row["faster_from_us"] or 0.0 for row in others)
         names = [row["graph"] for row in others if row["faster_from_us"] == break_even_us]
         latency_sentence += (
             f": above {format_latency(break_even_us)} {_join_names(names)} would also be faster"

@@ -38,7 +38,7 @@ METRIC_UNITS = {
     "test_loss": "nats, mean model",
     "bits_per_byte": "bits, mean model",
     "perplexity": "exp(test loss), mean model",
-    "disagreement": "consensus distance (mean squared)",
+    "disagreement": "mean squared distance from the mean model",
     "gini": "tensor norms across replicas, before gossip",
     "sent_bytes_per_step": "bytes per replica",
 }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypedDict
 
 from mlscale.core.report.blocks import Column, Facts, Section, SortableTable
 from mlscale.core.report.build import report_on, write_page
@@ -11,7 +11,7 @@ from mlscale.interlock.config import get_strategy_name
 from mlscale.interlock.plan.simulation import compute_1f1b_break_even, simulate
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from mlscale.core.runs import Run
     from mlscale.interlock.config import PlanConfig
@@ -20,9 +20,27 @@ MAX_PLANNED_REACH = 4
 """The largest n of the n-wise strategies that are listed besides end-to-end."""
 
 
+class PlanRow(TypedDict):
+    """The simulated throughput of one strategy, stage count and number of micro-batches.
+
+    Attributes:
+        period: The time per batch, in units of one stage's forward pass.
+        busy: The mean stage utilization.
+        one_f_one_b_from: The 1F1B break-even micro-batch count. None for local and end-to-end.
+    """
+
+    stages: int
+    strategy: str
+    micro_batches: int
+    period: float
+    speedup: float
+    busy: float
+    one_f_one_b_from: float | None
+
+
 def run(config: PlanConfig, run: Run) -> Result:
     """Simulate the pipeline for each strategy, stage count and number of micro-batches."""
-    rows = []
+    rows: list[PlanRow] = []
     for stages in config.stages:
         for reach in [*range(1, min(MAX_PLANNED_REACH, stages - 1) + 1), stages]:
             for num_micro_batches in config.micro_batches:
@@ -63,7 +81,7 @@ def run(config: PlanConfig, run: Run) -> Result:
     return result
 
 
-def build_plan_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
+def build_plan_table(rows: Sequence[PlanRow]) -> SortableTable:
     """Build the table with one row per strategy, stage count and number of micro-batches."""
     return SortableTable(
         caption=(
@@ -79,5 +97,16 @@ def build_plan_table(rows: Sequence[Mapping[str, Any]]) -> SortableTable:
             Column("utilization (%)", "percent", 0, short="util. %"),
             Column("1F1B break-even", "number", 1, short="1F1B break-even"),
         ),
-        rows=tuple(tuple(row.values()) for row in rows),
+        rows=tuple(
+            (
+                row["stages"],
+                row["strategy"],
+                row["micro_batches"],
+                row["period"],
+                row["speedup"],
+                row["busy"],
+                row["one_f_one_b_from"],
+            )
+            for row in rows
+        ),
     )

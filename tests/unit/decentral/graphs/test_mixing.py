@@ -29,7 +29,7 @@ def make_periodic_graph(num_ranks: int, *rounds: list[tuple[int, int]]) -> Perio
 @settings(max_examples=100, deadline=None)
 @given(
     pairs=st.lists(st.tuples(st.integers(0, 7), st.integers(0, 7)), max_size=20),
-    more=st.lists(st.tuples(st.integers(0, 7), st.integers(0, 7)), max_size=4),
+    extra=st.lists(st.tuples(st.integers(0, 7), st.integers(0, 7)), max_size=4),
 )
 def test_strong_components_match_transitive_closure(
     pairs: list[tuple[int, int]], extra: list[tuple[int, int]]

@@ -1,0 +1,123 @@
+"""Typed rows of the `mlscale decentral` result tables. The keys are those of `result.json`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypedDict, cast
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from mlscale.core.comparison import Difference, SeedSummary
+
+
+class GraphRow(TypedDict):
+    """One topology at one world size in `decentral graphs`. See `GraphProperties` for the keys."""
+
+    n: int
+    graph: str
+    period: int | None
+    degree: int
+    sends: float
+    rho: float
+    gap: float
+    rounds: int | None
+    lambda_min: float | None
+    disagreement: float | None
+    effective_neighbours: float | None
+    effective_neighbours_99: float | None
+    symmetric: bool
+    keeps_mean: bool
+    exact_after: int | None
+
+
+class PlanRow(TypedDict):
+    """The predicted cost per step of one topology, or of all-reduce, in `decentral plan`.
+
+    Attributes:
+        share: The bytes sent relative to all-reduce, or None for a single rank.
+        faster_from_us: The break-even latency against all-reduce, or None if it does not apply.
+        ms: The communication time of the busiest rank.
+    """
+
+    n: int
+    graph: str
+    sends: float | None
+    most_sends: int | None
+    bytes: float
+    share: float | None
+    faster_from_us: float | None
+    ms: float
+    step_ms: float | None
+    overlapped_ms: float | None
+
+
+class CellKeys(TypedDict):
+    """The keys that identify a benchmark configuration in a result row."""
+
+    algorithm: str
+    graph: str | None
+    n: int
+    variant: str
+    label: str
+
+
+class CellRow(CellKeys):
+    """One benchmark configuration, summarized over its seeds.
+
+    Attributes:
+        seeds: The seeds that finished training. Without any, all metrics are None.
+        curves: The "epoch" axis, and a `MeanCurve` per plotted metric.
+        difference: The accuracy minus that of all-reduce, paired by seed.
+    """
+
+    seeds: list[int]
+    diverged: list[int]
+    unfinished: list[int]
+    accuracy: SeedSummary | None
+    local_accuracy: SeedSummary | None
+    test_loss: SeedSummary | None
+    disagreement: SeedSummary | None
+    gini: SeedSummary | None
+    cv: SeedSummary | None
+    iod: SeedSummary | None
+    qcd: SeedSummary | None
+    neighbours: SeedSummary | None
+    sent_bytes_per_step: SeedSummary | None
+    seconds: SeedSummary | None
+    curves: dict[str, Any] | None
+    difference: Difference | None
+
+
+class CorrelationRow(TypedDict):
+    """The Spearman correlation of one metric with accuracy across topologies, over seeds."""
+
+    variant: str
+    n: int
+    algorithm: str
+    measure: str
+    graphs: int
+    seeds: list[int]
+    tied_seeds: list[int]
+    values: list[float]
+    mean: float
+    ci95: tuple[float, float] | None
+
+
+class TensorRow(CellKeys):
+    """The dispersion of one parameter tensor's norm in one benchmark configuration."""
+
+    tensor: str
+    gini: float
+    cv: float
+    iod: float
+    qcd: float
+
+
+def get_cell(row: Mapping[str, object], key: str) -> Any:
+    """Return a value of a typed row whose key is known only at run time."""
+    return row[key]
+
+
+def get_metric_summary(row: CellRow, metric: str) -> SeedSummary:
+    """Return a metric's summary over seeds, for a row that is known to have it."""
+    return cast("SeedSummary", get_cell(row, metric))
