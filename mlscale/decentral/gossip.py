@@ -129,11 +129,11 @@ class Gossip(UnevenInputsJoinable):
         # Flatten the parameters, and broadcast those of rank 0.
         self.model, self.optimizer = model, optimizer
         self._flat = FlatModel(model)
-        round_at = TopologySchedule([(0, resolved_graph)], 1).prepare_mixing(
+        get_mixing = TopologySchedule([(0, resolved_graph)], 1).prepare_mixing(
             self._algorithm_class.prepare_mixing
         )
         self._mixer = make_mixer(
-            self._flat.x.device, self._rank, self._num_ranks, round_at, seed=seed
+            self._flat.x.device, self._rank, self._num_ranks, get_mixing, seed=seed
         )
         self.monitor = self._mixer.monitor
         self.monitor.timeout_hint = RANK_TIMEOUT_HINT

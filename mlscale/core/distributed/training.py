@@ -92,7 +92,7 @@ def check_same_data(session: Session, source: Source) -> None:
 
 @contextlib.contextmanager
 def explain_failures(run: Run, session: Session, directory_prefix: str) -> Iterator[None]:
-    """On rank 0, add to the failure of another rank which checkpoint is on disk.
+    """On rank 0, extend another rank's failure message with the last checkpoint on disk.
 
     Args:
         run: Has one record per finished epoch.

@@ -28,7 +28,7 @@ def make_mixer(
     device: torch.device,
     rank: int,
     num_ranks: int,
-    round_at: Callable[[int], MixingMatrix],
+    get_mixing: Callable[[int], MixingMatrix],
     *,
     seed: int = 0,
 ) -> DoublingMixer:
@@ -38,7 +38,7 @@ def make_mixer(
         device: The device of the parameters.
         rank: This process's rank.
         num_ranks: The world size.
-        round_at: Returns the mixing matrix of a step.
+        get_mixing: Returns the mixing matrix of a step.
         seed: The seed for stochastic rounding in codecs.
 
     Raises:
@@ -50,9 +50,9 @@ def make_mixer(
             "call init_process_group with nccl for CUDA devices, or train on the CPU over gloo",
         )
     if device.type == "cpu":
-        mixer = DoublingMixer(rank, num_ranks, round_at, seed)
+        mixer = DoublingMixer(rank, num_ranks, get_mixing, seed)
     else:
-        mixer = NcclMixer(rank, num_ranks, round_at, seed, device=device)
+        mixer = NcclMixer(rank, num_ranks, get_mixing, seed, device=device)
     if num_ranks > 1:
         mixer.monitor.renew_report_keys(device)
     return mixer
@@ -79,12 +79,12 @@ class NcclMixer(DoublingMixer):
         self,
         rank: int,
         num_ranks: int,
-        round_at: Callable[[int], MixingMatrix],
+        get_mixing: Callable[[int], MixingMatrix],
         seed: int = 0,
         *,
         device: torch.device,
     ) -> None:
-        super().__init__(rank, num_ranks, round_at, seed)
+        super().__init__(rank, num_ranks, get_mixing, seed)
         # All ranks must join a group's first call, but some may be idle in a gossip round.
         dist.all_reduce(torch.zeros(1, device=device))
 

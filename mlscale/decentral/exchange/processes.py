@@ -70,7 +70,7 @@ class ProcessMixer:
     Args:
         rank: This process's rank.
         num_ranks: The world size.
-        round_at: Returns the mixing matrix of a step, with the algorithm's weights.
+        get_mixing: Returns the mixing matrix of a step, with the algorithm's weights.
         seed: The seed for stochastic rounding in codecs.
         goes_on: Whether to continue after losing a rank.
 
@@ -89,13 +89,13 @@ class ProcessMixer:
         self,
         rank: int,
         num_ranks: int,
-        round_at: Callable[[int], MixingMatrix],
+        get_mixing: Callable[[int], MixingMatrix],
         seed: int = 0,
         *,
         tolerate_failures: bool = False,
     ) -> None:
         self._rank, self._num_ranks = rank, num_ranks
-        self._round_at, self._seed, self._tolerate_failures = round_at, seed, tolerate_failures
+        self._get_mixing, self._seed, self._tolerate_failures = get_mixing, seed, tolerate_failures
         self.traffic = TrafficStats()
         self.monitor = RankMonitor(rank, num_ranks)
         self.lost: set[int] = set()
@@ -110,7 +110,7 @@ class ProcessMixer:
         Raises:
             MissingRankError: From the returned handle, if a required rank exited or timed out.
         """
-        mixing = self._round_at(step)
+        mixing = self._get_mixing(step)
         buckets = self._post_round(x_P, mixing)
 
         def wait(into: Tensor | None = None) -> Tensor:
@@ -153,7 +153,7 @@ class ProcessMixer:
         Raises:
             LostRankError: From the returned handle, if a neighbor exited.
         """
-        mixing, num_parameters = self._round_at(step), len(x_P)
+        mixing, num_parameters = self._get_mixing(step), len(x_P)
         # Codecs always run on the CPU.
         encoded_S = codec.encode(x_P.cpu(), make_codec_rng(self._seed, self._rank, step))
         local_P = codec.decode(encoded_S, num_parameters).to(x_P)
@@ -299,7 +299,7 @@ class DoublingMixer(ProcessMixer):
         Raises:
             MissingRankError: From the returned handle, if another rank exited or timed out.
         """
-        doubling = find_doubling_plan(self._round_at(step))
+        doubling = find_doubling_plan(self._get_mixing(step))
         return super().start(x_P, step) if doubling is None else self._start_doubling(x_P, doubling)
 
     def _start_doubling(self, x_P: Tensor, doubling: DoublingPlan) -> ExchangeHandle:

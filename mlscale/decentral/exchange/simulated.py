@@ -33,21 +33,21 @@ class SimulatedMixer:
     """A mixer that multiplies the stacked parameters by the mixing matrix.
 
     Args:
-        round_at: Returns the mixing matrix of a step, with the algorithm's weights.
+        get_mixing: Returns the mixing matrix of a step, with the algorithm's weights.
         seed: The seed for stochastic rounding in codecs.
 
     Attributes:
         traffic: Cumulative bytes sent, averaged over the replicas.
     """
 
-    def __init__(self, round_at: Callable[[int], MixingMatrix], seed: int = 0) -> None:
-        self._round_at, self._seed = round_at, seed
+    def __init__(self, get_mixing: Callable[[int], MixingMatrix], seed: int = 0) -> None:
+        self._get_mixing, self._seed = get_mixing, seed
         self.traffic = TrafficStats()
         self._last: tuple[MixingMatrix, Tensor] | None = None
 
     def start(self, x_NP: Tensor, step: int) -> ExchangeHandle:
         """Count the traffic, and return a handle that applies the mixing matrix."""
-        self.traffic.sent_bytes += count_sends_per_rank(self._round_at(step)) * x_NP[0].nbytes
+        self.traffic.sent_bytes += count_sends_per_rank(self._get_mixing(step)) * x_NP[0].nbytes
         return self._defer_matmul(x_NP, step)
 
     def average(self, x_NP: Tensor, step: int, *, into: Tensor) -> Tensor:
@@ -65,7 +65,7 @@ class SimulatedMixer:
                 for rank, x_P in enumerate(x_NP.cpu())
             ]
         ).to(x_NP)
-        sends = float(self._round_at(step).degrees.mean())
+        sends = float(self._get_mixing(step).degrees.mean())
         self.traffic.sent_bytes += sends * codec.num_bytes(num_parameters)
         return q_NP, self._defer_matmul(q_NP, step)
 
@@ -84,7 +84,7 @@ class SimulatedMixer:
 
     def _get_matrix(self, step: int, like: Tensor) -> Tensor:
         """Return a step's (N, N) mixing matrix with the dtype and device of `like`."""
-        mixing = self._round_at(step)
+        mixing = self._get_mixing(step)
         if self._last is None or self._last[0] is not mixing or self._last[1].dtype != like.dtype:
             self._last = mixing, _as_tensor(mixing, like.dtype).to(like.device)
         return self._last[1]

@@ -173,15 +173,15 @@ class SparseOperator:
         return cls(sources_DN, weights_DN)
 
     def matmul(self, x_NN: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return A X, of the same shape (N, N)."""
+        """Apply the centered mixing operator to an (N, N) matrix: A X."""
         return self._apply(x_NN, 0)
 
     def transform_covariance(self, s_NN: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return A S A^T."""
+        """Propagate a covariance matrix through the gossip round: A S A^T."""
         return self._apply(self._apply(s_NN, 0), 1)
 
     def _apply(self, x_NN: NDArray[np.float64], axis: int) -> NDArray[np.float64]:
-        """Return A X, or X A^T for axis 1."""
+        """Apply the sparse operator along an axis: A X for axis 0, or X A^T for axis 1."""
         mixed_NN, taken_NN = np.zeros_like(x_NN), np.empty_like(x_NN)
         for sources_N, weights_N in zip(self.sources_DN, self.weights_DN, strict=True):
             # Reuse one buffer, because allocating large arrays dominates the cost.
@@ -204,11 +204,11 @@ class DenseOperator:
         return cls(matrix_NN - matrix_NN.mean(axis=0))
 
     def matmul(self, x_NN: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return A X, of the same shape (N, N)."""
+        """Apply the centered mixing operator to an (N, N) matrix: A X."""
         return self.matrix_NN @ x_NN
 
     def transform_covariance(self, s_NN: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return A S A^T."""
+        """Propagate a covariance matrix through the gossip round: A S A^T."""
         return self.matrix_NN @ s_NN @ self.matrix_NN.T
 
 
@@ -244,8 +244,10 @@ def compute_consensus_decay(graph: Graph) -> ConsensusDecay:
     static = rounds[0] if len(rounds) == 1 else None
     if len(circulants) == len(rounds):
         eigenvalues_RN = np.fft.fft(np.stack(circulants))
-        least = float(eigenvalues_RN.real.min()) if static and static.is_symmetric else None
-        return EigenmodeDecay(graph.num_ranks, np.abs(eigenvalues_RN[:, 1:]) ** 2, least)
+        min_eigenvalue = (
+            float(eigenvalues_RN.real.min()) if static and static.is_symmetric else None
+        )
+        return EigenmodeDecay(graph.num_ranks, np.abs(eigenvalues_RN[:, 1:]) ** 2, min_eigenvalue)
     if static and static.is_symmetric:
         # Eigenvalues are ascending, so the last one belongs to the mean.
         eigenvalues_N = np.linalg.eigvalsh(static.dense()).astype(np.float64)

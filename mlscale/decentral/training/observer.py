@@ -90,11 +90,11 @@ class EpochEvaluator:
         accuracies = [report.accuracy for report in reports if report.accuracy is not None]
         # Maximum in-degree of each gossip round.
         steps = setup.steps_per_epoch
-        round_at, first_step = setup.get_mixing, epoch * steps
+        get_mixing, first_step = setup.get_mixing, epoch * steps
         num_rounds = min(
             steps, setup.topology.get_epoch_graph(epoch).period or NUM_RANDOM_ROUNDS_CHECKED
         )
-        degrees = [round_at(first_step + k).degrees.max() for k in range(num_rounds)]
+        degrees = [get_mixing(first_step + k).degrees.max() for k in range(num_rounds)]
         record = {
             "epoch": epoch + 1,
             "step": (epoch + 1) * steps,

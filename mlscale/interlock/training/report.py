@@ -10,6 +10,7 @@ from mlscale.core.report.blocks import Card, Facts, FigureBlock, Section
 from mlscale.core.report.build import report_on, write_page
 from mlscale.core.report.curves import curves_block, curves_of
 from mlscale.core.report.numbers import headline
+from mlscale.core.report.panels import Panel
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,7 +27,15 @@ TASK_LABELS = {
     "pass": "Backward pass (input gradient only)",
     "weights": "Backward pass (weight gradients)",
 }
-LEADING_CURVES = ("accuracy", "test_loss", "loss", "busy")
+CURVE_PANELS = (
+    Panel("Test accuracy", {"accuracy": "accuracy"}),
+    Panel("Loss", {"loss": "train", "test_loss": "test"}),
+    Panel("Test bits per byte", {"bits_per_byte": "bits per byte"}),
+    Panel("Test perplexity", {"perplexity": "perplexity"}),
+    Panel("Mean stage utilization", {"busy": "utilization"}),
+    Panel("Time per epoch (s)", {"seconds": "seconds"}),
+    Panel("Data sent per epoch (MB)", {"megabytes_sent": "all stages"}),
+)
 
 TraceSpan = tuple[str, float, float]
 """Task kind, start time and end time in seconds."""
@@ -40,9 +49,11 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
     if run.path is None:
         return
     sections = []
-    curves = curves_of(run.records, "epoch", first=LEADING_CURVES)
+    curves = curves_of(run.records, "epoch", panels=CURVE_PANELS)
     if curves:
-        sections.append(Section("Learning curves", (curves_block(run, curves, "epoch"),)))
+        sections.append(
+            Section("Learning curves", (curves_block(run, curves, "epoch", panels=CURVE_PANELS),))
+        )
     stages = read_traces(traces)
     if any(stages):  # GPipe and 1F1B record no traces
         svg = draw(
@@ -60,7 +71,9 @@ def write_report(run: Run, result: Result, traces: Path) -> None:
         sections.append(Section("Pipeline timeline", (block,)))
     sections.append(Section("Protocol", (Facts.of(result.protocol),)))
     cards = tuple(
-        Card(name=name.replace("_", " "), value=headline(metric.value), unit=metric.unit)
+        Card(
+            name=name.replace("_", " ").capitalize(), value=headline(metric.value), unit=metric.unit
+        )
         for name, metric in result.metrics.items()
     )
     title = (

@@ -88,7 +88,7 @@ def broadcast_pipeline(
 def train_torchrun_stage(
     pipeline: Pipeline, start_epoch: int, observer: PipelineEvaluator, *, run: Run, session: Session
 ) -> None:
-    """Train the stage of this process.
+    """Train this torchrun process's pipeline stage, and log each epoch on rank 0.
 
     Args:
         pipeline: The task and the split points.

@@ -121,7 +121,7 @@ class StageCommunicator:
         """Receive all messages of one stream, which arrive in order."""
         group, tag = self._groups.get((peer, self._stage_index, loss)), loss + 1
         if example.is_cuda:
-            torch.cuda.set_device(example.device)  # each thread has its own
+            torch.cuda.set_device(example.device)  # the current device is per thread
         for batch in range(self._num_batches):
             for micro_batch in range(self._num_micro_batches):
                 tensor = torch.empty_like(example)

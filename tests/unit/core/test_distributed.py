@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from typing import TYPE_CHECKING
 
 import pytest
 import torch
@@ -18,9 +19,13 @@ from mlscale.core.distributed import (
     join_world,
 )
 from mlscale.core.distributed import monitor as distributed
+from mlscale.core.distributed.local import EpochCounter
 from mlscale.core.distributed.monitor import REPORT_KEY_PREFIX
 from mlscale.core.errors import UserError
 from mlscale.core.torchrun import World
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 CONNECTION_CLOSED_ERROR = RuntimeError(
     "[gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:1"
@@ -136,6 +141,16 @@ def test_join_world_reports_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None
         ):
             pass
     assert caught.value.hint == "give torchrun a free port with --master-port or --rdzv-endpoint"
+
+
+def test_epoch_counter_is_shared_and_blocks_until_count_is_reached(tmp_path: Path) -> None:
+    parent, worker = (EpochCounter(tmp_path / "counter") for _ in range(2))
+    assert worker.count == 0
+    waiting = worker.wait_for(7)
+    next(waiting)
+    parent.count = 7
+    assert worker.count == 7
+    assert list(waiting) == []
 
 
 def test_get_backend_selects_nccl_for_cuda() -> None:

@@ -103,10 +103,10 @@ def network(monkeypatch: pytest.MonkeyPatch) -> FakeNetwork:
 
 
 def make_mixers(
-    round_at: Callable[[int], MixingMatrix], *, tolerate_failures: bool = False
+    get_mixing: Callable[[int], MixingMatrix], *, tolerate_failures: bool = False
 ) -> list[ProcessMixer]:
     return [
-        ProcessMixer(rank, NUM_RANKS, round_at, seed=5, tolerate_failures=tolerate_failures)
+        ProcessMixer(rank, NUM_RANKS, get_mixing, seed=5, tolerate_failures=tolerate_failures)
         for rank in range(NUM_RANKS)
     ]
 

@@ -183,9 +183,9 @@ def test_prepared_mixing_matrices_are_cached() -> None:
     topology = build_topology_schedule(
         TrainConfig(graph="star", gpus=5, weights="uniform", epochs=2), 3
     )
-    round_at = topology.prepare_mixing(ALGORITHMS["sgp"].prepare_mixing)
-    assert round_at(0) is round_at(5)
-    assert round_at(0).is_column_stochastic
+    get_mixing = topology.prepare_mixing(ALGORITHMS["sgp"].prepare_mixing)
+    assert get_mixing(0) is get_mixing(5)
+    assert get_mixing(0).is_column_stochastic
     assert not topology.at(0).is_column_stochastic
 
 
