@@ -15,7 +15,7 @@ from runner import TIMEOUT_S, run_mlscale, start_mlscale, wait_until
 
 from mlscale.core.checkpoints import checkpoint_steps
 from mlscale.core.runs import open_run
-from mlscale.rl.qd import run_qd as runs
+from mlscale.rl.qd import run as runs
 from mlscale.rl.qd.config import tiny_preset
 from mlscale.rl.qd.page import pack
 
