@@ -30,8 +30,11 @@ def training_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_rl_watch_mp4_matches_evaluation_episode(training_run: Path, tmp_path: Path) -> None:
     imageio_ffmpeg = pytest.importorskip("imageio_ffmpeg")
     pytest.importorskip("pygame")
+    # Gymnasium hides pygame's stdout banner with a variable that a forked process loses.
     watched = parse_result(
-        run_mlscale("rl", "watch", str(training_run), "--json", "--out", "w", cwd=tmp_path)
+        run_mlscale(
+            "rl", "watch", str(training_run), "--json", "--out", "w", cwd=tmp_path, fresh=True
+        )
     )
     evaluated = parse_result(
         run_mlscale("rl", "eval", str(training_run), "--episodes", "1", "--json", cwd=tmp_path)
