@@ -153,7 +153,7 @@ class LearningRateRow(TypedDict):
     accuracy: SeedSummary
 
 
-LearningRateRowT = TypeVar("TunedRowT", bound=LearningRateRow)
+LearningRateRowT = TypeVar("LearningRateRowT", bound=LearningRateRow)
 
 
 def select_best_lr(rows: Iterable[LearningRateRowT]) -> LearningRateRowT | None:

@@ -104,7 +104,10 @@ class DeduplicatedQFunction:
 
     def __init__(self, network: CompactNetwork, frames_NFHW: Tensor) -> None:
         layers: list[Any] = list(network.encoder.children())
-        self._first, self._second = (layers[0], layers[1]), (layers[3], layers[4])  # and a ReLU
+        self._first, self._second = (
+            (layers[0], layers[1]),
+            (layers[3], layers[4]),
+        )  # (conv, norm) pairs
         self._rest = [*layers[6:], network.head]
         first, second = ((conv.kernel_size[0], conv.stride[0]) for conv in (layers[0], layers[3]))
 

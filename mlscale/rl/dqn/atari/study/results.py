@@ -155,7 +155,7 @@ def _build_row(game: str, agent: str, runs: RecordsBySeed, steps: Sequence[int])
 
 
 def summarize_curves(curves_RK: ArrayLike) -> CurveWithIntervals:
-    """Return the mean of R curves and the interval at each of K points ([] for one seed)."""
+    """Average R learning curves, with a 95% CI at each of K points ([] for one seed)."""
     curve = curve_over_seeds(curves_RK)
     band = zip(curve["low"] or (), curve["high"] or (), strict=True)
     return {"mean": curve["mean"], "ci95": list(band)}

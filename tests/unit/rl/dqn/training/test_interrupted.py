@@ -105,7 +105,7 @@ def test_second_interrupt_exits_without_saving(
         signal.raise_signal(signal.SIGINT)
         raise AssertionError("nothing is saved")
 
-    monkeypatch.setattr(interrupts, "ONE_PRESS_S", 0.0)
+    monkeypatch.setattr(interrupts, "SIGNAL_DEBOUNCE_S", 0.0)
     run, _ = open_training_run(tmp_path / "run", make_config(checkpoint_every_steps=STEPS))
     monkeypatch.setattr(DqnTrainer, "state_dict", press_again)
     with pytest.raises(KeyboardInterrupt):
