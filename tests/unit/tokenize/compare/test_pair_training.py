@@ -85,15 +85,15 @@ def test_pair_trainer_retrains_only_incomplete_tokenizers_on_resume(
         tmp_path / "run" / get_tokenizer_directory(Variant(model="wordpiece", spaces="default"), 45)
     )
     (lost / "mlscale_tokenizer.json").unlink()
-    trainings, train_one = [], trained.run_training_job
+    trained_names, train_one = [], trained.run_training_job
 
     def train_again(training: TrainingJob, *rest: Any) -> Any:
-        trainings.append(name_of(training.source))
+        trained_names.append(name_of(training.source))
         return train_one(training, *rest)
 
     monkeypatch.setattr(trained, "run_training_job", train_again)
     assert train("abc") == first
-    assert trainings == ["wordpiece-default"]
+    assert trained_names == ["wordpiece-default"]
     with pytest.raises(UserError, match="the corpus has changed"):
         train("another")
 

@@ -71,10 +71,16 @@ def reference_flota(vocabulary: set[str], word: str, max_pieces: int) -> list[st
 PARTS = st.text("abc", min_size=1, max_size=4)
 
 
-@given(pieces=st.sets(PARTS, min_size=1), word=st.text("abc", max_size=12), most=st.integers(1, 5))
-def test_flota_matches_reference_for_any_vocabulary(pieces: set[str], word: str, most: int) -> None:
-    assert flota_tokens(make_tokenizer(*sorted(pieces)), word, most) == reference_flota(
-        pieces, word, most
+@given(
+    pieces=st.sets(PARTS, min_size=1),
+    word=st.text("abc", max_size=12),
+    max_pieces=st.integers(1, 5),
+)
+def test_flota_matches_reference_for_any_vocabulary(
+    pieces: set[str], word: str, max_pieces: int
+) -> None:
+    assert flota_tokens(make_tokenizer(*sorted(pieces)), word, max_pieces) == reference_flota(
+        pieces, word, max_pieces
     )
 
 
