@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from mlscale.core.results import Metric, Result
+from mlscale.quant.analysis.rows import OutputMetrics
 from mlscale.quant.calibration.examples import Examples
 from mlscale.quant.quantize.task import build_task_metrics
 from mlscale.quant.quantize.transforms import SkippedLayer
@@ -50,7 +51,7 @@ class QuantizationSummary:
     kept: Sequence[str]
     heads: Sequence[str]
     calibration: Examples | None
-    nearest: dict[str, Any] | None
+    nearest: OutputMetrics | None
     skipped: Sequence[SkippedLayer]
 
     def describe_calibration(self) -> dict[str, Any] | None:
@@ -69,7 +70,7 @@ def build_result(
     *,
     num_bytes_before: int,
     eval_examples: Examples,
-    model_row: dict[str, Any] | None,
+    model_row: OutputMetrics | None,
     task_row: TaskRow | None,
     degradation: Sequence[str],
     verification: VerificationTable | None,
@@ -150,7 +151,7 @@ def _compute_stored_bytes(model: nn.Module) -> int:
 
 
 def _build_metrics(
-    before: int, after: int, row: dict[str, Any] | None, num_sequences: int
+    before: int, after: int, row: Mapping[str, Any] | None, num_sequences: int
 ) -> dict[str, Metric]:
     """Return the size metrics, plus the output error metrics if the model was evaluated."""
     metrics = {

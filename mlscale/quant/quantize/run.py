@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from mlscale.core.results import Result
     from mlscale.core.runs import Run
     from mlscale.quant.analysis.forward import Output
+    from mlscale.quant.analysis.rows import OutputMetrics
     from mlscale.quant.calibration.examples import Batch, Examples
     from mlscale.quant.linears import Linear
     from mlscale.quant.loading.checkpoint import Checkpoint
@@ -85,10 +86,10 @@ def run(config: QuantizeConfig, run: Run) -> Result:
     sample_row, logit_error = _compare_outputs(prober, sample_batches, reference_outputs)
     model_row = sample_row if batches else None
     task_row = task_evaluator.compare() if task_evaluator else None
-    if model_row and config.target_kl and model_row["damage"] > config.target_kl:
+    error = model_row["damage"] if model_row else None
+    if error is not None and config.target_kl and error > config.target_kl:
         run.note(
-            f"the quantized model's error, {model_row['damage']:.2g}, exceeds --target-kl "
-            f"{config.target_kl:g}"
+            f"the quantized model's error, {error:.2g}, exceeds --target-kl {config.target_kl:g}"
         )
     degradation = find_severe_degradation(sample_row, logit_error, task_row)
     if degradation:
@@ -209,7 +210,7 @@ def _evaluate_rtn_baseline(
     schemes: Mapping[str, str],
     batches: Sequence[Batch],
     reference_outputs: Sequence[Output],
-) -> dict[str, Any] | None:
+) -> OutputMetrics | None:
     """Return the metrics of round-to-nearest as a baseline for GPTQ; None without GPTQ."""
     if "gptq" not in schemes.values() or not batches:
         return None
@@ -227,7 +228,7 @@ def _compute_outputs(prober: Prober, batches: Sequence[Batch]) -> list[Output]:
 @torch.inference_mode()
 def _compare_outputs(
     prober: Prober, batches: Sequence[Batch], reference_outputs: Sequence[Output]
-) -> tuple[dict[str, Any], float | None]:
+) -> tuple[OutputMetrics, float | None]:
     """Return the metrics of the quantized model, and the logit error of its first example."""
     comparison = compare(prober.kind)
     logit_error = None

@@ -7,7 +7,7 @@ V vocabulary size; I input and O output features.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -208,7 +208,7 @@ def compute_model_statistics(model: nn.Module, windows_WT: Tensor) -> dict[str, 
     }
 
 
-def _aggregate_layer_statistics(by_linear: dict[str, dict[str, float]]) -> dict[str, float]:
+def _aggregate_layer_statistics(by_linear: dict[str, dict[str, Any]]) -> dict[str, float]:
     """Aggregate per-layer statistics overall and by site, by mean (by maximum for max_abs)."""
 
     def pool(name: str, values: list[float]) -> float:
