@@ -220,7 +220,7 @@ def measure_layer_errors(
 
     def measure_error(sweep: Sweep, linears: Sequence[Linear]) -> float:
         comparison = judge(prober.kind)
-        sweep.add_to(comparison, linears, handler)
+        sweep.accumulate_error(comparison, linears, handler)
         return comparison.damage
 
     for batch in sorted(held_out.batches(1), key=lambda batch: batch.numbers):
