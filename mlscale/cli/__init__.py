@@ -1,1 +1,1 @@
-"""The command line: thin commands over the studies."""
+"""The command-line interface: flags, help, terminal output and exit codes."""

@@ -17,12 +17,12 @@ import typer
 from mlscale.commands.resolution import get_tuple_item_type, parse_count
 from mlscale.core.config import (
     REQUIRED,
-    choices_of,
-    field_types,
     flag_name,
+    get_choices,
     get_display_name,
+    get_field_types,
     is_required,
-    without_none,
+    unwrap_optional,
 )
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def find_config_only_key(config_type: type, flag: str) -> str | None:
         if name not in fields:
             return None
         has_flag = has_flag and fields[name].metadata.get("flag", True)
-        config_type = field_types(config_type)[name]
+        config_type = get_field_types(config_type)[name]
     return None if has_flag else key
 
 
@@ -79,7 +79,7 @@ def _build_config_parameters(
     for field in fields:
         if not field.metadata.get("flag", True):
             continue
-        annotation = field_types(config_type)[field.name]
+        annotation = get_field_types(config_type)[field.name]
         field_section = field.metadata.get("section") or section
         if field.name == "seed":
             field_section = COMMON_SECTION
@@ -100,7 +100,7 @@ def _build_config_parameters(
 
 def _build_argument(field: dataclasses.Field[Any], annotation: Any) -> inspect.Parameter:
     """Return a positional argument. It is optional because `--config` may supply the value."""
-    value_type: Any = str if without_none(annotation) is Path else without_none(annotation)
+    value_type: Any = str if unwrap_optional(annotation) is Path else unwrap_optional(annotation)
     if get_tuple_item_type(annotation) is not None:
         value_type = list[str]
     argument = typer.Argument(
@@ -114,11 +114,11 @@ def _build_option(
 ) -> inspect.Parameter:
     """Return an option that accepts both the field's `cli_name` and its config key."""
     key = prefix + field.name
-    value_type = without_none(annotation)
+    value_type = unwrap_optional(annotation)
     flags = list(dict.fromkeys([get_display_name(field, prefix), flag_name(key)]))
     if value_type is bool:
         flags = [f"{flag}/{_negate_flag(flag)}" for flag in flags]
-    choices = [str(choice) for choice in choices_of(annotation)]
+    choices = [str(choice) for choice in get_choices(annotation)]
     option = typer.Option(
         *flags,
         help=_format_help(field, annotation),
@@ -157,12 +157,12 @@ def _build_parameter(name: str, annotation: Any, default: Any = None) -> inspect
 
 
 def _get_default_metavar(annotation: Any) -> str | None:
-    if choices := choices_of(annotation):
+    if choices := get_choices(annotation):
         return "|".join(map(str, choices))
     item_type = get_tuple_item_type(annotation)
     if item_type is not None:
         return f"{METAVARS[item_type]},..."
-    return METAVARS.get(without_none(annotation))
+    return METAVARS.get(unwrap_optional(annotation))
 
 
 def _negate_flag(flag: str) -> str:

@@ -38,7 +38,7 @@ def run(config: DoctorConfig, run: Run) -> Result:
 def _describe_int8_kernel() -> str:
     from mlscale.quant.runtime.packing import kernel_in_words
 
-    return f"multiplied {kernel_in_words()}"
+    return kernel_in_words()
 
 
 def summarize_checks(document: Document) -> Iterator[SummaryBlock]:

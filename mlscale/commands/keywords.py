@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mlscale.commands.resolution import get_tuple_item_type, parse_count
-from mlscale.core.config import field_types, to_dict, without_none
+from mlscale.core.config import get_field_types, to_dict, unwrap_optional
 from mlscale.core.errors import UserError, unknown_name
 
 if TYPE_CHECKING:
@@ -51,9 +51,9 @@ def parse_keyword_options(command: Command[Any], keywords: Mapping[str, Any]) ->
 def _iter_options(config_type: Any, prefix: str = "") -> Iterator[tuple[str, _Option]]:
     """Yield each accepted keyword with the option that it sets."""
     for field in dataclasses.fields(config_type):
-        key, annotation = prefix + field.name, field_types(config_type)[field.name]
-        if dataclasses.is_dataclass(without_none(annotation)):
-            yield from _iter_options(without_none(annotation), f"{key}.")
+        key, annotation = prefix + field.name, get_field_types(config_type)[field.name]
+        if dataclasses.is_dataclass(unwrap_optional(annotation)):
+            yield from _iter_options(unwrap_optional(annotation), f"{key}.")
         option = _Option(key, annotation, bool(field.metadata.get("argument")))
         yield key, option
         if cli_name := field.metadata.get("cli_name"):
@@ -84,7 +84,7 @@ def _convert_value(value: Any, annotation: Any, keyword: str) -> Any:
         return [_convert_value(item, item_type, keyword) for item in items]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
-    value_type = without_none(annotation)
+    value_type = unwrap_optional(annotation)
     if value_type is str and is_sequence and all(isinstance(item, str) for item in value):
         return ",".join(value)  # For example, games=["pong", "breakout"].
     if value_type is int and isinstance(value, str | float):

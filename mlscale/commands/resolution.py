@@ -13,13 +13,13 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from mlscale.core.config import (
-    choices_of,
-    field_types,
     from_dict,
+    get_choices,
     get_display_name,
+    get_field_types,
     is_required,
     to_dict,
-    without_none,
+    unwrap_optional,
 )
 from mlscale.core.errors import UserError, unknown_name
 from mlscale.core.trust import check_file
@@ -92,7 +92,7 @@ def parse_count(text: str) -> int:
 
 def get_tuple_item_type(annotation: Any) -> Any:
     """Return `T` for an (optional) `tuple[T, ...]` annotation, and None for any other."""
-    annotation = without_none(annotation)
+    annotation = unwrap_optional(annotation)
     return typing.get_args(annotation)[0] if typing.get_origin(annotation) is tuple else None
 
 
@@ -171,7 +171,7 @@ def _parse_strings(
     fields = {field.name: field for field in dataclasses.fields(config_type)}
     parsed: dict[str, Any] = {}
     for name, value in options.items():
-        annotation = field_types(config_type)[name]
+        annotation = get_field_types(config_type)[name]
         item_type = get_tuple_item_type(annotation)
         if isinstance(value, dict) and dataclasses.is_dataclass(annotation):
             parsed[name] = _parse_strings(annotation, value, f"{prefix}{name}.")  # type: ignore[arg-type]
@@ -193,7 +193,7 @@ def _parse_item(item: Any, item_type: Any, display_name: str) -> Any:
         return item
     text = item.strip()
     try:
-        return _match_choice(text, item_type) if choices_of(item_type) else item_type(text)
+        return _match_choice(text, item_type) if get_choices(item_type) else item_type(text)
     except ValueError:
         raise UserError(f"{display_name}: expected {item_type.__name__}, got {text!r}") from None
 
@@ -202,4 +202,4 @@ def _match_choice(value: Any, annotation: Any) -> Any:
     """Return the choice that a string spells. Other values are left for `check_fields`."""
     if not isinstance(value, str):
         return value
-    return {str(choice): choice for choice in choices_of(annotation)}.get(value, value)
+    return {str(choice): choice for choice in get_choices(annotation)}.get(value, value)

@@ -123,7 +123,7 @@ class BadValue(UserError):
 
 
 @functools.cache
-def field_types(config_type: type) -> dict[str, Any]:
+def get_field_types(config_type: type) -> dict[str, Any]:
     """Return the resolved annotation of every field of a dataclass."""
     return typing.get_type_hints(config_type)
 
@@ -135,12 +135,12 @@ def check_fields(config: DataclassInstance) -> None:
         BadValue: If a value is out of bounds, is not finite, or is not a valid choice.
     """
     for field in dataclasses.fields(config):
-        annotation, value = field_types(type(config))[field.name], getattr(config, field.name)
+        annotation, value = get_field_types(type(config))[field.name], getattr(config, field.name)
         items = value if isinstance(value, tuple) else (value,)
         if value is None and type(None) in typing.get_args(annotation):
             continue
         for item in items:
-            _check_choice(field, choices_of(annotation), item)
+            _check_choice(field, get_choices(annotation), item)
             if isinstance(item, int | float) and not isinstance(item, bool):
                 _check_bounds(field, item)
 
@@ -166,9 +166,9 @@ def _check_bounds(field: dataclasses.Field[Any], value: float) -> None:
             raise _make_field_error(field, f"must be {description} {limit}, got {value}")
 
 
-def choices_of(annotation: Any) -> tuple[Any, ...]:
+def get_choices(annotation: Any) -> tuple[Any, ...]:
     """Return the choices of a `Literal` annotation, which may be optional or a tuple item type."""
-    annotation = without_none(annotation)
+    annotation = unwrap_optional(annotation)
     if typing.get_origin(annotation) is tuple:
         annotation = typing.get_args(annotation)[0]
     return typing.get_args(annotation) if typing.get_origin(annotation) is Literal else ()
@@ -261,7 +261,7 @@ def from_dict(config_type: type[T], values: typing.Mapping[str, Any], *, where: 
     Raises:
         UserError: If a key is unknown, a required key is missing, or a value has the wrong type.
     """
-    hints = field_types(config_type)
+    hints = get_field_types(config_type)
     for key in values:
         if key not in hints:
             suggestion = nearest(key, hints)
@@ -285,7 +285,7 @@ def from_dict(config_type: type[T], values: typing.Mapping[str, Any], *, where: 
     return config_type(**kwargs)
 
 
-def without_none(annotation: Any) -> Any:
+def unwrap_optional(annotation: Any) -> Any:
     """Return `T` for `T | None`, and any other annotation unchanged."""
     if typing.get_origin(annotation) in (types.UnionType, typing.Union):
         (inner,) = [arg for arg in typing.get_args(annotation) if arg is not type(None)]
@@ -297,7 +297,7 @@ def _coerce(value: Any, annotation: Any, where: str) -> Any:
     """Convert a JSON value to the annotated type, or raise `UserError`."""
     if value is None and type(None) in typing.get_args(annotation):
         return None
-    annotation = without_none(annotation)
+    annotation = unwrap_optional(annotation)
     origin, args = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is Literal:
         return value  # `check_fields` validates choices and suggests close matches.

@@ -13,11 +13,11 @@ sys.path.append(str(Path(__file__).parent))
 
 
 def run_in_process(engine, work, jobs, finished):
-    for tries in tries_of(jobs, finished, engine.max_attempts):
-        tries.begin()
-        payload, records = tries.job.payload, list(tries.records)
+    for attempts in tries_of(jobs, finished, engine.max_attempts):
+        attempts.start_attempt()
+        payload, records = attempts.job.payload, list(attempts.records)
         for message in perform(work, payload, records, engine.threads_per_worker):
-            if (event := tries.take(message)) is not None:
+            if (event := attempts.handle_message(message)) is not None:
                 yield event
 
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mlscale.core.config import Seeded, check_fields, choices_of, from_dict, opt, to_dict
+from mlscale.core.config import Seeded, check_fields, from_dict, get_choices, opt, to_dict
 from mlscale.core.errors import UserError
 from mlscale.core.files import to_json
 
@@ -213,7 +213,7 @@ def test_base_config_rejects_negative_seed() -> None:
 
 
 def test_choices_of_unwraps_optional_and_tuple() -> None:
-    assert choices_of(Literal["a", "b"]) == ("a", "b")
-    assert choices_of(Literal["a"] | None) == ("a",)
-    assert choices_of(tuple[Literal[1, 2], ...] | None) == (1, 2)
-    assert choices_of(int | None) == choices_of(tuple[int, ...]) == ()
+    assert get_choices(Literal["a", "b"]) == ("a", "b")
+    assert get_choices(Literal["a"] | None) == ("a",)
+    assert get_choices(tuple[Literal[1, 2], ...] | None) == (1, 2)
+    assert get_choices(int | None) == get_choices(tuple[int, ...]) == ()
